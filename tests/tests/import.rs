@@ -14,11 +14,22 @@ fn import(node: &Node, file: &Path) -> io::Result<Output> {
     command.current_dir(node.scratch()).output()
 }
 
+/// Returns the database that this version of Mosquitto wrote. The time at which its message `expires` ends is at the
+/// byte `expiry`, and is moved to tomorrow.
+fn unexpired(version: &str, expiry: usize) -> io::Result<Vec<u8>> {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../broker/testdata/mosquitto-{version}.db"));
+    let mut bytes = std::fs::read(file)?;
+    let tomorrow = std::time::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs() + 24 * 3600;
+    bytes[expiry..expiry + 8].copy_from_slice(&tomorrow.to_le_bytes());
+    Ok(bytes)
+}
+
 #[test]
 fn clients_of_mosquitto_find_their_sessions() -> io::Result<()> {
-    for version in ["2.0.11", "2.1.2"] {
+    for (version, expiry) in [("2.0.11", 911), ("2.1.2", 324)] {
         let node = Node::start(NodeSetup::default())?;
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../broker/testdata/mosquitto-{version}.db"));
+        let file = node.scratch().join("mosquitto.db");
+        std::fs::write(&file, unexpired(version, expiry)?)?;
         let imported = import(&node, &file)?;
         let errors = String::from_utf8_lossy(&imported.stderr).into_owned();
         assert!(imported.status.success(), "{errors}");
