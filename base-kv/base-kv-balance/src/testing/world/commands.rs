@@ -19,6 +19,9 @@ impl World {
             if let Command::ChangeVoters { range, voters, .. } = &command {
                 self.check_change(&landscape, *range, voters);
             }
+            if let Command::Recover(order) = &command {
+                self.check_recovery(index, &landscape, order.range);
+            }
             let at_once = matches!(command, Command::Bootstrap { .. } | Command::CreateRanges { .. });
             let delay = TICK * if at_once { 0 } else { self.rng.below(4) as u32 };
             self.nodes[index].flight = Some((self.now + delay, command));

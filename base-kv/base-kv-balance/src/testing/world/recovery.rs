@@ -1,7 +1,7 @@
 //! Recovers simulated ranges that lost the majority of their voters.
 
 use super::{Group, World, quorum, wall};
-use base_kv_api::balance::{Liveness, Role};
+use base_kv_api::balance::{Landscape, Liveness, Role};
 use base_kv_api::recovery::{Answer, Member, Recovery, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -71,6 +71,27 @@ impl World {
         }
     }
 
+    /// Checks that the majority of a range is lost at the moment at which a balancer decides to recover it. A voter may
+    /// return before the order is carried out, which the balancer can't know.
+    pub(super) fn check_recovery(&mut self, index: usize, landscape: &Landscape, range: RangeId) {
+        let Some(group) = self.groups.iter().find(|group| group.range == range) else { return };
+        let survey = self.survey(index, group);
+        // Nodes that were shut down normally will return, and even together with them there must be no majority. A node
+        // that was cut off when another one was shut down considers that one dead.
+        let stopped =
+            |home: &NodeId| landscape.nodes.get(home).is_some_and(|node| matches!(node.liveness, Liveness::Left(_)));
+        let here = |id: &ReplicaId| {
+            let answers = |member: &Member| member.replica == *id && matches!(member.answer, Answer::Here(_));
+            survey.members.iter().any(answers)
+        };
+        let returns = std::iter::once(&group.voters)
+            .chain(&group.joint)
+            .all(|voters| voters.iter().filter(|(id, home)| here(id) || stopped(home)).count() >= quorum(voters.len()));
+        if returns {
+            self.broken.push(format!("a range is recovered although its majority is not lost\n{}", self.describe()));
+        }
+    }
+
     /// Recovers a range with the replica on this node as the only voter.
     pub(super) fn recover(&mut self, index: usize, order: &Recovery) -> Result<(), String> {
         let at = self.groups.iter().position(|group| group.range == order.range).ok_or("no such range")?;
@@ -80,22 +101,6 @@ impl World {
         }
         if (survey.config, survey.best) != (order.config, Some(order.survivor)) {
             return Err("the order was computed for another membership or survivor".into());
-        }
-        // Nodes that were shut down normally will return, and even together with them there must be no majority. A node
-        // that was cut off when another one was shut down considers that one dead.
-        let landscape = self.landscape(index);
-        let stopped =
-            |home: &NodeId| landscape.nodes.get(home).is_some_and(|node| matches!(node.liveness, Liveness::Left(_)));
-        let here = |id: &ReplicaId| {
-            let answers = |member: &Member| member.replica == *id && matches!(member.answer, Answer::Here(_));
-            survey.members.iter().any(answers)
-        };
-        let group = &self.groups[at];
-        let returns = std::iter::once(&group.voters)
-            .chain(&group.joint)
-            .all(|voters| voters.iter().filter(|(id, home)| here(id) || stopped(home)).count() >= quorum(voters.len()));
-        if returns {
-            self.broken.push(format!("a range was recovered although its majority is not lost\n{}", self.describe()));
         }
         let old = self.nodes[index].disk.iter().position(|there| there.view.replica == order.survivor);
         let old = self.nodes[index].disk.remove(old.ok_or("the survivor is not here")?);
