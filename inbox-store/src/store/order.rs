@@ -22,8 +22,31 @@ pub(super) struct Publishers {
 #[derive(Default)]
 struct Open {
     messages: usize,
-    /// Tells when the last message that could not be sent at once has been sent to its ranges.
-    held: Option<Receiver<()>>,
+    last: Earlier,
+}
+
+/// State of the message that the next message of a publisher follows.
+#[derive(Default)]
+enum Earlier {
+    /// The message was sent to its ranges, or there is none.
+    #[default]
+    Sent,
+    /// The message waits. The channel tells when it has been sent to its ranges.
+    Held(Receiver<()>),
+    /// The message was given up before it was sent.
+    Failed,
+}
+
+impl Earlier {
+    /// Takes the outcome of a waiting message from its channel, which reports it only once.
+    fn update(&mut self) {
+        let Self::Held(held) = self else { return };
+        match held.try_recv() {
+            Ok(()) => *self = Self::Sent,
+            Err(TryRecvError::Closed) => *self = Self::Failed,
+            Err(TryRecvError::Empty) => {}
+        }
+    }
 }
 
 /// Message on its way to the ranges. It has arrived or failed when this value is dropped.
@@ -36,16 +59,20 @@ pub(super) struct OnItsWay {
 /// [`Turn::end`], the message was not sent, and the later ones are not sent either: the client has to send them again
 /// in their order.
 pub(super) struct Turn {
-    before: Option<Receiver<()>>,
+    before: Earlier,
     sent: Sender<()>,
 }
 
 impl Turn {
     /// Waits until all earlier messages of the publisher have been sent to their ranges.
     pub(super) async fn begin(&mut self) -> Result<(), InboxError> {
-        let Some(before) = self.before.take() else { return Ok(()) };
+        let is_sent = match std::mem::take(&mut self.before) {
+            Earlier::Sent => true,
+            Earlier::Held(held) => held.await.is_ok(),
+            Earlier::Failed => false,
+        };
         let cause = || "an earlier message of the same client could not be stored".to_owned();
-        before.await.map_err(|_| InboxError::Unavailable { cause: cause() })
+        if is_sent { Ok(()) } else { Err(InboxError::Unavailable { cause: cause() }) }
     }
 
     /// Lets the next message of the publisher go.
@@ -65,11 +92,10 @@ impl Publishers {
             return None;
         }
         open.messages += 1;
-        let before = open.held.take().and_then(|mut held| if held.try_recv() == Ok(()) { None } else { Some(held) });
-        let turn = (must_wait || before.is_some()).then(|| {
+        open.last.update();
+        let turn = (must_wait || !matches!(open.last, Earlier::Sent)).then(|| {
             let (sent, held) = oneshot::channel();
-            open.held = Some(held);
-            Turn { before, sent }
+            Turn { before: std::mem::replace(&mut open.last, Earlier::Held(held)), sent }
         });
         Some((OnItsWay { publishers: Arc::clone(self), publisher }, turn))
     }
@@ -78,7 +104,10 @@ impl Publishers {
     /// everything again that was not acknowledged. Call this when the earlier connection has ended.
     pub(super) fn begin_anew(&self, publisher: &ClientKey) {
         if let Some(open) = self.publishers.lock().get_mut(publisher) {
-            open.held.take_if(|held| held.try_recv() == Err(TryRecvError::Closed));
+            open.last.update();
+            if matches!(open.last, Earlier::Failed) {
+                open.last = Earlier::Sent;
+            }
         }
     }
 
@@ -105,5 +134,33 @@ impl Drop for OnItsWay {
             drop(publishers);
             self.publishers.arrived.notify_waiters();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::inbox;
+
+    #[test]
+    fn a_new_connection_publishes_while_a_sent_message_of_the_old_one_has_no_answer() {
+        let publishers = Arc::<Publishers>::default();
+        let (_unanswered, turn) = publishers.add(inbox("c"), true).unwrap();
+        turn.unwrap().end();
+        publishers.begin_anew(&inbox("c"));
+        assert!(publishers.add(inbox("c"), false).unwrap().1.is_none(), "the message must be sent at once");
+    }
+
+    #[tokio::test]
+    async fn messages_behind_a_failed_one_fail_until_the_client_connects_again() {
+        let publishers = Arc::<Publishers>::default();
+        let (_unanswered, turn) = publishers.add(inbox("c"), true).unwrap();
+        drop(turn);
+        for _ in 0..2 {
+            let (_, turn) = publishers.add(inbox("c"), false).unwrap();
+            assert!(matches!(turn.unwrap().begin().await, Err(InboxError::Unavailable { .. })));
+        }
+        publishers.begin_anew(&inbox("c"));
+        assert!(publishers.add(inbox("c"), false).unwrap().1.is_none());
     }
 }
