@@ -2,6 +2,7 @@
 //! change its queue.
 
 use crate::corrupt;
+use crate::fetched::Account;
 use crate::ledger::Ledger;
 use crate::schema::body::BodyId;
 use crate::schema::cursor::Queue;
@@ -22,7 +23,8 @@ use std::sync::Arc;
 /// Minimum number of consecutive entries that are removed from a message queue together.
 const RUN: usize = if cfg!(test) { 2 } else { 32 };
 
-fn missing() -> KvError {
+/// Returns the error for a queued message that the disk lacks.
+pub(crate) fn missing() -> KvError {
     KvError { doing: "read a queued message", cause: "it is missing on disk".into() }
 }
 
@@ -161,7 +163,10 @@ impl Inbox {
         let key = entry::key(self.incarnation(), seq);
         let (cost, body) = match self.take_recent(seq, ledger) {
             Some(recent) => (recent.cost, recent.body),
-            None => Self::read_account(&key, space)?,
+            None => match self.take_fetched(seq..seq + 1).first() {
+                Some(account) => (account.cost, account.body),
+                None => Self::read_account(&key, space)?,
+            },
         };
         self.seqs.remove(seq);
         self.discount(1, cost, u64::from(body.is_some()), ledger);
@@ -173,9 +178,9 @@ impl Inbox {
         Ok(true)
     }
 
-    /// Removes runs of consecutive entries from the message queue: each is read with one scan, and deleted with one key
-    /// range. Returns how many entries were removed, and the numbers in `seqs` that are left for [`Inbox::remove`]. The
-    /// caller must then write the cursor of the queue ([`Inbox::save_cursor`]).
+    /// Removes runs of consecutive entries from the message queue: each is deleted with one key range. Returns how
+    /// many entries were removed, and the numbers in `seqs` that are left for [`Inbox::remove`]. The caller must then
+    /// write the cursor of the queue ([`Inbox::save_cursor`]).
     pub(crate) fn remove_runs<'a>(
         &mut self,
         seqs: &'a [u64],
@@ -204,31 +209,25 @@ impl Inbox {
 
     fn remove_run(&mut self, run: Range<u64>, ledger: &mut Ledger, space: &mut dyn KvSpace) -> Result<(), KvError> {
         let keys = entry::key(self.incarnation(), run.start)..entry::key(self.incarnation(), run.end);
-        let (mut count, mut cost, mut inline, mut bodies, mut failed) = (0, 0, 0, Vec::new(), None);
-        space.scan(&keys.start..&keys.end, &mut |_, value| {
-            match entry::decode_account(value) {
-                Ok((bytes, body)) => {
-                    (count, cost) = (count + 1, cost + bytes);
-                    match body {
-                        Some(body) => bodies.push((body, bytes)),
-                        None => inline += bytes,
-                    }
-                }
-                Err(error) => failed = Some(error),
-            }
-            if failed.is_some() { Visit::Enough } else { Visit::More }
-        })?;
-        if let Some(error) = failed {
-            return Err(corrupt("read a queued message")(error));
+        let count = run.end - run.start;
+        let mut accounts = self.take_fetched(run.clone());
+        if accounts.len() as u64 != count {
+            accounts = Self::read_accounts(run.start, &keys.start..&keys.end, space)?;
         }
-        if count != run.end - run.start {
+        if accounts.len() as u64 != count {
             return Err(missing());
         }
+        let shared = accounts.iter().filter(|account| account.body.is_some()).count() as u64;
         self.seqs.add_gap(run.start, run.end);
-        self.discount(count, cost, bodies.len() as u64, ledger);
+        self.discount(count, accounts.iter().map(|account| account.cost).sum(), shared, ledger);
         space.delete_range(&keys.start..&keys.end);
-        space.freed(inline);
-        bodies.into_iter().try_for_each(|(body, cost)| ledger.release(body, 1, cost, space))
+        for Account { cost, body, .. } in accounts {
+            match body {
+                Some(body) => ledger.release(body, 1, cost, space)?,
+                None => space.freed(cost),
+            }
+        }
+        Ok(())
     }
 
     /// Subtracts removed messages from the counters of the queue.
@@ -245,6 +244,23 @@ impl Inbox {
         let recent = self.tail.as_mut()?.remove(seq)?;
         ledger.cached_bytes = ledger.cached_bytes.saturating_sub(recent.weight());
         Some(recent)
+    }
+
+    fn take_fetched(&mut self, seqs: Range<u64>) -> Vec<Account> {
+        self.tail.as_mut().map(|tail| tail.fetched.take(seqs)).unwrap_or_default()
+    }
+
+    /// Reads the sizes of consecutive entries from disk, with one scan. The first one has the number `first`.
+    fn read_accounts(first: u64, keys: Range<&[u8]>, space: &dyn KvSpace) -> Result<Vec<Account>, KvError> {
+        let (mut accounts, mut failed) = (Vec::new(), None);
+        space.scan(keys, &mut |_, value| {
+            match entry::decode_account(value) {
+                Ok((cost, body)) => accounts.push(Account { seq: first + accounts.len() as u64, cost, body }),
+                Err(error) => failed = Some(error),
+            }
+            if failed.is_some() { Visit::Enough } else { Visit::More }
+        })?;
+        failed.map_or(Ok(accounts), |error| Err(corrupt("read a queued message")(error)))
     }
 
     fn read_account(key: &[u8], space: &dyn KvSpace) -> Result<(u64, Option<BodyId>), KvError> {

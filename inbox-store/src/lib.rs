@@ -26,6 +26,7 @@ mod command;
 mod config;
 mod coproc;
 mod export;
+mod fetched;
 mod inbox;
 mod index;
 mod ledger;

@@ -18,7 +18,7 @@ pub(crate) use self::insert::USUAL_RECEIVERS;
 pub(crate) use self::read_disk::EXPIRED_PER_READ;
 
 pub(crate) use self::copy::{Copied, RecordedChanges};
-use self::follow::Follower;
+use self::follow::{Follower, fetch_from_leader};
 pub use self::import::{DueWill, ImportedSession, ImportedState};
 use self::pending_attach::{Attaching, PendingAttach};
 use self::reader::{QueueReader, Request};
@@ -220,10 +220,11 @@ impl SessionRange {
         max: usize,
         max_bytes: usize,
     ) -> InboxFuture<Vec<Entry>> {
+        let request = Request { inbox: inbox.clone(), version, from_seq, max, max_bytes };
         if self.range.is_remote() {
-            return self.fetch_from_leader(inbox, version, from_seq, max, max_bytes);
+            return Box::pin(fetch_from_leader(Arc::clone(&self.range), request));
         }
-        self.queues.fetch(Request { inbox: inbox.clone(), version, from_seq, max, max_bytes })
+        self.queues.fetch(request)
     }
 
     pub(crate) fn commit(&self, version: SessionVersion, commit: &Commit) -> InboxFuture<()> {

@@ -1,6 +1,7 @@
 //! Newest queued messages of connected sessions, which are kept in memory, and the page of messages that one read of a
 //! queue returns.
 
+use crate::fetched::{Account, Fetched};
 use crate::schema::body::BodyId;
 use base_types::WallMs;
 use inbox_api::Entry;
@@ -18,6 +19,8 @@ pub(crate) struct Tail {
     from: u64,
     entries: VecDeque<Recent>,
     weight: usize,
+    /// Older messages of the queue that the connection has read from disk.
+    pub(crate) fetched: Fetched,
 }
 
 #[derive(Debug)]
@@ -38,7 +41,7 @@ impl Recent {
 impl Tail {
     /// Creates an empty list of messages in memory, for a queue whose next message gets the number `next`.
     pub(crate) fn new(next: u64) -> Self {
-        Self { from: next, entries: VecDeque::new(), weight: 0 }
+        Self { from: next, entries: VecDeque::new(), weight: 0, fetched: Fetched::default() }
     }
 
     pub(crate) fn from(&self) -> u64 {
@@ -108,13 +111,15 @@ impl Tail {
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) entries: Vec<Entry>,
+    /// Sizes of those entries that were read from disk.
+    pub(crate) accounts: Vec<Account>,
     max: usize,
     bytes_left: u64,
 }
 
 impl Page {
     pub(crate) fn new(max: usize, max_bytes: usize) -> Self {
-        Self { entries: Vec::new(), max, bytes_left: max_bytes as u64 }
+        Self { entries: Vec::new(), accounts: Vec::new(), max, bytes_left: max_bytes as u64 }
     }
 
     /// Adds a queue entry to the page, and returns whether it fit. A first entry may exceed the limit of bytes.

@@ -135,6 +135,12 @@ impl Writes {
                 .is_some_and(|(_, end)| key < &end[..])
     }
 
+    /// Returns whether a deleted range contains any of these keys.
+    fn covers_any(&self, keys: &Range<&[u8]>) -> bool {
+        let mut before_end = self.deleted.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(keys.end)));
+        before_end.next_back().is_some_and(|(_, end)| keys.start < &end[..])
+    }
+
     fn delete_range(&mut self, keys: Range<&[u8]>) {
         if keys.start >= keys.end {
             return;
@@ -207,7 +213,7 @@ impl KvRead for Layer<'_> {
             return Ok(());
         }
         let mut above = self.writes.within(keys.clone()).peekable();
-        let mut enough = false;
+        let (mut enough, may_be_deleted) = (false, self.writes.covers_any(&keys));
         self.below.scan(keys, &mut |key, value| {
             // Visit the written keys that come before the key from below. If both have the same key, the written value
             // wins.
@@ -222,7 +228,7 @@ impl KvRead for Layer<'_> {
                     return Visit::More;
                 }
             }
-            if self.writes.covers(key) {
+            if may_be_deleted && self.writes.covers(key) {
                 return Visit::More;
             }
             let wanted = visit(key, value);

@@ -2,15 +2,16 @@
 //! notifies the connections of this node.
 
 use super::SessionRange;
+use super::reader::Request;
 use crate::coproc::Shared;
 use crate::index::{KnownSessions, ListedClient, SessionIndex};
 use crate::question::{Changes, Guest, Page, Position, Question, read_fetched};
 use crate::state::Notice;
 use base_kv_api::{MutateError, RangeClient, RangeId};
+use base_types::NodeId;
 use base_types::wire::WireError;
-use base_types::{ClientKey, NodeId};
 use bytes::Bytes;
-use inbox_api::{Entry, InboxError, InboxFuture, SessionVersion};
+use inbox_api::{Entry, InboxError};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -236,20 +237,13 @@ impl SessionRange {
         let lost = shared.held_here().into_iter();
         shared.tell(lost.map(|(client, version)| Notice::Fenced(Arc::new(client), version)).collect());
     }
+}
 
-    /// Asks the leader for queued messages, see [`crate::InboxStore::fetch`].
-    pub(super) fn fetch_from_leader(
-        &self,
-        inbox: &ClientKey,
-        version: SessionVersion,
-        from_seq: u64,
-        max: usize,
-        max_bytes: usize,
-    ) -> InboxFuture<Vec<Entry>> {
-        let (inbox, max, max_bytes) = (inbox.clone(), max as u64, max_bytes as u64);
-        let (range, question) = (Arc::clone(&self.range), Question::Fetch { inbox, version, from_seq, max, max_bytes });
-        Box::pin(async move { ask(&*range, &question, read_fetched).await?.ok_or(InboxError::Fenced) })
-    }
+/// Asks the leader for queued messages, see [`crate::InboxStore::fetch`].
+pub(super) async fn fetch_from_leader(range: Arc<dyn RangeClient>, request: Request) -> Result<Vec<Entry>, InboxError> {
+    let Request { inbox, version, from_seq, max, max_bytes } = request;
+    let question = Question::Fetch { inbox, version, from_seq, max: max as u64, max_bytes: max_bytes as u64 };
+    ask(&*range, &question, read_fetched).await?.ok_or(InboxError::Fenced)
 }
 
 /// Asks the leader a question, and reads the answer. Waits as long as there is no leader.

@@ -1,5 +1,6 @@
 //! Reads message queues for connections: from memory at once, or from disk on other threads.
 
+use super::follow::fetch_from_leader;
 use crate::coproc::Shared;
 use crate::tail::Page;
 use crate::timer::ExpiredEntries;
@@ -8,8 +9,13 @@ use base_types::{ClientKey, Clock};
 use inbox_api::{Entry, InboxError, InboxFuture, SessionVersion};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// Time within which a node that has lost its replica begins to use those of other nodes.
+const SWITCH_WAIT: Duration = Duration::from_millis(250);
 
 /// Reader for the message queues of all sessions.
 ///
@@ -47,14 +53,30 @@ impl QueueReader {
         }
         let reader = Arc::clone(self);
         Box::pin(async move {
-            let unavailable = |cause: String| InboxError::Unavailable { cause };
-            let Some((runtime, turns)) = &reader.threads else { return reader.read(&request) };
-            // The turn ends when the caller polls this future and gets the messages.
-            let _turn = turns.acquire().await.map_err(|error| unavailable(error.to_string()))?;
-            let working = Arc::clone(&reader);
-            let read = runtime.spawn_blocking(move || working.read(&request));
-            read.await.unwrap_or_else(|error| Err(unavailable(error.to_string())))
+            match reader.read_in_turn(request.clone()).await {
+                // The replica may have moved to another node while the read waited for its turn.
+                Err(InboxError::Unavailable { .. }) if reader.has_lost_replica().await => {
+                    fetch_from_leader(Arc::clone(&reader.range), request).await
+                }
+                read => read.inspect_err(|error| report_unreadable(&request, error)),
+            }
         })
+    }
+
+    /// Reads messages on another thread, as soon as few enough queues are being read.
+    async fn read_in_turn(self: &Arc<Self>, request: Request) -> Result<Vec<Entry>, InboxError> {
+        let unavailable = |cause: String| InboxError::Unavailable { cause };
+        let Some((runtime, turns)) = &self.threads else { return self.read(&request) };
+        // The turn ends when the caller polls this future and gets the messages.
+        let _turn = turns.acquire().await.map_err(|error| unavailable(error.to_string()))?;
+        let reader = Arc::clone(self);
+        let read = runtime.spawn_blocking(move || reader.read(&request));
+        read.await.unwrap_or_else(|error| Err(unavailable(error.to_string())))
+    }
+
+    /// Returns whether this node uses the replicas of other nodes, or begins to do so in a moment.
+    async fn has_lost_replica(&self) -> bool {
+        timeout(SWITCH_WAIT, self.range.until_remote(true)).await.is_ok()
     }
 
     /// Reads messages that are in memory. Returns `None` if some have to be read from disk, or if another thread uses
@@ -81,16 +103,17 @@ impl QueueReader {
         if !plan.disk.is_empty() {
             let mut page = Page::new(max, max_bytes);
             let read = self.read_disk(version.incarnation, plan.disk.clone(), plan.sent_upto, now, &mut page);
-            let expired = read.map_err(|error| {
-                let client = &request.inbox.client;
-                tracing::error!(%error, %client, "can't read the message queue of client {client}: {error}");
-                InboxError::Unavailable { cause: error.to_string() }
-            })?;
+            let expired = read.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
             let read_upto = page.entries.iter().map(|entry| entry.seq).chain(expired.iter().copied()).max();
             let read_upto = read_upto.unwrap_or(plan.disk.start.saturating_sub(1));
             plan.expired.extend(expired);
+            let is_complete = {
+                let mut state = self.shared.state.lock();
+                state.record_fetched(version, &page.accounts);
+                state.is_read_upto(version, read_upto, plan.disk.end)
+            };
             // Entries in memory follow those on disk. Append them only when all of the latter have been read.
-            match self.shared.state.lock().is_read_upto(version, read_upto, plan.disk.end) {
+            match is_complete {
                 None => return Err(InboxError::Fenced),
                 Some(false) => {}
                 Some(true) => page.append(plan.cached),
@@ -107,5 +130,12 @@ impl QueueReader {
             self.expired.lock().add(version, expired);
             self.shared.wake.notify_one();
         }
+    }
+}
+
+fn report_unreadable(request: &Request, error: &InboxError) {
+    if let InboxError::Unavailable { cause } = error {
+        let client = &request.inbox.client;
+        tracing::error!(error = cause, %client, "can't read the message queue of client {client}: {cause}");
     }
 }

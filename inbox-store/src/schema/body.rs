@@ -15,6 +15,13 @@ pub(crate) struct BodyId {
     pub(crate) seq: u64,
 }
 
+impl BodyId {
+    /// Returns the id with the next key.
+    pub(crate) fn next(self) -> Self {
+        Self { seq: self.seq + 1, ..self }
+    }
+}
+
 pub(crate) fn key(id: BodyId) -> [u8; 17] {
     numbered(KeyKind::Body, id.incarnation, id.seq)
 }

@@ -39,6 +39,16 @@ pub(crate) enum EntryBody {
     Shared(BodyId),
 }
 
+impl EntryBody {
+    /// Returns the id of the message if other entries share it.
+    pub(crate) fn shared(&self) -> Option<BodyId> {
+        match self {
+            Self::Inline(_) => None,
+            Self::Shared(id) => Some(*id),
+        }
+    }
+}
+
 pub(crate) fn key(incarnation: u64, seq: u64) -> [u8; 17] {
     numbered(KeyKind::Entry, incarnation, seq)
 }

@@ -2,6 +2,8 @@
 //! memory and which only on disk.
 
 use super::{Changed, State, Timer};
+use crate::fetched::Account;
+use crate::inbox::Inbox;
 use crate::index::KnownSessions;
 use crate::ledger::Ledger;
 use crate::schema::ended::RemainingQueue;
@@ -50,6 +52,7 @@ impl State {
         let inbox = self.owned(version)?;
         // Reset the flag before anything is read, so that every later entry is reported.
         inbox.notified = false;
+        inbox.tail.iter_mut().for_each(|tail| tail.fetched.begin());
         let start = inbox.seqs.lowest_from(from_seq).unwrap_or(inbox.seqs.next());
         let tail = inbox.tail.as_deref();
         let disk_end = tail.map_or(inbox.seqs.next(), |tail| tail.from()).max(start);
@@ -67,6 +70,13 @@ impl State {
     pub(crate) fn is_read_upto(&mut self, version: SessionVersion, last: u64, end: u64) -> Option<bool> {
         let inbox = self.owned(version)?;
         Some(inbox.seqs.lowest_from(last + 1).is_none_or(|next| next >= end))
+    }
+
+    /// Records the sizes of the queued messages that a connection has read from disk, for their removal.
+    pub(crate) fn record_fetched(&mut self, version: SessionVersion, accounts: &[Account]) {
+        if let Some(Inbox { tail: Some(tail), seqs, .. }) = self.owned(version) {
+            tail.fetched.extend(accounts.iter().copied().filter(|account| seqs.contains(account.seq)));
+        }
     }
 
     /// Returns whether this node leads the Raft group, and this will still waits to be published.

@@ -204,6 +204,34 @@ async fn what_was_queued_is_fetched_in_order_after_a_crash_too() {
 }
 
 #[tokio::test]
+async fn a_replica_that_has_read_a_queue_removes_its_messages_like_one_that_has_not() {
+    let mut stored = Vec::new();
+    for reads in [true, false] {
+        let node = Node::new();
+        let (first, other) = (node.attach(attach("c", 100)).await, node.attach(attach("d", 100)).await);
+        let sent: Vec<Vec<u8>> = (0..20).map(|number| vec![number; 1 + usize::from(number)]).collect();
+        for (number, payload) in sent.iter().enumerate() {
+            let shares = (!number.is_multiple_of(7)).then(|| to("d", other.incarnation));
+            let receivers = [to("c", first.incarnation)].into_iter().chain(shares).collect();
+            node.store.insert(insert(payload, receivers)).await.unwrap();
+        }
+        node.commit("d", other, done(1..=9)).await;
+        // The new connection has no messages in memory.
+        let node = node.restarted();
+        let version = node.attach(attach("c", 100)).await;
+        if reads {
+            assert_eq!(payloads(&node.fetch("c", version, 1).await), sent);
+        }
+        for seqs in [5..=5, 1..=4, 8..=17, 6..=7] {
+            node.commit("c", version, done(seqs)).await;
+        }
+        assert_eq!(payloads(&node.fetch("c", version, 1).await), sent[17..]);
+        stored.push(node.range.space().pairs().map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>());
+    }
+    assert_eq!(stored[0], stored[1]);
+}
+
+#[tokio::test]
 async fn an_attached_session_is_told_once_until_it_fetches() {
     let node = Node::new();
     let version = node.attach(attach("c", 100)).await;

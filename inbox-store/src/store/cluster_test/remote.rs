@@ -49,6 +49,17 @@ async fn a_client_on_a_node_without_a_replica_gets_each_queued_message() {
 }
 
 #[tokio::test]
+async fn the_leader_answers_a_read_that_waited_while_its_node_lost_the_replica() {
+    let cluster = Cluster::new();
+    let earlier = cluster.attach(0, attach("c", 60)).await;
+    cluster.queue(0, "c", earlier).await;
+    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    let waiting = cluster.store(GUEST).fetch(&inbox("c"), version, 1, 100, 1 << 20);
+    cluster.group.set_remote(GUEST, true);
+    assert_eq!(waiting.await.map(|entries| payloads(&entries)), Ok(vec![b"1".to_vec()]));
+}
+
+#[tokio::test]
 async fn a_connection_on_a_node_without_a_replica_learns_that_its_session_is_lost() {
     let cluster = cluster().await;
     let old = cluster.attach(GUEST, attach("c", 60)).await;
