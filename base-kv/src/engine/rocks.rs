@@ -133,6 +133,14 @@ const LOG_FILES: i32 = 16;
 /// Size of a block in the table files with Raft logs, in bytes. It is large because the logs are read in order.
 const LOG_BLOCK: usize = 128 << 10;
 
+/// Number of new table files with data at which RocksDB merges them with older ones.
+const DATA_FILES: i32 = 8;
+/// Largest size of the level with which new table files are merged, in bytes. Each new file has keys of all queues, so
+/// each merge writes this whole level again. RocksDB's default, 256 MiB, is for memtables of 64 MiB.
+const FIRST_LEVEL: u64 = 16 << 20;
+/// Factor by which each level of table files is larger than the one before. A smaller factor lets RocksDB write each
+/// key less often, but outdated data stays on disk for longer.
+const LEVEL_FACTOR: f64 = 4.0;
 /// Size of the filter that tells which keys are in a memtable, as a part of the memtable's size. Keys with small values
 /// get 10 bits each.
 const MEMTABLE_FILTER: f64 = 0.02;
@@ -232,6 +240,12 @@ fn settings(options: &RocksOptions) -> Options {
         }
         LogTuning::Data => {
             db.set_compression_type(DBCompressionType::Lz4);
+            db.set_level_zero_file_num_compaction_trigger(DATA_FILES);
+            // A write that waits for a merge also delays the heartbeats of its thread.
+            db.set_level_zero_slowdown_writes_trigger(5 * DATA_FILES);
+            db.set_level_zero_stop_writes_trigger(8 * DATA_FILES);
+            db.set_max_bytes_for_level_base(FIRST_LEVEL);
+            db.set_max_bytes_for_level_multiplier(LEVEL_FACTOR);
             table.set_bloom_filter(10.0, false);
             // Most keys that a state machine looks up before it writes them are new.
             db.set_memtable_whole_key_filtering(true);
