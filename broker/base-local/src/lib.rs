@@ -66,7 +66,8 @@ pub fn is_own_program(client: SocketAddr, here: SocketAddr) -> bool {
 }
 
 fn me() -> u32 {
-    rustix::process::geteuid().as_raw()
+    static ME: std::sync::LazyLock<u32> = std::sync::LazyLock::new(|| rustix::process::geteuid().as_raw());
+    *ME
 }
 
 #[cfg(test)]

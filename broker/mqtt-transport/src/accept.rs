@@ -82,13 +82,13 @@ impl AcceptError {
 }
 
 /// Completes the PROXY header, TLS handshake and WebSocket upgrade that `setup` requires on a socket that was just
-/// accepted from `peer`. Returns at once for plain TCP without a PROXY header.
+/// accepted from `peer`, by a listener from [`listen`](crate::listen). Returns at once for plain TCP without a PROXY
+/// header.
 ///
 /// These steps together may take [`Setup::handshake_timeout`], and the PROXY header at most 5 s of it. If the TLS
 /// handshake or the WebSocket upgrade is refused, the peer has already received the reason as a TLS alert or an HTTP
 /// status.
 pub async fn accept(stream: TcpStream, peer: SocketAddr, setup: &Setup) -> Result<(Transport, Peer), AcceptError> {
-    stream.set_nodelay(true)?;
     let expect = setup.proxy.expect_from(peer.ip());
     if expect == HeaderExpectation::Refuse {
         return Err(ProxyHeaderError::Stranger.into());

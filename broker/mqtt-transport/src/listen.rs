@@ -38,7 +38,8 @@ pub fn listen(addr: SocketAddr, options: ListenOptions) -> io::Result<TcpListene
     if addr.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    // Accepted sockets inherit the keepalive option.
+    // Accepted sockets inherit these options, which saves system calls for each connection.
+    socket.set_tcp_nodelay(true)?;
     if let Some(idle) = options.keepalive {
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle))?;
     }

@@ -7,8 +7,9 @@ use crate::records::counters;
 use crate::records::refusals::EarlyRefusal;
 use mqtt_transport::Setup;
 use parking_lot::Mutex;
-use rustix::io::Errno;
-use rustix::net::Shutdown;
+use rustix::io::{Errno, retry_on_intr};
+use rustix::net::{Shutdown, SocketFlags, acceptfrom_with};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -90,10 +91,7 @@ pub(crate) fn start(listener: TcpListener, acceptor: Acceptor, stop: Cancellatio
 fn accept(listener: &std::net::TcpListener, acceptor: &Acceptor, stop: &CancellationToken) {
     let (mut next, mut warned) = (0, None);
     loop {
-        let accepted = listener.accept().and_then(|(stream, peer)| {
-            stream.set_nonblocking(true)?;
-            Ok((stream, peer))
-        });
+        let accepted = accept_nonblocking(listener);
         if stop.is_cancelled() {
             return;
         }
@@ -126,6 +124,13 @@ fn accept(listener: &std::net::TcpListener, acceptor: &Acceptor, stop: &Cancella
             thread::sleep(wait);
         }
     }
+}
+
+/// Waits for the next connection. Its socket is nonblocking, without a further system call.
+fn accept_nonblocking(listener: &std::net::TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let (socket, peer) = retry_on_intr(|| acceptfrom_with(listener, flags))?;
+    Ok((socket.into(), peer.ok_or(Errno::NOTCONN)?.try_into()?))
 }
 
 /// Returns whether a warning is due, whose last one was logged at `warned`.
