@@ -1,6 +1,7 @@
 //! Use of a range by a node that has no replica of it: the node knows the leader, sends its commands to it
 //! (`remote_proposer.rs`), and asks it questions.
 
+use super::RangeSpec;
 use super::client::Client;
 use super::replica::{Phase, Replica, Shared};
 use crate::raft::wire::{self, Address, Refusal, kind};
@@ -197,8 +198,11 @@ impl Client {
     pub(super) fn begin_remote(&self) -> bool {
         let may_begin = self.remote.members.lock().is_some() && self.shared.log_format.may_write(REMOTE_FORMAT);
         if may_begin {
-            let store = self.spec.store;
-            tracing::info!(store, "this node has no replica of store {store}, and uses those of other nodes");
+            let RangeSpec { store, id } = self.spec;
+            tracing::info!(
+                store,
+                "this node has no replica of range {id} of store {store}, and uses those of other nodes"
+            );
             self.session.set_remote(true);
             self.remote.set_active(true);
         }
@@ -207,8 +211,8 @@ impl Client {
 
     /// Uses the replica on this node from now on.
     pub(super) fn end_remote(&self) {
-        let store = self.spec.store;
-        tracing::info!(store, "this node now has a replica of store {store} that is up to date, and uses it");
+        let RangeSpec { store, id } = self.spec;
+        tracing::info!(store, "this node now uses its own replica of range {id} of store {store}, which is up to date");
         self.session.set_remote(false);
         self.remote.set_active(false);
     }
