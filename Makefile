@@ -29,7 +29,7 @@ quick: toolchain
 	  cargo build --profile quick -p librocksdb-sys; }
 	cargo build --profile quick -p hermod --bin hermod
 
-test: verify ## checks the format, the lints and the docs, runs all tests, and simulates 30 clusters
+test: verify ## checks the format, the lints and the docs, runs all tests, and simulates 33 clusters
 
 # Most tests wait for nodes, not for a processor: so they run beside each other, and beside the lints, the docs and the
 # simulated clusters.
@@ -91,8 +91,8 @@ lab: tools ## injects faults into a cluster of real nodes; ARGS="run kill-leader
 	./target/release/hermod-lab $(or $(ARGS),$(if $(SEED),run courses --runs 1 --seed $(SEED),all))
 
 # With SEED alone, prints every event of one simulation. Without SEED, simulates 500 courses of events with recoveries
-# from a lost majority, then random faults, then clusters that become one, and then faults that are put into the code to
-# test the checks.
+# from a lost majority, then random faults, then clusters that become one, then clusters that spread their sessions, and
+# then faults that are put into the code to test the checks.
 sim: toolchain ## simulates clusters with random faults; SEED=n, SEEDS=n
 ifdef SEED
 	$(SIM) --seed $(SEED) $(if $(SEEDS),--seeds $(SEEDS),--aloud) $(ARGS)
@@ -100,6 +100,7 @@ else
 	$(SIM) --seeds $(or $(SEEDS),500) $(ARGS)
 	$(SIM) --seeds 200 --faults
 	$(SIM) --seeds 100 --halves
+	$(SIM) --seeds 500 --ranges
 	$(SIM) --seeds 5000 --plants
 endif
 

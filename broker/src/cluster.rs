@@ -3,7 +3,7 @@
 //! | question | files |
 //! | --- | --- |
 //! | Which nodes are there, and what do they know about each other? | `network`, `certificates`, `membership`, `facts`, `names`, `known_nodes`, `clock` |
-//! | Which nodes have the replicas of a store? | `control`, `landscape`, `balancer_settings`, `log_format`, `other_cluster`, `remote_sessions`, `spreading` |
+//! | Which nodes have the replicas of a store? | `control`, `landscape`, `balancer_settings`, `log_format`, `other_cluster` |
 //! | What do operators see and change? | `findings`, `status`, `alarms`, `access_files`, `shared_settings`, `shared_users`, `balancer_changes`, `history_events` |
 
 mod access_files;
@@ -25,10 +25,8 @@ mod names;
 mod network;
 mod no_room;
 mod other_cluster;
-mod remote_sessions;
 mod shared_settings;
 mod shared_users;
-mod spreading;
 mod status;
 
 pub(crate) use access_files::publish as publish_access_files;
@@ -48,10 +46,10 @@ pub(crate) use shared_settings::{AgreeError, SharedSettings};
 pub(crate) use shared_users::SharedUsers;
 pub(crate) use status::{Status, is_available, state_name};
 
+use crate::sessions::SESSIONS;
+
 /// Names of the stores: subscription routes, persistent sessions and retained messages.
 pub(crate) const STORES: [&str; 3] = ["dist", SESSIONS, "retain"];
-/// Name of the store of the persistent sessions.
-pub(crate) const SESSIONS: &str = "inbox";
 
 #[cfg(test)]
 mod cluster_test;

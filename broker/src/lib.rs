@@ -15,6 +15,8 @@ mod machine;
 #[cfg(feature = "node")]
 mod operators;
 mod records;
+#[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports its functions"))]
+mod sessions;
 #[cfg(feature = "node")]
 mod shard;
 #[cfg(test)]

@@ -35,6 +35,8 @@ mod range;
 mod reply;
 mod schema;
 mod seqs;
+#[cfg(feature = "sim")]
+pub mod sim;
 mod state;
 mod store;
 mod tail;

@@ -3,13 +3,14 @@
 use super::sockets::MqttSocket;
 use crate::boot::listener;
 use crate::boot::listener::{Acceptor, ConnectionRate};
-use crate::cluster::{Membership, SESSIONS, SharedUsers};
+use crate::cluster::{Membership, SharedUsers};
 use crate::delivery::arrival::ConnectionLimit;
 use crate::delivery::cleanup;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::delivery::store_events::StoreEvents;
 use crate::operators::readiness::Ready;
+use crate::sessions::SESSIONS;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
 use inbox_api::{DEFERRED_SECS, WillFate};

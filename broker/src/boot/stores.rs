@@ -2,17 +2,18 @@
 
 use super::data_dir::Unusable;
 use super::network::Network;
-use crate::cluster::{SESSIONS, STORES};
+use crate::cluster::STORES;
 use crate::delivery::routes::OwnRoutes;
 use crate::delivery::services::StoreQueues;
 use crate::delivery::store_events::StoreEvents;
 use crate::operators::gauges::CommitTimes;
+use crate::sessions::{self, SESSIONS};
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
 use base_kv_api::balance::Command;
 use base_kv_api::{NEWEST_LOG_FORMAT, RangeClient};
-use base_types::{Clock, NodeId};
+use base_types::Clock;
 use dist_worker::{DistCoproc, DistWorker};
-use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore, RANGES, RangeParts};
+use inbox_store::{Division, InboxConfig, InboxStore};
 use node_config::NodeConfig;
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::sync::Arc;
@@ -55,7 +56,7 @@ impl Stores {
         dist.listen(own_routes);
 
         let (events, event_queues) = StoreEvents::new();
-        let inbox = open_sessions(&host, me.node, &clock)?;
+        let inbox = sessions::open(&host, &InboxConfig::new(me.node), &clock)?;
         // A node without a cluster sets the listener in `Running::resume_sessions`.
         if network.cluster.is_some() {
             inbox.listen(events.clone());
@@ -87,21 +88,6 @@ impl Stores {
         let allowed = self.host.log_format().allow(NEWEST_LOG_FORMAT).await;
         allowed.map_err(|error| Unusable::stores(&config.data_dir, false, &error))
     }
-}
-
-/// Opens the replicas of the persistent sessions. A node learns from the numbers of the ranges whether its cluster has
-/// a single range for all sessions, or several ones. So it is prepared for both.
-fn open_sessions(host: &Host, me: NodeId, clock: &Arc<dyn Clock>) -> Result<Arc<InboxStore>, OpenError> {
-    let open = |id: u64, config: InboxConfig| -> Result<RangeParts, OpenError> {
-        let (spec, (coproc, handle)) = (RangeSpec { store: SESSIONS, id }, InboxCoproc::new(config));
-        let client = Arc::new(host.client(spec));
-        host.register(spec, Box::new(coproc))?;
-        Ok((client, handle))
-    };
-    let whole = open(RangeSpec::whole(SESSIONS).id, InboxConfig::new(me))?;
-    let spread = Division::Spread.ranges().map(|id| open(id, InboxConfig::new(me).shared_by(RANGES)));
-    let spread = spread.collect::<Result<Vec<_>, _>>()?;
-    Ok(InboxStore::undecided(whole, spread, clock))
 }
 
 fn kv_config(config: &NodeConfig) -> KvConfig {

@@ -1,9 +1,9 @@
 //! Settings of a store's balancers, which place the replicas of the store: the configuration file of this node, with
 //! the changes that operators have made since.
 
-use super::SESSIONS;
 use super::balancer_changes::BalancerChange;
 use super::shared_settings::Entries;
+use crate::sessions::SESSIONS;
 use base_kv_balance::{BalancerError, BalancerSpec, Controller, ProgramSpec, Registry, StoreSetup};
 use base_kv_program::Program;
 use inbox_store::Division;

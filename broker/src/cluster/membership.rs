@@ -6,11 +6,12 @@ use super::balancer_settings::BalancerSettings;
 use super::control::{Control, Surroundings};
 use super::facts::{self, About};
 use super::known_nodes::KnownNodesFile;
+use super::log_format;
 use super::names::{Described, Names};
 use super::network::{InCluster, JoinError};
 use super::status::Status;
-use super::{SESSIONS, log_format, remote_sessions, spreading};
 use crate::delivery::node::Node;
+use crate::sessions::{self, SESSIONS};
 use base_cluster::{Cluster, Problem};
 use base_kv::Host;
 use base_rpc::Rpc;
@@ -95,9 +96,8 @@ impl Membership {
             if control.store() == SESSIONS {
                 let (control, gossip) = (Arc::clone(control), gossip.clone());
                 let (host, inbox) = (Arc::clone(host), Arc::clone(inbox));
-                let moving = spreading::run(Arc::clone(&control), Arc::clone(&host), Arc::clone(&inbox), stop.clone());
-                tokio::spawn(moving);
-                tokio::spawn(remote_sessions::run(control, gossip, host, inbox, stop.clone()));
+                let following = async move { sessions::follow(|| control.landscape(), &gossip, &host, &inbox).await };
+                tokio::spawn(stop.clone().run_until_cancelled_owned(following));
             }
         }
         let status = Arc::new(Status {

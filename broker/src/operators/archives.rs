@@ -2,8 +2,8 @@
 //! data when other data has replaced it, after a recovery from a lost majority or after joining another cluster.
 
 use super::Nodes;
-use crate::cluster::SESSIONS;
 use crate::delivery::routes;
+use crate::sessions::SESSIONS;
 use base_kv_api::Visit;
 use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message};

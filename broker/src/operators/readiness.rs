@@ -1,10 +1,11 @@
 //! Reports whether a node serves clients, with the reasons if it does not. The HTTP pages `/ready` and `/health` show
 //! the result.
 
-use crate::cluster::{SESSIONS, STORES, Status};
+use crate::cluster::{STORES, Status};
 use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
 use crate::delivery::node::Node;
 use crate::machine::certificates::Certificates;
+use crate::sessions::SESSIONS;
 use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
 use inbox_store::RANGES;

@@ -2,7 +2,8 @@
 //! keep their majority. A node without a cluster is a cluster of one.
 
 use super::{Nodes, node_id};
-use crate::cluster::{Control, Finding, NoRoom, SESSIONS, STORES, is_available, state_name};
+use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
+use crate::sessions::SESSIONS;
 use axum::http::StatusCode;
 use base_kv_api::ReplicaId;
 use base_kv_api::balance::{Joined, Landscape, Liveness, NodeView};

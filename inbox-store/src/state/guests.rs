@@ -81,6 +81,8 @@ impl State {
                 waiting.push((inbox.id.clone(), inbox.version()));
             }
         }
+        #[cfg(feature = "sim")]
+        waiting.retain(|_| !crate::sim::has(crate::sim::Fault::LoseNotices));
         self.guests.0.insert(guest, Guest { waiting, ..Guest::default() });
     }
 

@@ -58,6 +58,10 @@ impl State {
 
     /// Stores that a message from another range is queued here, and forgets the earlier messages that are settled.
     pub(super) fn remember_source(&mut self, from: &Source, progress: Option<Progress>, space: &mut dyn KvSpace) {
+        #[cfg(feature = "sim")]
+        if crate::sim::has(crate::sim::Fault::ForgetSources) {
+            return;
+        }
         let id = (from.incarnation, from.kind);
         let seen = self.sources.entry(id).or_default();
         seen.settled = seen.settled.max(from.settled.min(from.number));

@@ -198,9 +198,7 @@ impl Copier<'_> {
         let (mut after, mut count) = (Vec::new(), 0);
         loop {
             let began = Instant::now();
-            let (single, place) = (Arc::clone(self.single), after);
-            let read = spawn_blocking(move || single.read_keys(&place)).await;
-            let (copied, last) = read.map_err(|_| InboxError::Unknown)?.map_err(unreadable)?;
+            let (copied, last) = self.read(move |single| single.read_keys(&after)).await?;
             count += copied.len() as u64;
             let Some(last) = last else { return self.send(copied).await };
             self.send(copied).await?;
@@ -212,6 +210,18 @@ impl Copier<'_> {
                 sleep(began.elapsed().min(REST_MAX)).await;
             }
         }
+    }
+
+    /// Reads from the disk of the single range, on another thread unless the configuration has none for reads.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&SessionRange) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, InboxError> {
+        let single = Arc::clone(self.single);
+        if single.shared().state.lock().config().readers == 0 {
+            return read(&single).map_err(unreadable);
+        }
+        spawn_blocking(move || read(&single)).await.map_err(|_| InboxError::Unknown)?.map_err(unreadable)
     }
 
     /// Stores about once a second which percentage is copied. This also shows that this node is still at work.
@@ -240,9 +250,7 @@ impl Copier<'_> {
         let mut keys: VecDeque<_> =
             changed.keys.into_iter().filter(|key| upto.is_none_or(|upto| key[..] <= *upto)).collect();
         while !keys.is_empty() {
-            let single = Arc::clone(self.single);
-            let read = spawn_blocking(move || single.read_changed(&mut keys).map(|read| (read, keys))).await;
-            let (read, left) = read.map_err(|_| InboxError::Unknown)?.map_err(unreadable)?;
+            let (read, left) = self.read(move |single| single.read_changed(&mut keys).map(|read| (read, keys))).await?;
             keys = left;
             copied.extend(read);
             if !keys.is_empty() {

@@ -54,10 +54,10 @@ pub struct History {
     pub slow: Vec<(Duration, Duration, String)>,
     /// Time from the last fault until the cluster was healthy, or the reason why it never was.
     pub healed: Result<Duration, String>,
-    /// Final content of each node's replica, by store.
-    pub replicas: BTreeMap<&'static str, Vec<Sum>>,
-    /// Raft groups of each store at the end of the simulation, as all nodes report them. There should be one.
-    pub lineages: BTreeMap<&'static str, BTreeSet<RangeId>>,
+    /// Final content of each node's replica, by store and number of the range.
+    pub replicas: BTreeMap<(&'static str, u64), Vec<Sum>>,
+    /// Raft groups of each range at the end of the simulation, as all nodes report them. There should be one.
+    pub lineages: BTreeMap<(&'static str, u64), BTreeSet<RangeId>>,
     /// Subscription routes at the end of the simulation: subscriber, topic, node, and whether the node routes the topic
     /// to the subscriber.
     pub routes: Vec<(String, String, usize, bool)>,

@@ -2,7 +2,7 @@
 //! for the stores. Time, network, disks and random choices are simulated and follow from a seed, so the same seed gives
 //! the same events, down to the last packet.
 //!
-//! [`run`] simulates one to five nodes that form a cluster. Clients publish, subscribe, take sessions over and move to
+//! [`run`] simulates one to seven nodes that form a cluster. Clients publish, subscribe, take sessions over and move to
 //! other nodes, while nodes crash, hang, lose unsynced writes or whole disks, are cut off, or get a wrong clock. A
 //! [`Kind`] is either some seconds of random faults, or a [`Course`](course::Course) of minutes in which the cluster
 //! may recover from a lost majority several times. Then the cluster must become healthy, and `invariants` checks the
@@ -20,6 +20,7 @@ mod devices;
 mod disk;
 mod ears;
 mod faults;
+mod growth;
 pub mod history;
 mod invariants;
 mod node;

@@ -32,6 +32,9 @@ struct Args {
     /// Lets two halves of the nodes each begin a cluster, and joins them during random faults.
     #[arg(long)]
     halves: bool,
+    /// Lets the cluster get more nodes and spread its sessions over eight ranges during random faults.
+    #[arg(long)]
+    ranges: bool,
     /// Prints this number of seeds in the end: those with the most Raft groups, and then with the most recoveries.
     #[arg(long, default_value_t = 0)]
     worst: usize,
@@ -51,9 +54,10 @@ struct Args {
 
 impl Args {
     fn kind(&self) -> Kind {
-        match (self.halves, self.faults) {
-            (true, _) => Kind::Halves,
-            (_, true) => Kind::Faults,
+        match (self.ranges, self.halves, self.faults) {
+            (true, ..) => Kind::Ranges,
+            (_, true, _) => Kind::Halves,
+            (.., true) => Kind::Faults,
             _ => Kind::Recovery,
         }
     }
@@ -169,12 +173,11 @@ fn tell(report: &Report, args: &Args) {
     );
     findings.iter().take(8).for_each(|finding| println!("  {finding}"));
     if !findings.is_empty() && args.seeds > 1 {
-        let kind = if args.halves {
-            " ARGS=--halves"
-        } else if args.faults {
-            " ARGS=--faults"
-        } else {
-            ""
+        let kind = match args.kind() {
+            Kind::Ranges => " ARGS=--ranges",
+            Kind::Halves => " ARGS=--halves",
+            Kind::Faults => " ARGS=--faults",
+            Kind::Recovery => "",
         };
         println!("  every event: make sim SEED={seed}{kind}");
     }

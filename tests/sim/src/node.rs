@@ -3,21 +3,23 @@
 
 use crate::clock::SimClock;
 use crate::ears::Ears;
+use crate::history::Sum;
 use crate::plant::Plant;
 use crate::policy::{Policy, meet};
 use crate::world::{Desk, World};
 use base_cluster::{Advertise, Cluster, ClusterOptions, Secret};
-use base_kv::{Host, KvConfig, Range, RangeSpec};
+use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
+use base_kv_api::balance::ReplicaView;
 use base_kv_api::recovery::Recovery;
-use base_kv_api::{KvError, RangeClient, Visit};
+use base_kv_api::{KvError, MutateError, RangeClient, Visit};
 use base_rpc::net::UdpSocket;
 use base_rpc::{Listen, Mesh, Rpc, RpcConfig, Security};
 use base_types::{Clock, Message, NodeRun, TenantId, TopicName};
 use dist_worker::api::Matches;
 use dist_worker::{DistCoproc, DistWorker};
-use hermod::sim::{Broker, Events, Parts};
+use hermod::sim::{Broker, Events, Parts, follow_sessions, open_sessions};
 use inbox_api::{InboxError, InsertOutcome, Origin};
-use inbox_store::{InboxConfig, InboxCoproc, InboxStore};
+use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore};
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use simulated_net::Outcome;
 use std::collections::BTreeMap;
@@ -27,9 +29,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) const STORES: [&str; 3] = ["dist", "inbox", "retain"];
+pub(crate) const STORES: [&str; 3] = ["dist", SESSIONS, "retain"];
+pub(crate) const SESSIONS: &str = "inbox";
 const PORT: u16 = 7000;
 /// Time for which a message waits until its node has confirmed that it knows all subscription routes, as in the broker.
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -44,7 +47,6 @@ pub(crate) struct Node {
     pub(crate) world: Rc<World>,
     pub(crate) host: Arc<Host>,
     pub(crate) cluster: Cluster,
-    pub(crate) ranges: Vec<Range>,
     pub(crate) dist: Arc<DistWorker>,
     pub(crate) inbox: Arc<InboxStore>,
     pub(crate) retain: Arc<RetainStore>,
@@ -81,12 +83,10 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
     let (coproc, routes) = DistCoproc::new(run);
     host.register(RangeSpec::whole(STORES[0]), Box::new(coproc))?;
     let dist = Arc::new(DistWorker::new(client(0), routes));
-    let (coproc, handle) = InboxCoproc::new(InboxConfig { readers: 0, ..InboxConfig::new(run.node) });
     let (events, listener) = Events::new();
     let ears = Ears::new(listener);
-    handle.listen(ears.clone());
-    host.register(RangeSpec::whole(STORES[1]), Box::new(coproc))?;
-    let inbox = InboxStore::start(client(1), handle, Arc::clone(&clock));
+    let inbox = sessions(&world, &host, run, &clock)?;
+    inbox.listen(ears.clone());
     let (coproc, figures) = RetainCoproc::new();
     host.register(RangeSpec::whole(STORES[2]), Box::new(coproc))?;
     let retain = Arc::new(RetainStore::new(client(2), figures, Arc::clone(&clock), RetainConfig::default()));
@@ -113,9 +113,16 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
     });
     for policy in policies.clone() {
         tokio::task::spawn_local(policy.clone().keep_surveying());
+        tokio::task::spawn_local(policy.clone().keep_publishing());
         tokio::task::spawn_local(policy.run());
     }
     tokio::task::spawn_local(meet(policies.to_vec()));
+    if world.growth.is_some() {
+        let (policy, inbox, start) = (policies[1].clone(), Arc::clone(&inbox), Instant::now());
+        tokio::task::spawn_local(async move {
+            follow_sessions(|| policy.landscape(start), &policy.cluster, &policy.host, &inbox).await;
+        });
+    }
     #[expect(clippy::disallowed_methods, reason = "a simulation is short, so the queue stays small")]
     let (desk, mut jobs): (Desk, _) = mpsc::unbounded_channel();
     let parts = Parts {
@@ -128,16 +135,39 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
     };
     let broker = Broker::start(parts, events)?;
     let mine = Rc::clone(&world);
-    let node = Node { index, run, world: mine, host, cluster, ranges, dist, inbox, retain, ears, broker };
+    let node = Node { index, run, world: mine, host, cluster, dist, inbox, retain, ears, broker };
     let node = Rc::new(node);
     tokio::task::spawn_local(Rc::clone(&node).observe());
     tokio::task::spawn_local(Rc::clone(&node).reap());
     world.trace(format_args!("node {} started as {run:?}", name(index)));
+    if world.growth.is_some() {
+        // As in the broker, a node accepts no clients until it knows where their sessions are.
+        node.inbox.ready().await;
+    }
     world.sit(index, desk);
     while let Some(job) = jobs.recv().await {
         tokio::task::spawn_local(job(Rc::clone(&node)));
     }
     Ok(())
+}
+
+/// Waits a moment for the answer of a leader. The error says why there is none.
+async fn answered(asked: impl Future<Output = Result<(), MutateError>>) -> Result<(), String> {
+    match timeout(Duration::from_millis(500), asked).await {
+        Ok(answer) => answer.map_err(|error| error.to_string()),
+        Err(_) => Err("no leader answers within 500 ms".to_owned()),
+    }
+}
+
+/// Opens the replicas of the persistent sessions. Only a cluster that grows is prepared for eight ranges.
+fn sessions(world: &World, host: &Host, run: NodeRun, clock: &Arc<dyn Clock>) -> Result<Arc<InboxStore>, OpenError> {
+    let config = InboxConfig { readers: 0, ..InboxConfig::new(run.node) };
+    if world.growth.is_some() {
+        return open_sessions(host, &config, clock);
+    }
+    let (spec, (coproc, handle)) = (RangeSpec::whole(SESSIONS), InboxCoproc::new(config));
+    host.register(spec, Box::new(coproc))?;
+    Ok(InboxStore::start(Arc::new(host.client(spec)), handle, Arc::clone(clock)))
 }
 
 impl Node {
@@ -156,12 +186,20 @@ impl Node {
         self.broker.publish(message, origin).await
     }
 
-    /// Returns the hash and the number of entries of this node's replica of a store, after the replica has applied
-    /// everything that was committed.
-    pub(crate) async fn checksum(&self, store: usize) -> Result<(u64, usize), String> {
-        self.ranges[store].linearize().await.map_err(|error| error.to_string())?;
+    /// Returns the hash and the number of entries of this node's replica of a range, after the replica has applied
+    /// everything that was committed. Returns `None` if other nodes store this part of the sessions.
+    pub(crate) async fn checksum(&self, spec: RangeSpec) -> Option<Sum> {
+        let range = self.host.client(spec);
+        if self.inbox.is_spread() && spec.store == SESSIONS && range.is_remote() {
+            return None;
+        }
+        Some(Self::sum(&range).await)
+    }
+
+    async fn sum(range: &Range) -> Sum {
+        range.linearize().await.map_err(|error| error.to_string())?;
         let (mut hash, mut count) = (DefaultHasher::new(), 0);
-        let read = self.ranges[store].read(&mut |keys| {
+        let read = range.read(&mut |keys| {
             keys.scan(b""..&[0xff; 32], &mut |key, value| {
                 hash.write_usize(key.len());
                 hash.write(key);
@@ -177,20 +215,36 @@ impl Node {
     /// Checks that every Raft group has all its voters and a leader that answers this node. The error names the
     /// problem.
     pub(crate) async fn is_well(&self, voters: usize) -> Result<(), String> {
-        for (range, store) in self.ranges.iter().zip(STORES) {
+        for store in STORES {
             let views = self.host.replicas(store);
-            let [view] = &views[..] else { return Err(format!("store {store}: {} replicas, not 1", views.len())) };
-            if let Some(fault) = &view.fault {
-                return Err(format!("store {store}: {fault}"));
+            for ReplicaView { range, fault, voters: present, .. } in &views {
+                if let Some(fault) = fault {
+                    return Err(format!("store {store}, range {range}: {fault}"));
+                }
+                if present.len() < voters {
+                    return Err(format!("store {store}, range {range}: only {} voters", present.len()));
+                }
             }
-            if view.voters.len() < voters {
-                return Err(format!("store {store}: only {} voters", view.voters.len()));
+            if store == SESSIONS && self.world.is_spread() {
+                self.reaches_all_sessions().await?;
+            } else if views.len() == 1 {
+                let range = self.host.client(RangeSpec::whole(store));
+                answered(range.linearize()).await.map_err(|why| format!("store {store}: {why}"))?;
+            } else {
+                return Err(format!("store {store}: {} replicas, not 1", views.len()));
             }
-            match timeout(Duration::from_millis(500), range.linearize()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => return Err(format!("store {store}: {error}")),
-                Err(_) => return Err(format!("store {store}: no leader answers within 500 ms")),
-            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this node uses the eight ranges of the sessions, and that the leader of each answers.
+    async fn reaches_all_sessions(&self) -> Result<(), String> {
+        if !self.inbox.is_spread() {
+            return Err("the sessions are not in eight ranges".to_owned());
+        }
+        for id in Division::Spread.ranges() {
+            let answer = answered(self.inbox.linearize_range(id)).await;
+            answer.map_err(|why| format!("store {SESSIONS}, range {id}: {why}"))?;
         }
         Ok(())
     }
@@ -240,15 +294,18 @@ impl Node {
                 _ = changes.changed() => {}
                 () = sleep(OBSERVE_EVERY) => {}
             }
+            if let Some(percent) = self.inbox.spreading_percent() {
+                self.world.saw_spreading(percent);
+            }
             for store in STORES {
                 for view in self.host.replicas(store) {
                     let now = (view.role, view.term, view.leader, view.config, view.fault.clone());
                     if before.get(&(store, view.replica)) != Some(&now) {
                         let (role, term, config) = (view.role, view.term, view.config);
                         let fault = view.fault.as_deref().unwrap_or_default();
-                        let node = self.run.node;
+                        let (id, node) = (view.range.id, self.run.node);
                         self.world.trace(format_args!(
-                            "store {store}, node {node}: {role:?}, term {term}, config {config} {fault}"
+                            "store {store}, range {id}, node {node}: {role:?}, term {term}, config {config} {fault}"
                         ));
                         before.insert((store, view.replica), now);
                     }

@@ -24,11 +24,16 @@ pub enum Plant {
     /// A leader that was suspended reports that its majority never stopped working, and so undoes a recovery that took
     /// place in the meantime.
     IgnoreSuspensions,
+    /// A new leader of a range of the sessions does not tell the nodes without a replica which of their clients have
+    /// queued messages.
+    LoseNotices,
+    /// A range of the sessions queues a message from another range again when its publisher repeats it.
+    InsertTwice,
 }
 
 impl Plant {
     /// All planted faults.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::AcknowledgeBeforeCommit,
         Self::SkipFsync,
         Self::ForgetVote,
@@ -36,6 +41,8 @@ impl Plant {
         Self::DropDup,
         Self::TrustOldCopies,
         Self::IgnoreSuspensions,
+        Self::LoseNotices,
+        Self::InsertTwice,
     ];
 
     /// Returns what must happen to the cluster so that the fault shows.
@@ -43,6 +50,7 @@ impl Plant {
     pub fn kind(self) -> Kind {
         match self {
             Self::TrustOldCopies | Self::IgnoreSuspensions => Kind::Recovery,
+            Self::LoseNotices | Self::InsertTwice => Kind::Ranges,
             _ => Kind::Faults,
         }
     }
@@ -77,6 +85,8 @@ impl Plant {
             Self::ForgetVote => base_kv::sim::plant(Fault::ForgetVotes),
             Self::TrustOldCopies => base_kv::sim::plant(Fault::TrustOldCopies),
             Self::IgnoreSuspensions => base_kv::sim::plant(Fault::IgnoreSuspensions),
+            Self::LoseNotices => inbox_store::sim::plant(inbox_store::sim::Fault::LoseNotices),
+            Self::InsertTwice => inbox_store::sim::plant(inbox_store::sim::Fault::ForgetSources),
             _ => {}
         }
     }

@@ -1,6 +1,7 @@
 //! Runs the balancers of a store (policies that place its replicas) and carries out their commands, as the broker does.
 
 use crate::course::Mode;
+use crate::node::SESSIONS;
 use crate::world::World;
 use base_cluster::{Cluster, Joined, MemberState};
 use base_kv::{ExecuteError, Host};
@@ -11,6 +12,7 @@ use base_kv_balance::{
     BalancerError, BalancerSpec, Controller, ProblemKind, Registry, StoreSetup, diagnose, other_history,
 };
 use base_types::NodeId;
+use inbox_store::Division;
 use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,6 +25,8 @@ const STEP: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// Seconds after which the replicas of a dead node are replaced. The value is small because a simulation is short.
 const REPLACE_DEAD_AFTER_SECS: u64 = 4;
+/// Interval at which a node shares the state of its replicas if only their log indexes change, as in the broker.
+const INDEXES_EVERY: Duration = Duration::from_secs(1);
 const MEET_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a node asks the members of Raft groups without a majority for their state.
 const SURVEY_EVERY: Duration = Duration::from_secs(1);
@@ -44,7 +48,7 @@ pub(crate) struct Policy {
     pub(crate) surveys: Rc<RefCell<Vec<(Survey, Instant)>>>,
 }
 
-fn controller(world: &World) -> Result<Controller, BalancerError> {
+fn controller(world: &World, store: &str) -> Result<Controller, BalancerError> {
     let course = world.course.as_ref();
     let after = course.map_or(REPLACE_DEAD_AFTER_SECS, |course| course.replace_dead_after_secs);
     let mut specs = vec![
@@ -60,7 +64,12 @@ fn controller(world: &World) -> Result<Controller, BalancerError> {
         });
         specs.push(BalancerSpec { name: "RecoveryBalancer".into(), options });
     }
-    Registry::standard().build(&specs, &StoreSetup { voters: world.voters(), ..StoreSetup::default() })
+    let mut setup = StoreSetup { voters: world.voters(), ..StoreSetup::default() };
+    if world.growth.is_some() && store == SESSIONS {
+        setup.parts = Division::Spread.ranges().collect();
+        specs.push(BalancerSpec::named("RangeSplitBalancer"));
+    }
+    Registry::standard().build(&specs, &setup)
 }
 
 /// Joins the two Raft groups that separate halves of the cluster created for the same store, as the broker does.
@@ -88,11 +97,10 @@ impl Policy {
 
     /// Runs the balancers until the node stops.
     pub(crate) async fn run(self) -> Result<(), BalancerError> {
-        let mut controller = controller(&self.world)?;
+        let mut controller = controller(&self.world, self.store)?;
         let start = Instant::now();
         let (mut members, mut facts, mut changes) = (self.cluster.members(), self.cluster.facts(), self.host.changes());
         let mut pause = Duration::ZERO;
-        let key = self.key();
         loop {
             tokio::select! {
                 _ = changes.changed() => {}
@@ -100,16 +108,25 @@ impl Policy {
                 _ = facts.changed() => {}
                 () = sleep(pause) => {}
             }
-            // The node shares only the number under which the simulation stores the state of the replicas. A real node
-            // shares the state itself.
+            pause = self.step(&mut controller, start).await;
+        }
+    }
+
+    /// Shares the state of this node's replicas by gossip, until the node stops. The node shares only the number under
+    /// which the simulation stores this state. A real node shares the state itself.
+    pub(crate) async fn keep_publishing(self) {
+        let (key, mut changes) = (self.key(), self.host.changes());
+        loop {
             let views = self.host.replicas(self.store);
-            let ticket = self.world.put_views(self.cluster.me(), self.store, views);
-            if let Some(ticket) = ticket
+            if let Some(ticket) = self.world.put_views(self.cluster.me(), self.store, views)
                 && let Err(error) = self.cluster.publish(&key, ticket.to_be_bytes().to_vec())
             {
                 self.world.trace(format_args!("can't share the state of the replicas by gossip: {error}"));
             }
-            pause = self.step(&mut controller, start).await;
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = sleep(INDEXES_EVERY) => {}
+            }
         }
     }
 
@@ -164,7 +181,8 @@ impl Policy {
         }
     }
 
-    fn landscape(&self, start: Instant) -> Landscape {
+    /// Returns the state of all nodes and replicas of the store, as this node knows it.
+    pub(crate) fn landscape(&self, start: Instant) -> Landscape {
         let key = self.key();
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let now = Instant::now();

@@ -4,15 +4,17 @@ use crate::chance::Chance;
 use crate::course::Course;
 use crate::devices::{ClientWithWill, Keeper, Publisher, Subscriber, WILLS, supervise};
 use crate::faults::Faults;
+use crate::growth::{Growth, Onset};
 use crate::history::History;
 use crate::invariants::{self, Finding};
-use crate::node::{self, STORES, name};
+use crate::node::{self, SESSIONS, STORES, name};
 use crate::plant::Plant;
 use crate::play::play;
 use crate::world::{Phase, World};
-use base_kv::AckPolicy;
+use base_kv::{AckPolicy, RangeSpec};
 use base_types::QoS;
 use hermod::sim::BOUND;
+use inbox_store::Division;
 use simulated_net::{Outcome, Sim};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -41,6 +43,8 @@ pub enum Kind {
     Faults,
     /// The same, while two halves of the nodes, which have each begun a cluster, become one.
     Halves,
+    /// The same, while the cluster gets more nodes and spreads its persistent sessions over eight ranges.
+    Ranges,
     /// A [`Course`] of some minutes in which the cluster may lose its majority and recover from that, several times.
     Recovery,
 }
@@ -140,14 +144,16 @@ fn run_here(plan: Plan) -> Report {
     plan.plant.into_iter().for_each(Plant::begin);
     let mut chance = Chance::new(plan.seed, "run");
     let course = (plan.kind == Kind::Recovery).then(|| Course::new(plan.seed));
+    let growth = (plan.kind == Kind::Ranges).then(|| Growth::new(plan.seed));
     let size = match (chance.one_in(5), plan.kind) {
         (_, Kind::Recovery) => course.as_ref().map_or(3, |course| course.nodes),
+        (_, Kind::Ranges) => growth.map_or(3, |growth| growth.nodes),
         (true, _) => 5,
         (false, Kind::Halves) => 4,
         (false, Kind::Faults) => 3,
     };
     let halves = (plan.kind == Kind::Halves).then(|| chance.one_in(2));
-    let world = match World::new(plan.seed, size, halves, course, plan.plant, plan.aloud) {
+    let world = match World::new(plan.seed, size, halves, course, growth, plan.plant, plan.aloud) {
         Ok(world) => world,
         Err(error) => return Report::broken(plan.seed, format!("can't create the directories of the nodes: {error}")),
     };
@@ -178,10 +184,7 @@ impl Report {
 
 fn drive(world: &Rc<World>, plan: Plan, chance: &mut Chance, count: &mut u64) -> Outcome {
     let mut sim = Sim::new(chance.next());
-    for index in 0..world.size {
-        let world = Rc::clone(world);
-        sim.start(name(index), move || node::run(Rc::clone(&world), index));
-    }
+    world.founders().for_each(|index| start(world, &mut sim, index));
     let mine = Rc::clone(world);
     sim.start("devices", move || devices(Rc::clone(&mine)));
 
@@ -217,10 +220,43 @@ fn drive(world: &Rc<World>, plan: Plan, chance: &mut Chance, count: &mut u64) ->
     look(world, &mut sim)
 }
 
+fn start(world: &Rc<World>, sim: &mut Sim, index: usize) {
+    let world = Rc::clone(world);
+    sim.start(name(index), move || node::run(Rc::clone(&world), index));
+}
+
+/// Starts the nodes that join the cluster, and lets it work until its faults must begin.
+fn grow(world: &Rc<World>, sim: &mut Sim, growth: Growth) -> Outcome {
+    world.trace(format_args!("== the cluster grows: {growth:?}"));
+    (growth.founders..growth.nodes).for_each(|index| start(world, sim, index));
+    let (copied, delay) = match growth.onset {
+        Onset::Joining(delay) => (None, delay),
+        Onset::Copying(delay) => (Some(0), delay),
+        Onset::Frozen => (Some(99), Duration::ZERO),
+    };
+    let deadline = world.now() + JOINS;
+    while world.copied() < copied {
+        if world.now() > deadline {
+            return Err("the sessions don't move to eight ranges, although nothing fails".into());
+        }
+        step(world, sim)?;
+    }
+    let begin = world.now() + delay;
+    while world.now() < begin {
+        step(world, sim)?;
+    }
+    Ok(())
+}
+
 /// Lets faults happen at random for some seconds.
 fn storm(world: &Rc<World>, sim: &mut Sim, chance: &mut Chance, count: &mut u64) -> Outcome {
+    let mut calm = Duration::from_millis(500);
+    if let Some(growth) = world.growth {
+        grow(world, sim, growth)?;
+        calm = Duration::ZERO;
+    }
     let ends = world.now() + Duration::from_millis(chance.within(STORM.0..STORM.1));
-    let mut faults = Faults::new(world, world.now() + Duration::from_millis(500));
+    let mut faults = Faults::new(world, world.now() + calm);
     if world.halves.is_some() {
         meet(world, sim, chance, &mut faults)?;
     }
@@ -316,7 +352,7 @@ where
     T: 'static,
 {
     let mut all = Vec::new();
-    for index in 0..world.size {
+    for index in world.started() {
         let answer = Rc::new(RefCell::new(None));
         let (mine, ask) = (Rc::clone(&answer), ask.clone());
         let asked = world.put_on(index, move |node| async move {
@@ -361,6 +397,12 @@ async fn devices(world: Rc<World>) -> Outcome {
         let subscriber = Subscriber::new(&world, name, qos, topics, other).ok_or("invalid client name")?;
         tokio::task::spawn_local(supervise(Rc::clone(&world), subscriber, patience * 2));
     }
+    for (name, qos) in
+        [("s4", QoS::AtLeastOnce), ("s5", QoS::ExactlyOnce)].into_iter().filter(|_| world.growth.is_some())
+    {
+        let subscriber = Subscriber::steady(&world, name, qos, topics(&[1, 2])).ok_or("invalid client name")?;
+        tokio::task::spawn_local(supervise(Rc::clone(&world), subscriber, Subscriber::FOR_EVER));
+    }
     for number in [1, 2] {
         // One client uses the first client id. Two clients compete for the second.
         for hand in 0..number {
@@ -383,26 +425,10 @@ async fn devices(world: Rc<World>) -> Outcome {
 
 /// Records the final state of the replicas and routes for the invariants.
 fn look(world: &Rc<World>, sim: &mut Sim) -> Outcome {
-    for (index, store) in STORES.into_iter().enumerate() {
-        let mut sums = Vec::new();
-        // The stores still clean up, so replicas may differ for a moment. Only a lasting difference counts.
-        for _ in 0..20 {
-            sums = match ask_all(world, sim, move |node| async move { Ok(node.checksum(index).await) })? {
-                Ok(sums) => sums,
-                Err(why) => vec![Err(why)],
-            };
-            if sums.iter().all(|sum| sum.is_ok() && *sum == sums[0]) {
-                break;
-            }
-            (0..100).try_for_each(|_| step(world, sim))?;
-        }
-        world.trace(format_args!("store {store}: checksum and number of keys of each replica: {sums:?}"));
-        world.history.borrow_mut().replicas.insert(store, sums);
-        let ranges = ask_all(world, sim, move |node| async move {
-            Ok(node.host.replicas(store).into_iter().map(|view| view.range).collect::<Vec<_>>())
-        })?;
-        let ranges = ranges.unwrap_or_default().into_iter().flatten().collect();
-        world.history.borrow_mut().lineages.insert(store, ranges);
+    let parts = Division::Spread.ranges().filter(|_| world.is_spread()).map(|id| RangeSpec { store: SESSIONS, id });
+    let is_used = |spec: &RangeSpec| spec.store != SESSIONS || !world.is_spread();
+    for spec in STORES.map(RangeSpec::whole).into_iter().filter(is_used).chain(parts) {
+        look_at_replicas(world, sim, spec)?;
     }
     let wanted: Vec<_> = {
         let history = world.history.borrow();
@@ -423,5 +449,28 @@ fn look(world: &Rc<World>, sim: &mut Sim) -> Outcome {
             world.history.borrow_mut().routes.push((asked.0.clone(), asked.1.clone(), node, leads));
         }
     }
+    Ok(())
+}
+
+/// Records the checksums of the replicas of a range, and the Raft groups to which they belong.
+fn look_at_replicas(world: &Rc<World>, sim: &mut Sim, spec: RangeSpec) -> Outcome {
+    let RangeSpec { store, id } = spec;
+    let mut sums = Vec::new();
+    // The stores still clean up, so replicas may differ for a moment. Only a lasting difference counts.
+    for _ in 0..20 {
+        sums = match ask_all(world, sim, move |node| async move { Ok(node.checksum(spec).await) })? {
+            Ok(sums) => sums.into_iter().flatten().collect(),
+            Err(why) => vec![Err(why)],
+        };
+        if sums.iter().all(|sum| sum.is_ok() && *sum == sums[0]) {
+            break;
+        }
+        (0..100).try_for_each(|_| step(world, sim))?;
+    }
+    world.trace(format_args!("store {store}, range {id}: checksum and number of keys of each replica: {sums:?}"));
+    world.history.borrow_mut().replicas.insert((store, id), sums);
+    let replicas = ask_all(world, sim, move |node| async move { Ok(node.host.replicas(store)) })?;
+    let groups = replicas.unwrap_or_default().into_iter().flatten().map(|view| view.range);
+    world.history.borrow_mut().lineages.insert((store, id), groups.filter(|group| group.id == id).collect());
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use crate::course::Course;
 use crate::disk::NodeDisk;
+use crate::growth::Growth;
 use crate::history::History;
 use crate::node::{Node, name};
 use crate::plant::Plant;
@@ -52,6 +53,10 @@ pub(crate) struct World {
     pub(crate) halves: Option<bool>,
     /// Course of events that the simulation plays, if it does not inject faults at random.
     pub(crate) course: Option<Course>,
+    /// Set if the cluster gets more nodes, and spreads its sessions over eight ranges.
+    pub(crate) growth: Option<Growth>,
+    /// Highest percentage of the sessions that any node has reported as copied to eight ranges.
+    copied: Cell<Option<u64>>,
     met: Cell<bool>,
     pub(crate) plant: Option<Plant>,
     pub(crate) disks: Vec<NodeDisk>,
@@ -104,6 +109,7 @@ impl World {
         size: usize,
         halves: Option<bool>,
         course: Option<Course>,
+        growth: Option<Growth>,
         plant: Option<Plant>,
         aloud: bool,
     ) -> std::io::Result<Rc<Self>> {
@@ -114,6 +120,8 @@ impl World {
             size,
             halves,
             course,
+            growth,
+            copied: Cell::new(None),
             met: Cell::new(false),
             plant,
             disks: (0..size).map(|place| NodeDisk::new(place, lies)).collect::<Result<_, _>>()?,
@@ -137,8 +145,33 @@ impl World {
         match self.halves {
             Some(_) if !self.met.get() && of < middle => 0..middle,
             Some(_) if !self.met.get() => middle..self.size,
-            _ => 0..self.size,
+            _ => self.founders(),
         }
+    }
+
+    /// Returns the nodes that form the cluster.
+    pub(crate) fn founders(&self) -> Range<usize> {
+        0..self.growth.map_or(self.size, |growth| growth.founders)
+    }
+
+    /// Returns the nodes that have been started.
+    pub(crate) fn started(&self) -> Range<usize> {
+        if self.phase() == Phase::Forming { self.founders() } else { 0..self.size }
+    }
+
+    /// Returns whether a healthy cluster has its sessions in eight ranges by now.
+    pub(crate) fn is_spread(&self) -> bool {
+        self.growth.is_some_and(|growth| growth.begins_spread() || self.phase() != Phase::Forming)
+    }
+
+    /// Records which percentage of the sessions a node reports as copied to eight ranges.
+    pub(crate) fn saw_spreading(&self, percent: u64) {
+        self.copied.set(self.copied.get().max(Some(percent)));
+    }
+
+    /// Returns which percentage of the sessions is copied to eight ranges; `None` until their move has begun.
+    pub(crate) fn copied(&self) -> Option<u64> {
+        self.copied.get()
     }
 
     /// Makes all nodes known to each node that starts from now on.

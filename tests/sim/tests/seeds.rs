@@ -1,5 +1,5 @@
 //! Simulates clusters with random faults, each from another seed. `make test` runs the tests whose names begin with
-//! `clusters`, which simulate 30 clusters. `make sim` simulates many more.
+//! `clusters`, which simulate 33 clusters. `make sim` simulates many more.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
 use hermod_sim::course::Course;
@@ -70,6 +70,14 @@ fn short_recoveries() -> impl Iterator<Item = u64> {
 #[test]
 fn clusters_that_become_one_under_faults_lose_nothing() {
     let found = simulate(1..=5, Plan { kind: Kind::Halves, ..PLAIN }, findings);
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+#[test]
+fn clusters_that_spread_their_sessions_under_faults_lose_nothing() {
+    // The faults begin while nodes join, while the sessions are copied, and while the single range is frozen.
+    let onsets = [1, 2, 4].into_iter();
+    let found = simulate(onsets, Plan { kind: Kind::Ranges, ..PLAIN }, findings);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 

@@ -34,12 +34,18 @@ pub(crate) struct Subscriber {
     /// Number of the session in which the client subscribed. It tells successive sessions of the client apart. A new
     /// session has no subscriptions.
     life: Cell<u64>,
+    /// Whether the client keeps its connection as long as it can, and its node reads the queue only after a notice of
+    /// new messages. A lost notice then shows as a lost message.
+    is_steady: bool,
 }
 
 /// Maximum number of messages that the client fetches at once from the queue of its session.
 const WINDOW: usize = 8;
 
 impl Subscriber {
+    /// Time that is longer than any simulation.
+    pub(crate) const FOR_EVER: Duration = Duration::from_secs(3600);
+
     pub(crate) fn new(
         world: &Rc<World>,
         name: &str,
@@ -59,7 +65,14 @@ impl Subscriber {
             held: RefCell::default(),
             subscribed: RefCell::default(),
             life: Cell::new(0),
+            is_steady: false,
         }))
+    }
+
+    /// Returns a client that keeps its connection as long as it can.
+    pub(crate) fn steady(world: &Rc<World>, name: &str, qos: QoS, topics: Vec<String>) -> Option<Rc<Self>> {
+        let restless = Rc::into_inner(Self::new(world, name, qos, topics, None)?)?;
+        Some(Rc::new(Self { is_steady: true, ..restless }))
     }
 
     fn route(&self, topic: &str, version: SessionVersion) -> Option<Route> {
@@ -181,7 +194,7 @@ impl Subscriber {
             }
         }
         let life = match self.world.phase() {
-            Phase::Drain => Duration::from_secs(3600),
+            phase if phase == Phase::Drain || self.is_steady => Self::FOR_EVER,
             _ => Duration::from_millis(self.chance.borrow_mut().within(300..4_000)),
         };
         let quits = Instant::now() + life;
@@ -199,7 +212,7 @@ impl Subscriber {
             let Some(last) = entries.last() else {
                 tokio::select! {
                     () = signal.queued.notified() => {}
-                    () = sleep(Duration::from_millis(200)) => {}
+                    () = sleep(Duration::from_millis(200)), if !self.is_steady => {}
                     () = sleep_until(quits) => {}
                 }
                 continue;

@@ -42,7 +42,7 @@ type Check = fn(&History) -> Vec<String>;
 const ALWAYS: [(&str, Check); 5] = [
     ("one leader per term", one_leader_per_term::check),
     ("replicas are equal", replicas_equal::check),
-    ("one Raft group per store", exactly_one_lineage::check),
+    ("one Raft group per range", exactly_one_lineage::check),
     ("recoveries report their losses", losses_are_reported::check),
     ("the cluster recovers", liveness::check),
 ];

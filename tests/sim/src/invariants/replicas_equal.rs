@@ -5,6 +5,8 @@ use crate::history::History;
 pub(crate) fn check(history: &History) -> Vec<String> {
     let differ = history.replicas.iter().filter(|(_, sums)| !sums.iter().all(|sum| sum.is_ok() && *sum == sums[0]));
     differ
-        .map(|(store, sums)| format!("replicas of store {store} differ (checksum, number of keys): {sums:?}"))
+        .map(|((store, id), sums)| {
+            format!("replicas of store {store}, range {id} differ (checksum, number of keys): {sums:?}")
+        })
         .collect()
 }

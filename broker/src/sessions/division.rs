@@ -2,17 +2,14 @@
 //! replica of their sessions, if the balancers give it none.
 
 use super::SESSIONS;
-use super::control::Control;
 use base_cluster::Cluster;
 use base_kv::{Host, RangeMembers, RangeSpec};
 use base_kv_api::balance::{Landscape, NodeView, ReplicaView, Role};
 use base_kv_api::{RangeClient, RangeId};
 use base_kv_balance::leader_elsewhere;
 use inbox_store::{Division, InboxStore};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 /// Time after which this node looks again where the replicas are, even if gossip reports no change.
@@ -20,18 +17,12 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Tells the store of the persistent sessions (`inbox`) how the sessions are divided into ranges. Tells the key-value
 /// store (`host`) which other nodes have the replicas of a range, as long as this node has none and gets none.
-/// `control` is the one of the sessions. Ends when `stop` is cancelled.
-pub(super) async fn run(
-    control: Arc<Control>,
-    cluster: Cluster,
-    host: Arc<Host>,
-    inbox: Arc<InboxStore>,
-    stop: CancellationToken,
-) {
+/// Never returns.
+pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster, host: &Host, inbox: &InboxStore) {
     let (mut members, mut facts) = (cluster.members(), cluster.facts());
     let mut replicas = host.changes();
     loop {
-        let landscape = control.landscape();
+        let landscape = landscape();
         let moves = moves(&landscape);
         if moves {
             inbox.expect_spreading();
@@ -60,7 +51,6 @@ pub(super) async fn run(
             }
         }
         tokio::select! {
-            () = stop.cancelled() => return,
             _ = members.changed() => {}
             _ = facts.changed() => {}
             _ = replicas.changed() => {}

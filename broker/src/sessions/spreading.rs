@@ -3,15 +3,12 @@
 //! this for the whole cluster.
 
 use super::SESSIONS;
-use super::control::Control;
-use super::remote_sessions::moves;
+use super::division::moves;
 use base_kv::Host;
 use base_kv_api::balance::{Landscape, Role};
 use inbox_store::{Division, InboxStore};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 /// Interval at which this node checks whether it has to move the sessions. If another node fails while it moves them,
@@ -24,16 +21,8 @@ const STABLE: Duration = Duration::from_secs(5);
 /// Pause after a failed attempt.
 const TRY_AGAIN: Duration = Duration::from_secs(5);
 
-/// Moves the sessions if the cluster has new ranges for them, until `stop` is cancelled. `control` is the one of the
-/// sessions.
-pub(super) async fn run(control: Arc<Control>, host: Arc<Host>, inbox: Arc<InboxStore>, stop: CancellationToken) {
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = keep_moving(&control, &host, &inbox) => {}
-    }
-}
-
-async fn keep_moving(control: &Control, host: &Host, inbox: &InboxStore) {
+/// Moves the sessions if the cluster has new ranges for them. Never returns.
+pub(super) async fn keep_moving(landscape: impl Fn() -> Landscape, host: &Host, inbox: &InboxStore) {
     // `has_begun` means that this node has prepared the new ranges, and has not begun to copy yet.
     let (mut ready_since, mut has_begun) = (None, false);
     loop {
@@ -44,7 +33,7 @@ async fn keep_moving(control: &Control, host: &Host, inbox: &InboxStore) {
             ready_since = None;
             continue;
         }
-        let landscape = control.landscape();
+        let landscape = landscape();
         if !moves(&landscape) {
             continue;
         }
