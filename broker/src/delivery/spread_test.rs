@@ -38,6 +38,24 @@ async fn a_range_without_a_leader_stops_only_its_own_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shared_subscription_gets_a_repeated_message_with_qos_2_once() {
+    let cluster = Cluster::start_spread(2).await;
+    for range in 0..3 {
+        let mut member = cluster.connect(0, persistent(Version::V5, client_in(&cluster, range, "member"))).await;
+        member.subscribe("$share/group/t", QoS::ExactlyOnce).await;
+    }
+    let id = client_in(&cluster, 5, "publisher");
+    for (node, dup) in [(0, false), (0, true), (1, true)] {
+        let mut publisher = cluster.connect(node, persistent(Version::V5, id)).await;
+        let answer = publisher.publish(Publish { dup, ..publish("t", "once", QoS::ExactlyOnce, 7) }).await;
+        assert!(matches!(answer, Some(Packet::PubRec(_))), "{answer:?}");
+    }
+    let inbox = &cluster.members[0].node.inbox;
+    inbox.linearize().await.unwrap();
+    assert_eq!(inbox.stored_messages(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_with_qos_2_reaches_sessions_in_all_ranges_once_although_its_publisher_changes_over() {
     let cluster = Cluster::start_spread(2).await;
     let mut subscribers = Vec::new();
