@@ -80,7 +80,7 @@ pub(super) fn refused(error: MutateError) -> InboxError {
         MutateError::Unknown => InboxError::Unknown,
         MutateError::Stopped { cause } => {
             // The replica may have applied the change before it stopped.
-            tracing::error!(%cause, "the replica of persistent sessions on this node stopped, because its storage failed: {cause}");
+            tracing::error!(%cause, "a replica of persistent sessions on this node has stopped, so a change has no outcome: {cause}");
             InboxError::Unknown
         }
         full @ MutateError::NoSpace { .. } => InboxError::NoSpace { cause: full.to_string() },
