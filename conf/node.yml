@@ -442,8 +442,9 @@ stateStoreConfig:
       #     spreadVotersOver: rack        spreads the voters over the values of this label (clusterConfig.labels)
       #   RangeLeaderBalancer *  distributes the Raft leaders of all stores over the nodes
       #   RangeSplitBalancer     only for inboxStoreConfig: spreads the sessions over eight ranges, so that each node
-      #                          stores only a part of them
-      #     fromNodes: 4                  smallest number of nodes with which it does so, 1 to 1000
+      #                          stores only a part of them. They never return to a single range
+      #     fromNodes: 4                  smallest number of nodes with which it does so, 1 to 1000; unset: one more
+      #                                   than votersPerRange, but never with a single voter
       #   RecoveryBalancer       recovers from a lost majority; may lose acknowledged messages, see docs/recovery.md
       #     mode: lossy                   or safe: acts only if no acknowledged message can be missing
       #     timeoutMillis: 10000          overrides recoveryTimeoutMillis above

@@ -33,18 +33,19 @@ pub struct RangeSplit {
 /// Time for which there must be enough nodes before the data of an existing range is divided.
 const STABLE: Duration = Duration::from_secs(10);
 
+/// Number of voters that a single range needs before its data is divided.
+const VOTERS: usize = 3;
+/// Number of nodes that no cluster reaches.
+const NEVER: usize = usize::MAX;
+
 /// Options of [`RangeSplit`]. Options of BifroMQ's balancer with the same name are ignored.
-#[derive(Clone, Copy, Debug, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RangeSplitOptions {
-    /// Number of nodes, 1 to 1000, from which on a store is spread.
-    pub from_nodes: usize,
-}
-
-impl Default for RangeSplitOptions {
-    fn default() -> Self {
-        Self { from_nodes: 4 }
-    }
+    /// Number of nodes, 1 to 1000, from which on a store is spread. `None`: as soon as there are more nodes than voters
+    /// of a range. Then a store with fewer than three voters is never spread, because its learners would lose their
+    /// copies.
+    pub from_nodes: Option<usize>,
 }
 
 impl BalancerKind for RangeSplit {
@@ -52,10 +53,13 @@ impl BalancerKind for RangeSplit {
     type Options = RangeSplitOptions;
 
     fn build(options: Self::Options, setup: &StoreSetup) -> Result<Box<dyn Balancer>, String> {
-        if !(1..=1000).contains(&options.from_nodes) {
-            return Err("fromNodes must be from 1 to 1000".into());
-        }
-        Ok(Box::new(Self::new(setup.parts.clone(), options.from_nodes)))
+        let from_nodes = match (options.from_nodes, setup.voters as usize) {
+            (Some(from_nodes @ 1..=1000), _) => from_nodes,
+            (Some(_), _) => return Err("fromNodes must be from 1 to 1000".into()),
+            (None, ..VOTERS) => NEVER,
+            (None, voters) => voters + 1,
+        };
+        Ok(Box::new(Self::new(setup.parts.clone(), from_nodes)))
     }
 }
 
@@ -70,7 +74,7 @@ impl RangeSplit {
     /// Decides whether the data of the single range `single`, which this node leads, is divided.
     fn divide(&mut self, now: Duration, landscape: &Landscape, single: &ReplicaView) -> Decision {
         let nodes = landscape.nodes.values().filter(|node| takes(node)).count();
-        let has_voters = single.voters.len() >= 3 && !single.changing;
+        let has_voters = single.voters.len() >= VOTERS && !single.changing;
         if nodes < self.from_nodes || !has_voters {
             self.enough_since = None;
             let least = self.from_nodes;
@@ -99,6 +103,10 @@ impl Balancer for RangeSplit {
         }
         if replicas(landscape).any(|(_, _, replica)| self.parts.contains(&replica.range.id)) {
             self.why = format!("the store has {} ranges", self.parts.len());
+            return Decision::Idle;
+        }
+        if self.from_nodes == NEVER {
+            self.why = format!("a store with fewer than {VOTERS} voters keeps a single range, unless fromNodes is set");
             return Decision::Idle;
         }
         if replicas(landscape).next().is_some() {

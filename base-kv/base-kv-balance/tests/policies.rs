@@ -224,6 +224,19 @@ fn a_new_store_is_spread_over_several_ranges_if_enough_nodes_share_it() {
 }
 
 #[test]
+fn without_options_a_store_is_spread_when_it_has_more_nodes_than_voters() {
+    let spreads = |voters: u32, count: u64| {
+        let setup = StoreSetup { voters, parts: (8..16).collect(), ..StoreSetup::default() };
+        let mut balancer = RangeSplit::build(Default::default(), &setup).unwrap();
+        balancer.balance(seconds(0), &nodes(count));
+        !is_quiet(&balancer.balance(MINUTE, &nodes(count)))
+    };
+    assert!(!spreads(3, 3) && spreads(3, 4));
+    assert!(!spreads(5, 5) && spreads(5, 6));
+    assert!(!spreads(1, 9), "each session would have a single copy");
+}
+
+#[test]
 fn no_range_is_added_to_a_store_that_has_some_of_several() {
     let parts: BTreeSet<u64> = (8..16).collect();
     let mut spread = with_range(nodes(4), leads(9), &[3], &[]);

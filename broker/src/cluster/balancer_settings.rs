@@ -78,14 +78,14 @@ impl BalancerSettings {
             .filter(|listed| listed.is_enabled && listed.program.is_none())
             .map(|listed| BalancerSpec { name: listed.name, options: Value::Object(listed.options) })
             .collect();
-        let mut controller = Registry::installed().build(&specs, &self.setup())?;
-        for spec in self.config.programs().into_iter().filter(|spec| self.is_enabled(&spec.name, true)) {
-            controller.add(Box::new(Program::start(self.store, spec, Arc::clone(&self.program_answered))));
-        }
         let counting = specs.iter().find(|spec| spec.name == REPLICA_CNT);
         let voters = counting.and_then(|spec| u32::try_from(spec.options.get(VOTERS)?.as_u64()?).ok());
         // An even number of voters tolerates no more failures than the odd number below it, so the odd number is used.
-        let voters = voters.map_or(self.config.voters_per_range, |voters| voters - u32::from(voters.is_multiple_of(2)));
+        let voters = voters.map_or(self.config.voters_per_range, |voters| voters.saturating_sub(1) | 1);
+        let mut controller = Registry::installed().build(&specs, &StoreSetup { voters, ..self.setup() })?;
+        for spec in self.config.programs().into_iter().filter(|spec| self.is_enabled(&spec.name, true)) {
+            controller.add(Box::new(Program::start(self.store, spec, Arc::clone(&self.program_answered))));
+        }
         self.voters.store(voters, Ordering::Relaxed);
         Ok(controller)
     }
