@@ -29,7 +29,7 @@ pub use net::Net;
 pub use returning::{Returning, returning};
 pub use sandbox::{Sandbox, Scratch};
 pub use scenario::{Plan, Run, SCENARIOS, Scenario, ScenarioRunner, scenario};
-pub use spread::{Spread, spread};
+pub use spread::{Queueing, Spread, spread};
 pub use table::{print_header, print_row};
 pub use throughput::{Flow, Throughput, throughput};
 pub use wills::{LeaderFate, Wills, wills};

@@ -85,7 +85,6 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
 
 /// Each of four nodes has the sessions in some of eight ranges, and serves the clients of all.
 #[test]
-#[ignore = "on a busy machine, some publishers get no acknowledgement for a minute, and the reason is unknown"]
 fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let setup = ClusterSetup { voters: 3, spreads_sessions: true, ..ClusterSetup::of(4)? };

@@ -4,8 +4,8 @@
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use hermod_tests::lab::{
-    Flow, Growth, LeaderFate, Net, Plan, Run, SCENARIOS, Sandbox, Scenario, ScenarioRunner, grow, print_header,
-    print_row, returning, scenario, spread, throughput, wills,
+    Flow, Growth, LeaderFate, Net, Plan, Queueing, Run, SCENARIOS, Sandbox, Scenario, ScenarioRunner, grow,
+    print_header, print_row, returning, scenario, spread, throughput, wills,
 };
 use hermod_tests::{hermod, raise_file_limit};
 use std::io;
@@ -73,12 +73,15 @@ enum Command {
         /// Sizes of the clusters. With four or more nodes, the sessions are spread over eight ranges.
         #[arg(long, value_delimiter = ',', default_values_t = [3, 6, 9], value_name = "NUMBERS")]
         nodes: Vec<usize>,
-        /// Number of messages. Each is queued for one of 1,000 disconnected sessions.
-        #[arg(long, default_value_t = 10_000)]
+        /// Number of messages. Each is queued for one of 10,000 disconnected sessions.
+        #[arg(long, default_value_t = 500_000)]
         messages: usize,
+        /// Number of unacknowledged messages of each of the 90 publishers.
+        #[arg(long, default_value_t = 100)]
+        window: usize,
     },
-    /// Measures how long a cluster of three nodes needs to move its sessions to eight ranges when a fourth node joins,
-    /// and how long clients wait in the meantime.
+    /// Measures how long the sessions of a cluster of three nodes need to move when two nodes join and one leaves, and
+    /// how long clients wait in the meantime.
     Grow {
         /// Program under test. Default: $HERMOD, or else the program of the latest build.
         #[arg(long)]
@@ -146,7 +149,9 @@ fn main() -> ExitCode {
             return end(measure_wills(hermod, clients, retain, leader));
         }
         Command::Returning { hermod, clients } => return end(restart_under_wills(hermod, clients)),
-        Command::Spread { hermod, nodes, messages } => return end(measure_spread(hermod, &nodes, messages)),
+        Command::Spread { hermod, nodes, messages, window } => {
+            return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window }));
+        }
         Command::Grow { hermod, messages } => return end(measure_growth(hermod, messages)),
         Command::List => {
             for Scenario { name, what, .. } in SCENARIOS {
@@ -212,13 +217,13 @@ fn measure(hermod: Option<PathBuf>, time: Duration, rate: u64) -> io::Result<()>
     Ok(())
 }
 
-fn measure_spread(hermod: Option<PathBuf>, sizes: &[usize], messages: usize) -> io::Result<ExitCode> {
+fn measure_spread(hermod: Option<PathBuf>, sizes: &[usize], queueing: Queueing) -> io::Result<ExitCode> {
     let program = program(hermod.as_ref())?;
     let mut first = None;
     let mut is_even = true;
     for &nodes in sizes {
         let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
-        let found = spread(&program, directory.path(), nodes, messages)?;
+        let found = spread(&program, directory.path(), nodes, queueing)?;
         let share = found.stored.iter().sum::<u64>() as f64 / nodes as f64;
         let differs = |stored: &u64| (*stored as f64 - share).abs() / share.max(1.0);
         let most = found.stored.iter().map(differs).fold(0.0, f64::max);
@@ -240,13 +245,14 @@ fn measure_spread(hermod: Option<PathBuf>, sizes: &[usize], messages: usize) -> 
 
 fn measure_growth(hermod: Option<PathBuf>, messages: usize) -> io::Result<ExitCode> {
     let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
-    let Growth { moved, waits, stored } = grow(&program(hermod.as_ref())?, directory.path(), messages)?;
-    let [before, during] = waits.map(|waits| [0.5, 0.99, 1.0].map(|part| waits.quantile(part).as_secs_f64() * 1e3));
-    println!("{messages} messages of 1 KiB moved to eight ranges within {:.0} s", moved.as_secs_f64());
-    println!("stored messages on each node: {stored:?}");
-    for (when, [p50, p99, longest]) in [("before", before), ("meanwhile", during)] {
-        println!("PUBACK for a stored message {when}: p50 {p50:.1} ms, p99 {p99:.1} ms, longest {longest:.0} ms");
-    }
+    grow(&program(hermod.as_ref())?, directory.path(), messages, |Growth { change, took, waits, stored }| {
+        let [p50, p99, longest] = [0.5, 0.99, 1.0].map(|part| waits.quantile(part).as_secs_f64() * 1e3);
+        println!(
+            "{change}: {:.0} s; PUBACK for a stored message: p50 {p50:.1} ms, p99 {p99:.1} ms, longest {longest:.0} ms; \
+             stored messages on each node: {stored:?}",
+            took.as_secs_f64()
+        );
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -30,6 +30,8 @@ pub struct ClusterSetup {
     pub few_store_sessions: bool,
     /// Whether the persistent sessions are spread over eight ranges, of which each node has only some.
     pub spreads_sessions: bool,
+    /// Whether the persistent sessions move to eight ranges when the cluster has four nodes.
+    pub moves_sessions: bool,
     /// Additional arguments for `hermod start`.
     pub arguments: Vec<String>,
 }
@@ -57,6 +59,7 @@ impl ClusterSetup {
             replace_after: None,
             few_store_sessions: false,
             spreads_sessions: false,
+            moves_sessions: false,
             arguments: Vec::new(),
         }
     }
@@ -441,8 +444,9 @@ impl<'a> Cluster<'a> {
                 seeds.join(",")
             ));
         }
-        let ClusterSetup { replace_after, few_store_sessions, spreads_sessions, .. } = self.setup;
-        if replace_after.is_some() || self.recovery.is_some() || few_store_sessions || spreads_sessions {
+        let ClusterSetup { replace_after, few_store_sessions, spreads_sessions, moves_sessions, .. } = self.setup;
+        let has_options = replace_after.is_some() || self.recovery.is_some() || few_store_sessions;
+        if has_options || spreads_sessions || moves_sessions {
             let replace = replace_after
                 .map_or(String::new(), |after| format!("replaceDeadAfterSec: {after}, replaceLeftAfterSec: {after}"));
             let recovery = self.recovery.as_ref();
@@ -451,7 +455,11 @@ impl<'a> Cluster<'a> {
             for store in ["distWorkerConfig", "inboxStoreConfig", "retainStoreConfig"] {
                 let has_sessions = store == "inboxStoreConfig";
                 let learners = if few_store_sessions && has_sessions { "learnersPerRange: 0, " } else { "" };
-                let split = if spreads_sessions && has_sessions { "RangeSplitBalancer: {fromNodes: 2}, " } else { "" };
+                let split = match (spreads_sessions, moves_sessions) {
+                    (true, _) if has_sessions => "RangeSplitBalancer: {fromNodes: 2}, ",
+                    (_, true) if has_sessions => "RangeSplitBalancer: {}, ",
+                    _ => "",
+                };
                 yaml.push_str(&format!(
                     "  {store}:\n    balanceConfig:\n      balancers: {{{split}ReplicaCntBalancer: \
                      {{{learners}{replace}}}, RangeLeaderBalancer: {{}}{recovery}}}\n"

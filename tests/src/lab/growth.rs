@@ -1,9 +1,10 @@
-//! Measures how long a cluster needs to move its sessions from one range to eight when a fourth node joins, and how
-//! long clients wait in the meantime.
+//! Measures how long the sessions of a cluster need to move when nodes join and leave, and how long clients wait in the
+//! meantime.
 
+use super::Range;
 use super::cluster::{Cluster, ClusterSetup};
 use super::net::Net;
-use super::spread::{publish, sleep, stored};
+use super::spread::{Queueing, publish, sleep, stored};
 use crate::Histogram;
 use crate::load::store_meanwhile;
 use std::io;
@@ -11,55 +12,64 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Figures of a cluster whose sessions have moved.
+/// Figures of one change of the cluster.
 #[derive(Debug)]
 pub struct Growth {
-    /// Time from the start of the fourth node until all ranges served.
-    pub moved: Duration,
-    /// Times from PUBLISH to PUBACK for messages to a stored session: before the fourth node started, and until all
-    /// ranges served.
-    pub waits: [Histogram; 2],
-    /// Number of queued messages of which each node has a copy.
+    /// Description of the change.
+    pub change: &'static str,
+    /// Time until all sessions were in their new places.
+    pub took: Duration,
+    /// Times from PUBLISH to PUBACK for messages to a stored session in the meantime.
+    pub waits: Histogram,
+    /// Number of queued messages of which each node has a copy afterwards.
     pub stored: Vec<u64>,
 }
 
-/// Size of each queued message.
-const PAYLOAD: usize = 1024;
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Time for which the clients are measured before the fourth node starts.
+/// Time for which the clients are measured while nothing changes.
 const QUIET: Duration = Duration::from_secs(10);
-/// Time limit for the move.
+/// Time limit for each change.
 const MOVED: Duration = Duration::from_secs(1800);
 
-/// Queues messages of 1 KiB in a cluster of three nodes, and lets a fourth one join. All nodes use loopback addresses.
+/// Queues messages of 1 KiB in a cluster of three nodes. Then a fourth node joins, a fifth one joins, and the fifth one
+/// is drained. Calls `report` after each change. All nodes use loopback addresses.
 ///
 /// # Errors
 /// A node does not start, or the sessions don't move in time.
-pub fn grow(program: &Path, directory: &Path, messages: usize) -> io::Result<Growth> {
-    let net = Net::loopback(4);
-    let setup = ClusterSetup::plain(program.to_owned(), 3);
+pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl FnMut(Growth)) -> io::Result<()> {
+    let net = Net::loopback(5);
+    let setup = ClusterSetup { moves_sessions: true, ..ClusterSetup::plain(program.to_owned(), 3) };
     let mut cluster = Cluster::start(&net, setup, directory, PATIENCE)?;
     sleep(&cluster)?;
-    publish(&cluster, messages, PAYLOAD)?;
-    let (code, said) = cluster.run(0, &["balancer", "enable", "RangeSplitBalancer", "--store", "inbox"])?;
-    if code != Some(0) {
-        return Err(io::Error::other(format!("the balancer can't be enabled: {said}")));
-    }
-    let address = cluster.mqtt(0);
-    let before = store_meanwhile(address, &mut || {
-        thread::sleep(QUIET);
-        Ok(())
-    })?;
+    publish(&cluster, Queueing { messages, payload: 1024, window: 10 })?;
+    let status = |cluster: &Cluster<'_>| Ok::<_, io::Error>(cluster.run(0, &["status"])?.1);
+
     let start = Instant::now();
+    report(measure(&cluster, "nothing changes", || Ok(start.elapsed() >= QUIET))?);
     cluster.launch(3)?;
-    let during = store_meanwhile(address, &mut || {
-        while !cluster.run(0, &["status"])?.1.contains("inbox: 8 of 8 ranges serve") {
+    let serve = || Ok(status(&cluster)?.contains("inbox: 8 of 8 ranges serve"));
+    report(measure(&cluster, "a fourth node joins", serve)?);
+    cluster.launch(4)?;
+    report(measure(&cluster, "a fifth node joins", || Ok(cluster.shares_sessions()))?);
+    let (code, said) = cluster.run(0, &["drain", &net.address(4).to_string()])?;
+    if code != Some(0) {
+        return Err(io::Error::other(format!("the fifth node can't be drained: {said}")));
+    }
+    report(measure(&cluster, "the fifth node is drained", || Ok(!cluster.ranges(4)?.iter().any(Range::is_part)))?);
+    Ok(())
+}
+
+/// Measures how long a client waits for its acknowledgements until a change of the cluster is done.
+fn measure(cluster: &Cluster<'_>, change: &'static str, is_done: impl Fn() -> io::Result<bool>) -> io::Result<Growth> {
+    let start = Instant::now();
+    let waits = store_meanwhile(cluster.mqtt(0), &mut || {
+        while !is_done()? {
             if start.elapsed() > MOVED {
-                return Err(io::Error::other(format!("the sessions have not moved within {MOVED:?}")));
+                return Err(io::Error::other(format!("{change}: the sessions have not moved within {MOVED:?}")));
             }
-            thread::sleep(Duration::from_millis(500));
+            thread::sleep(Duration::from_secs(1));
         }
         Ok(())
     })?;
-    Ok(Growth { moved: start.elapsed(), waits: [before, during], stored: stored(&cluster, 4)? })
+    Ok(Growth { change, took: start.elapsed(), waits, stored: stored(cluster)? })
 }

@@ -42,6 +42,8 @@ pub struct Scenario {
     pub few_store_sessions: bool,
     /// Whether the persistent sessions are spread over eight ranges.
     pub spreads_sessions: bool,
+    /// Whether the persistent sessions move to eight ranges during the scenario.
+    pub moves_sessions: bool,
     /// Number of runs, unless the command line gives another.
     pub runs: u64,
     /// Limits for the measured times. In addition, there must be no violation.

@@ -20,14 +20,22 @@ pub struct Spread {
     pub stored: Vec<u64>,
 }
 
+/// Messages for disconnected sessions.
+#[derive(Clone, Copy, Debug)]
+pub struct Queueing {
+    /// Number of messages, each for one session.
+    pub messages: usize,
+    /// Size of each payload in bytes.
+    pub payload: usize,
+    /// Number of unacknowledged messages of each publisher.
+    pub window: usize,
+}
+
 /// Number of disconnected sessions.
-const SESSIONS: usize = 1_000;
+const SESSIONS: usize = 10_000;
 /// Number of sessions that connect at the same time.
-const AT_ONCE: usize = 50;
-const PUBLISHERS: usize = 30;
-/// Number of unacknowledged messages of each publisher.
-const WINDOW: usize = 10;
-const PAYLOAD: usize = 256;
+const AT_ONCE: usize = 200;
+const PUBLISHERS: usize = 90;
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Time limit for the replicas to move to their nodes. They move one after the other.
 const BALANCED: Duration = Duration::from_secs(300);
@@ -37,30 +45,32 @@ const BALANCED: Duration = Duration::from_secs(300);
 ///
 /// # Errors
 /// A node does not start, or closes a connection.
-pub fn spread(program: &Path, directory: &Path, nodes: usize, messages: usize) -> io::Result<Spread> {
+pub fn spread(program: &Path, directory: &Path, nodes: usize, queueing: Queueing) -> io::Result<Spread> {
+    let messages = queueing.messages;
     let net = Net::loopback(nodes);
     let setup =
         ClusterSetup { voters: 3, spreads_sessions: nodes > 3, ..ClusterSetup::plain(program.to_owned(), nodes) };
     let cluster = Cluster::start(&net, setup, directory, PATIENCE)?;
     wait_until("each node has its share of the sessions", BALANCED, || Ok(cluster.shares_sessions()))?;
     sleep(&cluster)?;
-    let (time, used) = publish(&cluster, messages, PAYLOAD)?;
+    let (time, used) = publish(&cluster, queueing)?;
     Ok(Spread {
         rate: messages as f64 / time.as_secs_f64(),
         cpu: used / (messages * nodes) as f64 * 1e6,
-        stored: stored(&cluster, nodes)?,
+        stored: stored(&cluster)?,
     })
 }
 
 /// Returns the number of queued messages of which each node has a copy.
-pub(super) fn stored(cluster: &Cluster<'_>, nodes: usize) -> io::Result<Vec<u64>> {
+pub(super) fn stored(cluster: &Cluster<'_>) -> io::Result<Vec<u64>> {
     let stored = |node| Ok(sample(&cluster.get(node, "/metrics")?.1, "hermod_stored_queued_messages") as u64);
-    (0..nodes).map(stored).collect()
+    (0..cluster.net().hosts()).filter(|node| cluster.runs(*node)).map(stored).collect()
 }
 
 /// Publishes messages to the disconnected sessions as fast as the cluster acknowledges them. Returns the time for that,
 /// and the processor time of all nodes in seconds.
-pub(super) fn publish(cluster: &Cluster<'_>, messages: usize, payload: usize) -> io::Result<(Duration, f64)> {
+pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(Duration, f64)> {
+    let Queueing { messages, payload, window } = queueing;
     let mut publishers = Swarm::new(true)?;
     for index in 0..PUBLISHERS {
         let client_id = format!("publisher-{index}");
@@ -79,7 +89,7 @@ pub(super) fn publish(cluster: &Cluster<'_>, messages: usize, payload: usize) ->
     let (mut sent, mut acked, mut open, mut last) = (0, 0, vec![0; PUBLISHERS], start);
     while acked < messages {
         for (publisher, open) in open.iter_mut().enumerate() {
-            while *open < WINDOW && sent < messages {
+            while *open < window && sent < messages {
                 let (packet_id, topic) = (publishers.packet_id(publisher), format!("to/{}", sent % SESSIONS));
                 let (topic, payload) = (topic.as_bytes(), &payload[..]);
                 let publish = wire::Publish { dup: false, qos: 1, retain: false, packet_id, topic, payload };

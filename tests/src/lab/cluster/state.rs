@@ -75,14 +75,23 @@ impl Cluster<'_> {
         self.ranges(node).is_ok_and(|ranges| ranges.iter().any(|range| range.store == "inbox"))
     }
 
+    /// Returns whether the cluster has eight ranges for the persistent sessions, or must have them.
+    fn is_spread(&self) -> bool {
+        let has_part = |node| self.ranges(node).is_ok_and(|ranges| ranges.iter().any(Range::is_part));
+        self.setup.spreads_sessions
+            || self.setup.moves_sessions && (0..self.nodes.len()).filter(|node| self.runs(*node)).any(has_part)
+    }
+
     /// Returns whether the replicas of the persistent sessions are spread evenly over the nodes. With several ranges,
     /// the numbers of replicas differ by one at most.
     #[must_use]
     pub fn shares_sessions(&self) -> bool {
-        let count = |node| Some(self.ranges(node).ok()?.iter().filter(|range| range.store == "inbox").count());
-        let counts: Option<Vec<usize>> = (0..self.nodes.len()).map(count).collect();
+        let is_spread = self.is_spread();
+        let has_sessions = |range: &&Range| range.store == "inbox" && range.is_part() == is_spread;
+        let count = |node| Some(self.ranges(node).ok()?.iter().filter(has_sessions).count());
+        let counts: Option<Vec<usize>> = (0..self.nodes.len()).filter(|node| self.runs(*node)).map(count).collect();
         let Some(counts) = counts else { return false };
-        let ranges = if self.setup.spreads_sessions { SPREAD } else { 1 };
+        let ranges = if is_spread { SPREAD } else { 1 };
         let (least, most) = (counts.iter().min(), counts.iter().max());
         counts.iter().sum::<usize>() == ranges * self.setup.voters && most <= least.map(|least| least + 1).as_ref()
     }
@@ -118,7 +127,7 @@ impl Cluster<'_> {
     pub fn ailment(&self) -> Option<String> {
         let running: Vec<usize> = (0..self.nodes.len()).filter(|node| self.runs(*node)).collect();
         let voters = self.setup.voters.min(running.len());
-        let mut leaders = [0; STORES.len()];
+        let (mut leaders, is_spread) = ([0; STORES.len()], self.is_spread());
         for &node in &running {
             let name = node + 1;
             match self.look(node, "/ready") {
@@ -129,11 +138,13 @@ impl Cluster<'_> {
             let Ok(ranges) = self.ranges(node) else { return Some(format!("node {name} returns no metrics")) };
             for (store, leaders) in STORES.iter().zip(&mut leaders) {
                 let mut of_store = ranges.iter().filter(|range| range.store == *store).peekable();
-                let is_guest = self.setup.few_store_sessions || self.setup.spreads_sessions;
+                let is_guest = self.setup.few_store_sessions || is_spread;
                 if of_store.peek().is_none() && !(*store == "inbox" && is_guest) {
                     return Some(format!("node {name} has no replica of store {store}"));
                 }
-                *leaders += of_store.filter(|range| range.led).count();
+                // The single range stays when its sessions have moved.
+                let is_used = |range: &Range| !is_spread || *store != "inbox" || range.is_part();
+                *leaders += of_store.filter(|range| range.led && is_used(range)).count();
             }
             match self.look(node, "/cluster") {
                 Ok((200, body)) => {
@@ -145,7 +156,7 @@ impl Cluster<'_> {
             }
         }
         for (store, leaders) in STORES.iter().zip(leaders) {
-            let ranges = if self.setup.spreads_sessions && *store == "inbox" { SPREAD } else { 1 };
+            let ranges = if is_spread && *store == "inbox" { SPREAD } else { 1 };
             if leaders != ranges {
                 return Some(format!("store {store} has {leaders} leaders, not {ranges}"));
             }
@@ -154,6 +165,14 @@ impl Cluster<'_> {
             .into_iter()
             .find(|node| !accepts_clients(self.mqtt(*node)))
             .map(|node| format!("node {} accepts no MQTT client", node + 1))
+    }
+}
+
+impl Range {
+    /// Returns whether this is one of the eight ranges of the persistent sessions.
+    #[must_use]
+    pub fn is_part(&self) -> bool {
+        !self.id.starts_with("0@")
     }
 }
 

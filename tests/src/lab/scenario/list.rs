@@ -29,6 +29,7 @@ const fn scenario_of(
         voters: None,
         few_store_sessions: false,
         spreads_sessions: false,
+        moves_sessions: false,
         runs,
         bars,
         replace_after,
@@ -130,6 +131,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         nodes: (3, 4),
         voters: Some(3),
+        moves_sessions: true,
         ..scenario_of(
             "move-to-eight-ranges",
             10,
@@ -141,6 +143,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         nodes: (3, 4),
         voters: Some(3),
+        moves_sessions: true,
         ..scenario_of(
             "kill-during-move",
             10,
@@ -315,6 +318,20 @@ pub const SCENARIOS: &[Scenario] = &[
             bars(0, 1_000, 30_000),
             "two nodes are upgraded from an older release and return to it; then all nodes are upgraded, one after another",
             restart::upgrade,
+        )
+    },
+    Scenario {
+        nodes: (5, 5),
+        least: 4,
+        voters: Some(3),
+        upgrades: true,
+        moves_sessions: true,
+        ..scenario_of(
+            "upgrade-and-spread",
+            3,
+            bars(0, 1_000, 30_000),
+            "five nodes are upgraded from an older release, one after another; then the sessions move to eight ranges",
+            moves::after_upgrade,
         )
     },
     scenario_of(

@@ -1,6 +1,8 @@
 //! Scenarios in which the sessions of an existing cluster move from a single range to eight ones.
 
 use super::ScenarioRun;
+use super::restart::restart;
+use crate::lab::Range;
 use crate::lab::load::ClientStates;
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,16 +14,12 @@ const STEP: Duration = Duration::from_secs(300);
 /// set, the node that moves the sessions is killed once.
 pub(super) fn to_eight_ranges(stage: &mut ScenarioRun<'_, '_>, with_kill: bool) -> io::Result<()> {
     stage.load(ClientStates::default())?;
-    let (code, said) = stage.run_at(0, &["balancer", "enable", "RangeSplitBalancer", "--store", "inbox"])?;
-    if code != Some(0) {
-        return Err(io::Error::other(format!("the balancer can't be enabled: {said}")));
-    }
     let fresh = stage.cluster.len();
     stage.cluster.launch(fresh)?;
     stage.quiet()?;
     if with_kill {
         until_status(stage, fresh, "spreading sessions: ")?;
-        let is_single = |range: &crate::lab::Range| range.store == "inbox" && range.led && range.id.starts_with("0@");
+        let is_single = |range: &Range| range.store == "inbox" && range.led && !range.is_part();
         let leads = |node: &usize| stage.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(is_single));
         if let Some(victim) = (0..fresh).find(leads) {
             stage.fault();
@@ -31,8 +29,31 @@ pub(super) fn to_eight_ranges(stage: &mut ScenarioRun<'_, '_>, with_kill: bool) 
             stage.cluster.launch(victim)?;
         }
     }
+    arrive(stage, fresh)
+}
+
+/// Upgrades all nodes from an older release, one after another, and waits until the sessions have moved.
+pub(super) fn after_upgrade(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
+    stage.load(ClientStates { hasty: false, ..ClientStates::default() })?;
+    stage.quiet()?;
+    stage.cluster.change_program(stage.plan.program.clone());
+    for node in 0..stage.cluster.len() {
+        let has_parts = |node| stage.cluster.ranges(node).is_ok_and(|ranges| ranges.iter().any(Range::is_part));
+        if (0..stage.cluster.len()).any(has_parts) {
+            return Err(io::Error::other(format!(
+                "the sessions move although node {} has the older release",
+                node + 1
+            )));
+        }
+        restart(stage, node, |_| Ok(()))?;
+    }
+    arrive(stage, 0)
+}
+
+/// Waits until a node reports that the sessions are in eight ranges, and ends the run.
+fn arrive(stage: &mut ScenarioRun<'_, '_>, node: usize) -> io::Result<()> {
     let began = Instant::now();
-    until_status(stage, fresh, "inbox: 8 of 8 ranges serve")?;
+    until_status(stage, node, "inbox: 8 of 8 ranges serve")?;
     stage.note(format!("the sessions arrived {:.1} s later", began.elapsed().as_secs_f64()));
     stage.until_served()?;
     stage.play(2.0)?;

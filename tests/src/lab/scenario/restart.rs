@@ -21,7 +21,7 @@ pub(super) fn rolling(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
 }
 
 /// Stops a node with SIGTERM, calls `meanwhile`, starts the node again, and waits until the cluster is healthy.
-fn restart(
+pub(super) fn restart(
     stage: &mut ScenarioRun<'_, '_>,
     node: usize,
     meanwhile: impl FnOnce(&mut ScenarioRun<'_, '_>) -> io::Result<()>,

@@ -123,6 +123,7 @@ impl<'a> ScenarioRunner<'a> {
             replace_after: scenario.replace_after,
             few_store_sessions: scenario.few_store_sessions,
             spreads_sessions,
+            moves_sessions: scenario.moves_sessions,
             arguments: timing.into_iter().chain(settings).chain(self.plan.arguments.clone()).collect(),
         };
         let mut cluster = Cluster::prepare(self.net, setup, directory)?;
@@ -142,6 +143,7 @@ impl<'a> ScenarioRunner<'a> {
             replace_after: Some(course.replace_dead_after_secs),
             few_store_sessions: false,
             spreads_sessions: self.plan.spreads_sessions,
+            moves_sessions: false,
             arguments: policy.into_iter().flatten().chain(self.plan.arguments.clone()).collect(),
         };
         let mut cluster = Cluster::prepare(self.net, setup, directory)?;
