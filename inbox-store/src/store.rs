@@ -137,6 +137,12 @@ impl InboxStore {
         self.place.division()
     }
 
+    /// Waits until this node knows how the sessions of the cluster are divided into ranges.
+    pub async fn until_divided(&self) {
+        // Waiting can't fail, because the sender exists as long as `self`.
+        let _ = self.place.divisions().wait_for(Option::is_some).await;
+    }
+
     /// Returns whether the sessions are spread over several ranges, as far as this node knows. Cheap.
     pub fn is_spread(&self) -> bool {
         self.spread_now().is_some()
@@ -604,10 +610,12 @@ impl InboxStore {
         loop {
             let mut divisions = self.place.divisions();
             divisions.mark_unchanged();
-            join_all(self.ranges().all().iter().map(|range| range.linearize()))
-                .await
-                .into_iter()
-                .collect::<Result<(), _>>()?;
+            let all = join_all(self.ranges().all().iter().map(|range| range.linearize()));
+            tokio::select! {
+                known = all => known.into_iter().collect::<Result<(), _>>()?,
+                // The ranges of the earlier division may not exist, so that they never answer.
+                _ = divisions.changed() => continue,
+            }
             // The sessions may be in new ranges, and this node is about to learn it.
             let has_moved = match self.whole.only().filter(|_| self.crossing.is_some() && !self.is_spread()) {
                 Some(single) => single.has_given().await.map_err(|_| MutateError::NoLeader)?,

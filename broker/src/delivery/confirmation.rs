@@ -215,6 +215,8 @@ async fn request(
     routes: Arc<dyn RangeClient>,
     inboxes: Arc<InboxStore>,
 ) -> Option<Confirmed> {
+    // A node that has just started may not know yet whether there is a single range.
+    inboxes.until_divided().await;
     let is_spread = inboxes.is_spread();
     let histories = || Histories { routes: routes.history(), sessions: inboxes.histories() };
     let before = histories();
