@@ -72,7 +72,7 @@ fn insert(n: u16, version: SessionVersion, receivers: &[InboxReceiver]) -> Inser
     let (inbox, packet_id) = (client("publisher"), PacketId::new(n + 1).unwrap());
     let message = message(n, if n.is_multiple_of(3) { QoS::AtLeastOnce } else { QoS::ExactlyOnce });
     let origin = match message.qos {
-        QoS::ExactlyOnce => Origin::Inbound { inbox, version, packet_id, has_other_receivers: false },
+        QoS::ExactlyOnce => Origin::Inbound { inbox, version, packet_id, has_other_receivers: false, members: None },
         _ => Origin::None,
     };
     Insert { tenant: TenantId::default(), message: Arc::new(message), receivers: receivers.to_vec(), origin }

@@ -13,7 +13,7 @@ pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert
 pub(crate) use self::insert::{
     CommandOrigin, InboundOrigin, InsertCommand, Receiver, SPAN_FORMAT, Span, client_tag, insert, insert_from,
 };
-pub(crate) use self::spread::{KnownSource, Source, assign, forget, number};
+pub(crate) use self::spread::{KnownSource, NumberCommand, Source, assign, forget, number};
 
 use self::attach::read_attach;
 use self::copy::{read_copy, read_insert_during, read_step};
@@ -165,12 +165,7 @@ pub(crate) enum Command {
         max: u64,
     },
     /// Stores the packet id of a QoS 2 message with receivers in several ranges, and assigns a number to the message.
-    Number {
-        version: SessionVersion,
-        packet_id: PacketId,
-        /// Hash of the message, see [`InboundOrigin::content`].
-        content: u32,
-    },
+    Number(NumberCommand),
     /// Chooses the receiver of a message that an ended session has left, unless another one than `gone` was chosen
     /// before.
     Assign {
@@ -453,10 +448,7 @@ impl Command {
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },
             SWEEP => Self::Sweep { incarnation: r.varint()?, max: r.varint()? },
-            NUMBER => {
-                let (version, packet_id, content) = read_number(&mut r)?;
-                Self::Number { version, packet_id, content }
-            }
+            NUMBER => Self::Number(read_number(&mut r)?),
             ASSIGN => {
                 let (incarnation, seq, gone, receiver) = read_assign(&mut r)?;
                 Self::Assign { incarnation, seq, gone, receiver }

@@ -2,7 +2,7 @@
 //! of the reply.
 
 use crate::command::{read_list, read_packet_id};
-use crate::schema::assigned::{put_receiver, read_receiver};
+use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes};
@@ -96,13 +96,28 @@ pub(crate) fn detached_runs(count: u64, next: Option<u64>) -> Bytes {
     out.into()
 }
 
-/// Encodes the number of a QoS 2 message with receivers in several ranges, and the number below which all messages of
-/// its publisher are settled. `None` if the message is queued for all receivers already.
-pub(crate) fn numbered(number: Option<(u64, u64)>) -> Bytes {
+/// Byte before [`Numbered::first_members`].
+const IS_REPETITION: u8 = 1;
+
+/// Number of a QoS 2 message with receivers in several ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Numbered {
+    pub(crate) number: u64,
+    /// Number below which all messages of the same publisher are settled.
+    pub(crate) settled: u64,
+    /// If the message is a repetition: the sessions that shared subscriptions chose when it came first.
+    pub(crate) first_members: Option<Vec<InboxReceiver>>,
+}
+
+/// Encodes the number of a QoS 2 message. `None` if the message is queued for all receivers already.
+pub(crate) fn numbered(numbered: Option<&Numbered>) -> Bytes {
     let mut out = vec![OK];
-    if let Some((number, settled)) = number {
-        put_varint(&mut out, number);
-        put_varint(&mut out, settled);
+    let Some(Numbered { number, settled, first_members }) = numbered else { return out.into() };
+    put_varint(&mut out, *number);
+    put_varint(&mut out, *settled);
+    if let Some(members) = first_members {
+        out.put_u8(IS_REPETITION);
+        put_receivers(&mut out, members);
     }
     out.into()
 }
@@ -215,13 +230,18 @@ pub(crate) fn read_detached_runs(reply: Bytes) -> Result<(u64, Option<u64>), Inb
 }
 
 /// Decodes the reply that [`numbered`] has encoded.
-pub(crate) fn read_numbered(reply: Bytes) -> Result<Option<(u64, u64)>, InboxError> {
+pub(crate) fn read_numbered(reply: Bytes) -> Result<Option<Numbered>, InboxError> {
     let mut r = open(reply)?;
-    if r.is_empty() {
-        return Ok(None);
-    }
-    let mut number = || r.varint().map_err(unreadable);
-    Ok(Some((number()?, number()?)))
+    let mut read = || {
+        if r.is_empty() {
+            return Ok(None);
+        }
+        let (number, settled) = (r.varint()?, r.varint()?);
+        let is_repetition = !r.is_empty() && r.u8()? == IS_REPETITION;
+        let first_members = is_repetition.then(|| read_receivers(&mut r)).transpose()?;
+        Ok(Some(Numbered { number, settled, first_members }))
+    };
+    read().map_err(unreadable)
 }
 
 pub(crate) fn read_assigned(reply: Bytes) -> Result<Assigned, InboxError> {

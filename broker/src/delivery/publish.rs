@@ -164,8 +164,8 @@ impl Node {
             courier.to_nodes(tenant, message, &mut receivers.nodes);
         }
         let mut origin = publication.origin;
-        if let Origin::Inbound { has_other_receivers: known, .. } = &mut origin {
-            *known = has_other_receivers;
+        if let Origin::Inbound { has_other_receivers: known, members, .. } = &mut origin {
+            (*known, *members) = (has_other_receivers, receivers.members.take());
         }
         let queued = self.queue(tenant, message, &receivers.inboxes, origin);
         Ok(Publishing { receivers: count, has_other_receivers, retained, queued })

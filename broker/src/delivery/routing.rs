@@ -14,7 +14,7 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
 use dist_worker::api::{InboxMatch, Matches};
-use inbox_api::InboxReceiver;
+use inbox_api::{ChosenMembers, InboxReceiver};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -36,9 +36,14 @@ impl DeliveryPath {
     }
 }
 
-/// Persistent session as a receiver: its client id, and its incarnation number, which changes when the session is
-/// created anew.
-type Inbox = (ClientId, u64);
+/// Persistent session as a receiver.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Inbox {
+    /// Number of the session, which changes when the session is created anew. It comes first, because receivers are
+    /// sorted, and numbers compare faster than client ids.
+    incarnation: u64,
+    client: ClientId,
+}
 
 /// Receivers of a message. Callers reuse the value, so that its lists keep their memory.
 #[derive(Default)]
@@ -54,6 +59,8 @@ pub(crate) struct Receivers {
     /// Persistent sessions that match a message whose delivery to other receivers is deferred, see
     /// [`Reach::Rest`](crate::delivery::publish::Reach::Rest).
     pub(crate) known: BTreeSet<ClientId>,
+    /// Members that shared subscriptions have chosen for a QoS 2 message, if one of these has persistent members.
+    pub(crate) members: Option<ChosenMembers>,
     matches: Matches,
     /// Persistent sessions for which [`Node::address`] has not chosen a path yet. Their QoS is that of the
     /// subscription.
@@ -107,7 +114,7 @@ impl Receivers {
 
     /// Writes the client ids of the matching persistent sessions into `known`. Call it before [`Node::address`].
     pub(crate) fn remember_found(&mut self) {
-        self.known = self.found.iter().map(|found| found.session.0.clone()).collect();
+        self.known = self.found.iter().map(|found| found.session.client.clone()).collect();
     }
 
     /// Returns the number of receivers that the publisher's node knows. Each other node counts as one.
@@ -119,11 +126,25 @@ impl Receivers {
 /// Turns a matching subscription of a persistent session into a receiver of the message. `qos` limits the QoS of the
 /// delivery.
 fn to_target(found: InboxMatch, message: &Message, qos: QoS) -> Target<Inbox> {
-    Target::new((found.client, found.incarnation), found.options, qos, message.retain)
+    Target::new(Inbox { incarnation: found.incarnation, client: found.client }, found.options, qos, message.retain)
+}
+
+/// Records the member that a shared subscription has chosen. `subscribers` are the persistent sessions that get the
+/// message anyway.
+fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribers: &[Target<Inbox>]) {
+    match picked {
+        Some(Picked::Inbox(member)) if member.options.qos > QoS::AtMostOnce => {
+            if !subscribers.iter().any(|subscriber| subscriber.session.incarnation == member.incarnation) {
+                members.sessions.push(member.incarnation);
+            }
+        }
+        Some(_) => members.has_direct = true,
+        None => {}
+    }
 }
 
 fn to_receiver(target: Target<Inbox>) -> InboxReceiver {
-    let Target { session: (client, incarnation), qos, retain, identifiers } = target;
+    let Target { session: Inbox { incarnation, client }, qos, retain, identifiers } = target;
     InboxReceiver { client, incarnation, qos, retain, subscription_identifiers: identifiers.into_vec() }
 }
 
@@ -172,6 +193,7 @@ impl Node {
         into.inboxes.clear();
         into.nodes.clear();
         into.ordered = 0;
+        into.members = None;
         into.matches.clear();
         if !path.ordered {
             live.matches(tenant, message, from, Matching::Direct, &mut into.live);
@@ -196,8 +218,13 @@ impl Node {
             self.metrics.node().dropped.add(counters::GROUP_FANOUT, over as u64);
             into.matches.groups.truncate(groups_max);
         }
+        let subscribers = into.found.len();
         for group in &into.matches.groups {
-            match self.pick(tenant, group, message, live, &[]) {
+            let picked = self.pick(tenant, group, message, live, &[]);
+            if message.qos == QoS::ExactlyOnce && !group.inboxes.is_empty() {
+                record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.found[..subscribers]);
+            }
+            match picked {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
                 Some(Picked::Inbox(inbox)) => into.found.push(to_target(inbox, message, QoS::ExactlyOnce)),
@@ -241,8 +268,8 @@ impl Node {
                 continue;
             }
             // A message with QoS 0 reaches a persistent session only while that is connected.
-            let id = ClientKey { tenant: tenant.clone(), client: target.session.0.clone() };
-            if !self.inbox.may_live(&id, target.session.1) {
+            let id = ClientKey { tenant: tenant.clone(), client: target.session.client.clone() };
+            if !self.inbox.may_live(&id, target.session.incarnation) {
                 continue;
             }
             // The stored queue has no message of a QoS 0 subscription that this one could overtake. In a cluster, there

@@ -40,12 +40,12 @@ async fn a_range_without_a_leader_stops_only_its_own_clients() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shared_subscription_gets_a_repeated_message_with_qos_2_once() {
     let cluster = Cluster::start_spread(2).await;
-    for range in 0..3 {
+    let (id, mut members) = (client_in(&cluster, 5, "publisher"), Vec::new());
+    for (range, node, dup) in [(0, 0, false), (1, 0, true), (5, 1, true), (2, 1, true)] {
+        // A member joins before each attempt, and the members take turns.
         let mut member = cluster.connect(0, persistent(Version::V5, client_in(&cluster, range, "member"))).await;
         member.subscribe("$share/group/t", QoS::ExactlyOnce).await;
-    }
-    let id = client_in(&cluster, 5, "publisher");
-    for (node, dup) in [(0, false), (0, true), (1, true)] {
+        members.push(member);
         let mut publisher = cluster.connect(node, persistent(Version::V5, id)).await;
         let answer = publisher.publish(Publish { dup, ..publish("t", "once", QoS::ExactlyOnce, 7) }).await;
         assert!(matches!(answer, Some(Packet::PubRec(_))), "{answer:?}");

@@ -35,7 +35,7 @@ pub(super) fn origin(owner: Option<&(ClientKey, SessionVersion)>, inbound: Optio
     match (owner, inbound) {
         (Some((inbox, version)), Some(packet_id)) => {
             let (inbox, version) = (inbox.clone(), *version);
-            Origin::Inbound { inbox, version, packet_id, has_other_receivers: false }
+            Origin::Inbound { inbox, version, packet_id, has_other_receivers: false, members: None }
         }
         _ => Origin::None,
     }

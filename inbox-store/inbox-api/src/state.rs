@@ -196,6 +196,9 @@ pub enum Origin {
         /// Whether the message has receivers besides those of the insert: clients with live sessions, or future
         /// subscribers if the broker retains it.
         has_other_receivers: bool,
+        /// Members that shared subscriptions have chosen for the message. `None` if no shared subscription with
+        /// persistent members matches it.
+        members: Option<ChosenMembers>,
     },
     /// A will that is due. The insert deletes the stored will, so that it is published only once. If the will is gone
     /// already, the insert does nothing.
@@ -215,6 +218,17 @@ pub enum Origin {
         /// Number of the message in the queue of the ended session.
         seq: u64,
     },
+}
+
+/// Members of shared subscriptions that were chosen for a QoS 2 message. If the publisher repeats the message, its node
+/// may choose other members. Then the first choice counts, so that each shared subscription gets the message once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChosenMembers {
+    /// Numbers of the sessions ([`InboxReceiver::incarnation`]) that are among the receivers only because they were
+    /// chosen.
+    pub sessions: Vec<u64>,
+    /// Whether a member was chosen that gets the message directly, not through a queue.
+    pub has_direct: bool,
 }
 
 /// Messages that were still queued when their session ended.

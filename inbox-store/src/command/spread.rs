@@ -2,7 +2,7 @@
 
 use super::insert::content_tag;
 use super::{ASSIGN, FORGET, NUMBER, begin, put_version, read_list, read_packet_id, read_version};
-use crate::schema::assigned::{put_receiver, read_receiver};
+use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::source::SourceKind;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{Message, PacketId};
@@ -25,6 +25,16 @@ pub(crate) struct Source {
     pub(crate) settled: u64,
 }
 
+/// Decoded command that assigns a number to a QoS 2 message, see [`number`].
+#[derive(Clone, Debug)]
+pub(crate) struct NumberCommand {
+    pub(crate) version: SessionVersion,
+    pub(crate) packet_id: PacketId,
+    /// Hash of the message, see [`content_tag`].
+    pub(crate) content: u32,
+    pub(crate) members: Vec<InboxReceiver>,
+}
+
 pub(super) fn put_source(out: &mut BytesMut, source: &Source) {
     out.put_u8(source.kind as u8);
     [source.incarnation, source.number, source.settled].into_iter().for_each(|number| put_varint(out, number));
@@ -36,17 +46,25 @@ pub(super) fn read_source(r: &mut Reader) -> Result<Source, WireError> {
 }
 
 /// Encodes the command that stores the packet id of a QoS 2 message with receivers in several ranges, and assigns a
-/// number to the message.
-pub(crate) fn number(version: SessionVersion, packet_id: PacketId, message: &Message) -> Bytes {
+/// number to the message. `members` are the persistent sessions that shared subscriptions have chosen for it.
+pub(crate) fn number(
+    version: SessionVersion,
+    packet_id: PacketId,
+    message: &Message,
+    members: &[InboxReceiver],
+) -> Bytes {
     let mut out = begin(NUMBER, 32);
     put_version(&mut out, version);
     put_varint(&mut out, u64::from(packet_id.get()));
     out.put_u32(content_tag(message));
+    put_receivers(&mut out, members);
     out.freeze()
 }
 
-pub(super) fn read_number(r: &mut Reader) -> Result<(SessionVersion, PacketId, u32), WireError> {
-    Ok((read_version(r)?, read_packet_id(r)?, u32::from_be_bytes([r.u8()?, r.u8()?, r.u8()?, r.u8()?])))
+pub(super) fn read_number(r: &mut Reader) -> Result<NumberCommand, WireError> {
+    let (version, packet_id) = (read_version(r)?, read_packet_id(r)?);
+    let content = u32::from_be_bytes([r.u8()?, r.u8()?, r.u8()?, r.u8()?]);
+    Ok(NumberCommand { version, packet_id, content, members: read_receivers(r)? })
 }
 
 /// Encodes the command that chooses the receiver of a message that an ended session has left, unless one was chosen

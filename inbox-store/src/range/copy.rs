@@ -166,7 +166,7 @@ impl SessionRange {
     /// has frozen the range, the range serves its sessions again.
     pub(crate) async fn begin_spreading(&self) -> Result<u64, InboxError> {
         let numbered = reply::read_numbered(self.change_in_order(command::step(0, Step::Begin, 0)).await?)?;
-        numbered.map(|(attempt, _)| attempt).ok_or(InboxError::Unknown)
+        numbered.map(|attempt| attempt.number).ok_or(InboxError::Unknown)
     }
 
     /// Gives the sessions of this range to the new ones again, because a recovery without a majority has lost that this

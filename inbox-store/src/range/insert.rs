@@ -3,7 +3,7 @@
 use super::SessionRange;
 use super::retry::refused;
 use crate::command::{self, KnownSource, Source, Span};
-use crate::reply::{self, Assigned};
+use crate::reply::{self, Assigned, Numbered};
 use base_types::{Message, PacketId};
 use bytes::Bytes;
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion};
@@ -95,16 +95,17 @@ impl SessionRange {
         Box::pin(async move { read(reply.await.map_err(refused)?) })
     }
 
-    /// Stores the packet id of a QoS 2 message with receivers in several ranges. Returns the number of the message, and
-    /// the number below which all messages of its publisher are settled. Returns `None` if all receivers have the
-    /// message already.
+    /// Stores the packet id of a QoS 2 message with receivers in several ranges, and the `members` that shared
+    /// subscriptions have chosen for it. Returns the number of the message, or `None` if all receivers have the message
+    /// already.
     pub(crate) fn number(
         &self,
         version: SessionVersion,
         packet_id: PacketId,
         message: &Message,
-    ) -> InboxFuture<Option<(u64, u64)>> {
-        self.send(command::number(version, packet_id, message), reply::read_numbered)
+        members: &[InboxReceiver],
+    ) -> InboxFuture<Option<Numbered>> {
+        self.send(command::number(version, packet_id, message, members), reply::read_numbered)
     }
 
     /// Stores who gets a message that an ended session has left. An earlier choice stays, unless the session with the

@@ -36,6 +36,16 @@ pub(crate) fn read_receiver(r: &mut Reader) -> Result<InboxReceiver, WireError> 
     Ok(InboxReceiver { client, incarnation, qos, retain, subscription_identifiers })
 }
 
+/// Encodes receivers at the end of a value or command, one after the other.
+pub(crate) fn put_receivers(out: &mut impl BufMut, receivers: &[InboxReceiver]) {
+    receivers.iter().for_each(|receiver| put_receiver(out, receiver));
+}
+
+/// Reads receivers up to the end of a value or command.
+pub(crate) fn read_receivers(r: &mut Reader) -> Result<Vec<InboxReceiver>, WireError> {
+    std::iter::from_fn(|| (!r.is_empty()).then(|| read_receiver(r))).collect()
+}
+
 pub(crate) fn decode(value: Bytes) -> Result<InboxReceiver, WireError> {
     let mut r = Reader::new(value);
     let receiver = read_receiver(&mut r)?;

@@ -2,13 +2,16 @@
 //!
 //! Key: kind (1 byte), session number (8 bytes) and packet id (2 bytes). Value: hash of the message (4 bytes), the byte
 //! 3 and the time at which the message came first. If the message has receivers in several ranges, the byte 2 and the
-//! number of the message follow. Otherwise its [`Progress`] follows, unless the message is queued for all receivers.
-//! The value is empty if the hash is unknown, because a node of an older release received the message.
+//! number of the message follow, and then the sessions that shared subscriptions have chosen for it. Otherwise its
+//! [`Progress`] follows, unless the message is queued for all receivers. The value is empty if the hash is unknown,
+//! because a node of an older release received the message.
 
+use super::assigned::{put_receivers, read_receivers};
 use super::{KeyKind, incarnation_of};
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{PacketId, WallMs};
 use bytes::{BufMut, Bytes};
+use inbox_api::InboxReceiver;
 
 /// QoS 2 message from the client whose packet id is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,9 +82,21 @@ pub(crate) fn encode(inbound: &Inbound) -> Vec<u8> {
     out
 }
 
+/// Encodes a message with a number, and the sessions that shared subscriptions have chosen for it.
+pub(crate) fn encode_with_members(inbound: &Inbound, members: &[InboxReceiver]) -> Vec<u8> {
+    let mut out = encode(inbound);
+    put_receivers(&mut out, members);
+    out
+}
+
 pub(crate) fn decode(value: &[u8]) -> Result<Inbound, WireError> {
+    decode_with_members(value).map(|(inbound, _)| inbound)
+}
+
+pub(crate) fn decode_with_members(value: &[u8]) -> Result<(Inbound, Vec<InboxReceiver>), WireError> {
+    let mut members = Vec::new();
     let mut inbound = Inbound { content: None, since: None, progress: None, number: None };
-    let Some((content, rest)) = value.split_first_chunk() else { return Ok(inbound) };
+    let Some((content, rest)) = value.split_first_chunk() else { return Ok((inbound, members)) };
     inbound.content = Some(u32::from_be_bytes(*content));
     let mut rest = Bytes::copy_from_slice(rest);
     if rest.first() == Some(&HAS_TIME) {
@@ -91,10 +106,14 @@ pub(crate) fn decode(value: &[u8]) -> Result<Inbound, WireError> {
     }
     match rest.first() {
         None => {}
-        Some(&HAS_NUMBER) => inbound.number = Some(Reader::new(rest.slice(1..)).varint()?),
+        Some(&HAS_NUMBER) => {
+            let mut r = Reader::new(rest.slice(1..));
+            inbound.number = Some(r.varint()?);
+            members = read_receivers(&mut r)?;
+        }
         Some(_) => inbound.progress = Some(read_progress(&mut Reader::new(rest))?),
     }
-    Ok(inbound)
+    Ok((inbound, members))
 }
 
 #[cfg(test)]

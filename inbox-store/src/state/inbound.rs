@@ -1,15 +1,14 @@
 //! Queues QoS 2 messages from clients with persistent sessions, and recognizes repetitions by their packet ids.
 
 use super::State;
-use crate::command::{InboundOrigin, InsertCommand, Source};
+use crate::command::{InboundOrigin, InsertCommand, NumberCommand, Source};
 use crate::inbox::Inbox;
-use crate::reply;
+use crate::reply::{self, Numbered};
 use crate::schema::inbound::{self, Inbound, Progress};
 use crate::schema::source::SourceKind;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::PacketId;
 use bytes::Bytes;
-use inbox_api::{DropCause, InsertOutcome, SessionVersion};
+use inbox_api::{DropCause, InsertOutcome};
 
 impl State {
     /// Queues a QoS 2 message, and stores its packet id until PUBREL. If the message has very many receivers, this
@@ -65,29 +64,33 @@ impl State {
     }
 
     /// Stores the packet id of a QoS 2 message with receivers in several ranges until PUBREL, and assigns a number to
-    /// the message. A repetition of the message gets the same number.
+    /// the message. A repetition of the message gets the same number, and the members of shared subscriptions that were
+    /// chosen first.
     pub(super) fn number(
         &mut self,
         cx: &ApplyCx,
-        version: SessionVersion,
-        packet_id: PacketId,
-        content: u32,
+        command: &NumberCommand,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
+        let &NumberCommand { version, packet_id, content, .. } = command;
         let Some(publisher) = self.owned(version) else { return Ok(reply::fenced()) };
         let known = publisher.inbound.get(&packet_id).filter(|known| known.may_be(Some(content))).copied();
-        let number = match known {
-            Some(Inbound { number: Some(number), .. }) => number,
+        let key = inbound::key(version.incarnation, packet_id);
+        let (number, first_members) = match known {
+            Some(Inbound { number: Some(number), .. }) => {
+                let stored = inbound::decode_with_members(&space.get(&key)?.unwrap_or_default());
+                (number, Some(stored.map_err(crate::corrupt("read the packet id of a QoS 2 message"))?.1))
+            }
             Some(Inbound { progress: None, .. }) => return Ok(reply::numbered(None)),
             _ => {
                 let number = self.allot(cx, None, space).incarnation;
                 let since = known.and_then(|known| known.since).or(Some(cx.stamped));
                 let now = Inbound { content: Some(content), since, progress: None, number: Some(number) };
-                space.put(&inbound::key(version.incarnation, packet_id), &inbound::encode(&now));
+                space.put(&key, &inbound::encode_with_members(&now, &command.members));
                 if let Some(publisher) = self.owned(version) {
                     publisher.inbound.insert(packet_id, now);
                 }
-                number
+                (number, None)
             }
         };
         let Some(source) = self.owned(version).map(|publisher| publisher.published(number)) else {
@@ -97,7 +100,7 @@ impl State {
             // In an earlier attempt, all receivers were in this range, and some of them have the message.
             self.remember_source(&source, Some(progress), space);
         }
-        Ok(reply::numbered(Some((number, source.settled))))
+        Ok(reply::numbered(Some(&Numbered { number, settled: source.settled, first_members })))
     }
 }
 

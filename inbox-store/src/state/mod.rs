@@ -213,7 +213,7 @@ impl State {
             }
             Command::SettleEnded { incarnations } => self.settle_ended(&incarnations, space),
             Command::Sweep { incarnation, max } => self.sweep(incarnation, max, space),
-            Command::Number { version, packet_id, content } => self.number(cx, version, packet_id, content, space),
+            Command::Number(command) => self.number(cx, &command, space),
             Command::Assign { incarnation, seq, gone, receiver } => {
                 self.assign((incarnation, seq), receiver, gone, space)
             }

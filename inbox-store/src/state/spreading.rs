@@ -4,7 +4,7 @@
 
 use super::State;
 use crate::command::{Command, Step};
-use crate::reply;
+use crate::reply::{self, Numbered};
 use crate::schema::spreading::{self, Spreading, Stage};
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use bytes::Bytes;
@@ -48,7 +48,7 @@ impl State {
             (Step::Begin, None | Some(Stage::Copying | Stage::Frozen)) => {
                 let attempt = cx.stamped.0.max(latest + 1);
                 self.enter(Spreading { attempt, stage: Stage::Copying, progress: 0, told_at: cx.stamped }, space);
-                return Ok(reply::numbered(Some((attempt, 0))));
+                return Ok(reply::numbered(Some(&Numbered { number: attempt, ..Numbered::default() })));
             }
             (Step::Progress, Some(Stage::Copying)) if is_latest => (Stage::Copying, value),
             (Step::Freeze, Some(Stage::Copying)) if is_latest => (Stage::Frozen, 0),

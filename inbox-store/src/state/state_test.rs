@@ -459,6 +459,7 @@ impl World {
                         version: self.model.version(client, false),
                         packet_id: PacketId::new(id).unwrap(),
                         has_other_receivers,
+                        members: None,
                     },
                     Source::Will { nth } => {
                         let waiting = self.model.wills.keys().nth(nth).copied();

@@ -157,7 +157,8 @@ fn from(publisher: &str, payload: &[u8], receivers: &[InboxReceiver]) -> Insert 
 const ID: PacketId = PacketId::new(9).unwrap();
 
 fn exactly_once(name: &str, version: SessionVersion, receivers: &[InboxReceiver]) -> Insert {
-    let origin = Origin::Inbound { inbox: inbox(name), version, packet_id: ID, has_other_receivers: false };
+    let origin =
+        Origin::Inbound { inbox: inbox(name), version, packet_id: ID, has_other_receivers: false, members: None };
     Insert { origin, ..from(name, b"once", receivers) }
 }
 

@@ -8,11 +8,14 @@
 use super::order::{OnItsWay, Publishers, Turn};
 use super::ranges::Ranges;
 use crate::command::Source;
-use crate::reply::Assigned;
+use crate::reply::{Assigned, Numbered};
 use crate::schema::source::SourceKind;
 use base_types::{ClientKey, PacketId};
 use futures_util::future::join_all;
-use inbox_api::{Commit, DropCause, InboxError, InboxFuture, Insert, InsertOutcome, Origin, SessionVersion};
+use inbox_api::{
+    ChosenMembers, Commit, DropCause, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin,
+    SessionVersion,
+};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -32,8 +35,9 @@ struct Published {
     version: SessionVersion,
     packet_id: PacketId,
     has_other_receivers: bool,
+    members: Option<ChosenMembers>,
     /// Number of the message, which the range of the publisher is about to assign, see [`crate::range`].
-    number: InboxFuture<Option<(u64, u64)>>,
+    number: InboxFuture<Option<Numbered>>,
 }
 
 impl Spreader {
@@ -75,17 +79,27 @@ impl Spreader {
         Box::pin(async move { task.await.unwrap_or(Err(InboxError::Unknown)) })
     }
 
-    /// Requests a number for a QoS 2 message if its receivers are in other ranges than its publisher. Otherwise the
-    /// range of the publisher can queue the message and store its packet id with a single command.
+    /// Requests a number for a QoS 2 message if its receivers are in other ranges than its publisher, or may be when
+    /// the message is repeated, because a shared subscription chooses them. Otherwise the range of the publisher can
+    /// queue the message and store its packet id with a single command.
     fn number(&self, insert: &Insert) -> Option<Published> {
-        let Origin::Inbound { inbox, version, packet_id, has_other_receivers } = &insert.origin else { return None };
-        let home = self.ranges.index_of(&inbox.client);
-        if insert.receivers.iter().all(|receiver| self.ranges.index_of(&receiver.client) == home) {
+        let Origin::Inbound { inbox, version, packet_id, has_other_receivers, members } = &insert.origin else {
+            return None;
+        };
+        let (home, receivers) = (self.ranges.index_of(&inbox.client), || insert.receivers.iter());
+        if members.is_none() && receivers().all(|receiver| self.ranges.index_of(&receiver.client) == home) {
             return None;
         }
-        let (version, packet_id, has_other_receivers) = (*version, *packet_id, *has_other_receivers);
-        let number = self.ranges.all()[home].number(version, packet_id, &insert.message);
-        Some(Published { inbox: inbox.clone(), version, packet_id, has_other_receivers, number })
+        let chosen = members.as_ref().map_or(&[][..], |members| &members.sessions);
+        let chosen: Vec<_> = receivers().filter(|receiver| chosen.contains(&receiver.incarnation)).cloned().collect();
+        Some(Published {
+            inbox: inbox.clone(),
+            version: *version,
+            packet_id: *packet_id,
+            has_other_receivers: *has_other_receivers,
+            members: members.clone(),
+            number: self.ranges.all()[home].number(*version, *packet_id, &insert.message, &chosen),
+        })
     }
 
     /// Queues a will, unless its own range `home` has it no longer: then it was queued or cancelled before. The other
@@ -175,25 +189,29 @@ fn send(ranges: &Ranges, insert: Insert, source: Option<Source>) -> Vec<InboxFut
 /// Queues a message when all earlier messages of its publisher are sent, and it has a number if it needs one.
 async fn publish_later(
     ranges: Ranges,
-    insert: Insert,
+    mut insert: Insert,
     published: Option<Published>,
     _on_its_way: OnItsWay,
     mut turn: Turn,
 ) -> Result<Outcomes, InboxError> {
     turn.begin().await?;
-    let Some(Published { inbox, version, packet_id, has_other_receivers, number }) = published else {
+    let Some(Published { inbox, version, packet_id, has_other_receivers, members, number }) = published else {
         let sent = send(&ranges, insert, None);
         turn.end();
         return joined(sent).await;
     };
-    let Some((number, settled)) = number.await? else {
+    let Some(Numbered { number, settled, first_members }) = number.await? else {
         turn.end();
         return Ok(vec![InsertOutcome::Repeated; insert.receivers.len()]);
     };
+    let is_only_queued = first_members.is_some_and(|first| keep_first_choice(&mut insert, members, first));
     let source = Source { incarnation: version.incarnation, kind: SourceKind::Published, number, settled };
     let sent = send(&ranges, insert, Some(source));
     turn.end();
     let outcomes = joined(sent).await?;
+    if is_only_queued {
+        return Ok(vec![InsertOutcome::Repeated; outcomes.len().max(1)]);
+    }
     let is_refused = |outcome: &InsertOutcome| *outcome == InsertOutcome::Dropped(DropCause::QueueFullRejected);
     if !has_other_receivers && outcomes.iter().all(is_refused) {
         // The publisher gets an error, which ends the exchange, and may use the packet id for another message.
@@ -201,6 +219,18 @@ async fn publish_later(
         ranges.of(&inbox.client).commit(version, &released).await.map_err(|_| InboxError::Unknown)?;
     }
     Ok(outcomes)
+}
+
+/// Replaces the members of shared subscriptions that were `chosen` for a repeated message by those that were chosen
+/// `first`. Returns whether the message must count as a repetition even if a range lacks it, so that no connected
+/// client gets it directly: its shared subscription may have the message already.
+fn keep_first_choice(insert: &mut Insert, chosen: Option<ChosenMembers>, first: Vec<InboxReceiver>) -> bool {
+    let ChosenMembers { sessions, has_direct } = chosen.unwrap_or_default();
+    let is_first = |receiver: &InboxReceiver| first.iter().any(|member| member.incarnation == receiver.incarnation);
+    insert.receivers.retain(|receiver| !sessions.contains(&receiver.incarnation) && !is_first(receiver));
+    insert.receivers.extend(first);
+    // Without receivers, no range can tell whether the first attempt was complete.
+    has_direct || insert.receivers.is_empty()
 }
 
 /// Waits until all ranges have answered. If some of them failed, but not all, the outcome is unknown, so that the

@@ -17,7 +17,13 @@ const ID: PacketId = PacketId::new(9).unwrap();
 const MANY: usize = 2 * USUAL_RECEIVERS + 1;
 
 fn from_publisher(version: SessionVersion, payload: &[u8], receivers: &[InboxReceiver]) -> Insert {
-    let origin = Origin::Inbound { inbox: inbox("publisher"), version, packet_id: ID, has_other_receivers: false };
+    let origin = Origin::Inbound {
+        inbox: inbox("publisher"),
+        version,
+        packet_id: ID,
+        has_other_receivers: false,
+        members: None,
+    };
     Insert { origin, ..insert(payload, receivers.to_vec()) }
 }
 

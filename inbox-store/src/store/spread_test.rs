@@ -6,15 +6,18 @@ use super::store_test::{filter, payloads, settle, with_will};
 use crate::command::client_tag;
 use crate::schema::KeyKind;
 use crate::testing::{LIMITS, START, attach, client, inbox, insert, message, to};
-use crate::{ImportedSession, ImportedState, InboxConfig, InboxCoproc, InboxHandle, InboxStore, RANGES};
+use crate::{
+    Division, ImportedSession, ImportedState, InboxConfig, InboxCoproc, InboxHandle, InboxStore, RANGES, RangeParts,
+};
 use async_trait::async_trait;
 use base_kv_api::testing::{MemGroup, MemReplica};
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, Visit};
 use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId, TenantId};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use inbox_api::{
-    Attach, Commit, Detach, DropCause, FullPolicy, InboxError, InboxReceiver, Insert, InsertOutcome, Origin,
-    QueueLimits, SessionVersion, WillFate,
+    Attach, ChosenMembers, Commit, Detach, DropCause, FullPolicy, InboxError, InboxReceiver, Insert, InsertOutcome,
+    Origin, QueueLimits, SessionVersion, WillFate,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -173,7 +176,8 @@ fn from(name: &str, payload: &[u8]) -> Arc<Message> {
 
 /// Returns a QoS 2 message of a client with a persistent session.
 fn exactly_once(name: &str, version: SessionVersion, payload: &[u8], sessions: &[Connected]) -> Insert {
-    let origin = Origin::Inbound { inbox: inbox(name), version, packet_id: ID, has_other_receivers: false };
+    let origin =
+        Origin::Inbound { inbox: inbox(name), version, packet_id: ID, has_other_receivers: false, members: None };
     Insert { origin, message: from(name, payload), ..insert(payload, receivers(sessions)) }
 }
 
@@ -205,6 +209,59 @@ async fn a_qos_2_message_reaches_each_session_once_whatever_is_lost() {
         assert_eq!(cluster.queues(&sessions).await, vec![vec![b"1".to_vec(); 2]; 4], "{fates}");
         cluster.check();
     }
+}
+
+/// Returns a QoS 2 message for a `subscriber`, and for the member that a shared subscription has chosen. `None` means a
+/// connected client without a persistent session.
+fn shared(name: &str, version: SessionVersion, subscriber: &Connected, member: Option<&Connected>) -> Insert {
+    let sessions: Vec<_> = [subscriber].into_iter().chain(member).cloned().collect();
+    let mut insert = exactly_once(name, version, b"1", &sessions);
+    let sessions = member.iter().map(|(member, _)| member.incarnation).collect();
+    if let Origin::Inbound { members, .. } = &mut insert.origin {
+        *members = Some(ChosenMembers { sessions, has_direct: member.is_none() });
+    }
+    insert
+}
+
+#[tokio::test]
+async fn a_shared_subscription_gets_a_qos_2_message_once_whoever_is_chosen_for_its_repetition() {
+    // The second member is in the range of the subscriber, which may have the message. The third is in the publisher's.
+    for (fates, second) in (0..3_u64.pow(3)).flat_map(|fates| [Some(2), Some(3), None].map(|second| (fates, second))) {
+        let cluster = Cluster::new();
+        let name = name_in(0, 0);
+        let before = cluster.attach(0, attach(&name, 100)).await;
+        let sessions = cluster.sessions(&[1, 5, 1, 0], None).await;
+        cluster.fates.store(fates, Ordering::Relaxed);
+        let first = cluster.stores[0].insert(shared(&name, before, &sessions[0], Some(&sessions[1]))).await;
+        assert_eq!(first.is_ok(), fates == 0, "{fates}: {first:?}");
+
+        let version = cluster.attach(1, attach(&name, 100)).await;
+        let repeated = shared(&name, version, &sessions[0], second.map(|member| &sessions[member]));
+        let outcomes = cluster.stores[1].insert(repeated).await.unwrap();
+        let copies: Vec<usize> = cluster.queues(&sessions).await.iter().map(Vec::len).collect();
+        let directly = usize::from(second.is_none() && !outcomes.contains(&InsertOutcome::Repeated));
+        assert_eq!((copies[0], copies[1..].iter().sum::<usize>() + directly), (1, 1), "{fates}, {second:?}");
+        cluster.check();
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_has_just_started_does_not_wait_for_a_single_range_that_does_not_exist() {
+    let (cluster, clock) = (Cluster::new(), Arc::new(ManualClock::new(START)) as Arc<dyn Clock>);
+    let (coprocs, handles): (Vec<_>, Vec<_>) =
+        (0..NODES).map(|node| InboxCoproc::new(InboxConfig::new(run(node).node))).unzip();
+    let silent = MemGroup::new(coprocs, Arc::clone(&clock)).unwrap();
+    silent.lead(Some(1));
+    silent.hold(0);
+    silent.on(1).mutate(crate::command::forget(&[])).await.unwrap();
+    let part = |(group, handle): (&MemGroup, &InboxHandle)| -> RangeParts { (Arc::new(group.on(0)), handle.clone()) };
+    let ranges = cluster.groups.iter().zip(&cluster.handles[0]).map(part);
+    let store = InboxStore::undecided(part((&silent, &handles[0])), ranges, &clock);
+
+    let mut known = std::pin::pin!(store.linearize());
+    assert!(known.as_mut().now_or_never().is_none());
+    store.divide(Division::Spread);
+    assert_eq!(known.now_or_never(), Some(Ok(())));
 }
 
 #[tokio::test]

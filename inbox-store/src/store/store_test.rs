@@ -629,7 +629,13 @@ async fn qos_2_survives_a_crash_in_every_phase() {
     }
     let id = PacketId::new(9).unwrap();
     let publish = || Insert {
-        origin: Origin::Inbound { inbox: inbox("c"), version, packet_id: id, has_other_receivers: false },
+        origin: Origin::Inbound {
+            inbox: inbox("c"),
+            version,
+            packet_id: id,
+            has_other_receivers: false,
+            members: None,
+        },
         ..insert(b"own", vec![to("c", version.incarnation)])
     };
     assert_eq!(node.store.insert(publish()).await, Ok(vec![InsertOutcome::Stored]));
@@ -700,7 +706,8 @@ async fn a_publish_that_all_refuse_keeps_its_packet_id_only_for_other_receivers(
     let version = node.attach(full).await;
     let publish = |payload: &[u8], id, has_other_receivers| {
         let packet_id = PacketId::new(id).unwrap();
-        let origin = Origin::Inbound { inbox: inbox("p"), version: publisher, packet_id, has_other_receivers };
+        let origin =
+            Origin::Inbound { inbox: inbox("p"), version: publisher, packet_id, has_other_receivers, members: None };
         node.store.insert(Insert { origin, ..insert(payload, vec![to("c", version.incarnation)]) })
     };
     node.queue("c", version, b"1").await;

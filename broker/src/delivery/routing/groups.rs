@@ -6,7 +6,7 @@ use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::inbox_receiver;
 use crate::records::counters;
-use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
+use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
 use inbox_api::{Insert, Origin};
 use smallvec::SmallVec;
@@ -46,14 +46,9 @@ impl Node {
         if group.inboxes.is_empty() && nodes.is_empty() {
             return pick_live();
         }
-        let inboxes = group.inboxes.iter().filter(may_receive);
         if shared.mode == SharedMode::Ordered {
-            return self.pick_by_hash(inboxes, &message.publisher.as_ref(), &nodes, pick_live);
-        }
-        if !group.inboxes.is_empty() && self.may_repeat_in_parts(tenant, message) {
-            let mut content = std::hash::DefaultHasher::new();
-            (&message.publisher, message.topic.as_str(), &message.payload).hash(&mut content);
-            return self.pick_by_hash(inboxes, &content.finish(), &nodes, pick_live);
+            let inboxes = group.inboxes.iter().filter(may_receive);
+            return self.pick_ordered(inboxes, message.publisher.as_ref(), &nodes, pick_live);
         }
         let connected = |m: &&InboxMatch| self.is_connected(tenant, &m.client);
         let (online, away): (SmallVec<[&InboxMatch; 8]>, SmallVec<[&InboxMatch; 8]>) =
@@ -78,29 +73,19 @@ impl Node {
         from.iter().chain(earlier).copied().find(may_receive).cloned().map(Picked::Inbox)
     }
 
-    /// Returns whether a message may be published again when only some ranges of the sessions have it. These ranges
-    /// then ignore it. So a shared subscription must choose the same member again: another one would get the message
-    /// too, or nobody would.
-    fn may_repeat_in_parts(&self, tenant: &TenantId, message: &Message) -> bool {
-        let has_session = |client: &ClientId| {
-            self.inbox.incarnation(&ClientKey { tenant: tenant.clone(), client: client.clone() }).is_some()
-        };
-        message.qos == QoS::ExactlyOnce && self.inbox.is_spread() && message.publisher.as_ref().is_some_and(has_session)
-    }
-
-    /// Chooses the member of a shared subscription that always gets the messages with this key, such as their
-    /// publisher. It uses rendezvous hashing over nodes and persistent sessions. So all nodes choose the same member,
-    /// and if a member leaves, only the keys that it served get a new one.
-    fn pick_by_hash<'a>(
+    /// Chooses the member of an ordered shared subscription (`$oshare`) that always gets the messages of a publisher.
+    /// It uses rendezvous hashing over nodes and persistent sessions. So all nodes choose the same member, and if a
+    /// member leaves, only the publishers that it served get a new one.
+    fn pick_ordered<'a>(
         &self,
         inboxes: impl Iterator<Item = &'a InboxMatch>,
-        key: &impl Hash,
+        publisher: Option<&ClientId>,
         nodes: &[NodeRun],
         pick_live: impl FnOnce() -> Option<Picked>,
     ) -> Option<Picked> {
         let score = |member: &dyn Fn(&mut std::hash::DefaultHasher)| {
             let mut hasher = std::hash::DefaultHasher::new();
-            key.hash(&mut hasher);
+            publisher.hash(&mut hasher);
             member(&mut hasher);
             hasher.finish()
         };

@@ -66,6 +66,7 @@ impl Publisher {
                 version,
                 packet_id: self.packet_id()?,
                 has_other_receivers: false,
+                members: None,
             },
             None => Origin::None,
         };
