@@ -17,7 +17,7 @@ pub(crate) use self::insert::USUAL_RECEIVERS;
 #[cfg(test)]
 pub(crate) use self::read_disk::EXPIRED_PER_READ;
 
-pub(crate) use self::copy::{Copied, RecordedChanges};
+pub(crate) use self::copy::{Copied, Pass, RecordedChanges};
 use self::follow::{Follower, fetch_from_leader};
 pub use self::import::{DueWill, ImportedSession, ImportedState};
 use self::pending_attach::{Attaching, PendingAttach};

@@ -28,7 +28,8 @@ pub(crate) enum Step {
     Fill = 6,
     /// Makes a new range serve the sessions that it has got.
     Serve = 7,
-    /// Makes a new range load the sessions that it has got so far. Later copies change them in memory too.
+    /// Makes a new range load each session into memory of which it gets a key from now on. It then gets a key of each
+    /// session, a few at a time, because loading all at once would stop the other Raft groups of its nodes.
     Load = 8,
 }
 
@@ -53,7 +54,8 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
-/// Encodes a step of the move. `value` is the percentage for [`Step::Progress`], and otherwise 0.
+/// Encodes a step of the move. `value` is the percentage for [`Step::Progress`], the number of copies so far for
+/// [`Step::Load`], and otherwise 0.
 pub(crate) fn step(attempt: u64, step: Step, value: u64) -> Bytes {
     let mut out = begin(STEP, 20);
     out.put_u8(step as u8);

@@ -39,11 +39,24 @@ const COPIED: [KeyKind; 10] = [
     KeyKind::Ended,
     KeyKind::Adopted,
 ];
+/// Kinds of keys of which each session has at least one: a stored session, a will that waits, or an ended session.
+const OF_EACH_SESSION: [KeyKind; 3] = [KeyKind::Inbox, KeyKind::Will, KeyKind::Ended];
+/// Part of [`PAGE_BYTES`] that a key takes which a new range has to read when it loads a session.
+const LOADED_KEY_BYTES: usize = 64;
 /// Maximum time for which a command of the move is repeated. Clients wait for none of them except the last ones, which
 /// have a deadline together.
 const COPY_WAIT: Duration = Duration::from_secs(30);
 /// Pause before a range is asked again that could not be reached.
 const AGAIN: Duration = Duration::from_millis(20);
+
+/// Keys of the single range that are sent to the new ones, page by page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pass {
+    /// All keys, so that the new ranges store them.
+    Store,
+    /// A key of each session once more, so that the new ranges load the session, see [`Step::Load`].
+    Load,
+}
 
 /// Change for the new ranges.
 pub(crate) struct Copied {
@@ -73,16 +86,21 @@ impl SessionRange {
     }
 
     /// Reads the next keys of this range after the key `after`. Also returns the last key unless there are no more.
-    pub(crate) fn read_keys(&self, after: &[u8]) -> Result<(Vec<Copied>, Option<Vec<u8>>), KvError> {
+    pub(crate) fn read_keys(&self, pass: Pass, after: &[u8]) -> Result<(Vec<Copied>, Option<Vec<u8>>), KvError> {
         let (mut found, mut bytes) = (Vec::new(), 0);
+        let kinds: &[KeyKind] = if pass == Pass::Store { &COPIED } else { &OF_EACH_SESSION };
+        let size = |key: &[u8], value: &[u8]| match pass {
+            Pass::Store => key.len() + value.len(),
+            Pass::Load => value.len() + LOADED_KEY_BYTES * self.handle.shared.state.lock().keys_to_load(key),
+        };
         self.range.read(&mut |keys| {
-            for all in COPIED.map(KeyKind::all) {
+            for all in kinds.iter().map(|kind| kind.all()) {
                 if bytes >= PAGE_BYTES || after >= &all.end[..] {
                     continue;
                 }
                 let start = if after < &all.start[..] { all.start.to_vec() } else { [after, &[0]].concat() };
                 keys.scan(&start..&all.end, &mut |key, value| {
-                    bytes += key.len() + value.len();
+                    bytes += size(key, value);
                     found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value), None));
                     if bytes >= PAGE_BYTES { Visit::Enough } else { Visit::More }
                 })?;

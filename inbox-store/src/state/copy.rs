@@ -17,6 +17,9 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Number of searches for keys that each session takes when it is loaded, even without subscriptions and messages.
+const SEEKS: usize = 8;
+
 /// New ranges that get a key of the single range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Home {
@@ -49,6 +52,14 @@ impl State {
         let will = || self.wills.get(&self.first_will(incarnation)?).map(|will| &will.id);
         let id = self.ended.get(&incarnation).map(|ended| &ended.id).or_else(will)?;
         Some(client_tag(id.client.as_str()))
+    }
+
+    /// Returns about how many keys a new range reads when it loads the session of this key.
+    pub(crate) fn keys_to_load(&self, key: &[u8]) -> usize {
+        let id = (key.first() == Some(&(KeyKind::Inbox as u8))).then(|| inbox::decode_key(key).ok()).flatten();
+        let inbox = id.and_then(|id| self.inboxes.get(self.names.get(&id)?));
+        let others = inbox.map_or(0, |inbox| inbox.subscriptions.all + inbox.seqs.next() - inbox.saved_next);
+        SEEKS + others as usize
     }
 
     /// Begins to record which keys change, until [`State::stop_recording`].

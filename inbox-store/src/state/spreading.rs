@@ -64,9 +64,10 @@ impl State {
             (Step::Fill, Some(Stage::Filling)) => (Stage::Filling, 0),
             (Step::Fill, None) if self.inboxes.is_empty() && self.ended.is_empty() => (Stage::Filling, 0),
             (Step::Load, Some(Stage::Filling)) if is_latest => {
-                let mut arriving = Self::new(self.config.clone());
-                arriving.load(space)?;
-                self.arriving = Some(Box::new(arriving));
+                // A late repetition must not forget the sessions that copies have loaded since.
+                if self.spreading.is_some_and(|filling| filling.progress == value) {
+                    self.arriving = Some(Box::new(Self::new(self.config.clone())));
+                }
                 return Ok(reply::done());
             }
             (Step::Serve, Some(Stage::Filling)) if is_latest => (Stage::Serving, 0),

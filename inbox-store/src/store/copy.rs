@@ -7,7 +7,7 @@
 use super::InboxStore;
 use super::ranges::Ranges;
 use crate::command::{Change, Copies, Step};
-use crate::range::{Copied, RecordedChanges, SessionRange};
+use crate::range::{Copied, Pass, RecordedChanges, SessionRange};
 use crate::schema::body::BodyId;
 use crate::schema::spreading::Stage;
 use crate::state::Home;
@@ -155,17 +155,15 @@ impl Copier<'_> {
         let changes = single.record_changes();
         // All changes before the record began can be read after this.
         single.settled().await?;
-        self.send_all(&changes).await?;
-        self.catch_up(&changes).await?;
-        // One range after the other, because its replicas do nothing else meanwhile.
-        for range in self.ranges.all() {
-            range.step(attempt, Step::Load, 0).await?;
-        }
+        self.send_all(Pass::Store, &changes).await?;
+        let loading = self.ranges.all().iter().zip(&self.sent);
+        try_join_all(loading.map(|(range, sent)| range.step(attempt, Step::Load, *sent))).await?;
+        self.send_all(Pass::Load, &changes).await?;
         self.catch_up(&changes).await?;
         let last = async {
             single.step(attempt, Step::Freeze, 0).await?;
             // `unfinished` is complete, because nothing changes any more.
-            self.send_changes(&changes, None, single.unfinished()).await?;
+            self.send_changes(Vec::new(), &changes, None, single.unfinished()).await?;
             single.step(attempt, Step::Give, 0).await
         };
         let cause = || "the new ranges did not get the last changes in time".to_owned();
@@ -181,7 +179,7 @@ impl Copier<'_> {
         let (until, mut before) = (Instant::now() + CATCH_UP_MAX, Duration::MAX);
         while Instant::now() < until {
             let began = Instant::now();
-            self.send_changes(changes, None, Vec::new()).await?;
+            self.send_changes(Vec::new(), changes, None, Vec::new()).await?;
             let took = began.elapsed();
             if took <= BRIEF || took <= SHORT && took >= before.mul_f32(0.7) {
                 return Ok(());
@@ -192,19 +190,19 @@ impl Copier<'_> {
         Err(InboxError::Unavailable { cause: "the sessions change faster than they can be copied".to_owned() })
     }
 
-    /// Sends all keys of the single range, and changes of those that were sent before.
-    async fn send_all(&mut self, changes: &RecordedChanges<'_>) -> Result<(), InboxError> {
+    /// Sends the keys of the single range, and changes of those that were sent before.
+    async fn send_all(&mut self, pass: Pass, changes: &RecordedChanges<'_>) -> Result<(), InboxError> {
         let total = self.single.count_keys().max(1);
         let (mut after, mut count) = (Vec::new(), 0);
         loop {
             let began = Instant::now();
-            let (copied, last) = self.read(move |single| single.read_keys(&after)).await?;
-            count += copied.len() as u64;
-            let Some(last) = last else { return self.send(copied).await };
-            self.send(copied).await?;
-            self.send_changes(changes, Some(&last), Vec::new()).await?;
+            let (page, last) = self.read(move |single| single.read_keys(pass, &after)).await?;
+            count += page.len() as u64;
+            let upto = last.as_deref().filter(|_| pass == Pass::Store);
+            self.send_changes(page, changes, upto, Vec::new()).await?;
+            let Some(last) = last else { return Ok(()) };
             after = last;
-            self.tell((100 * count / total).min(99)).await?;
+            self.tell(if pass == Pass::Store { (100 * count / total).min(99) } else { 99 }).await?;
             // If the clients add keys faster than they are copied, pauses would let the copy never end.
             if count < total {
                 sleep(began.elapsed().min(REST_MAX)).await;
@@ -233,10 +231,11 @@ impl Copier<'_> {
         self.single.step(self.attempt, Step::Progress, percent).await
     }
 
-    /// Sends the changes of the single range since the last call, and then `others`. Leaves out keys after `upto`,
-    /// which are read later.
+    /// Sends `copied`, then the changes of the single range since the last call, and then `others`. Leaves out changed
+    /// keys after `upto`, which are read later.
     async fn send_changes(
         &mut self,
+        mut copied: Vec<Copied>,
         changes: &RecordedChanges<'_>,
         upto: Option<&[u8]>,
         others: Vec<Copied>,
@@ -246,7 +245,7 @@ impl Copier<'_> {
             let change = Change::DeleteRange { start: start.into(), end: end.into() };
             Copied { home: Home::All, change, body: None }
         });
-        let mut copied: Vec<_> = deleted.collect();
+        copied.extend(deleted);
         let mut keys: VecDeque<_> =
             changed.keys.into_iter().filter(|key| upto.is_none_or(|upto| key[..] <= *upto)).collect();
         while !keys.is_empty() {
