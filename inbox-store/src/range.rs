@@ -154,7 +154,7 @@ impl SessionRange {
         if needs_none && self.seems_absent(&attach.inbox) {
             // The client may have connected to another node a moment ago.
             self.fresh().await?;
-            if self.handle.shared.state.lock().is_closed() {
+            if self.is_moving().await? {
                 // The session may have been created in another range since.
                 return Err(InboxError::Moving.into());
             }

@@ -152,6 +152,16 @@ impl SessionRange {
         self.handle.shared.state.lock().is_closed()
     }
 
+    /// Returns whether this range refuses all changes, because the sessions are moving or have moved. Without a
+    /// replica, asks the leader, but only if this node has heard of an attempt to move the sessions of this range.
+    pub(super) async fn is_moving(&self) -> Result<bool, InboxError> {
+        if self.has_replica() {
+            return Ok(self.is_closed());
+        }
+        let may_move = self.attempt.load(Ordering::Relaxed) != 0;
+        Ok(may_move && self.ask_spreading().await?.is_some_and(|spreading| spreading.stage.is_closed()))
+    }
+
     /// Begins to record which keys of this range change. The record ends when the returned value is dropped.
     pub(crate) fn record_changes(&self) -> RecordedChanges<'_> {
         self.handle.shared.state.lock().record_changes();

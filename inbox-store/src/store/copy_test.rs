@@ -339,6 +339,17 @@ async fn messages_keep_their_order_although_the_sessions_stay_after_all() {
 }
 
 #[tokio::test]
+async fn a_node_serves_the_clients_of_a_new_range_whose_replica_it_lost_before_the_sessions_arrived() {
+    let cluster = Cluster::new();
+    cluster.stores[0].prepare_spreading().await.unwrap();
+    cluster.groups[1].set_remote(1, true);
+    cluster.stores[0].spread_sessions().await.unwrap();
+    cluster.until_spread(1).await;
+    let without_session = Attach { node: run(1), ..attach(&name_in(0), 0) };
+    assert_eq!(cluster.stores[1].attach(without_session).await.map(|attached| attached.version), Ok(None));
+}
+
+#[tokio::test]
 async fn a_recovered_single_range_learns_again_that_its_sessions_have_moved() {
     let cluster = Cluster::new();
     let leader = &cluster.stores[0];
