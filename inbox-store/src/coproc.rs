@@ -157,9 +157,12 @@ impl Coproc for InboxCoproc {
     }
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
+        // Loading may take seconds. Tasks that wait for the lock would stop all Raft groups of this node meanwhile.
+        let config = self.shared.state.lock().config().clone();
+        let loaded = State::from_keys(config, keys)?;
         let (notices, spreading) = {
             let mut state = self.shared.state.lock();
-            state.reset(keys)?;
+            state.replace(loaded);
             (state.take_notices(), state.spreading())
         };
         self.shared.tell_spreading(spreading);
@@ -178,6 +181,10 @@ impl Coproc for InboxCoproc {
         self.shared.news.notify_waiters();
         self.shared.wake.notify_one();
         self.shared.tell(notices);
+    }
+
+    fn on_removed(&mut self) {
+        self.shared.state.lock().set_removed();
     }
 
     fn import(

@@ -48,6 +48,10 @@ pub trait Coproc: Send + 'static {
         let _ = leads;
     }
 
+    /// Runs when this replica was removed from its range, and has applied its last command. The in-memory indexes are no
+    /// longer needed: if the node gets another replica, [`Coproc::reset`] rebuilds them.
+    fn on_removed(&mut self) {}
+
     /// Returns whether the store is of a kind whose data can't be created again after a loss. The answer does not
     /// depend on whether the store has data now. It matters when the nodes of two clusters that were created separately
     /// find each other: a cluster without such data sets its replicas aside on disk and joins the other cluster.

@@ -121,6 +121,9 @@ impl Inner {
             if state == State::Archived { client.part() } else { client.put(None) }
         }
         replica.stop("the replica was removed from its range").await;
+        if state == State::Retired {
+            replica.machine.on_removed();
+        }
         Ok(())
     }
 

@@ -310,6 +310,11 @@ impl Machine {
         self.coproc.lock().on_leader(leads);
     }
 
+    /// Notifies the coprocessor that this replica was removed from its range. Must be called after [`Machine::close`].
+    pub(crate) fn on_removed(&self) {
+        self.coproc.lock().on_removed();
+    }
+
     /// Waits until enough entries were applied that the data should be flushed and the Raft log purged.
     pub(crate) async fn purge_due(&self) {
         while !self.is_purge_due() {

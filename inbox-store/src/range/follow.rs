@@ -85,9 +85,12 @@ impl Follower {
                     self.ask_changes(since, guest, false).await.map(|changes| heard = changes.number)
                 }
             };
-            if let Err(error) = followed {
-                tracing::debug!(%error, "this node has no replica of the persistent sessions, and the leader does not answer yet");
-                sleep(AGAIN).await;
+            match followed {
+                Ok(()) => self.shared.state.lock().forget_if_removed(),
+                Err(error) => {
+                    tracing::debug!(%error, "this node has no replica of the persistent sessions, and the leader does not answer yet");
+                    sleep(AGAIN).await;
+                }
             }
         }
     }

@@ -58,6 +58,9 @@ impl QueueReader {
                 Err(InboxError::Unavailable { .. }) if reader.has_lost_replica().await => {
                     fetch_from_leader(Arc::clone(&reader.range), request).await
                 }
+                Err(InboxError::Fenced) if reader.range.is_remote() => {
+                    fetch_from_leader(Arc::clone(&reader.range), request).await
+                }
                 read => read.inspect_err(|error| report_unreadable(&request, error)),
             }
         })

@@ -99,6 +99,8 @@ pub(crate) struct State {
     notices: Vec<Notice>,
     /// Whether a task was added that is due before all others, so that the timer task has to wake up.
     woken: bool,
+    /// Whether the replica was removed from its range, so that no command changes this state any more.
+    is_removed: bool,
     scratch: Vec<u8>,
 }
 
@@ -167,6 +169,7 @@ impl State {
             dirty: Vec::new(),
             notices: Vec::new(),
             woken: false,
+            is_removed: false,
             scratch: Vec::new(),
         }
     }

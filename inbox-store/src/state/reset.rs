@@ -1,28 +1,47 @@
 //! Rebuilds the state of the persistent sessions from the stored keys, after a restart or a Raft snapshot.
 
 use super::{Notice, State};
-use crate::corrupt;
 use crate::inbox::Inbox;
 use crate::schema::inbox::Holder;
 use crate::schema::spreading::{self, Stage};
+use crate::{InboxConfig, corrupt};
 use base_kv_api::{KvError, KvRead};
 
 impl State {
-    /// Rebuilds the state of all sessions from the stored keys.
-    pub(crate) fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
+    /// Loads the state of all sessions from the stored keys.
+    pub(crate) fn from_keys(config: InboxConfig, keys: &dyn KvRead) -> Result<Self, KvError> {
         let value = keys.get(&spreading::KEY)?.map(spreading::decode).transpose();
         let spreading = value.map_err(corrupt("read how far the sessions are spread"))?;
-        let mut fresh = Self::new(self.config.clone());
+        let mut fresh = Self::new(config);
         // Copies that are not complete belong to no client yet.
         if !spreading.is_some_and(|it| matches!(it.stage, Stage::Filling | Stage::Emptied)) {
             fresh.load(keys)?;
         }
-        self.replace(Self { spreading, ..fresh });
+        Ok(Self { spreading, ..fresh })
+    }
+
+    /// Rebuilds the state of all sessions from the stored keys.
+    pub(crate) fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
+        self.replace(Self::from_keys(self.config.clone(), keys)?);
         Ok(())
     }
 
+    /// Records that the replica was removed from its range.
+    pub(crate) fn set_removed(&mut self) {
+        self.is_removed = true;
+    }
+
+    /// Frees the memory of all sessions if the replica was removed. Notifies no connection, so call it only when the
+    /// index of the sessions has taken the place of this state.
+    pub(crate) fn forget_if_removed(&mut self) {
+        if self.is_removed {
+            let before = std::mem::replace(self, Self::new(self.config.clone()));
+            self.ledger.stats += before.ledger.stats.counts();
+        }
+    }
+
     /// Replaces the state of all sessions by one that was loaded from the stored keys.
-    pub(super) fn replace(&mut self, fresh: Self) {
+    pub(crate) fn replace(&mut self, fresh: Self) {
         let before = std::mem::replace(self, fresh);
         self.ledger.leads = before.ledger.leads;
         self.ledger.stats += before.ledger.stats.counts();

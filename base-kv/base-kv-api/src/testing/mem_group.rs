@@ -108,6 +108,12 @@ impl MemGroup {
         waiting.into_iter().for_each(Waker::wake);
     }
 
+    /// Removes the replica of a node, so that the leader answers the node. Only [`MemGroup::install`] brings it back.
+    pub fn remove(&self, node: usize) {
+        self.set_remote(node, true);
+        lock(&self.shared.group).replicas[node].coproc.on_removed();
+    }
+
     /// Pauses a replica: it applies no commands until [`MemGroup::release`].
     pub fn hold(&self, node: usize) {
         lock(&self.shared.group).replicas[node].held = true;

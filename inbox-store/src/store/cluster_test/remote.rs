@@ -60,6 +60,25 @@ async fn the_leader_answers_a_read_that_waited_while_its_node_lost_the_replica()
 }
 
 #[tokio::test]
+async fn a_node_frees_the_memory_of_a_removed_replica_and_its_clients_go_on() {
+    let cluster = Cluster::new();
+    let earlier = cluster.attach(0, attach("c", 60)).await;
+    cluster.queue(0, "c", earlier).await;
+    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    let waiting = cluster.store(GUEST).fetch(&inbox("c"), version, 1, 100, 1 << 20);
+    cluster.group.remove(GUEST);
+    let in_memory = || cluster.store(GUEST).shared().state.lock().stats().inboxes;
+    eventually(|| (in_memory() == 0).then_some(())).await;
+    assert_eq!(waiting.await.map(|entries| payloads(&entries)), Ok(vec![b"1".to_vec()]));
+    assert!(cluster.store(GUEST).owns(&inbox("c"), version));
+
+    cluster.group.install(GUEST, 0).unwrap();
+    cluster.group.set_remote(GUEST, false);
+    assert_eq!(in_memory(), 1);
+    assert_eq!(fetched(&cluster, "c", version).await, Ok(vec![b"1".to_vec()]));
+}
+
+#[tokio::test]
 async fn a_connection_on_a_node_without_a_replica_learns_that_its_session_is_lost() {
     let cluster = cluster().await;
     let old = cluster.attach(GUEST, attach("c", 60)).await;
