@@ -65,6 +65,9 @@ pub enum MutateError {
 }
 
 impl MutateError {
+    /// Cause of [`MutateError::Stopped`] when the node shuts down normally.
+    pub const SHUTDOWN: &str = "the node is shutting down";
+
     /// Returns whether it makes sense to send the same command again: the command was not proposed, and the obstacle
     /// can disappear by itself.
     #[must_use]

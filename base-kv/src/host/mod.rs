@@ -315,7 +315,7 @@ impl Host {
     /// # Errors
     /// Fails if the last flush fails. Acknowledged commands are in the Raft log even then.
     pub async fn shutdown(&self) -> Result<(), KvError> {
-        const WHY: &str = "the node is shutting down";
+        const WHY: &str = base_kv_api::MutateError::SHUTDOWN;
         self.inner.closing.store(true, Ordering::Relaxed);
         let mut slots = self.inner.slots.lock().await;
         if std::mem::replace(&mut slots.closed, true) {

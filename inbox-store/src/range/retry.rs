@@ -78,6 +78,7 @@ pub(super) async fn repeat<T, F: Future<Output = Result<T, MutateError>>>(
 pub(super) fn refused(error: MutateError) -> InboxError {
     match error {
         MutateError::Unknown => InboxError::Unknown,
+        MutateError::Stopped { cause } if cause == MutateError::SHUTDOWN => InboxError::Unknown,
         MutateError::Stopped { cause } => {
             // The replica may have applied the change before it stopped.
             tracing::error!(%cause, "a replica of persistent sessions on this node has stopped, so a change has no outcome: {cause}");
