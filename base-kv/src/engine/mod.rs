@@ -94,7 +94,7 @@ pub(crate) trait Batch {
     fn put(&mut self, key: &[u8], value: &[u8]);
     fn delete(&mut self, key: &[u8]);
     fn delete_range(&mut self, keys: Range<&[u8]>);
-    /// Reports the size in bytes of the values that the batch has deleted.
+    /// Reports the size in bytes of the values that the batch deletes or replaces. Call this before [`Batch::put`].
     fn freed(&mut self, bytes: u64) {
         let _ = bytes;
     }

@@ -141,6 +141,9 @@ const FIRST_LEVEL: u64 = 16 << 20;
 /// Factor by which each level of table files is larger than the one before. A smaller factor lets RocksDB write each
 /// key less often, but outdated data stays on disk for longer.
 const LEVEL_FACTOR: f64 = 4.0;
+/// Size of the table files in the first two levels, in bytes. It doubles with each further level. RocksDB merges whole
+/// files, so large ones make it write keys again between which nothing has changed.
+const FIRST_FILES: u64 = 8 << 20;
 /// Size of the filter that tells which keys are in a memtable, as a part of the memtable's size. Keys with small values
 /// get 10 bits each.
 const MEMTABLE_FILTER: f64 = 0.02;
@@ -246,6 +249,8 @@ fn settings(options: &RocksOptions) -> Options {
             db.set_level_zero_stop_writes_trigger(8 * DATA_FILES);
             db.set_max_bytes_for_level_base(FIRST_LEVEL);
             db.set_max_bytes_for_level_multiplier(LEVEL_FACTOR);
+            db.set_target_file_size_base(FIRST_FILES);
+            db.set_target_file_size_multiplier(2);
             table.set_bloom_filter(10.0, false);
             // Most keys that a state machine looks up before it writes them are new.
             db.set_memtable_whole_key_filtering(true);
@@ -326,7 +331,7 @@ impl RocksEngine {
     }
 }
 
-/// Batch for RocksDB, with the keys that it deletes and those that it sets.
+/// Batch for RocksDB, with the keys that it deletes. If that frees disk space, it also has the keys that it sets.
 #[derive(Default)]
 struct Filling {
     batch: WriteBatch,
@@ -341,7 +346,9 @@ impl Batch for Filling {
 
     fn put(&mut self, key: &[u8], value: &[u8]) {
         self.batch.put(key, value);
-        self.written.add(key, key);
+        if self.deleted.bytes > 0 {
+            self.written.add(key, key);
+        }
     }
 
     fn delete(&mut self, key: &[u8]) {

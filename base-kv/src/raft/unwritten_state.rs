@@ -41,6 +41,7 @@ impl UnwrittenState {
         let state = self.applied.encode();
         engine.write(Sync::Never, &mut |out| {
             out.reserve(self.writes.weight() + state.len());
+            out.freed(self.writes.freed());
             for (from, to) in self.writes.deleted_ranges() {
                 data_key(slot, from, &mut key);
                 data_key(slot, to, &mut end);
@@ -54,7 +55,6 @@ impl UnwrittenState {
                 }
             }
             out.put(&applied_key(slot), &state);
-            out.freed(self.writes.freed());
         })?;
         self.forget();
         Ok(())
