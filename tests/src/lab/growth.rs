@@ -4,7 +4,7 @@
 use super::Range;
 use super::cluster::{Cluster, ClusterSetup};
 use super::net::Net;
-use super::spread::{Queueing, publish, sleep, stored};
+use super::spread::{Queueing, cpu, publish, sleep, stored};
 use crate::Histogram;
 use crate::load::store_meanwhile;
 use std::io;
@@ -44,6 +44,7 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
     publish(&cluster, Queueing { messages, payload: 1024, window: 10 })?;
     let status = |cluster: &Cluster<'_>| Ok::<_, io::Error>(cluster.run(0, &["status"])?.1);
 
+    until_idle(&cluster);
     let start = Instant::now();
     report(measure(&cluster, "nothing changes", || Ok(start.elapsed() >= QUIET))?);
     cluster.launch(3)?;
@@ -55,8 +56,18 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
     if code != Some(0) {
         return Err(io::Error::other(format!("the fifth node can't be drained: {said}")));
     }
-    report(measure(&cluster, "the fifth node is drained", || Ok(!cluster.ranges(4)?.iter().any(Range::is_part)))?);
+    let is_empty = || Ok(cluster.ranges(4).is_ok_and(|ranges| !ranges.iter().any(Range::is_part)));
+    report(measure(&cluster, "the fifth node is drained", is_empty)?);
     Ok(())
+}
+
+/// Waits until RocksDB has merged the files with the new messages, so that the nodes need less than half a processor.
+fn until_idle(cluster: &Cluster<'_>) {
+    let (start, mut before) = (Instant::now(), 0.0);
+    while start.elapsed() < PATIENCE && cpu(cluster) - before > 0.5 {
+        before = cpu(cluster);
+        thread::sleep(Duration::from_secs(1));
+    }
 }
 
 /// Measures how long a client waits for its acknowledgements until a change of the cluster is done.

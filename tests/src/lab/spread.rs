@@ -2,6 +2,7 @@
 
 use super::cluster::{Cluster, ClusterSetup};
 use super::net::Net;
+use crate::random::Random;
 use crate::wire::{self, AckKind, Connect, Incoming, Level};
 use crate::{Event, Swarm, sample, wait_until};
 use std::cell::Cell;
@@ -85,12 +86,16 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
     // The other nodes need a moment until they know the routes to the sessions.
     std::thread::sleep(Duration::from_secs(1));
 
-    let (start, before, payload) = (Instant::now(), cpu(cluster), vec![7; payload]);
+    let (start, before, mut payload, mut random) = (Instant::now(), cpu(cluster), vec![0; payload], Random::new(1));
     let (mut sent, mut acked, mut open, mut last) = (0, 0, vec![0; PUBLISHERS], start);
     while acked < messages {
         for (publisher, open) in open.iter_mut().enumerate() {
             while *open < window && sent < messages {
                 let (packet_id, topic) = (publishers.packet_id(publisher), format!("to/{}", sent % SESSIONS));
+                // Payloads that can be compressed would take hardly any disk space.
+                for word in payload.as_chunks_mut().0 {
+                    *word = random.below(u64::MAX).to_le_bytes();
+                }
                 let (topic, payload) = (topic.as_bytes(), &payload[..]);
                 let publish = wire::Publish { dup: false, qos: 1, retain: false, packet_id, topic, payload };
                 wire::publish(publishers.out(publisher), Level::V4, &publish);
@@ -134,6 +139,7 @@ pub(super) fn sleep(cluster: &Cluster<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn cpu(cluster: &Cluster<'_>) -> f64 {
+/// Returns the processor time of all nodes in seconds.
+pub(super) fn cpu(cluster: &Cluster<'_>) -> f64 {
     (0..cluster.len()).map(|node| cluster.usage(node).cpu).sum()
 }
