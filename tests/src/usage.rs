@@ -1,11 +1,12 @@
 //! CPU time and memory of processes.
 
+use std::time::Duration;
 use std::{fs, io};
 
 /// CPU time and memory of a process, for all its threads together.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// User and system time in seconds. The kernel counts it in ticks of 10 ms.
+    /// User and system time in seconds.
     pub cpu: f64,
     /// Resident memory in bytes.
     pub rss: u64,
@@ -29,6 +30,18 @@ impl Usage {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
             line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or_default()
         };
-        Ok(Self { cpu: (ticks(11) + ticks(12)) as f64 / 100.0, rss: kib("VmRSS:") * 1024, peak: kib("VmHWM:") * 1024 })
+        // The first time is rounded down to 10 ms, which is too coarse for short scenarios. The second one is exact,
+        // but lacks the threads that have ended.
+        let cpu = ((ticks(11) + ticks(12)) as f64 / 100.0).max(time_of_threads(pid)?.as_secs_f64());
+        Ok(Self { cpu, rss: kib("VmRSS:") * 1024, peak: kib("VmHWM:") * 1024 })
     }
+}
+
+/// Returns the CPU time of the threads that a process has now.
+fn time_of_threads(pid: u32) -> io::Result<Duration> {
+    let time = |thread: io::Result<fs::DirEntry>| {
+        let counters = fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;
+        counters.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
+    };
+    Ok(fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(time).sum())
 }
