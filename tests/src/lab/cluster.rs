@@ -446,7 +446,7 @@ impl<'a> Cluster<'a> {
         }
         let ClusterSetup { replace_after, few_store_sessions, spreads_sessions, moves_sessions, .. } = self.setup;
         let has_options = replace_after.is_some() || self.recovery.is_some() || few_store_sessions;
-        if has_options || spreads_sessions || moves_sessions {
+        if has_options || spreads_sessions {
             let replace = replace_after
                 .map_or(String::new(), |after| format!("replaceDeadAfterSec: {after}, replaceLeftAfterSec: {after}"));
             let recovery = self.recovery.as_ref();
