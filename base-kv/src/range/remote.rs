@@ -54,6 +54,7 @@ pub(super) struct Leader {
 pub(crate) struct Remote {
     members: Mutex<Option<RangeMembers>>,
     told: Notify,
+    doubted: Notify,
     leader: watch::Sender<Option<Leader>>,
     /// Whether this node uses the range without a replica. `changed` reports each change.
     is_active: AtomicBool,
@@ -128,30 +129,42 @@ impl Remote {
         });
     }
 
-    /// Whenever the leader is unknown, asks the replicas which of them leads, until one names it. Never returns.
+    /// Lets this node check whether the leader still leads, because it is slow to answer. Commands and questions still
+    /// go there in the meantime: the leader may only be far away.
+    pub(super) fn doubt(&self) {
+        self.doubted.notify_one();
+    }
+
+    /// Whenever the leader is unknown or in doubt, asks the replicas which of them leads, until one names it. Never
+    /// returns.
     pub(super) async fn keep_finding_leader(&self, shared: &Shared) {
         let mut leaders = self.leaders();
-        // Waiting can't fail, because the sender exists as long as `self`.
-        while leaders.wait_for(Option::is_none).await.is_ok() {
-            self.find_leader(shared).await;
+        loop {
+            tokio::select! {
+                _ = leaders.wait_for(Option::is_none) => {}
+                () = self.doubted.notified() => {}
+            }
+            if let Some(found) = self.find_leader(shared).await {
+                self.leader.send_if_modified(|known| known.replace(found) != Some(found));
+            }
         }
     }
 
-    /// Asks all replicas at the same time, because a dead one may take long to fail.
-    async fn find_leader(&self, shared: &Shared) {
-        while self.leader.borrow().is_none() {
-            let members = self.members.lock().clone();
-            let mut asked: FuturesUnordered<_> = members
-                .iter()
-                .flat_map(|members| members.leaders().map(move |asked| found_by(shared, asked, members)))
-                .collect();
+    /// Asks all replicas at the same time, because a dead one may take long to fail. Returns `None` if the range gets
+    /// other members in the meantime.
+    async fn find_leader(&self, shared: &Shared) -> Option<Leader> {
+        let members = self.members.lock().clone();
+        let mut asked: FuturesUnordered<_> = members
+            .iter()
+            .flat_map(|members| members.leaders().map(move |asked| found_by(shared, asked, members)))
+            .collect();
+        while *self.members.lock() == members {
             tokio::select! {
-                Some(found) = asked.next() => {
-                    self.leader.send_replace(Some(found));
-                }
+                Some(found) = asked.next() => return Some(found),
                 () = self.told() => {}
             }
         }
+        None
     }
 }
 

@@ -65,11 +65,8 @@ impl<'a> RemoteProposer<'a> {
             let config = &client.shared.config;
             self.resend.follow(&progress, false, leader != self.leader, config);
             self.leader = leader;
-            if self.resend.repeats(&progress, leader.is_some(), config)
-                && let Some(silent) = leader
-            {
-                client.remote.is_wrong(silent, None);
-                continue;
+            if self.resend.doubts(&progress, leader.is_some(), config) {
+                client.remote.doubt();
             }
             let unsettled = self.send_all(progress.unsettled, if has_replica { 0 } else { ENTRIES_KEPT });
             let again = self.resend.again;

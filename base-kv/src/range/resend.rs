@@ -9,6 +9,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_
 /// If none of the log entries that were sent to a leader on another node gets its outcome for this time, they are sent
 /// again. The time is first 200 ms, then twice as long each time, up to 1 s.
 const QUIET: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
+/// Number of these times after which a node without a replica sends its entries again.
+const DOUBTS_MAX: u32 = 3;
 
 /// Record of which entries were sent to the present leader, and when those without an outcome are sent again.
 pub(super) struct Resend {
@@ -24,12 +26,23 @@ pub(super) struct Resend {
     /// for `quiet`, the entries are sent again.
     moved: Instant,
     quiet: Duration,
+    /// Number of times that `quiet` has passed since an entry got its outcome.
+    doubts: u32,
 }
 
 impl Resend {
     pub(super) fn new(config: &KvConfig) -> Self {
         let quiet = config.stretch(QUIET.0);
-        Self { life: 0, settled: 0, cursor: 0, again: None, backoff: BACKOFF.0, moved: Instant::now(), quiet }
+        Self {
+            life: 0,
+            settled: 0,
+            cursor: 0,
+            again: None,
+            backoff: BACKOFF.0,
+            moved: Instant::now(),
+            quiet,
+            doubts: 0,
+        }
     }
 
     /// Records which entries have got their outcome. All entries without an outcome are sent again if the leader has
@@ -37,7 +50,7 @@ impl Resend {
     pub(super) fn follow(&mut self, progress: &Progress, refused: bool, has_new_leader: bool, config: &KvConfig) {
         if progress.settled != self.settled {
             self.settled = progress.settled;
-            self.backoff = BACKOFF.0;
+            (self.backoff, self.doubts) = (BACKOFF.0, 0);
             // On a slow connection, log entries take longer to be committed, so they are sent again later.
             self.quiet = (self.moved.elapsed() * 2).clamp(config.stretch(QUIET.0), config.stretch(QUIET.1));
             self.moved = Instant::now();
@@ -60,16 +73,34 @@ impl Resend {
     /// them got its outcome for a while. Sending an entry again is harmless, because the range applies each entry only
     /// once.
     pub(super) fn repeats(&mut self, progress: &Progress, is_far: bool, config: &KvConfig) -> bool {
+        let repeats = self.is_quiet(progress, is_far, config);
+        if repeats {
+            self.cursor = 0;
+        }
+        repeats
+    }
+
+    /// Returns whether a leader has been quiet for a while, as [`Resend::repeats`] does, but for a node without a
+    /// replica. That node sends its entries again much later, because it then gives up the answers that are on their way.
+    pub(super) fn doubts(&mut self, progress: &Progress, has_leader: bool, config: &KvConfig) -> bool {
+        let doubts = self.is_quiet(progress, has_leader, config);
+        self.doubts += u32::from(doubts);
+        if self.doubts == DOUBTS_MAX {
+            (self.cursor, self.doubts) = (0, 0);
+        }
+        doubts
+    }
+
+    fn is_quiet(&mut self, progress: &Progress, is_far: bool, config: &KvConfig) -> bool {
         if progress.unsettled == 0 {
             self.moved = Instant::now();
         }
-        let repeats = is_far && self.moved.elapsed() >= self.quiet;
-        if repeats {
-            self.cursor = 0;
+        let is_quiet = is_far && self.moved.elapsed() >= self.quiet;
+        if is_quiet {
             self.moved = Instant::now();
             self.quiet = (self.quiet * 2).min(config.stretch(QUIET.1));
         }
-        repeats
+        is_quiet
     }
 
     /// Sends all entries without an outcome again after a pause.

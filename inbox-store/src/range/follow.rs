@@ -16,12 +16,16 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 /// Pause after the leader has refused a question.
 const AGAIN: Duration = Duration::from_millis(20);
 /// Time without an answer of the leader after which this node can't serve clients with persistent sessions.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Maximum number of simultaneous questions of [`Follower::catch_up`]. With a single one, a call would wait for two round
+/// trips to the leader.
+const QUESTIONS_MAX: usize = 4;
 
 /// Follower of the sessions on a node without a replica.
 pub(super) struct Follower {
@@ -33,15 +37,25 @@ pub(super) struct Follower {
     answered: Mutex<Option<Instant>>,
     /// Number of calls of [`Follower::catch_up`] so far.
     calls: AtomicU64,
-    /// Number of these calls that the latest answer covers. The lock is held while a question is asked, so that all
-    /// calls that come meanwhile share the next one.
-    covered: tokio::sync::Mutex<u64>,
+    /// Number of these calls that the answers so far cover.
+    covered: AtomicU64,
+    /// Permits to ask a question for these calls. The calls that wait for one share the next question.
+    questions: Semaphore,
 }
 
 impl Follower {
     pub(super) fn new(range: Arc<dyn RangeClient>, shared: Arc<Shared>, node: NodeId) -> Arc<Self> {
         let (position, answered, calls, covered) = Default::default();
-        Arc::new(Self { range, shared, node, position, answered, calls, covered })
+        Arc::new(Self {
+            range,
+            shared,
+            node,
+            position,
+            answered,
+            calls,
+            covered,
+            questions: Semaphore::new(QUESTIONS_MAX),
+        })
     }
 
     /// Follows the leader whenever this node has no replica. Never returns.
@@ -185,8 +199,9 @@ impl Follower {
     /// Waits until the index contains everything that was committed before the call.
     pub(super) async fn catch_up(&self) -> Result<(), MutateError> {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        let mut covered = self.covered.lock().await;
-        if *covered > call {
+        // Waiting can't fail, because the semaphore is never closed.
+        let _permit = self.questions.acquire().await;
+        if self.covered.load(Ordering::Acquire) > call {
             return Ok(());
         }
         let calls = self.calls.load(Ordering::Relaxed);
@@ -197,7 +212,7 @@ impl Follower {
                 return Err(MutateError::NoLeader);
             }
             if changes.is_all {
-                *covered = calls;
+                self.covered.fetch_max(calls, Ordering::AcqRel);
                 return Ok(());
             }
         }
