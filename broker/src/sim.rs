@@ -96,6 +96,7 @@ impl Broker {
             shard_count: 0,
             mesh,
             is_in_cluster: true,
+            timing_factor: 1,
         });
         events.connect(&node);
         let queues = StoreQueues { events: queues, routes_lost, read_by_publish: routes };

@@ -286,6 +286,7 @@ impl Cluster {
                 shard_count: 2,
                 mesh: Arc::new(links.enter(runs[at])),
                 is_in_cluster: size > 1,
+                timing_factor: 1,
             });
             events.connect(&node);
             let read_by_publish = Arc::new(routes.on(at));

@@ -47,6 +47,7 @@ pub(super) fn create(
         shard_count: shard_count(server.worker_threads),
         mesh: Arc::clone(&network.mesh),
         is_in_cluster: network.cluster.is_some(),
+        timing_factor: config.cluster.timing_factor,
     })
 }
 

@@ -45,8 +45,10 @@ pub(crate) const BOUND: Duration = Duration::from_millis(50);
 /// Time between two requests for a confirmation while messages arrive.
 const EVERY: Duration = Duration::from_millis(20);
 /// Maximum number of simultaneous requests. More than one is needed only if the round trip to the Raft leaders takes
-/// longer than the time between two requests.
-const REQUESTS_MAX: u32 = 8;
+/// longer than the time between two requests. With too few, each round trip would end with a [`PAUSE`].
+const REQUESTS_MAX: usize = 64;
+/// Number of requests during a long round trip, unless they would be more than [`BOUND`] apart.
+const REQUESTS_PER_TRIP: u32 = 8;
 /// Time from the last message until this node stops requesting confirmations. A client that publishes once a second
 /// does not have to wait for each of its messages.
 const LINGER: Duration = Duration::from_secs(2);
@@ -83,11 +85,13 @@ pub(crate) struct Confirmation {
     /// Whether messages need a confirmation. False on a node without a cluster, because its replicas are always
     /// complete.
     needed: bool,
+    patience: Duration,
 }
 
 impl Confirmation {
-    /// Begins without a confirmation. If `needed` is false, messages never wait for one.
-    pub(crate) fn new(now: Instant, needed: bool) -> Arc<Self> {
+    /// Begins without a confirmation. If `needed` is false, messages never wait for one. `timing_factor` is that of the
+    /// cluster.
+    pub(crate) fn new(now: Instant, needed: bool, timing_factor: u32) -> Arc<Self> {
         let zero = || AtomicU64::new(0);
         Arc::new(Self {
             start: now,
@@ -97,7 +101,15 @@ impl Confirmation {
             wanted: Notify::new(),
             confirmed: Notify::new(),
             needed,
+            patience: CLIENT_PATIENCE * timing_factor,
         })
+    }
+
+    /// Returns the age at which the answer of a leader proves nothing, because a client that waits for it may have
+    /// continued on another node. This is [`CLIENT_PATIENCE`], or longer if the nodes are far apart: their clients have
+    /// to wait for several round trips.
+    pub(crate) fn patience(&self) -> Duration {
+        self.patience
     }
 
     /// Returns a time as milliseconds since the start of this node plus 1, so that 0 can mean never.
@@ -124,12 +136,12 @@ impl Confirmation {
     }
 
     /// Returns whether a message that arrived at `since` can be acknowledged. This requires a confirmation that is at
-    /// most [`BOUND`] old, or was requested after the arrival. A confirmation that is older than [`CLIENT_PATIENCE`]
-    /// does not count, because the publisher may have continued on another node.
+    /// most [`BOUND`] old, or was requested after the arrival. A confirmation that is older than
+    /// [`Confirmation::patience`] does not count.
     pub(crate) fn covers(&self, now: Instant, since: Instant) -> bool {
         self.is_confirmed(now) || {
             let confirmed_at = self.confirmed_at.load(Ordering::Acquire);
-            confirmed_at >= self.ms(since) && self.ms(now).saturating_sub(confirmed_at) <= millis(CLIENT_PATIENCE)
+            confirmed_at >= self.ms(since) && self.ms(now).saturating_sub(confirmed_at) <= millis(self.patience)
         }
     }
 
@@ -164,12 +176,12 @@ impl Confirmation {
             let wanted_at = self.wanted_at.load(Ordering::Relaxed);
             let linger = if self.confirmed_at.load(Ordering::Relaxed) < wanted_at { PERSIST } else { LINGER };
             let is_idle = self.ms(clock.now()).saturating_sub(wanted_at) > millis(linger);
-            let has_room = requests.len() < REQUESTS_MAX as usize;
+            let has_room = requests.len() < REQUESTS_MAX;
             tokio::select! {
                 () = stop.cancelled() => return,
                 Some(request) = requests.join_next() => {
                     let Ok(Some(Confirmed { at, round_trip, histories })) = request else { continue };
-                    interval = (round_trip / REQUESTS_MAX).clamp(EVERY, BOUND);
+                    interval = (round_trip / REQUESTS_PER_TRIP).clamp(EVERY, BOUND);
                     if repairs.are_done(&histories) {
                         self.confirm(at);
                         continue;
@@ -250,7 +262,7 @@ mod tests {
     fn a_confirmation_covers_earlier_messages_and_while_it_is_fresh_later_ones() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let fresh = Confirmation::new(start, true);
+        let fresh = Confirmation::new(start, true, 1);
         assert!(!fresh.covers(at(1), at(1)));
         fresh.confirm(fresh.ms(at(100)));
         assert!(fresh.covers(at(120), at(120)), "within the bound");
@@ -262,10 +274,21 @@ mod tests {
     }
 
     #[test]
+    fn a_confirmation_may_take_longer_than_a_second_if_the_nodes_are_far_apart() {
+        let start = Instant::now();
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        for (timing_factor, covers) in [(1, false), (3, true)] {
+            let confirmation = Confirmation::new(start, true, timing_factor);
+            confirmation.confirm(confirmation.ms(at(100)));
+            assert_eq!(confirmation.covers(at(1_200), at(90)), covers);
+        }
+    }
+
+    #[test]
     fn a_confirmation_from_before_a_pause_covers_nothing_after_it() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let fresh = Confirmation::new(start, true);
+        let fresh = Confirmation::new(start, true, 1);
         fresh.confirm(fresh.ms(at(100)));
         let resumed = fresh.resumed();
         // The process is stopped here. A request from before ends when the process continues.

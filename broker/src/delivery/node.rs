@@ -103,6 +103,8 @@ pub(crate) struct NodeParts {
     /// Connections to other nodes.
     pub(crate) mesh: Arc<dyn Mesh>,
     pub(crate) is_in_cluster: bool,
+    /// Factor for the times that nodes wait for each other (`clusterConfig.timingFactor`).
+    pub(crate) timing_factor: u32,
 }
 
 /// Limits that apply to clients even before they have logged in.
@@ -120,8 +122,9 @@ impl Node {
     /// Creates the node. It accepts messages from other nodes from now on.
     pub(crate) fn new(parts: NodeParts) -> Arc<Self> {
         let NodeParts { clock, calendar, limits, settings, access, owners, subscribe_denied, .. } = parts;
-        let NodeParts { metrics, dist, inbox, retain, disk, shard_count, mesh, is_in_cluster, .. } = parts;
-        let confirmation = Confirmation::new(clock.now(), is_in_cluster);
+        let NodeParts { metrics, dist, inbox, retain, disk, shard_count, mesh, is_in_cluster, timing_factor, .. } =
+            parts;
+        let confirmation = Confirmation::new(clock.now(), is_in_cluster, timing_factor);
         let node = Arc::new(Self {
             run: mesh.me(),
             clock,

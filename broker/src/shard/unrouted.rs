@@ -4,7 +4,6 @@
 use super::connection::Conn;
 use super::publish::Published;
 use super::{Moment, Shard};
-use crate::delivery::confirmation::CLIENT_PATIENCE;
 use crate::records::counters;
 use base_types::{Message, QoS};
 use inbox_api::WillFate;
@@ -159,7 +158,7 @@ impl Shard {
             let Some((inbox, version)) = owned else { return };
             self.node.learn_owner(&inbox).await;
             // The client waits at least that long before it continues on another node.
-            if self.node.clock.now().saturating_duration_since(began) < CLIENT_PATIENCE {
+            if self.node.clock.now().saturating_duration_since(began) < self.node.confirmation.patience() {
                 // Otherwise `is_owner` ends the connection.
                 if self.node.inbox.owns(&inbox, version) {
                     conn.borrow_mut().attachment.verified = resumed;
