@@ -178,7 +178,11 @@ impl Client {
         let replica = self.replica().ok_or(MutateError::NoLeader)?;
         tokio::select! {
             () = replica.machine.reached(index) => Ok(Arc::clone(&replica)),
-            cause = replica.stopped() => Err(MutateError::Stopped { cause }),
+            cause = replica.stopped() => match self.replica() {
+                Some(present) if Arc::ptr_eq(&present, &replica) => Err(MutateError::Stopped { cause }),
+                // The replica was removed or replaced, so the caller can try again.
+                _ => Err(MutateError::NoLeader),
+            },
             () = tokio::time::sleep_until(until) => Err(MutateError::NoLeader),
         }
     }
@@ -211,7 +215,8 @@ impl Client {
                     return Ok(index);
                 }
             }
-            if Instant::now() >= until {
+            // If this node has given its replica away, the caller has to ask the leader instead.
+            if Instant::now() >= until || self.remote.is_active() && self.replica().is_none() {
                 return Err(MutateError::NoLeader);
             }
             sleep(READ_AGAIN).await;
