@@ -57,15 +57,17 @@ impl State {
     /// know that answer, because another node led then, all sessions with queued messages are returned.
     pub(crate) fn take_queued_for(&mut self, guest: NodeId, heard: u64) -> (u64, Vec<Queued>) {
         let known = self.guests.0.get(&guest).map(|guest| guest.answer);
-        if heard == 0 || !known.is_some_and(|last| heard == last || heard + 1 == last) {
+        let is_known = heard != 0 && known.is_some_and(|last| heard == last || heard + 1 == last);
+        if !is_known {
             self.welcome(guest);
         }
         let guest = self.guests.0.entry(guest).or_default();
-        if heard == guest.answer {
-            guest.sent.clear();
+        // Answers with the same number have the same reports. The node may have given up the question to which one of
+        // them belongs, and its next question confirms the number all the same.
+        if !is_known || heard == guest.answer {
+            guest.sent = std::mem::take(&mut guest.waiting);
+            guest.answer = heard.max(known.unwrap_or(0)) + 1;
         }
-        guest.sent.append(&mut guest.waiting);
-        guest.answer = heard + 1;
         (guest.answer, guest.sent.clone())
     }
 
@@ -141,5 +143,24 @@ impl State {
         clients.extend(others);
         clients.sort_unstable();
         clients.into_iter().map(|client| self.listed(client)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::InboxConfig;
+    use crate::testing::inbox;
+
+    #[test]
+    fn the_answer_to_a_question_that_was_given_up_takes_no_report_away() {
+        const GUEST: NodeId = NodeId(2);
+        let mut state = State::new(InboxConfig::new(NodeId(1)));
+        let (first, _) = state.take_queued_for(GUEST, 0);
+        let (second, _) = state.take_queued_for(GUEST, first);
+        let queued = (Arc::new(inbox("c")), SessionVersion { incarnation: 1, attach: 1 });
+        state.notify(GUEST, queued.clone());
+        let _given_up = state.take_queued_for(GUEST, first);
+        assert_eq!(state.take_queued_for(GUEST, second).1, [queued]);
     }
 }
