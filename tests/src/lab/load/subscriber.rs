@@ -17,6 +17,7 @@ pub(super) struct Subscriber {
     online: bool,
     /// Time at which the client moves to another node or comes back.
     moves: u64,
+    is_moving: bool,
     /// Time at which the client came back from a failed node, until its first message arrives.
     came: Option<u64>,
 }
@@ -25,7 +26,8 @@ pub(super) struct Subscriber {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Habit {
     Stay,
-    /// Changes to another node every second or two.
+    /// Changes to another node every second or two, but only when a message arrives. A new connection would hide that
+    /// the old one got no more messages.
     Move,
     /// Stays offline until the end of the run.
     Away,
@@ -37,7 +39,18 @@ pub(super) enum Habit {
 
 impl Subscriber {
     pub(super) fn new(run: u32, sink: usize, cast: ClientStates, habit: Habit, filter: String) -> Self {
-        Self { run, sink, cast, habit, filter, subscribed: false, online: false, moves: 0, came: None }
+        Self {
+            run,
+            sink,
+            cast,
+            habit,
+            filter,
+            subscribed: false,
+            online: false,
+            moves: 0,
+            is_moving: false,
+            came: None,
+        }
     }
 }
 
@@ -64,6 +77,9 @@ impl Actor for Subscriber {
             Incoming::Publish(_) => {
                 let waited = self.came.take().map(|came| io.at - came);
                 io.first_messages.extend(waited);
+                if self.habit == Habit::Move && io.phase == Phase::Play && io.at > self.moves {
+                    (self.moves, self.is_moving) = (u64::MAX, true);
+                }
             }
             Incoming::SubAck(_, [..0x80]) => self.subscribed = true,
             Incoming::SubAck(_, codes) => io.checker.stuck(format!("client {} can't subscribe: {codes:?}", self.sink)),
@@ -88,8 +104,7 @@ impl Actor for Subscriber {
         } else if self.habit == Habit::Return && !io.online && io.at > self.moves {
             self.moves = u64::MAX;
             io.wish = LinkRequest::Come(io.node);
-        } else if self.habit == Habit::Move && io.online && io.phase == Phase::Play && io.at > self.moves {
-            self.moves = u64::MAX;
+        } else if io.online && std::mem::take(&mut self.is_moving) {
             io.wish = LinkRequest::Hop;
         }
     }

@@ -137,6 +137,8 @@ impl ScenarioRun<'_, '_> {
             let dropped = self.dropped();
             findings.silent = findings.lost.saturating_sub(dropped);
             self.note(format!("the metrics of the running nodes count {dropped} dropped messages"));
+            let queued = self.sum("hermod_queued_messages ");
+            self.note(format!("{queued} messages are still queued"));
         }
         self.run.findings = findings;
         if let Some(ended) = self.cluster.ended()? {
@@ -163,12 +165,17 @@ impl ScenarioRun<'_, '_> {
 
     /// Returns the number of messages that the running nodes count as dropped.
     pub(super) fn dropped(&self) -> u64 {
+        self.sum("hermod_messages_dropped_total{")
+    }
+
+    /// Returns the sum of the metrics of the running nodes whose lines begin with `start`.
+    fn sum(&self, start: &str) -> u64 {
         let running = (0..self.cluster.len()).filter(|node| self.cluster.runs(*node));
         let metrics = running.filter_map(|node| self.cluster.get(node, "/metrics").ok());
-        let dropped = metrics.map(|(_, text)| {
-            let lines = text.lines().filter(|line| line.starts_with("hermod_messages_dropped_total{"));
+        let sums = metrics.map(|(_, text)| {
+            let lines = text.lines().filter(|line| line.starts_with(start));
             lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64
         });
-        dropped.sum()
+        sums.sum()
     }
 }
