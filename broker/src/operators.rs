@@ -14,6 +14,7 @@ mod history;
 mod import;
 mod incidents;
 mod losses;
+mod lost_ranges;
 pub(crate) mod messages;
 mod outlets;
 pub(crate) mod readiness;

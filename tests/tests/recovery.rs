@@ -77,3 +77,50 @@ fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_r
     // A busy machine may hold an election at the moment of the command.
     wait_until("there is nothing to recover", LIMIT, || Ok(cluster.run(0, &["recover", "--dry-run"])?.0 == Some(0)))
 }
+
+/// Three of five nodes are lost: all those with a replica of one range of the sessions.
+#[test]
+fn a_range_without_any_replica_goes_on_empty_and_gets_its_sessions_back_from_an_archive() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let setup = ClusterSetup { voters: 3, spreads_sessions: true, ..ClusterSetup::of(5)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
+    // Some of these clients are in each range.
+    let names: Vec<String> = (0..16).map(|number| format!("meter-{number}")).collect();
+    let connect = |node, name: &str| Client::connect(node, &Connect::persistent(Level::V5, name));
+    for name in &names {
+        connect(cluster.mqtt(0), name)?.disconnect()?;
+    }
+    let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
+    let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(has_range);
+    lost.iter().try_for_each(|node| cluster.kill(*node))?;
+
+    wait_until("the command asks before it gives up sessions", LIMIT, || {
+        let (code, text) = cluster.run(left[0], &["recover", "--yes"])?;
+        Ok(code == Some(1) && text.contains("in inbox range 8@") && text.contains("--force"))
+    })?;
+    wait_until("nothing is left to recover", LIMIT, || {
+        let recover = |node: &usize| Ok(cluster.run(*node, &["recover", "--force"])?.0 == Some(0));
+        Ok(left.iter().map(recover).collect::<io::Result<Vec<_>>>()? == [true, true])
+    })?;
+    wait_until("all ranges serve", LIMIT, || {
+        let clean =
+            |name: &String| Client::connect(cluster.mqtt(left[1]), &Connect::clean(Level::V5, &format!("x{name}")));
+        Ok(names.iter().all(|name| clean(name).is_ok()))
+    })?;
+
+    lost.iter().try_for_each(|node| cluster.launch(*node))?;
+    cluster.wait_whole(LIMIT)?;
+    let mut archive = None;
+    wait_until("a returned node has the old range in an archive", LIMIT, || {
+        let archives = cluster.json(lost[0], "/recovery/archives")?["archives"].as_array().cloned().unwrap_or_default();
+        archive = archives.into_iter().find(|it| it["range"].as_str().is_some_and(|range| range.starts_with("8@")));
+        Ok(archive.is_some())
+    })?;
+    let sessions = || Ok::<_, io::Error>(cluster.run(left[0], &["clients"])?.1.matches("meter-").count());
+    assert!(sessions()? < names.len());
+    let id = archive.unwrap_or_default()["replica"].as_str().unwrap_or_default().to_owned();
+    let (code, text) = cluster.run(lost[0], &["archive", "import", &id])?;
+    assert_eq!(code, Some(0), "{text}");
+    wait_until("all sessions are back", LIMIT, || Ok(sessions()? == names.len()))
+}

@@ -22,6 +22,14 @@ pub struct RangeId {
 const EPOCH_RANDOM_BITS: u32 = 22;
 
 impl RangeId {
+    /// Returns the first id of the range with the number `id` that was created together with this one. The history ids
+    /// of such ranges differ only in their lowest byte. So each of them tells those of the others, even if no replica of
+    /// these is left.
+    #[must_use]
+    pub fn sibling(self, id: u64) -> Self {
+        Self { id, lineage: self.lineage & !0xff | id & 0xff, epoch: 1 }
+    }
+
     /// Returns the id that this range has after a recovery from a lost majority at time `at`. The recovery creates a
     /// new Raft group, so the id contains a new number (`epoch`). The new number is higher than the present one, and
     /// higher than `above`. If two surviving replicas each recover the range at the same moment, their new groups get

@@ -68,7 +68,9 @@ impl Problem {
                  data is to be archived"
                     .into(),
             ],
-            ProblemKind::NotFound { .. } => vec!["Start the nodes that are down".into()],
+            ProblemKind::NotFound { .. } => {
+vec!["Start the nodes that are down".into(), format!("If their data is lost, {RECOVER}")]
+}
             _ => Vec::new(),
         }
     }

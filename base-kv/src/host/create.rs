@@ -1,10 +1,15 @@
-//! Creates the ranges of a store that is spread over several ones, or will be.
+//! Creates the ranges of a store that is spread over several ones, or will be. Also creates a range anew whose replicas
+//! are all lost.
 
-use super::Inner;
 use super::execute::ExecuteError;
+use super::notes::Note;
 use super::record::{Record, State};
-use base_kv_api::{KvError, RangeId};
-use std::collections::BTreeSet;
+use super::{Host, Inner};
+use crate::raft::Slot;
+use crate::random::random;
+use base_kv_api::recovery::{Member, RecoveryReport};
+use base_kv_api::{KvError, RangeId, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,7 +21,69 @@ fn refused(cause: &str) -> ExecuteError {
     ExecuteError::Storage(KvError { doing: "create the ranges of a store", cause: cause.to_owned() })
 }
 
+impl Host {
+    /// Continues a range without any data, because all its replicas are lost for good. `lost` are these replicas, as
+    /// far as they are known. The range gets a new Raft group, as in a recovery. So if one of them returns, the new
+    /// group replaces it, and its node keeps the data in an archive.
+    ///
+    /// # Errors
+    /// Fails if this node has a replica of the range, or the storage engine fails.
+    pub async fn recreate(
+        &self,
+        store: &str,
+        before: RangeId,
+        lost: Vec<Member>,
+    ) -> Result<RecoveryReport, ExecuteError> {
+        // Use a separate task, so that a caller that is dropped does not leave a range that is recorded but never runs.
+        let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
+        let creating = tokio::spawn(async move { inner.recreate(store, before, lost).await });
+        creating.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
+    }
+}
+
 impl Inner {
+    async fn recreate(
+        self: &Arc<Self>,
+        store: String,
+        before: RangeId,
+        others: Vec<Member>,
+    ) -> Result<RecoveryReport, ExecuteError> {
+        self.registered(&store, before.id)
+            .ok_or(ExecuteError::Unsupported("ranges without registered coprocessors"))?;
+        let mut slots = self.slots.lock().await;
+        if slots.closed {
+            return Err(refused("this node is shutting down"));
+        }
+        if slots.records.iter().any(|record| record.is_live() && record.store == store && record.range.id == before.id)
+        {
+            return Err(refused("this node has a replica of the range"));
+        }
+        let now = self.shared.clock.wall();
+        let after = before.recovered(now, 0, random()?);
+        let record = self.write_down(&mut slots, &store, after, State::Founded).await?;
+        let survivor = ReplicaId { store: self.shared.store, counter: record.counter };
+        let records = vec![record];
+        if !self.start_created(&records).await {
+            tokio::spawn(start_later(Arc::downgrade(self), records));
+        }
+        tracing::warn!(store, range = %before, later = %after, "created a range anew without any data, because all its replicas are lost");
+        let report = RecoveryReport {
+            store,
+            before,
+            after,
+            at: after.recovered_at().unwrap_or(now),
+            survivor,
+            last: (0, 0),
+            committed: 0,
+            lost_at_most: None,
+            lost_probably: None,
+            others,
+            known: BTreeMap::new(),
+        };
+        self.shared.writer.write(vec![report.change(Slot(survivor.counter))]).await?;
+        Ok(report)
+    }
+
     /// Creates the first replicas of these ranges on this node. All their records are written at once, so after a crash
     /// either all ranges exist or none. Does nothing if this node has created them before.
     ///
@@ -38,8 +105,8 @@ impl Inner {
         if known.iter().any(|id| *id != 0) {
             return Err(refused("this node already has some of several ranges"));
         }
-        let range = |id: &u64| Ok(RangeId { id: *id, lineage: self.new_lineage(&slots)?, epoch: 1 });
-        let ranges = ids.iter().map(range).collect::<Result<Vec<_>, KvError>>()?;
+        let first = RangeId { id: 0, lineage: self.new_lineage(&slots)?, epoch: 1 };
+        let ranges: Vec<RangeId> = ids.iter().map(|id| first.sibling(*id)).collect();
         let records = self.write_down_all(&mut slots, store, &ranges, State::Founded).await?;
         if !self.start_created(&records).await {
             tokio::spawn(start_later(Arc::downgrade(self), records));

@@ -17,6 +17,9 @@ use std::fmt::Write as _;
 /// If a missing node was shut down normally and its disk is intact, start that node instead: it still has its data. A
 /// recovery without that node asks for a confirmation even with --yes. Only --force skips this question.
 ///
+/// If the sessions are spread over eight ranges, all replicas of one of them may be lost. That range can continue only
+/// without its sessions. This needs a confirmation too, or --force.
+///
 /// Recover only if the missing nodes are off. Afterwards, start them only while this node runs, or with empty data
 /// directories: otherwise they could go on with their old data.
 ///
@@ -38,7 +41,8 @@ pub struct RecoverArgs {
     /// nevertheless, because that node still has its data
     #[arg(long)]
     yes: bool,
-    /// Recover without asking for a confirmation, even if a missing node was shut down normally and still has its data
+    /// Recover without asking for a confirmation, even if a missing node was shut down normally and still has its data,
+    /// or if a range has no replica left
     #[arg(long, conflicts_with = "dry_run")]
     force: bool,
     /// Show the earlier recoveries on this node, and how many writes may have been lost in each
@@ -79,8 +83,8 @@ pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
     }
     manage::name_last_backup(&node);
     let ranges = if lost.len() == 1 { "1 range".to_owned() } else { format!("{} ranges", lost.len()) };
-    let stopped = question_about_stopped(&lost);
-    let goes_on = match &stopped {
+    let warning = question_about_empty(&lost).or_else(|| question_about_stopped(&lost));
+    let goes_on = match &warning {
         _ if args.force => true,
         Some(question) => confirmed(question, "--force")?,
         None => {
@@ -95,7 +99,7 @@ pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
     let mut done = Recoveries::default();
     let mut whole = stuck == 0;
     for RangeSurvey { store, range, config, .. } in lost {
-        let path = format!("/recovery/run?store={store}&range={range}&config={config}&force={}", stopped.is_some());
+        let path = format!("/recovery/run?store={store}&range={range}&config={config}&force={}", warning.is_some());
         match node.post(&path, &Value::Null) {
             Ok(report) => done.recoveries.push(read(report)?),
             Err(error) => {
@@ -157,6 +161,17 @@ fn question_about_stopped(ranges: &[&RangeSurvey]) -> Option<String> {
     ))
 }
 
+/// Returns the question to ask before ranges continue without any data. Returns `None` if there is no such range.
+fn question_about_empty(ranges: &[&RangeSurvey]) -> Option<String> {
+    let empty = ranges.iter().filter(|range| range.has_no_replica);
+    let names: Vec<_> = empty.map(|range| format!("{} range {}", range.store, range.range)).collect();
+    let stopped = question_about_stopped(ranges);
+    let question =
+        stopped.as_deref().unwrap_or("Are the lost nodes off, and should the cluster continue without them?");
+    let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
+    Some(format!("All sessions and queued messages in {names} will be lost, because no replica is left. {question}"))
+}
+
 /// Returns how many acknowledged writes a recovery loses: at most `at_most` if the missing nodes may have gone on
 /// without this one, and `probably` if they have not.
 fn lost(at_most: Option<u64>, probably: Option<u64>) -> String {
@@ -190,6 +205,13 @@ fn render_surveys(surveys: &Surveys) -> String {
             line(&mut out, format_args!("  {why}"));
             continue;
         }
+        if range.has_no_replica {
+            line(
+                &mut out,
+                format_args!("  no running node has a replica; the range can continue only without its data"),
+            );
+            continue;
+        }
         let away = match stopped(range) {
             (nodes, true) if !nodes.is_empty() => {
                 "its majority returns, and nothing is lost, when the stopped nodes are started; without these nodes,"
@@ -219,7 +241,14 @@ fn render_reports(Recoveries { recoveries }: &Recoveries) -> String {
         let Recovered { store, before, range, survivor, last_index, committed, .. } = report;
         let lost = lost(report.lost_at_most, report.lost_probably);
         line(&mut out, format_args!("{store} range {before} goes on as {range}"));
-        line(&mut out, format_args!("  survivor {survivor}: last entry {last_index}, committed {committed}; {lost}"));
+        if *last_index == 0 {
+            line(&mut out, format_args!("  no replica was left, so the range begins without data"));
+        } else {
+            line(
+                &mut out,
+                format_args!("  survivor {survivor}: last entry {last_index}, committed {committed}; {lost}"),
+            );
+        }
         for member in &report.others {
             line(&mut out, format_args!("  without   {}: {}", columns(member), member.state));
         }
@@ -272,6 +301,18 @@ mod tests {
         assert!(question_about_stopped(&[&one]).unwrap().contains("Start the node, and nothing is lost"));
         assert!(question_about_stopped(&[&few]).unwrap().contains("Start the node, and less may be lost"));
         assert_eq!(question_about_stopped(&[&range(&[], &["2", "3"])]), None);
+    }
+
+    #[test]
+    fn a_person_is_asked_before_a_range_goes_on_without_any_data() {
+        let (some, none) = (range(&[], &["2", "3"]), RangeSurvey { has_no_replica: true, ..range(&["2"], &["3"]) });
+        assert_eq!(question_about_empty(&[&some]), None);
+        let question = question_about_empty(&[&some, &none]).unwrap();
+        assert!(
+            question.contains("in inbox range 0@1.1 will be lost") && question.contains("(10.0.0.2:5)"),
+            "{question}"
+        );
+        assert!(render_surveys(&Surveys { ranges: vec![none] }).contains("only without its data"));
     }
 
     #[test]

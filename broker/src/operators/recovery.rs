@@ -2,6 +2,7 @@
 //! the answers of all members of a range about their state.
 
 use super::Nodes;
+use super::lost_ranges::{LostRange, Remains, lost_ranges};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
 use axum::http::StatusCode;
 use base_kv::ExecuteError;
@@ -12,7 +13,7 @@ use base_kv_balance::{doubt, known};
 use base_types::{NodeId, WallMs};
 use inbox_api::InboxSummary;
 use management::AskError;
-use management::model::{EventKind, Named, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover};
+use management::model::{EventKind, Named, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -28,7 +29,8 @@ const AGREEMENT_DEADLINE: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 impl Nodes {
-    /// Returns the state of each member of the ranges that have a replica on this node.
+    /// Returns the state of each member of the ranges that have a replica on this node, and of other ranges that have
+    /// lost their majority.
     pub(super) async fn surveys(&self, named: &Named) -> Surveys {
         let mut ranges = Vec::new();
         for store in STORES.into_iter().filter(|store| named.selects(store)) {
@@ -43,6 +45,8 @@ impl Nodes {
                     },
                 });
             }
+            let landscape = self.landscape(store);
+            ranges.extend(lost_ranges(&landscape).iter().map(|lost| self.describe_lost(&landscape, lost)));
         }
         Surveys { ranges }
     }
@@ -53,8 +57,8 @@ impl Nodes {
         let ToRecover { store, range: name, config, force } = chosen;
         let store = self.store_of(&Named { store_name: store, ..Named::default() })?;
         let range = self.own_ranges(store).into_iter().find(|range| range.to_string() == name);
-        let absent = || AskError::absent(format!("this node has no range {name:?} of store {store}"));
-        let survey = self.survey(store, range.ok_or_else(absent)?).await.map_err(AskError::conflict)?;
+        let Some(range) = range else { return self.recreate(store, &name, force).await };
+        let survey = self.survey(store, range).await.map_err(AskError::conflict)?;
         if let Some(refusal) = survey.refusal {
             return Err(AskError::conflict(self.named(&refusal)));
         }
@@ -73,7 +77,8 @@ impl Nodes {
             return Err(AskError::conflict(why));
         }
         let landscape = self.landscape(store);
-        let stopped: Vec<_> = stopped_voters(&landscape, &survey).map(|member| self.name_of(member.node)).collect();
+        let stopped = survey.members.iter().filter(|member| is_stopped_voter(&landscape, member));
+        let stopped: Vec<_> = stopped.map(|member| self.name_of(member.node)).collect();
         if !stopped.is_empty() && !force {
             let why = format!(
                 "these nodes were shut down normally and still have their data; start them, or recover without them \
@@ -93,6 +98,60 @@ impl Nodes {
         let report = self.host.recover(store, order).await.map_err(AskError::conflict)?;
         self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
         Ok(self.describe_recovery(&report))
+    }
+
+    /// Continues a range without its data, because no running node has a replica of it. Refuses unless `force` is true.
+    async fn recreate(&self, store: &'static str, name: &str, force: bool) -> Result<Recovered, AskError> {
+        let lost = lost_ranges(&self.landscape(store)).into_iter().find(|lost| lost.range.to_string() == name);
+        let lost = lost.ok_or_else(|| AskError::absent(format!("this node has no range {name:?} of store {store}")))?;
+        if let Some(refusal) = self.refusal_for(&lost) {
+            return Err(AskError::conflict(refusal));
+        }
+        if !force {
+            let why = format!(
+                "no running node has a replica of range {name}; start one of its nodes, or give up all its data with \
+                 force=true"
+            );
+            return Err(AskError::Status(StatusCode::PRECONDITION_FAILED, why));
+        }
+        let report = self.host.recreate(store, lost.range, lost.missing).await.map_err(AskError::conflict)?;
+        self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
+        Ok(self.describe_recovery(&report))
+    }
+
+    /// Returns the reason why this node must not continue a range without its data.
+    fn refusal_for(&self, lost: &LostRange) -> Option<String> {
+        match lost.remains {
+            Remains::On(node) => Some(format!(
+                "its majority is lost, and this node has no replica of it: run `hermod recover` on node {}",
+                self.name_of(node)
+            )),
+            Remains::MaybeOn(node) => Some(format!(
+                "its majority is lost, and node {} has not reported yet whether it has a replica; try again",
+                self.name_of(node)
+            )),
+            Remains::Nothing => None,
+        }
+    }
+
+    /// Describes a range without a majority of which this node has no replica.
+    fn describe_lost(&self, landscape: &Landscape, lost: &LostRange) -> RangeSurvey {
+        RangeSurvey {
+            store: landscape.store.clone(),
+            range: lost.range.to_string(),
+            refusal: self.refusal_for(lost),
+            has_no_replica: lost.remains == Remains::Nothing,
+            members: lost.missing.iter().map(|member| self.describe_answer(landscape, member)).collect(),
+            ..RangeSurvey::default()
+        }
+    }
+
+    fn describe_answer(&self, landscape: &Landscape, member: &Member) -> RangeMember {
+        let described = describe_member(member, self.home(member.node));
+        match is_stopped_voter(landscape, member) {
+            true => RangeMember { stopped: true, state: "the node was stopped normally".to_owned(), ..described },
+            false => described,
+        }
     }
 
     /// Returns the reports of all recoveries from a lost majority that this node has carried out.
@@ -150,7 +209,6 @@ impl Nodes {
         let last = best.and_then(standing).map_or(0, |standing| standing.last.1);
         let unsent = if survey.complete { 0 } else { reported.saturating_sub(last) };
         let with_unsent = |lost: Option<u64>| lost.map(|lost| lost.saturating_add(unsent));
-        let stopped: Vec<_> = stopped_voters(&landscape, survey).map(|member| member.replica).collect();
         let refusal = survey.refusal.as_ref().map(|why| match evicted_voter(&landscape, survey) {
             Some(node) => format!(
                 "{why}. The evicted node {} still runs and votes: restart it to keep it, or stop it to continue without \
@@ -158,14 +216,6 @@ impl Nodes {
                 self.name_of(node)
             ),
             None => self.named(why),
-        });
-        let members = survey.members.iter().map(|member| {
-            let mut described = describe_member(member, self.home(member.node));
-            if stopped.contains(&member.replica) {
-                described.stopped = true;
-                described.state = "the node was stopped normally".to_owned();
-            }
-            described
         });
         RangeSurvey {
             store: store.to_owned(),
@@ -179,7 +229,8 @@ impl Nodes {
             lost_at_most: with_unsent(survey.lost_at_most),
             lost_probably: with_unsent(survey.lost_probably),
             risk: if survey.refusal.is_none() { doubt(&landscape, survey).map(|risk| self.named(&risk)) } else { None },
-            members: members.collect(),
+            has_no_replica: false,
+            members: survey.members.iter().map(|member| self.describe_answer(&landscape, member)).collect(),
         }
     }
 
@@ -220,13 +271,11 @@ impl Nodes {
     }
 }
 
-/// Returns the voters that can't be reached because their nodes were stopped normally. They still have their data.
-fn stopped_voters<'a>(landscape: &'a Landscape, survey: &'a Survey) -> impl Iterator<Item = &'a Member> {
-    let is_stopped = |member: &&Member| {
-        let left = landscape.nodes.get(&member.node).is_some_and(|node| matches!(node.liveness, Liveness::Left(_)));
-        member.votes && left && matches!(member.answer, Answer::Unreachable)
-    };
-    survey.members.iter().filter(is_stopped)
+/// Returns whether a member is a voter that can't be reached because its node was stopped normally. It still has its
+/// data.
+fn is_stopped_voter(landscape: &Landscape, member: &Member) -> bool {
+    let left = landscape.nodes.get(&member.node).is_some_and(|node| matches!(node.liveness, Liveness::Left(_)));
+    member.votes && left && matches!(member.answer, Answer::Unreachable)
 }
 
 /// Returns an evicted node that still runs and has a voter of the range, if there is one. This voter still takes part

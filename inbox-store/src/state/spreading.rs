@@ -71,6 +71,8 @@ impl State {
                 return Ok(reply::done());
             }
             (Step::Serve, Some(Stage::Filling)) if is_latest => (Stage::Serving, 0),
+            // An operator has created the range anew, because all its replicas were lost.
+            (Step::Serve, None) => return Ok(reply::done()),
             (Step::Serve, Some(Stage::Serving))
             | (Step::Empty, Some(Stage::Emptied))
             | (Step::Give, Some(Stage::Given | Stage::Emptied))

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Ranges with the state of their members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Surveys {
-    /// Ranges that have a replica on this node.
+    /// Ranges that have a replica on this node, and other ranges that have lost their majority.
     pub ranges: Vec<RangeSurvey>,
 }
 
@@ -38,6 +38,9 @@ pub struct RangeSurvey {
     pub lost_probably: Option<u64>,
     /// Reason why a recovery could lose more than that.
     pub risk: Option<String>,
+    /// Whether no running node has a replica of the range. A recovery then continues without any data, and needs `force`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_replica: bool,
     /// All voters and learners of the range.
     pub members: Vec<RangeMember>,
 }
