@@ -49,6 +49,8 @@ impl Actor for ClientWithWill {
         let clean = match self.leaving {
             // A node that shuts down normally does not publish the wills of its clients.
             false if io.leaving => None,
+            // The watcher may not have subscribed yet.
+            false if io.phase == Phase::SetUp => None,
             false => Some(false),
             true if io.calm => Some(true),
             true => None,
@@ -57,7 +59,7 @@ impl Actor for ClientWithWill {
     }
 
     fn tick(&mut self, io: &mut Io<'_>) {
-        if io.online && (io.phase > Phase::Play || io.at > self.ends.0) {
+        if io.online && (io.phase > Phase::Play || io.phase == Phase::Play && io.at > self.ends.0) {
             // At the end of the run, all clients send DISCONNECT.
             self.leaving = self.ends.1 || io.phase > Phase::Play;
             io.wish = if self.leaving { LinkRequest::Leave } else { LinkRequest::Break };
