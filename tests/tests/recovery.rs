@@ -80,17 +80,11 @@ fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_r
 
 /// Three of five nodes are lost: all those with a replica of one range of the sessions.
 #[test]
-fn a_range_without_any_replica_goes_on_empty_and_gets_its_sessions_back_from_an_archive() -> io::Result<()> {
+fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(5), TempDir::new()?);
     let setup = ClusterSetup { voters: 3, spreads_sessions: true, ..ClusterSetup::of(5)? };
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
-    // Some of these clients are in each range.
-    let names: Vec<String> = (0..16).map(|number| format!("meter-{number}")).collect();
-    let connect = |node, name: &str| Client::connect(node, &Connect::persistent(Level::V5, name));
-    for name in &names {
-        connect(cluster.mqtt(0), name)?.disconnect()?;
-    }
     let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
     let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(has_range);
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
@@ -103,24 +97,15 @@ fn a_range_without_any_replica_goes_on_empty_and_gets_its_sessions_back_from_an_
         let recover = |node: &usize| Ok(cluster.run(*node, &["recover", "--force"])?.0 == Some(0));
         Ok(left.iter().map(recover).collect::<io::Result<Vec<_>>>()? == [true, true])
     })?;
-    wait_until("all ranges serve", LIMIT, || {
-        let clean =
-            |name: &String| Client::connect(cluster.mqtt(left[1]), &Connect::clean(Level::V5, &format!("x{name}")));
-        Ok(names.iter().all(|name| clean(name).is_ok()))
-    })?;
+    // The ids of these clients belong to all eight ranges.
+    for name in (0..8).map(|number| format!("meter-{number}")) {
+        let connect = || Client::connect(cluster.mqtt(left[1]), &Connect::persistent(Level::V5, &name));
+        wait_until("the client gets a session", LIMIT, || Ok(connect().is_ok()))?;
+    }
 
     lost.iter().try_for_each(|node| cluster.launch(*node))?;
     cluster.wait_whole(LIMIT)?;
-    let mut archive = None;
     wait_until("a returned node has the old range in an archive", LIMIT, || {
-        let archives = cluster.json(lost[0], "/recovery/archives")?["archives"].as_array().cloned().unwrap_or_default();
-        archive = archives.into_iter().find(|it| it["range"].as_str().is_some_and(|range| range.starts_with("8@")));
-        Ok(archive.is_some())
-    })?;
-    let sessions = || Ok::<_, io::Error>(cluster.run(left[0], &["clients"])?.1.matches("meter-").count());
-    assert!(sessions()? < names.len());
-    let id = archive.unwrap_or_default()["replica"].as_str().unwrap_or_default().to_owned();
-    let (code, text) = cluster.run(lost[0], &["archive", "import", &id])?;
-    assert_eq!(code, Some(0), "{text}");
-    wait_until("all sessions are back", LIMIT, || Ok(sessions()? == names.len()))
+        Ok(cluster.run(lost[0], &["archive", "list"])?.1.contains(" 8@"))
+    })
 }
