@@ -48,8 +48,8 @@ pub trait Coproc: Send + 'static {
         let _ = leads;
     }
 
-    /// Runs when this replica was removed from its range, and has applied its last command. The in-memory indexes are no
-    /// longer needed: if the node gets another replica, [`Coproc::reset`] rebuilds them.
+    /// Runs when this replica was removed from its range, and has applied its last command. The in-memory indexes are
+    /// no longer needed: if the node gets another replica, [`Coproc::reset`] rebuilds them.
     fn on_removed(&mut self) {}
 
     /// Returns whether the store is of a kind whose data can't be created again after a loss. The answer does not

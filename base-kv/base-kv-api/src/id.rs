@@ -23,8 +23,8 @@ const EPOCH_RANDOM_BITS: u32 = 22;
 
 impl RangeId {
     /// Returns the first id of the range with the number `id` that was created together with this one. The history ids
-    /// of such ranges differ only in their lowest byte. So each of them tells those of the others, even if no replica of
-    /// these is left.
+    /// of such ranges differ only in their lowest byte. So each of them tells those of the others, even if no replica
+    /// of these is left.
     #[must_use]
     pub fn sibling(self, id: u64) -> Self {
         Self { id, lineage: self.lineage & !0xff | id & 0xff, epoch: 1 }

@@ -188,12 +188,12 @@ fn deleted_data_leaves_the_disk() {
         engine.flush().unwrap();
         assert_eq!(on_disk(), 40);
         let delete = &mut |batch: &mut dyn super::Batch| {
+            batch.freed(39 << 20);
             match way {
                 "each key" => (1..40).for_each(|n| batch.delete(&key(n))),
                 "a range" => batch.delete_range(&key(1)..&key(40)),
                 _ => (1..40).for_each(|n| batch.put(&key(n), b"cleared")),
             }
-            batch.freed(39 << 20);
         };
         engine.write(Sync::Never, delete).unwrap();
         engine.flush().unwrap();

@@ -81,7 +81,8 @@ impl Resend {
     }
 
     /// Returns whether a leader has been quiet for a while, as [`Resend::repeats`] does, but for a node without a
-    /// replica. That node sends its entries again much later, because it then gives up the answers that are on their way.
+    /// replica. That node sends its entries again much later, because it then gives up the answers that are on their
+    /// way.
     pub(super) fn doubts(&mut self, progress: &Progress, has_leader: bool, config: &KvConfig) -> bool {
         let doubts = self.is_quiet(progress, has_leader, config);
         self.doubts += u32::from(doubts);

@@ -134,9 +134,8 @@ fn to_target(found: InboxMatch, message: &Message, qos: QoS) -> Target<Inbox> {
 fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribers: &[Target<Inbox>]) {
     match picked {
         Some(Picked::Inbox(member)) if member.options.qos > QoS::AtMostOnce => {
-            if !subscribers.iter().any(|subscriber| subscriber.session.incarnation == member.incarnation) {
-                members.sessions.push(member.incarnation);
-            }
+            let is_subscriber = subscribers.iter().any(|other| other.session.incarnation == member.incarnation);
+            members.sessions.extend((!is_subscriber).then_some(member.incarnation));
         }
         Some(_) => members.has_direct = true,
         None => {}

@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 const AGAIN: Duration = Duration::from_millis(20);
 /// Time without an answer of the leader after which this node can't serve clients with persistent sessions.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Maximum number of simultaneous questions of [`Follower::catch_up`]. With a single one, a call would wait for two round
-/// trips to the leader.
+/// Maximum number of simultaneous questions of [`Follower::catch_up`]. With a single one, a call would wait for two
+/// round trips to the leader.
 const QUESTIONS_MAX: usize = 4;
 
 /// Follower of the sessions on a node without a replica.
