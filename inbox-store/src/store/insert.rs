@@ -204,11 +204,17 @@ async fn publish_later(
         turn.end();
         return Ok(vec![InsertOutcome::Repeated; insert.receivers.len()]);
     };
+    let has_members = members.is_some();
     let is_only_queued = first_members.is_some_and(|first| keep_first_choice(&mut insert, members, first));
     let source = Source { incarnation: version.incarnation, kind: SourceKind::Published, number, settled };
     let sent = send(&ranges, insert, Some(source));
     turn.end();
-    let outcomes = joined(sent).await?;
+    let outcomes = joined(sent).await.map_err(|error| match error {
+        // The choice of the members is stored, so connected clients may not get the repetition. The broker counts the
+        // message as lost for them only if the outcome is unknown.
+        InboxError::Unavailable { .. } if has_members => InboxError::Unknown,
+        error => error,
+    })?;
     if is_only_queued {
         return Ok(vec![InsertOutcome::Repeated; outcomes.len().max(1)]);
     }

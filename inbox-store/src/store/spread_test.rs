@@ -246,6 +246,17 @@ async fn a_shared_subscription_gets_a_qos_2_message_once_whoever_is_chosen_for_i
 }
 
 #[tokio::test]
+async fn a_qos_2_message_whose_members_are_stored_does_not_fail_as_if_nothing_had_changed() {
+    let cluster = Cluster::new();
+    let name = name_in(0, 0);
+    let version = cluster.attach(0, attach(&name, 100)).await;
+    let sessions = cluster.sessions(&[1], None).await;
+    cluster.groups[1].lead(None);
+    let first = cluster.stores[0].insert(shared(&name, version, &sessions[0], None)).await;
+    assert_eq!(first, Err(InboxError::Unknown));
+}
+
+#[tokio::test]
 async fn a_node_that_has_just_started_does_not_wait_for_a_single_range_that_does_not_exist() {
     let (cluster, clock) = (Cluster::new(), Arc::new(ManualClock::new(START)) as Arc<dyn Clock>);
     let (coprocs, handles): (Vec<_>, Vec<_>) =
