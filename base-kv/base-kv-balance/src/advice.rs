@@ -69,8 +69,8 @@ impl Problem {
                     .into(),
             ],
             ProblemKind::NotFound { .. } => {
-vec!["Start the nodes that are down".into(), format!("If their data is lost, {RECOVER}")]
-}
+                vec!["Start the nodes that are down".into(), format!("If their data is lost, {RECOVER}")]
+            }
             _ => Vec::new(),
         }
     }

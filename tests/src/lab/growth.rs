@@ -5,8 +5,8 @@ use super::Range;
 use super::cluster::{Cluster, ClusterSetup};
 use super::net::Net;
 use super::spread::{Queueing, cpu, publish, sleep, stored};
-use crate::Histogram;
 use crate::load::store_meanwhile;
+use crate::{Histogram, wait_until};
 use std::io;
 use std::path::Path;
 use std::thread;
@@ -28,6 +28,8 @@ pub struct Growth {
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Time for which the clients are measured while nothing changes.
 const QUIET: Duration = Duration::from_secs(10);
+/// Time over which the use of the processors is averaged.
+const SAMPLE: Duration = Duration::from_secs(1);
 /// Time limit for each change.
 const MOVED: Duration = Duration::from_secs(1800);
 
@@ -44,7 +46,7 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
     publish(&cluster, Queueing { messages, payload: 1024, window: 10 })?;
     let status = |cluster: &Cluster<'_>| Ok::<_, io::Error>(cluster.run(0, &["status"])?.1);
 
-    until_idle(&cluster);
+    until_idle(&cluster)?;
     let start = Instant::now();
     report(measure(&cluster, "nothing changes", || Ok(start.elapsed() >= QUIET))?);
     cluster.launch(3)?;
@@ -62,12 +64,16 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
 }
 
 /// Waits until RocksDB has merged the files with the new messages, so that the nodes need less than half a processor.
-fn until_idle(cluster: &Cluster<'_>) {
-    let (start, mut before) = (Instant::now(), 0.0);
-    while start.elapsed() < PATIENCE && cpu(cluster) - before > 0.5 {
-        before = cpu(cluster);
-        thread::sleep(Duration::from_secs(1));
-    }
+fn until_idle(cluster: &Cluster<'_>) -> io::Result<()> {
+    let mut sample = (Instant::now(), cpu(cluster));
+    wait_until("the nodes are idle", MOVED, || {
+        let (since, before) = sample;
+        if since.elapsed() < SAMPLE {
+            return Ok(false);
+        }
+        sample = (Instant::now(), cpu(cluster));
+        Ok((sample.1 - before) / (sample.0 - since).as_secs_f64() <= 0.5)
+    })
 }
 
 /// Measures how long a client waits for its acknowledgements until a change of the cluster is done.

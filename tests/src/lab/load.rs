@@ -383,9 +383,10 @@ impl Load {
             return Ok(());
         }
         let names = self.idle(self.phase).join(", ");
+        let findings = self.checker.findings();
         Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            format!("timed out after {limit:?} waiting until {what}; not ready: {names}"),
+            format!("timed out after {limit:?} waiting until {what}; not ready: {names}\n{findings}"),
         ))
     }
 
