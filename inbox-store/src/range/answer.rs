@@ -85,7 +85,7 @@ impl SessionRange {
         loop {
             let mut news = std::pin::pin!(self.shared().news.notified());
             news.as_mut().enable();
-            let is_late = Instant::now() >= until;
+            let now = Instant::now();
             {
                 let mut state = self.shared().state.lock();
                 // Another node may lead meanwhile, and reports new messages then.
@@ -94,9 +94,9 @@ impl SessionRange {
                     return Ok(Changes::default());
                 };
                 let has_queued = guest.is_some_and(|guest| state.has_queued_for(guest.node, guest.heard));
-                if guest.is_none() || !changed.clients.is_empty() || has_queued || is_late {
+                if guest.is_none() || !changed.clients.is_empty() || has_queued || now >= until {
                     let (number, queued) =
-                        guest.map(|guest| state.take_queued_for(guest.node, guest.heard)).unwrap_or_default();
+                        guest.map(|guest| state.take_queued_for(guest.node, guest.heard, now)).unwrap_or_default();
                     return Ok(Changes {
                         position: Some(Position { range, index: changed.upto }),
                         is_all: changed.is_all,

@@ -7,9 +7,15 @@ use crate::schema::inbox::Holder;
 use crate::tail::Tail;
 use base_types::{ClientKey, NodeId};
 use inbox_api::SessionVersion;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval at which new messages are reported again until the connection reads them here. It may have read its queue at
+/// a deposed leader that did not have them, or a change of the leader may have hidden that an answer was lost.
+const REPORT_AGAIN: Duration = Duration::from_secs(1);
 
 /// Nodes without a replica that ask this node for news, because it leads.
 #[derive(Debug, Default)]
@@ -23,6 +29,10 @@ struct Guest {
     /// Reports in the last answer, which may not have arrived.
     sent: Vec<Queued>,
     waiting: Vec<Queued>,
+    /// Numbers of the sessions that were reported since `checked`.
+    reported: BTreeSet<u64>,
+    /// Time at which the unread reports were last repeated.
+    checked: Option<Instant>,
 }
 
 /// Session with new messages.
@@ -55,20 +65,35 @@ impl State {
     /// Returns the sessions with new messages that are connected to the node `guest`, which has no replica, and the
     /// number of this answer. `heard` is the number of the last answer that the node has got. If this node does not
     /// know that answer, because another node led then, all sessions with queued messages are returned.
-    pub(crate) fn take_queued_for(&mut self, guest: NodeId, heard: u64) -> (u64, Vec<Queued>) {
+    pub(crate) fn take_queued_for(&mut self, guest: NodeId, heard: u64, now: Instant) -> (u64, Vec<Queued>) {
         let known = self.guests.0.get(&guest).map(|guest| guest.answer);
         let is_known = heard != 0 && known.is_some_and(|last| heard == last || heard + 1 == last);
         if !is_known {
             self.welcome(guest);
         }
+        self.repeat_unread(guest, now);
         let guest = self.guests.0.entry(guest).or_default();
         // Answers with the same number have the same reports. The node may have given up the question to which one of
         // them belongs, and its next question confirms the number all the same.
         if !is_known || heard == guest.answer {
             guest.sent = std::mem::take(&mut guest.waiting);
+            guest.reported.extend(guest.sent.iter().map(|(_, version)| version.incarnation));
             guest.answer = heard.max(known.unwrap_or(0)) + 1;
         }
         (guest.answer, guest.sent.clone())
+    }
+
+    /// Reports the sessions again whose connections have not read their queues here since the last report. Without such
+    /// a read, later messages of a session are not reported either.
+    fn repeat_unread(&mut self, node: NodeId, now: Instant) {
+        let Some(guest) = self.guests.0.get_mut(&node) else { return };
+        if now.saturating_duration_since(*guest.checked.get_or_insert(now)) < REPORT_AGAIN {
+            return;
+        }
+        guest.checked = Some(now);
+        let reported = std::mem::take(&mut guest.reported).into_iter().filter_map(|number| self.inboxes.get(&number));
+        let unread = reported.filter(|inbox| inbox.notified && is_on(inbox, node));
+        guest.waiting.extend(unread.map(|inbox| (inbox.id.clone(), inbox.version())));
     }
 
     /// Begins to keep the newest messages in memory for the sessions that are connected to a node without a replica,
@@ -155,12 +180,12 @@ mod tests {
     #[test]
     fn the_answer_to_a_question_that_was_given_up_takes_no_report_away() {
         const GUEST: NodeId = NodeId(2);
-        let mut state = State::new(InboxConfig::new(NodeId(1)));
-        let (first, _) = state.take_queued_for(GUEST, 0);
-        let (second, _) = state.take_queued_for(GUEST, first);
+        let (mut state, now) = (State::new(InboxConfig::new(NodeId(1))), Instant::now());
+        let (first, _) = state.take_queued_for(GUEST, 0, now);
+        let (second, _) = state.take_queued_for(GUEST, first, now);
         let queued = (Arc::new(inbox("c")), SessionVersion { incarnation: 1, attach: 1 });
         state.notify(GUEST, queued.clone());
-        let _given_up = state.take_queued_for(GUEST, first);
-        assert_eq!(state.take_queued_for(GUEST, second).1, [queued]);
+        let _given_up = state.take_queued_for(GUEST, first, now);
+        assert_eq!(state.take_queued_for(GUEST, second, now).1, [queued]);
     }
 }

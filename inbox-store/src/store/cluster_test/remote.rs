@@ -48,6 +48,40 @@ async fn a_client_on_a_node_without_a_replica_gets_each_queued_message() {
     assert_eq!(cluster.told(0), []);
 }
 
+/// The connection reads its queue at a deposed leader, so the present one sees no read.
+#[tokio::test(start_paused = true)]
+async fn new_messages_are_reported_until_the_connection_reads_them_at_the_leader() {
+    let cluster = cluster().await;
+    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    cluster.queue(0, "c", version).await;
+    for _ in 0..3 {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert!(cluster.told(GUEST).contains(&TestAnswer::Queued(inbox("c"), version)));
+    }
+    assert_eq!(fetched(&cluster, "c", version).await, Ok(vec![b"1".to_vec()]));
+    settle().await;
+    cluster.told(GUEST);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(cluster.told(GUEST), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_replica_returns_before_it_has_listed_the_sessions_reports_new_messages() {
+    let cluster = Cluster::new();
+    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    cluster.queue(0, "c", version).await;
+    assert_eq!(cluster.next_told(GUEST).await, TestAnswer::Queued(inbox("c"), version));
+    // The connection asks the other nodes for its queue now, so the replica on its own node sees no read.
+    cluster.group.lead(None);
+    cluster.group.set_remote(GUEST, true);
+    settle().await;
+    cluster.group.set_remote(GUEST, false);
+    settle().await;
+    cluster.group.lead(Some(0));
+    cluster.queue(0, "c", version).await;
+    assert_eq!(cluster.told(GUEST), [TestAnswer::Queued(inbox("c"), version)]);
+}
+
 #[tokio::test]
 async fn the_leader_answers_a_read_that_waited_while_its_node_lost_the_replica() {
     let cluster = Cluster::new();
