@@ -51,7 +51,8 @@ fn is_on(inbox: &Inbox, node: NodeId) -> bool {
 impl State {
     /// Adds the notice that a session has new messages: for the listener on this node, or for a node without a replica.
     pub(super) fn notify(&mut self, node: NodeId, queued: Queued) {
-        match self.guests.0.get_mut(&node) {
+        // A new replica may lead before its own node uses it. That node then asks here for a moment, and never again.
+        match self.guests.0.get_mut(&node).filter(|_| node != self.config.node) {
             Some(guest) => guest.waiting.push(queued),
             None => self.notices.push(Notice::Queued(queued.0, queued.1)),
         }

@@ -82,6 +82,18 @@ async fn a_node_whose_replica_returns_before_it_has_listed_the_sessions_reports_
     assert_eq!(cluster.told(GUEST), [TestAnswer::Queued(inbox("c"), version)]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_new_replica_leads_before_the_node_uses_it_reports_new_messages() {
+    let cluster = cluster().await;
+    cluster.group.lead(Some(GUEST));
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.group.set_remote(GUEST, false);
+    settle().await;
+    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    cluster.queue(0, "c", version).await;
+    assert_eq!(cluster.told(GUEST), [TestAnswer::Queued(inbox("c"), version)]);
+}
+
 #[tokio::test]
 async fn the_leader_answers_a_read_that_waited_while_its_node_lost_the_replica() {
     let cluster = Cluster::new();
