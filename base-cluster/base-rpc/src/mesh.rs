@@ -184,6 +184,12 @@ pub trait Mesh: Send + Sync + 'static {
     /// Fails with [`CallError::Unreachable`] or [`CallError::Busy`]. The message may also get lost without an error.
     fn send(&self, to: NodeId, lane: Lane, service: Service, body: Bytes) -> Result<(), CallError>;
 
+    /// Returns whether the connection to a node has ended or was refused, for example because its process has died.
+    /// False if that is not known.
+    fn is_unreachable(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Registers the handler of a service. Call this once per service, before the node joins the cluster.
     fn serve(&self, service: Service, handler: Arc<dyn Handler>);
 }

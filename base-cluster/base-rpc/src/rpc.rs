@@ -6,7 +6,7 @@ use crate::listener;
 use crate::mesh::{CallError, CallFuture, Handler, Lane, Mesh, Reply, Service};
 use crate::net::TcpListener;
 use crate::outgoing_lane::{CallGuard, CallResult};
-use crate::peer::{Peer, PeerStatus};
+use crate::peer::{Peer, PeerStatus, Reach};
 use crate::shared::Shared;
 use crate::stats::Counters;
 use base_types::{NodeId, NodeRun};
@@ -244,6 +244,10 @@ impl Mesh for Rpc {
             return self.send_local(lane, service, body, Reply::nobody());
         }
         self.enqueue(to, lane, service, body, None).map(drop)
+    }
+
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        self.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)))
     }
 
     fn serve(&self, service: Service, handler: Arc<dyn Handler>) {

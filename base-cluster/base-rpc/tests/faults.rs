@@ -33,6 +33,7 @@ async fn a_call_is_lost_when_its_peer_stops_and_the_next_is_unreachable() {
     b.shutdown().await;
     assert_eq!(call.await.unwrap(), Err(CallError::Lost { to: B }));
     eventually("the raft lane finds the peer dead", || matches!(a.peer(B).unwrap().reach, Reach::Unreachable(_))).await;
+    assert!(a.is_unreachable(B) && !a.is_unreachable(A));
     // A call that waited for its deadline would end as `TimedOut`.
     let next = a.call(B, Lane::Data, Service::ADMIN, "x".into(), SOON).await;
     assert!(matches!(next, Err(CallError::Unreachable { to: B, .. })), "{next:?}");

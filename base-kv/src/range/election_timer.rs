@@ -220,9 +220,10 @@ impl Replica {
                 if !self.may_campaign() {
                     return self.inquires(INQUIRE_AGAIN);
                 }
+                let is_leader_gone = self.is_leader_gone();
                 let impatient = {
                     let mut timer = self.election_timer.lock();
-                    let impatient = timer.campaigned.elapsed() > timer.timeout;
+                    let impatient = is_leader_gone || timer.campaigned.elapsed() > timer.timeout;
                     if impatient {
                         timer.campaigned = Instant::now();
                         timer.draw_timeout(&self.shared.config);
@@ -239,6 +240,16 @@ impl Replica {
             _ => {}
         }
         (fenced || !self.is_informed() || self.majority_clock.is_behind()) && self.inquires(INQUIRE_AGAIN)
+    }
+
+    /// Checks whether this follower may begin its first campaign early, because the connection to the node of its leader
+    /// has ended, and the lease of that leader has too. Such a leader is not just slow.
+    fn is_leader_gone(&self) -> bool {
+        let is_due = {
+            let timer = self.election_timer.lock();
+            timer.campaigned == timer.last_contact && timer.campaigned.elapsed() > timer.shortened(&self.shared.config)
+        };
+        is_due && self.leader().is_some_and(|(_, node)| self.shared.network.mesh.is_unreachable(node))
     }
 
     /// Checks whether a member has not answered the heartbeats of this leader for a while.
@@ -335,6 +346,12 @@ impl ElectionTimer {
         }
     }
 
+    /// Returns the election timeout for a leader whose node can't be reached. It ends shortly after the lease, because
+    /// the other voters have got the last heartbeat at slightly different times.
+    fn shortened(&self, config: &KvConfig) -> Duration {
+        config.lease() + (config.heartbeat + self.timeout.saturating_sub(config.election.0)) / 4
+    }
+
     /// Chooses a new random election timeout, with an xorshift generator that has another seed on each replica.
     fn draw_timeout(&mut self, config: &KvConfig) {
         self.random ^= self.random << 13;
@@ -343,5 +360,23 @@ impl ElectionTimer {
         let (least, most) = config.election;
         let spread = most.saturating_sub(least).as_millis().max(1) as u64;
         self.timeout = least + Duration::from_millis(self.random % spread);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timeout_for_an_unreachable_leader_is_shorter_but_outlasts_its_lease() {
+        for factor in [1, 3] {
+            let config = KvConfig::default().stretched(factor);
+            let mut timer = ElectionTimer::new(&config, 1);
+            for _ in 0..100 {
+                let shortened = timer.shortened(&config);
+                assert!(config.lease() < shortened && shortened < config.election.0, "{shortened:?}");
+                timer.draw_timeout(&config);
+            }
+        }
     }
 }
