@@ -45,6 +45,18 @@ async fn a_leader_dies_with_four_entries_of_a_node_without_a_replica_and_each_is
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_command_does_not_wait_long_for_the_answer_to_the_entry_before() {
+    let cluster = cluster_with(8).await;
+    cluster.lose(GUEST, Loss::Unanswered, u64::MAX);
+    let replies = send_entries(&cluster, 0, 1).await;
+    cluster.lose(GUEST, Loss::Unanswered, 0);
+    for (n, reply) in replies {
+        assert_eq!(soon(reply).await, Ok(command(n)));
+    }
+    cluster.shutdown().await;
+}
+
 /// `each` is the number of commands in an entry.
 async fn leaders_die(mut cluster: Cluster, each: u64) {
     let voters = [0, 1, 2];

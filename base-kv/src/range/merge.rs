@@ -6,7 +6,8 @@
 //! command would have a log entry of its own.
 //!
 //! So a few commands wait while earlier ones are in progress, and many commands don't ([`are_many`]). This holds for
-//! the proposals of a node as well as for the log entries of the leader.
+//! the proposals of a node as well as for the log entries of the leader. On slow links, each such wait would take a whole
+//! round trip, so it ends after [`FEW_WAIT`].
 
 use super::proposer::RefusalGuard;
 use super::queue::are_many;
@@ -19,12 +20,16 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{Instant, sleep_until};
 
 /// First format of the Raft log with merged entries.
 const MERGED_FORMAT: u32 = 3;
 /// Number of large merged entries that may be in progress. A small one is written only if no other is in progress.
 const IN_PROGRESS: u32 = 2;
+/// Time after which a few commands no longer wait for the outcome of earlier ones.
+pub(super) const FEW_WAIT: Duration = Duration::from_millis(50);
 
 /// Proposal that waits for Raft, with the node that has sent it.
 pub(super) type Proposed = (Proposal, Sender);
@@ -49,9 +54,9 @@ pub(super) async fn take_proposals(replica: Arc<Replica>, mut proposals: mpsc::R
             },
             _ = phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))) => return,
         };
-        let (mut batch, mut permit) = (vec![first], None);
+        let (mut batch, mut permit, until) = (vec![first], None, Instant::now() + FEW_WAIT);
         while permit.is_none() && replica.merges() && *replica.phase.borrow() == Phase::Leading {
-            let is_small = !replica.gather(&mut proposals, &mut batch);
+            let is_small = !replica.gather(&mut proposals, &mut batch) && Instant::now() < until;
             replica.has_next.store(true, Ordering::Release);
             let room = Arc::clone(&room).acquire_many_owned(if is_small { IN_PROGRESS } else { 1 });
             permit = tokio::select! {
@@ -60,6 +65,7 @@ pub(super) async fn take_proposals(replica: Arc<Replica>, mut proposals: mpsc::R
                     batch.push(next);
                     None
                 }
+                () = sleep_until(until), if is_small => None,
                 _ = phase.wait_for(|phase| *phase != Phase::Leading) => None,
             };
         }

@@ -206,11 +206,11 @@ impl<'a> Proposer<'a> {
     /// Returns whether a few commands have to wait until the outcome of the `unsettled` entries is known. They do if
     /// the leader merges proposals, see `merge.rs`.
     fn only_many(&self, unsettled: usize) -> bool {
-        unsettled > 0 && self.replica.merges()
+        unsettled > 0 && self.replica.merges() && self.resend.has_just_sent()
     }
 
     async fn send(&mut self, target: Target, seq: u64, proposal: Proposal, sent_before: bool) {
-        self.resend.cursor = seq;
+        self.resend.sends(seq);
         match target {
             Target::Here if self.replica.merges() => {
                 let unless = RefusalGuard(Some(Arc::clone(&self.refused)));

@@ -113,12 +113,12 @@ impl<'a> RemoteProposer<'a> {
     /// Returns whether a few commands have to wait until the outcome of the `unsettled` entries is known. They do if
     /// the leader merges proposals, see `merge.rs`.
     fn only_many(&self, unsettled: usize) -> bool {
-        unsettled > 0 && merges(self.client.spec.id, &self.client.shared)
+        unsettled > 0 && merges(self.client.spec.id, &self.client.shared) && self.resend.has_just_sent()
     }
 
     fn send(&mut self, leader: Leader, seq: u64, proposal: &Proposal) {
         let Ok(Some(origin)) = proposal.origin() else { return };
-        self.resend.cursor = seq;
+        self.resend.sends(seq);
         let shared = &self.client.shared;
         let mut body = head(shared, leader, kind::PROPOSE, proposal.0.len());
         proposal.put_remote(&mut body);

@@ -1,5 +1,6 @@
 //! Decides when the log entries that this node has proposed to a range are sent to the leader again.
 
+use super::merge::FEW_WAIT;
 use super::session::Progress;
 use crate::config::KvConfig;
 use std::time::Duration;
@@ -18,6 +19,8 @@ pub(super) struct Resend {
     settled: u64,
     /// Sequence number of the last log entry that was sent to the present leader.
     pub(super) cursor: u64,
+    /// Time at which that entry was sent.
+    sent: Instant,
     /// Time until which nothing is sent, because an entry was refused. Then all entries without an outcome are sent
     /// again.
     pub(super) again: Option<Instant>,
@@ -37,12 +40,23 @@ impl Resend {
             life: 0,
             settled: 0,
             cursor: 0,
+            sent: Instant::now(),
             again: None,
             backoff: BACKOFF.0,
             moved: Instant::now(),
             quiet,
             doubts: 0,
         }
+    }
+
+    /// Records that the entry with this sequence number is sent now.
+    pub(super) fn sends(&mut self, seq: u64) {
+        (self.cursor, self.sent) = (seq, Instant::now());
+    }
+
+    /// Returns whether the last entry was sent so recently that a few commands should wait for its outcome.
+    pub(super) fn has_just_sent(&self) -> bool {
+        self.sent.elapsed() < FEW_WAIT
     }
 
     /// Records which entries have got their outcome. All entries without an outcome are sent again if the leader has
