@@ -22,8 +22,7 @@ use std::time::Duration;
 /// up.
 #[derive(Default)]
 pub struct RangeLeader {
-    /// The last known leader of each range, and the time since when it leads. A new leader stays for at least [`REST`],
-    /// but a leader that this node found when it first looked may be replaced at once.
+    /// The last known leader of each range, and the time until which it stays.
     seen: BTreeMap<RangeId, (ReplicaId, Duration)>,
     refused: Backoff<(RangeId, ReplicaId)>,
     why: String,
@@ -51,9 +50,11 @@ impl RangeLeader {
         for (_, leader) in leaders {
             match self.seen.get(&leader.range) {
                 Some((replica, _)) if *replica == leader.replica => {}
-                Some(_) => drop(self.seen.insert(leader.range, (leader.replica, now))),
-                // The leader at the first look may have led for long, so its range may be moved at once.
-                None => drop(self.seen.insert(leader.range, (leader.replica, now.saturating_sub(REST)))),
+                Some(_) => drop(self.seen.insert(leader.range, (leader.replica, now + REST))),
+                // The leader at the first look may have led for long, so only the start of this node counts as a
+                // change. Several ranges of a store don't wait for that either, because one node creates all of them.
+                None if leader.range.id == 0 => drop(self.seen.insert(leader.range, (leader.replica, REST))),
+                None => drop(self.seen.insert(leader.range, (leader.replica, now))),
             }
         }
         // A range keeps its entry while it has no leader for a moment. Entries of ranges that no longer exist are
@@ -135,9 +136,8 @@ impl Balancer for RangeLeader {
             })
             .collect();
         moves.sort();
-        let rested = |range: &RangeId| {
-            self.seen.get(range).map_or(Duration::ZERO, |(_, since)| (*since + REST).saturating_sub(now))
-        };
+        let rested =
+            |range: &RangeId| self.seen.get(range).map_or(Duration::ZERO, |(_, until)| until.saturating_sub(now));
         let waiting = moves.iter().map(|(_, _, _, _, range, _)| rested(range)).filter(|left| !left.is_zero()).min();
         let next = moves.iter().find(|(_, _, _, _, range, _)| rested(range).is_zero());
         match next {

@@ -312,6 +312,13 @@ fn a_new_node_gets_its_share_of_the_replicas_one_after_the_other() {
 }
 
 #[test]
+fn the_leaders_of_new_ranges_spread_at_once() {
+    let landscape = (8..16).fold(nodes(3), |landscape, id| with_range(landscape, leads(id), &[1, 2, 3], &[]));
+    let decision = RangeLeader::default().balance(seconds(1), &landscape);
+    assert!(matches!(decision, Decision::Now(Command::TransferLeader { .. })), "{decision:?}");
+}
+
+#[test]
 fn the_leader_hands_over_if_only_its_own_replica_can_move() {
     // Node 1 has three replicas and leads all of them. The other nodes have two each.
     let landscape = [(8, [1, 2, 3]), (9, [1, 4, 5]), (10, [1, 2, 4])].into_iter();
