@@ -158,7 +158,9 @@ impl Shard {
             let Some((inbox, version)) = owned else { return };
             self.node.learn_owner(&inbox).await;
             // The client waits at least that long before it continues on another node.
-            if self.node.clock.now().saturating_duration_since(began) < self.node.confirmation.patience() {
+            let is_quick = self.node.clock.now().saturating_duration_since(began) < self.node.confirmation.patience();
+            // Without another pause, this node has followed the changes of the sessions since the answer.
+            if is_quick || resumed == self.node.confirmation.resumed() {
                 // Otherwise `is_owner` ends the connection.
                 if self.node.inbox.owns(&inbox, version) {
                     conn.borrow_mut().attachment.verified = resumed;
