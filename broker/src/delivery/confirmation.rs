@@ -183,7 +183,7 @@ impl Confirmation {
                     let Ok(Some(Confirmed { at, round_trip, histories })) = request else { continue };
                     interval = (round_trip / REQUESTS_PER_TRIP).clamp(EVERY, BOUND);
                     if repairs.are_done(&histories) {
-                        self.confirm(at);
+                        self.confirm(at, round_trip);
                         continue;
                     }
                     // Earlier requests confirm nothing about the routes that are added now.
@@ -206,11 +206,12 @@ impl Confirmation {
         }
     }
 
-    /// Records a confirmation that was requested at the time `at`.
-    fn confirm(&self, at: u64) {
-        if at.saturating_sub(self.confirmed_at.load(Ordering::Acquire)) > millis(PAUSE) {
+    /// Records a confirmation that was requested at the time `at`. A very late one ends a pause too: after a short cut
+    /// of the network, all requests are answered without a gap.
+    fn confirm(&self, at: u64, round_trip: Duration) {
+        if at.saturating_sub(self.confirmed_at.load(Ordering::Acquire)) > millis(PAUSE) || round_trip > self.patience {
             // `resumed_at` is stored first, so that a connection which sees the new confirmation also sees the pause.
-            self.resumed_at.store(at, Ordering::Release);
+            self.resumed_at.fetch_max(at, Ordering::AcqRel);
         }
         self.confirmed_at.fetch_max(at, Ordering::AcqRel);
         self.confirmed.notify_waiters();
@@ -264,12 +265,12 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let fresh = Confirmation::new(start, true, 1);
         assert!(!fresh.covers(at(1), at(1)));
-        fresh.confirm(fresh.ms(at(100)));
+        fresh.confirm(fresh.ms(at(100)), Duration::ZERO);
         assert!(fresh.covers(at(120), at(120)), "within the bound");
         // The leader is far away, so the confirmation comes late.
         assert!(fresh.covers(at(500), at(90)));
         assert!(!fresh.covers(at(500), at(110)));
-        fresh.confirm(fresh.ms(at(60)));
+        fresh.confirm(fresh.ms(at(60)), Duration::ZERO);
         assert!(fresh.covers(at(500), at(90)), "an older confirmation that comes later changes nothing");
     }
 
@@ -279,9 +280,18 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         for (timing_factor, covers) in [(1, false), (3, true)] {
             let confirmation = Confirmation::new(start, true, timing_factor);
-            confirmation.confirm(confirmation.ms(at(100)));
+            confirmation.confirm(confirmation.ms(at(100)), Duration::ZERO);
             assert_eq!(confirmation.covers(at(1_200), at(90)), covers);
         }
+    }
+
+    #[test]
+    fn a_confirmation_that_took_longer_than_a_client_waits_ends_a_pause() {
+        let confirmation = Confirmation::new(Instant::now(), true, 1);
+        confirmation.confirm(20, CLIENT_PATIENCE);
+        assert_eq!(confirmation.resumed(), 0);
+        confirmation.confirm(40, CLIENT_PATIENCE + EVERY);
+        assert_eq!(confirmation.resumed(), 40);
     }
 
     #[test]
@@ -289,12 +299,12 @@ mod tests {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let fresh = Confirmation::new(start, true, 1);
-        fresh.confirm(fresh.ms(at(100)));
+        fresh.confirm(fresh.ms(at(100)), Duration::ZERO);
         let resumed = fresh.resumed();
         // The process is stopped here. A request from before ends when the process continues.
-        fresh.confirm(fresh.ms(at(150)));
+        fresh.confirm(fresh.ms(at(150)), Duration::ZERO);
         assert!(!fresh.covers(at(10_000), at(90)), "the publisher may have continued on another node");
-        fresh.confirm(fresh.ms(at(10_001)));
+        fresh.confirm(fresh.ms(at(10_001)), Duration::ZERO);
         assert!(fresh.covers(at(10_010), at(90)));
         assert!(fresh.resumed() > resumed, "each connection has to prove that its session is still here");
     }
