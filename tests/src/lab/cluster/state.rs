@@ -76,7 +76,8 @@ impl Cluster<'_> {
     }
 
     /// Returns whether the cluster has eight ranges for the persistent sessions, or must have them.
-    fn is_spread(&self) -> bool {
+    #[must_use]
+    pub fn is_spread(&self) -> bool {
         let has_part = |node| self.ranges(node).is_ok_and(|ranges| ranges.iter().any(Range::is_part));
         self.setup.spreads_sessions
             || self.setup.moves_sessions && (0..self.nodes.len()).filter(|node| self.runs(*node)).any(has_part)

@@ -82,6 +82,10 @@ impl Actor for Subscriber {
                 }
             }
             Incoming::SubAck(_, [..0x80]) => self.subscribed = true,
+            // The load may begin while the subscription routes have no leader.
+            Incoming::SubAck(_, [0x80]) if io.phase == Phase::SetUp => {
+                wire::subscribe(io.out, io.level, 1, &[(&self.filter, 2)]);
+            }
             Incoming::SubAck(_, codes) => io.checker.stuck(format!("client {} can't subscribe: {codes:?}", self.sink)),
             _ => {}
         }

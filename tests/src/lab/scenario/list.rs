@@ -363,6 +363,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         nodes: (3, 5),
+        replace_after: Some(20),
         recovery: Some("{timeoutMillis: 4000}"),
         ..scenario_of(
             "lost-majority-replaced",

@@ -1,10 +1,12 @@
-//! Scenarios in which a majority of the nodes is lost for good.
+//! Scenarios in which a majority of the nodes is lost for good. If the sessions are spread over eight ranges, two of the
+//! three nodes of the first range are lost instead, and with them the majority of some other ranges.
 
 use super::{Run, ScenarioRun, WHOLE};
-use crate::lab::STORES;
 use crate::lab::load::ClientStates;
+use crate::lab::{Range, STORES};
 use crate::wait_until;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -42,7 +44,13 @@ fn choose(stage: &mut ScenarioRun<'_, '_>, survivors: usize) -> (Vec<usize>, Vec
     let nodes = stage.cluster.len();
     let first = stage.random.below(nodes as u64) as usize;
     let mut order: Vec<usize> = (0..nodes).map(|step| (first + step) % nodes).collect();
-    let lost = order.split_off(survivors);
+    let lost = if stage.cluster.is_spread() {
+        let is_first = |range: &Range| range.id.starts_with("8@");
+        order.sort_by_key(|node| !stage.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(is_first)));
+        order.drain(1..3).collect()
+    } else {
+        order.split_off(survivors)
+    };
     stage.note(format!("survivors {:?}", order.iter().map(|node| node + 1).collect::<Vec<_>>()));
     (order, lost)
 }
@@ -52,27 +60,28 @@ fn kill(stage: &mut ScenarioRun<'_, '_>, nodes: &[usize]) -> io::Result<Instant>
     Ok(Instant::now())
 }
 
-/// Returns the latest recovery event of each store from the logs of the given nodes. `since` is the number of earlier
-/// events.
-fn recoveries(stage: &ScenarioRun<'_, '_>, nodes: &[usize], since: usize) -> io::Result<Vec<Value>> {
-    let all: Vec<Value> = nodes.iter().flat_map(|node| stage.cluster.events(*node, "rangeRecovered")).collect();
-    let of = |store: &&str| all.iter().rfind(|event| event["store"] == **store).cloned();
-    let last: Vec<Value> = STORES.iter().filter_map(of).collect();
-    if all.len() < since + STORES.len() || last.len() < STORES.len() {
-        return Err(io::Error::other(format!(
-            "the logs contain {} recoveries, of which {since} are older; each store needs a new one",
-            all.len()
-        )));
+/// Returns the latest recovery event of each range from the logs of the given nodes, without the `earlier` ones.
+fn recoveries(stage: &ScenarioRun<'_, '_>, nodes: &[usize], earlier: &[Value]) -> io::Result<Vec<Value>> {
+    let range = |event: &Value| {
+        let number = event["before"].as_str().and_then(|range| range.split('@').next());
+        (event["store"].to_string(), number.map(str::to_owned))
+    };
+    let new = told(stage, nodes).into_iter().filter(|event| !earlier.contains(event));
+    let last: BTreeMap<_, Value> = new.map(|event| (range(&event), event)).collect();
+    let needed: &[&str] = if stage.cluster.is_spread() { &["inbox"] } else { &STORES };
+    match needed.iter().find(|store| last.values().all(|event| event["store"] != **store)) {
+        Some(store) => Err(io::Error::other(format!("the logs contain no new recovery of store {store}"))),
+        None => Ok(last.into_values().collect()),
     }
-    Ok(last)
 }
 
-fn told(stage: &ScenarioRun<'_, '_>, nodes: &[usize]) -> usize {
-    nodes.iter().map(|node| stage.cluster.events(*node, "rangeRecovered").len()).sum()
+/// Returns all recovery events from the logs of the given nodes.
+fn told(stage: &ScenarioRun<'_, '_>, nodes: &[usize]) -> Vec<Value> {
+    nodes.iter().flat_map(|node| stage.cluster.events(*node, "rangeRecovered")).collect()
 }
 
 /// Starts the lost nodes again. They get new replicas, and keep their old ones in archives on their disks. Returns for
-/// each store the largest number of writes that only an archived replica has.
+/// each range the largest number of writes that only an archived replica has.
 fn come_back(
     stage: &mut ScenarioRun<'_, '_>,
     lost: &[usize],
@@ -82,7 +91,8 @@ fn come_back(
     stage.fault();
     for node in lost {
         stage.cluster.launch(*node)?;
-        if !at_once {
+        // Ranges that have lost only one voter keep it for some minutes, so they are whole only with all nodes.
+        if !at_once && !stage.cluster.is_spread() {
             stage.until_whole()?;
             stage.fault();
         }
@@ -117,7 +127,7 @@ fn judge(stage: &mut ScenarioRun<'_, '_>, recovered: &[Value], own: &[u64]) {
             stage.run.broken = Some(format!("store {store} lost {own} writes, but its report says at most {bound:?}"));
         }
     }
-    let inbox = recovered.iter().find(|event| event["store"] == "inbox").and_then(bound).unwrap_or(0);
+    let inbox = recovered.iter().filter(|event| event["store"] == "inbox").filter_map(bound).sum();
     let Run { findings, notes, .. } = &mut stage.run;
     notes.push(format!("{} deliveries lost, {} repeated", findings.lost, findings.qos2_duplicates));
     if findings.lost <= inbox {
@@ -136,7 +146,7 @@ pub(super) fn majority(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     stage.until_served()?;
     let served = died.elapsed();
     stage.play(2.0)?;
-    let recovered = recoveries(stage, &survivors, before)?;
+    let recovered = recoveries(stage, &survivors, &before)?;
     let own = come_back(stage, &lost, stage.number.is_multiple_of(2), &recovered)?;
     if own.iter().any(|writes| *writes > 0) {
         stage.run.broken = Some(format!("the nodes that came back had {own:?} writes that the survivor lacked"));
@@ -160,7 +170,7 @@ pub(super) fn held_back(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     stage.fault();
     stage.until_served()?;
     let served = died.elapsed();
-    let recovered = recoveries(stage, &survivors, before)?;
+    let recovered = recoveries(stage, &survivors, &before)?;
     let (_, reports) = stage.run_at(survivors[0], &["recover", "--report", "--json"])?;
     let reports: Value = serde_json::from_str(&reports)?;
     let reports = reports["recoveries"].as_array().cloned().unwrap_or_default();
@@ -169,7 +179,8 @@ pub(super) fn held_back(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     let away =
         |names: &Vec<Value>| names.iter().filter_map(Value::as_str).filter(|name| name.contains("-away-")).count();
     let named = named.map(away).max().unwrap_or(0);
-    if named < RECEIVERS.sessions / 2 {
+    // Each of eight ranges has only a few of these sessions, or none.
+    if named < RECEIVERS.sessions / 2 && !stage.cluster.is_spread() {
         stage.run.broken = Some(format!("the recovery report names only {named} of the sessions that were offline"));
     }
     let own = come_back(stage, &lost, true, &recovered)?;
@@ -208,11 +219,13 @@ pub(super) fn by_hand(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
         wrong.push(format!("right after the kill, hermod recover --dry-run ended with {code:?}: {text}"));
     }
     sleep(Duration::from_secs_f64(stage.seconds(UNATTENDED)));
-    if told(stage, &survivors) > before {
+    if told(stage, &survivors) != before {
         wrong.push("the survivor recovered without an operator".to_owned());
     }
     let (ready, why) = stage.cluster.get(survivor, "/ready")?;
-    if ready != 503 || !why.contains("hermod recover") {
+    // A node stays ready while only some of eight ranges are lost.
+    let is_partial = stage.cluster.is_spread() && ready == 200 && why.contains(" of 8 ranges serve");
+    if !is_partial && (ready != 503 || !why.contains("hermod recover")) {
         wrong.push(format!("/ready answered {ready}: {why}"));
     }
     let (code, text) = stage.run_at(survivor, &["status"])?;
@@ -220,14 +233,15 @@ pub(super) fn by_hand(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
         wrong.push(format!("hermod status ended with {code:?}: {text}"));
     }
     let start = Instant::now();
-    let (code, text) = stage.run_at(survivor, &["recover", "--yes"])?;
-    if code != Some(0) {
+    // Each node recovers the ranges of which it has the longest log.
+    let ends = survivors.iter().map(|node| stage.run_at(*node, &["recover", "--yes"]));
+    if let Some((code, text)) = ends.collect::<io::Result<Vec<_>>>()?.pop().filter(|(code, _)| *code != Some(0)) {
         wrong.push(format!("hermod recover ended with {code:?}: {text}"));
     }
     stage.load(ClientStates::default())?;
     stage.until_served()?;
     let served = start.elapsed();
-    let recovered = recoveries(stage, &survivors, before)?;
+    let recovered = recoveries(stage, &survivors, &before)?;
     come_back(stage, &lost, true, &recovered)?;
     stage.run.healed = Some(served);
     stage.finish()?;
@@ -251,7 +265,7 @@ pub(super) fn of_five(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     stage.fault();
     stage.until_served()?;
     let served = died.elapsed();
-    let recovered = recoveries(stage, &survivors, before)?;
+    let recovered = recoveries(stage, &survivors, &before)?;
     for event in &recovered {
         let position = |of: &Value| (of["lastTerm"].as_u64(), of["lastIndex"].as_u64());
         let others = event["others"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -262,7 +276,9 @@ pub(super) fn of_five(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
         }
     }
     // The survivor that was behind receives the missing writes.
-    stage.until_whole()?;
+    if !stage.cluster.is_spread() {
+        stage.until_whole()?;
+    }
     let own = come_back(stage, &lost, true, &recovered)?;
     stage.run.healed = Some(served);
     stage.finish()?;
@@ -284,7 +300,7 @@ pub(super) fn again(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     wait_until("the last node recovers", WHOLE, || Ok(begun(stage) > before))?;
     sleep(STEP * stage.number as u32);
     stage.note(format!("killed {} ms after its recovery began", (STEP * stage.number as u32).as_millis()));
-    let killed = kill(stage, &survivors)?;
+    let killed = kill(stage, &[survivor])?;
     stage.cluster.launch(survivor)?;
     stage.load(ClientStates::default())?;
     stage.until_served()?;
