@@ -87,7 +87,7 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
 #[test]
 fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
-    let setup = ClusterSetup { voters: 3, spreads_sessions: true, ..ClusterSetup::of(4)? };
+    let setup = ClusterSetup::with_eight_ranges(4)?;
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let (_, status) = cluster.run(0, &["status"])?;
     assert!(status.contains("inbox: 8 of 8 ranges serve\n"), "{status}");

@@ -82,7 +82,7 @@ fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_r
 #[test]
 fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(5), TempDir::new()?);
-    let setup = ClusterSetup { voters: 3, spreads_sessions: true, ..ClusterSetup::of(5)? };
+    let setup = ClusterSetup::with_eight_ranges(5)?;
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
     let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
