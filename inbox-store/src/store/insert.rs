@@ -69,7 +69,7 @@ impl Spreader {
             return Box::pin(std::future::ready(Err(InboxError::Unavailable { cause })));
         };
         let Some(turn) = turn else {
-            let sent = send(&self.ranges, insert, None);
+            let sent = on_its_way.watch(send(&self.ranges, insert, None));
             return Box::pin(async move {
                 let _on_its_way = on_its_way;
                 joined(sent).await
@@ -191,12 +191,13 @@ async fn publish_later(
     ranges: Ranges,
     mut insert: Insert,
     published: Option<Published>,
-    _on_its_way: OnItsWay,
+    on_its_way: OnItsWay,
     mut turn: Turn,
 ) -> Result<Outcomes, InboxError> {
     turn.begin().await?;
     let Some(Published { inbox, version, packet_id, has_other_receivers, members, number }) = published else {
-        let sent = send(&ranges, insert, None);
+        on_its_way.check_order()?;
+        let sent = on_its_way.watch(send(&ranges, insert, None));
         turn.end();
         return joined(sent).await;
     };
@@ -207,7 +208,8 @@ async fn publish_later(
     let has_members = members.is_some();
     let is_only_queued = first_members.is_some_and(|first| keep_first_choice(&mut insert, members, first));
     let source = Source { incarnation: version.incarnation, kind: SourceKind::Published, number, settled };
-    let sent = send(&ranges, insert, Some(source));
+    on_its_way.check_order().map_err(|error| if has_members { InboxError::Unknown } else { error })?;
+    let sent = on_its_way.watch(send(&ranges, insert, Some(source)));
     turn.end();
     let outcomes = joined(sent).await.map_err(|error| match error {
         // The choice of the members is stored, so connected clients may not get the repetition. The broker counts the

@@ -363,6 +363,26 @@ async fn later_messages_of_a_publisher_do_not_overtake_one_that_waits_for_its_nu
 }
 
 #[tokio::test]
+async fn a_message_that_has_waited_does_not_overtake_an_earlier_one_that_its_range_failed_to_queue() {
+    let cluster = Cluster::new();
+    let name = name_in(0, 0);
+    let version = cluster.attach(0, attach(&name, 100)).await;
+    let sessions = cluster.sessions(&[1], None).await;
+    let publish = || {
+        let first = cluster.stores[0].insert(exactly_once(&name, version, b"1", &sessions));
+        let second = Insert { message: from(&name, b"2"), ..insert(b"2", receivers(&sessions)) };
+        futures_util::future::join(first, cluster.stores[0].insert(second))
+    };
+    // The first message gets its number, and is lost on its way to the receiver.
+    cluster.fates.store(3, Ordering::Relaxed);
+    let (first, second) = publish().await;
+    assert!(first.is_err() && second.is_err(), "{first:?}, {second:?}");
+    let (first, second) = publish().await;
+    assert!(first.is_ok() && second.is_ok(), "{first:?}, {second:?}");
+    assert_eq!(cluster.queues(&sessions).await, [[b"1".to_vec(), b"2".to_vec()]]);
+}
+
+#[tokio::test]
 async fn a_will_reaches_each_session_once_whatever_is_lost() {
     for fates in 0..3_u64.pow(3) {
         let cluster = Cluster::new();
