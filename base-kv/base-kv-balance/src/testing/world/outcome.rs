@@ -72,7 +72,8 @@ impl World {
     #[cfg(test)]
     fn uneven_shares(&self, up: &BTreeSet<NodeId>) -> Option<String> {
         let mut shares: BTreeMap<NodeId, usize> = up.iter().map(|id| (*id, 0)).collect();
-        let homes = self.groups.iter().flat_map(|group| group.voters.values());
+        // A range keeps a lost voter if it has four others, and no node for a fifth one.
+        let homes = self.groups.iter().flat_map(|group| group.voters.values()).filter(|home| up.contains(home));
         homes.for_each(|home| *shares.entry(*home).or_default() += 1);
         let (least, most) = (shares.values().min()?, shares.values().max()?);
         let is_spread = self.ranges > 1 && self.learners < 1 && self.wanted > 1;
