@@ -24,6 +24,9 @@ use std::time::Duration;
 pub struct RangeLeader {
     /// The last known leader of each range, and the time until which it stays.
     seen: BTreeMap<RangeId, (ReplicaId, Duration)>,
+    /// Time until which no leader moves, because another one has just changed. Its node may be shutting down, and would
+    /// look like a good target until gossip tells this.
+    calm_at: Duration,
     refused: Backoff<(RangeId, ReplicaId)>,
     why: String,
 }
@@ -50,7 +53,10 @@ impl RangeLeader {
         for (_, leader) in leaders {
             match self.seen.get(&leader.range) {
                 Some((replica, _)) if *replica == leader.replica => {}
-                Some(_) => drop(self.seen.insert(leader.range, (leader.replica, now + REST))),
+                Some(_) => {
+                    self.seen.insert(leader.range, (leader.replica, now + REST));
+                    self.calm_at = now + SOON;
+                }
                 // The leader at the first look may have led for long, so only the start of this node counts as a
                 // change. Several ranges of a store don't wait for that either, because one node creates all of them.
                 None if leader.range.id == 0 => drop(self.seen.insert(leader.range, (leader.replica, REST))),
@@ -141,6 +147,10 @@ impl Balancer for RangeLeader {
         let waiting = moves.iter().map(|(_, _, _, _, range, _)| rested(range)).filter(|left| !left.is_zero()).min();
         let next = moves.iter().find(|(_, _, _, _, range, _)| rested(range).is_zero());
         match next {
+            Some(_) if now < self.calm_at => {
+                self.why = "waits a moment, because a leader has just changed".into();
+                Decision::WakeAfter(SOON)
+            }
             Some((std::cmp::Reverse(most), from, least, node, range, to)) if *from == landscape.me => {
                 self.why = format!("range {range}: this node leads {most} ranges, and node {node} leads {least}");
                 Decision::Now(Command::TransferLeader { range: *range, to: *to })

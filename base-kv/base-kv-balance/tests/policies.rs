@@ -319,6 +319,18 @@ fn the_leaders_of_new_ranges_spread_at_once() {
 }
 
 #[test]
+fn no_leader_moves_to_a_node_that_has_just_handed_its_own_ones_over() {
+    let led_by = |first: [u64; 3]| {
+        let others = (9..12).fold(nodes(3), |landscape, id| with_range(landscape, leads(id), &[1, 2, 3], &[]));
+        with_range(others, leads(8), &first, &[])
+    };
+    let mut balancer = RangeLeader::default();
+    balancer.balance(MINUTE, &led_by([3, 1, 2]));
+    assert!(is_quiet(&balancer.balance(MINUTE, &led_by([1, 2, 3]))));
+    assert!(!is_quiet(&balancer.balance(MINUTE + seconds(1), &led_by([1, 2, 3]))), "the node is not shutting down");
+}
+
+#[test]
 fn the_leader_hands_over_if_only_its_own_replica_can_move() {
     // Node 1 has three replicas and leads all of them. The other nodes have two each.
     let landscape = [(8, [1, 2, 3]), (9, [1, 4, 5]), (10, [1, 2, 4])].into_iter();
