@@ -1,5 +1,5 @@
-//! Scenarios in which a majority of the nodes is lost for good. If the sessions are spread over eight ranges, two of the
-//! three nodes of the first range are lost instead, and with them the majority of some other ranges.
+//! Scenarios in which a majority of the nodes is lost for good. If the sessions are spread over eight ranges, two of
+//! the three nodes of the first range are lost instead, and with them the majority of some other ranges.
 
 use super::{Run, ScenarioRun, WHOLE};
 use crate::lab::load::ClientStates;
@@ -233,10 +233,12 @@ pub(super) fn by_hand(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
         wrong.push(format!("hermod status ended with {code:?}: {text}"));
     }
     let start = Instant::now();
-    // Each node recovers the ranges of which it has the longest log.
-    let ends = survivors.iter().map(|node| stage.run_at(*node, &["recover", "--yes"]));
-    if let Some((code, text)) = ends.collect::<io::Result<Vec<_>>>()?.pop().filter(|(code, _)| *code != Some(0)) {
-        wrong.push(format!("hermod recover ended with {code:?}: {text}"));
+    // Each node recovers the ranges of which it has the longest log, and ends with 2 if others may be left.
+    for node in &survivors {
+        let (code, text) = stage.run_at(*node, &["recover", "--yes"])?;
+        if code != Some(0) && (code != Some(2) || survivors.len() == 1) {
+            wrong.push(format!("hermod recover ended with {code:?}: {text}"));
+        }
     }
     stage.load(ClientStates::default())?;
     stage.until_served()?;
