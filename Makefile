@@ -45,14 +45,15 @@ tests:
 	cargo test --workspace --no-fail-fast
 
 # Cargo locks a build folder while it compiles, so the lints have their own. Otherwise the tests would wait for them.
+# With `nice`, the lints use the time in which tests wait, instead of delaying their build.
 lints: export CARGO_TARGET_DIR := target/lints
 lints: export RUSTDOCFLAGS := -D warnings
 lints:
 	@echo "== lints"
 	@scripts/lint.sh
-	cargo clippy --workspace --all-targets --quiet -- -D warnings
+	nice cargo clippy --workspace --all-targets --quiet -- -D warnings
 	@echo "== docs"
-	cargo doc --workspace --no-deps --quiet
+	nice cargo doc --workspace --no-deps --quiet
 
 # Simulated clusters have a clock of their own, so they leave the processor to the tests. `make sim` simulates more.
 # CI must end in time: it sets SIMULATE_UNTIL to the second (since 1970) at which a slow machine goes on without them.
