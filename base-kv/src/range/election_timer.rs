@@ -242,8 +242,8 @@ impl Replica {
         (fenced || !self.is_informed() || self.majority_clock.is_behind()) && self.inquires(INQUIRE_AGAIN)
     }
 
-    /// Checks whether this follower may begin its first campaign early, because the connection to the node of its leader
-    /// has ended, and the lease of that leader has too. Such a leader is not just slow.
+    /// Checks whether this follower may begin its first campaign early, because the connection to the node of its
+    /// leader has ended, and the lease of that leader has too. Such a leader is not just slow.
     fn is_leader_gone(&self) -> bool {
         let is_due = {
             let timer = self.election_timer.lock();

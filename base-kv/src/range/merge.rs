@@ -6,8 +6,8 @@
 //! command would have a log entry of its own.
 //!
 //! So a few commands wait while earlier ones are in progress, and many commands don't ([`are_many`]). This holds for
-//! the proposals of a node as well as for the log entries of the leader. On slow links, each such wait would take a whole
-//! round trip, so it ends after [`FEW_WAIT`].
+//! the proposals of a node as well as for the log entries of the leader. On slow links, each such wait would take a
+//! whole round trip, so it ends after [`FEW_WAIT`].
 
 use super::proposer::RefusalGuard;
 use super::queue::are_many;

@@ -181,7 +181,8 @@ impl Follower {
     /// Uses the new replica on this node instead of the index.
     fn use_replica(&self) {
         (*self.position.lock(), *self.answered.lock()) = (None, None);
-        // Connections read their queues at the leader before the index is complete, so they are reminded without one too.
+        // Connections read their queues at the leader before the index is complete, so they are reminded without one
+        // too.
         self.shared.uses_index.store(false, Ordering::Release);
         let held = std::mem::replace(&mut *self.shared.index.lock(), SessionIndex::new(self.node)).held_here();
         let notices = {

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval at which new messages are reported again until the connection reads them here. It may have read its queue at
-/// a deposed leader that did not have them, or a change of the leader may have hidden that an answer was lost.
+/// Interval at which new messages are reported again until the connection reads them here. It may have read its queue
+/// at a deposed leader that did not have them, or a change of the leader may have hidden that an answer was lost.
 const REPORT_AGAIN: Duration = Duration::from_secs(1);
 
 /// Nodes without a replica that ask this node for news, because it leads.
