@@ -273,8 +273,12 @@ mod tests {
     fn a_torn_last_record_costs_nothing() {
         for tuning in [LOG, LogTuning::Data] {
             let live = Live::new(tuning);
-            let (before, old_files) = (live.manifest().len(), live.dir.path().join("old"));
-            copy(&live.path(), &old_files);
+            let (mut before, old_files) = (0, live.dir.path().join("old"));
+            // RocksDB may still write table files. The old files must be those that the MANIFEST names so far.
+            while before != live.manifest().len() {
+                before = live.manifest().len();
+                copy(&live.path(), &old_files);
+            }
             let mut written = 200;
             while live.manifest().len() == before {
                 live.write(written);
