@@ -67,7 +67,15 @@ pub(crate) fn members_of_ranges(landscape: &Landscape) -> Vec<&ReplicaView> {
     let left = is_divided(landscape, 0).then_some(0);
     for (_, _, replica) in replicas(landscape).filter(|(_, _, replica)| Some(replica.range.id) != left) {
         let known = latest.entry((replica.range.id, replica.range.lineage)).or_insert(replica);
-        if (replica.range.epoch, replica.config) > (known.range.epoch, known.config) {
+        let is_later = if replica.range.epoch == known.range.epoch {
+            replica.config > known.config
+        } else {
+            // A dead node may still report a newer Raft group, whose recovery was undone.
+            let current = current_epoch(landscape, replica.range);
+            let rank = |view: &ReplicaView| (view.range.epoch == current, view.range.epoch);
+            rank(replica) > rank(known)
+        };
+        if is_later {
             *known = replica;
         }
     }
