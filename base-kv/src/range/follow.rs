@@ -92,11 +92,12 @@ pub(super) async fn follow(replica: Arc<Replica>) {
         }
     }
     let state = replica.raft.metrics().borrow_watched().running_state.clone();
-    let cause = match state {
-        Err(fatal) => fatal.to_string(),
-        Ok(()) => "Raft has ended".to_owned(),
+    let cause = match (replica.stopping.get(), state) {
+        (Some(why), _) => why.clone(),
+        (None, Err(fatal)) => fatal.to_string(),
+        (None, Ok(())) => "Raft has ended".to_owned(),
     };
-    if replica.fault().is_none() && !replica.stopping.load(Ordering::Relaxed) {
+    if replica.fault().is_none() && replica.stopping.get().is_none() {
         tracing::error!(store = replica.store, range = %replica.range, cause, "the replica stopped because of an error");
     }
     replica.machine.on_leader(false);

@@ -24,8 +24,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -60,8 +60,8 @@ pub(crate) struct Replica {
     /// time, unless [`Replica::yield_to`] records it again.
     pub(super) winner: Mutex<Option<(RangeId, Instant)>>,
     pub(super) shared: Shared,
-    /// Whether Raft is being stopped on purpose, so that its end is not reported as an error.
-    pub(super) stopping: AtomicBool,
+    /// Reason why Raft is being stopped on purpose. Its end is then not reported as an error.
+    pub(super) stopping: OnceLock<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -270,7 +270,7 @@ impl Replica {
             majority_changed: Notify::new(),
             winner: Mutex::default(),
             shared: shared.clone(),
-            stopping: AtomicBool::new(false),
+            stopping: OnceLock::new(),
         });
         replica.record_contact();
         tokio::spawn(follow(Arc::clone(&replica)));
@@ -352,7 +352,7 @@ impl Replica {
 
     /// Stops the tasks and the Raft instance of the replica. Callers that wait for the replica get `why` as the reason.
     pub(crate) async fn stop(&self, why: &str) {
-        self.stopping.store(true, Ordering::Relaxed);
+        self.stopping.get_or_init(|| why.to_owned());
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(range = %self.range, %error, "the Raft instance of a replica did not stop cleanly");
         }
