@@ -1,8 +1,10 @@
 //! Collects writes in memory on top of a read-only key space.
 
+mod compact;
+
 use crate::{KvError, KvRead, KvSpace, Visit};
 use bytes::Bytes;
-use smallvec::SmallVec;
+use compact::{Key, Value};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::{Bound, Range};
@@ -33,14 +35,10 @@ pub struct Writes {
     freed: u64,
 }
 
-/// The key of a write. Most keys are a type byte and two integers of 8 bytes, so 24 bytes hold them without an
-/// allocation.
-type Key = SmallVec<[u8; 24]>;
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Written {
     /// New value of the key; `None` if it was deleted.
-    value: Option<Bytes>,
+    value: Option<Value>,
     /// The key does not exist in the space below the overlay. If it is deleted again, this entry is simply removed.
     new: bool,
 }
@@ -54,11 +52,15 @@ fn range_weight(start: &[u8], end: &[u8]) -> usize {
 
 impl Written {
     fn weight(&self, key: &[u8]) -> usize {
-        OVERHEAD + key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        OVERHEAD + key.len() + self.bytes().map_or(0, <[u8]>::len)
     }
 
     fn len(&self) -> u64 {
-        self.value.as_ref().map_or(0, Bytes::len) as u64
+        self.bytes().map_or(0, <[u8]>::len) as u64
+    }
+
+    fn bytes(&self) -> Option<&[u8]> {
+        self.value.as_deref()
     }
 }
 
@@ -81,8 +83,8 @@ impl Writes {
     }
 
     /// Returns the keys that were written, with their values, or deleted (`None`), in key order.
-    pub fn keys(&self) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
-        self.keys.iter().map(|(key, written)| (&key[..], written.value.as_ref()))
+    pub fn keys(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        self.keys.iter().map(|(key, written)| (&key[..], written.bytes()))
     }
 
     /// Returns the size in bytes of the deleted values that are on disk, as far as it was reported.
@@ -145,14 +147,11 @@ impl Writes {
         if keys.start >= keys.end {
             return;
         }
-        let gone: Vec<Key> = self.within(keys.clone()).map(|(key, _)| key.into()).collect();
-        for key in gone {
-            if let Some(written) = self.keys.remove(&key) {
-                self.weight -= written.weight(&key);
-                self.freed = self.freed.saturating_sub(if written.new { written.len() } else { 0 });
-            }
-        }
         let (mut start, mut end) = (Key::from_slice(keys.start), Key::from_slice(keys.end));
+        for (key, written) in self.keys.extract_if(&start..&end, |_, _| true) {
+            self.weight -= written.weight(&key);
+            self.freed = self.freed.saturating_sub(if written.new { written.len() } else { 0 });
+        }
         while let Some((s, e)) = self.deleted.range(..=end.clone()).next_back().map(|(s, e)| (s.clone(), e.clone())) {
             if e < start {
                 break;
@@ -166,10 +165,10 @@ impl Writes {
         self.deleted.insert(start, end);
     }
 
-    fn within(&self, keys: Range<&[u8]>) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
+    fn within(&self, keys: Range<&[u8]>) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.keys
             .range::<[u8], _>((Bound::Included(keys.start), Bound::Excluded(keys.end)))
-            .map(|(key, written)| (&key[..], written.value.as_ref()))
+            .map(|(key, written)| (&key[..], written.bytes()))
     }
 }
 
@@ -202,7 +201,7 @@ impl<'a> Layer<'a> {
 impl KvRead for Layer<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
         match self.writes.keys.get(key) {
-            Some(written) => Ok(written.value.clone()),
+            Some(written) => Ok(written.value.as_ref().map(Value::to_bytes)),
             None if self.writes.covers(key) => Ok(None),
             None => self.below.get(key),
         }
@@ -259,13 +258,13 @@ impl KvRead for Overlay<'_> {
 
 impl KvSpace for Overlay<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        let written = Written { value: Some(Bytes::copy_from_slice(value)), new: false };
+        let written = Written { value: Some(Value::from_slice(value)), new: false };
         self.writes.set(Key::from_slice(key), written);
     }
 
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "put_new was called for a key that exists: {key:?}");
-        let written = Written { value: Some(Bytes::copy_from_slice(value)), new: true };
+        let written = Written { value: Some(Value::from_slice(value)), new: true };
         self.writes.set(Key::from_slice(key), written);
     }
 

@@ -17,7 +17,7 @@ impl MemSpace {
         }
         for (key, value) in writes.keys() {
             match value {
-                Some(value) => self.0.insert(Bytes::copy_from_slice(key), value.clone()),
+                Some(value) => self.0.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
                 None => self.0.remove(key),
             };
         }
