@@ -1,10 +1,12 @@
 //! Snapshots of a replica, and the file format in which they are sent.
 
 use super::codec::Applied;
+use super::large_file::PacedFile;
 use super::machine::Machine;
 use base_kv_api::{KvError, Visit};
 use base_types::wire::{Reader, put_prefixed};
 use bytes::Bytes;
+use crc32fast::hash as crc32;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -41,7 +43,7 @@ impl Image {
             Self::File(own) => return link(own, path).map_err(failed),
             Self::Live(machine) => machine,
         };
-        let mut out = BufWriter::new(File::create(path).map_err(failed)?);
+        let mut out = BufWriter::new(PacedFile::create(path).map_err(failed)?);
         out.write_all(MAGIC).map_err(failed)?;
         machine.view(&mut |applied, keys| {
             put_block(&mut out, &applied.encode())?;
@@ -62,7 +64,7 @@ impl Image {
             }
             put_block(&mut out, b"")
         })?;
-        out.into_inner().map_err(failed)?.sync_all().map_err(failed)
+        out.into_inner().map_err(failed)?.finish().map_err(failed)
     }
 }
 
@@ -130,31 +132,10 @@ pub(crate) fn read_image(path: &Path, each: Each<'_>) -> Result<Applied, KvError
     }
 }
 
-const TABLE: [u32; 256] = {
-    let mut table = [0; 256];
-    let mut n = 0;
-    while n < 256 {
-        let mut crc = n as u32;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ 0xedb8_8320 };
-            bit += 1;
-        }
-        table[n] = crc;
-        n += 1;
-    }
-    table
-};
-
-/// Computes the CRC-32 checksum of IEEE 802.3.
-fn crc32(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(!0, |crc, byte| crc >> 8 ^ TABLE[(crc as u8 ^ byte) as usize])
-}
-
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_checksum_is_the_common_one() {
+    fn the_checksum_is_that_of_ieee_802_3_as_in_all_releases() {
         assert_eq!(super::crc32(b"123456789"), 0xcbf4_3926);
     }
 }

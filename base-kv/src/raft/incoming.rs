@@ -1,10 +1,9 @@
 //! Receives snapshots from a leader, chunk by chunk.
 
 use super::codec::Applied;
-use super::network::TemporaryFile;
+use super::large_file::{PacedFile, TemporaryFile};
 use super::{Image, Snapshot, SnapshotMeta, read_image};
 use base_kv_api::KvError;
-use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use tokio::time::Instant;
 pub(crate) struct Incoming {
     transfer: u64,
     written: u64,
-    file: File,
+    file: PacedFile,
     path: TemporaryFile,
     /// Time at which the last chunk arrived.
     since: Instant,
@@ -42,7 +41,7 @@ impl Incoming {
             Some(this) if this.transfer == transfer && this.written == offset => this,
             _ if offset == 0 => {
                 let path = path();
-                let file = File::create(&path).map_err(failed)?;
+                let file = PacedFile::create(&path).map_err(failed)?;
                 Self { transfer, written: 0, file, path: TemporaryFile(path), since: Instant::now() }
             }
             _ => return Err(failed("a chunk does not follow the previous one")),
@@ -61,7 +60,7 @@ impl Incoming {
     /// Syncs the received file to disk, checks it, and returns the snapshot. The file exists until the returned
     /// [`TemporaryFile`] is dropped. Blocks.
     pub(crate) fn finish(self) -> Result<(Snapshot, Applied, TemporaryFile), KvError> {
-        self.file.sync_all().map_err(failed)?;
+        self.file.finish().map_err(failed)?;
         let applied = read_image(&self.path.0, &mut |_, _| Ok(()))?;
         let meta = SnapshotMeta { last_log_id: applied.log_id, last_membership: applied.membership.clone() };
         Ok((Snapshot { meta, snapshot: Image::File(self.path.0.clone()) }, applied, self.path))

@@ -11,6 +11,7 @@ mod in_sync;
 mod incoming;
 mod kept_replies;
 mod keys;
+mod large_file;
 mod leaders;
 mod links;
 mod log_store;

@@ -203,16 +203,6 @@ impl Peer {
     }
 }
 
-/// File that is deleted when nothing uses it any more.
-pub(crate) struct TemporaryFile(pub(crate) PathBuf);
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        // A file that can't be deleted now is deleted when the node starts again.
-        let _ = std::fs::remove_file(&self.0);
-    }
-}
-
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = Image;
 

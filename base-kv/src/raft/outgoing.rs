@@ -1,8 +1,9 @@
 //! Makes the snapshot files that followers need, and sends them.
 
 use super::image::applied_in;
+use super::large_file::TemporaryFile;
 use super::machine::Machine;
-use super::network::{Failed, Peer, SharedNetwork, TemporaryFile};
+use super::network::{Failed, Peer, SharedNetwork};
 use super::wire::{Address, Refusal, kind};
 use super::{Image, LogId, Snapshot, SnapshotMeta, Vote};
 use crate::space::Space;

@@ -6,7 +6,7 @@ use crate::raft::codec::Applied;
 use crate::raft::image::read_image;
 use crate::raft::keys::{INSTALLING, applied_key, data_key, slot_key, slot_span};
 use crate::raft::log_store::contradiction;
-use crate::raft::{Change, Image, LogWriter, io_error};
+use crate::raft::{Change, Image, LogWriter, io_error, large_file};
 use base_kv_api::KvError;
 use std::io;
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ impl Machine {
         self.with_space(Self::install_and_load).await?;
         drop(changing);
         writer.write(vec![Change::Delete(marker)]).await.map_err(io_error)?;
-        std::fs::remove_file(self.image_path())
+        large_file::remove(&self.image_path())
     }
 
     /// Runs `work`, which may need disk space. While the disk is full, repeats it until it succeeds or the replica is
