@@ -95,10 +95,15 @@ impl Inbox {
     }
 
     pub(crate) fn save_cursor(&mut self, space: &mut dyn KvSpace) {
+        space.put(&cursor::key(self.incarnation()), &self.cursor());
+        self.saved_next = self.seqs.next();
+    }
+
+    /// Returns the encoded cursor of the queue as it is now.
+    pub(crate) fn cursor(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(40);
         cursor::encode(&self.seqs, &self.queue, &mut value);
-        space.put(&cursor::key(self.incarnation()), &value);
-        self.saved_next = self.seqs.next();
+        value
     }
 
     /// Lowers `sent_upto` to the end of the queue after the connection has ended: the connection may have set it higher

@@ -42,7 +42,7 @@ const COPIED: [KeyKind; 10] = [
 /// Kinds of keys of which each session has at least one: a stored session, a will that waits, or an ended session.
 const OF_EACH_SESSION: [KeyKind; 3] = [KeyKind::Inbox, KeyKind::Will, KeyKind::Ended];
 /// Part of [`PAGE_BYTES`] that a key takes which a new range has to read when it loads a session.
-const LOADED_KEY_BYTES: usize = 64;
+const LOADED_KEY_BYTES: usize = if cfg!(test) { 64 } else { 512 };
 /// Maximum time for which a command of the move is repeated. Clients wait for none of them except the last ones, which
 /// have a deadline together.
 const COPY_WAIT: Duration = Duration::from_secs(30);
@@ -112,11 +112,16 @@ impl SessionRange {
         })?;
         let last = found.last().filter(|_| bytes >= PAGE_BYTES).map(|(key, ..)| key.to_vec());
         let state = self.handle.shared.state.lock();
-        let copied = found.into_iter().map(|(key, value, body)| {
+        let mut copied = Vec::with_capacity(found.len());
+        for (key, value, body) in found {
             let home = state.home_of(&key);
-            Copied { home, change: Change::Put { key, value }, body }
-        });
-        Ok((copied.filter(|copied| copied.home != Home::Nobody).collect(), last))
+            if home != Home::Nobody {
+                let cursor = if pass == Pass::Load { state.newer_cursor(&key) } else { None };
+                copied.extend(cursor.map(|change| Copied { home, change, body: None }));
+                copied.push(Copied { home, change: Change::Put { key, value }, body });
+            }
+        }
+        Ok((copied, last))
     }
 
     /// Reads the present values of some of these changed keys, and removes the keys from the list.

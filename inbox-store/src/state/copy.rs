@@ -4,13 +4,14 @@ use super::State;
 use super::changes::{ChangedKeys, Changes};
 use crate::command::{Change, Copies, client_tag};
 use crate::corrupt;
+use crate::inbox::Inbox;
 use crate::reply;
 use crate::schema::body::{self, BodyId};
 use crate::schema::entry::{self, EntryBody};
 use crate::schema::inbound::{self, Inbound};
 use crate::schema::source::{self, SourceKind};
 use crate::schema::spreading::{Spreading, Stage};
-use crate::schema::{KeyKind, counter, inbox, incarnation_of};
+use crate::schema::{KeyKind, counter, cursor, inbox, incarnation_of};
 use base_kv_api::{KvError, KvSpace, Visit};
 use base_types::ClientKey;
 use bytes::Bytes;
@@ -56,10 +57,21 @@ impl State {
 
     /// Returns about how many keys a new range reads when it loads the session of this key.
     pub(crate) fn keys_to_load(&self, key: &[u8]) -> usize {
-        let id = (key.first() == Some(&(KeyKind::Inbox as u8))).then(|| inbox::decode_key(key).ok()).flatten();
-        let inbox = id.and_then(|id| self.inboxes.get(self.names.get(&id)?));
-        let others = inbox.map_or(0, |inbox| inbox.subscriptions.all + inbox.seqs.next() - inbox.saved_next);
-        SEEKS + others as usize
+        SEEKS + self.stored_at(key).map_or(0, |inbox| inbox.subscriptions.all as usize)
+    }
+
+    /// Returns the present cursor of the session with this key, if the stored cursor lacks some queued messages. With
+    /// it, a new range need not read these messages when it loads the session.
+    pub(crate) fn newer_cursor(&self, key: &[u8]) -> Option<Change> {
+        let inbox = self.stored_at(key).filter(|inbox| inbox.saved_next < inbox.seqs.next())?;
+        let key = Bytes::copy_from_slice(&cursor::key(inbox.incarnation()));
+        Some(Change::Put { key, value: inbox.cursor().into() })
+    }
+
+    /// Returns the session whose record has this key.
+    fn stored_at(&self, key: &[u8]) -> Option<&Inbox> {
+        let id = (key.first() == Some(&(KeyKind::Inbox as u8))).then(|| inbox::decode_key(key).ok()).flatten()?;
+        self.inboxes.get(self.names.get(&id)?).map(|inbox| &**inbox)
     }
 
     /// Begins to record which keys change, until [`State::stop_recording`].

@@ -35,8 +35,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60 * PATIENCE);
 /// Maximum time for which the single range is frozen. If the last changes can't be copied in this time, it serves its
 /// sessions again. Messages wait longer than this, see `HELD_MAX`.
 const FROZEN_MAX: Duration = Duration::from_secs(4 * PATIENCE);
-/// Maximum pause after each read of the single range. The pause is as long as the copying before it, so that the
-/// clients get at least half of the time.
+/// Maximum pause after each page of copies. Together with the read of the next page, the pause takes half as long as
+/// sending the page. So the clients have the Raft groups for themselves for at least a third of the time.
 const REST_MAX: Duration = Duration::from_millis(200);
 const TELL_EVERY: Duration = Duration::from_secs(1);
 /// Time without a step after which the node has failed that copies the sessions.
@@ -198,6 +198,7 @@ impl Copier<'_> {
             let began = Instant::now();
             let (page, last) = self.read(move |single| single.read_keys(pass, &after)).await?;
             count += page.len() as u64;
+            let reading = began.elapsed();
             let upto = last.as_deref().filter(|_| pass == Pass::Store);
             self.send_changes(page, changes, upto, Vec::new()).await?;
             let Some(last) = last else { return Ok(()) };
@@ -205,7 +206,8 @@ impl Copier<'_> {
             self.tell(if pass == Pass::Store { (100 * count / total).min(99) } else { 99 }).await?;
             // If the clients add keys faster than they are copied, pauses would let the copy never end.
             if count < total {
-                sleep(began.elapsed().min(REST_MAX)).await;
+                let sending = began.elapsed().saturating_sub(reading);
+                sleep((sending / 2).saturating_sub(reading).min(REST_MAX)).await;
             }
         }
     }
