@@ -86,6 +86,7 @@ async fn publish(
             message: Arc::clone(&message),
             receivers,
             origin: Origin::None,
+            chain: None,
         })
     };
     let mut waiting: FuturesUnordered<_> = (0..window as u32).map(insert).collect();

@@ -75,7 +75,13 @@ fn insert(n: u16, version: SessionVersion, receivers: &[InboxReceiver]) -> Inser
         QoS::ExactlyOnce => Origin::Inbound { inbox, version, packet_id, has_other_receivers: false, members: None },
         _ => Origin::None,
     };
-    Insert { tenant: TenantId::default(), message: Arc::new(message), receivers: receivers.to_vec(), origin }
+    Insert {
+        tenant: TenantId::default(),
+        message: Arc::new(message),
+        receivers: receivers.to_vec(),
+        origin,
+        chain: None,
+    }
 }
 
 /// Sends PUBREL for a message of the publisher.

@@ -136,7 +136,7 @@ fn insert(n: u32, version: SessionVersion) -> Insert {
         subscription_identifiers: Vec::new(),
     };
     let (tenant, message) = (TenantId::default(), Arc::new(message));
-    Insert { tenant, message, receivers: vec![receiver], origin: Origin::None }
+    Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None }
 }
 
 /// Reads and acknowledges messages until there were `count`, and returns their payloads.

@@ -186,6 +186,7 @@ async fn publish(node: Arc<Node>, receivers: Vec<InboxReceiver>, stop: Arc<Atomi
                 message,
                 receivers: receivers.clone(),
                 origin: Origin::None,
+                chain: None,
             }));
             next += 1;
             sleep(Duration::from_millis(2)).await;

@@ -4,6 +4,7 @@
 //! and no locks. The constructor of each type checks the value, so that later code need not check it again. Begin
 //! reading with [`TopicFilter`] and [`Message`].
 
+mod chain;
 mod client;
 mod clock;
 mod id;
@@ -13,6 +14,7 @@ mod subscription;
 mod topic;
 pub mod wire;
 
+pub use chain::Chain;
 pub use client::{ClientKey, ConnectionOrder};
 pub use clock::{Clock, ManualClock, SystemClock, WallMs};
 pub use id::{ClientId, IdError, Incarnation, NodeId, NodeIncarnation, NodeRun, TenantId};

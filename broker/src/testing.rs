@@ -20,9 +20,10 @@ use async_trait::async_trait;
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient};
 use base_rpc::MemHub;
-use base_types::{Clock, Incarnation, NodeId, NodeRun, SystemClock, WallMs};
+use base_types::{Chain, Clock, Incarnation, NodeId, NodeRun, SystemClock, WallMs};
 use bytes::Bytes;
 use dist_worker::{DistCoproc, DistWorker};
+use futures_util::FutureExt;
 use inbox_api::WillFate;
 use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore, RANGES, RangeParts};
 use mqtt_auth::{Access, AccessConfig};
@@ -180,6 +181,19 @@ impl RangeClient for Doubtful {
                 }
                 Box::pin(std::future::ready(Err(MutateError::Unknown)))
             }
+        }
+    }
+
+    /// Breaks the chain at once if the command fails at once, as a real range does.
+    fn mutate_in_chain(&self, command: Bytes, chain: Chain) -> MutateFuture {
+        if chain.is_broken() {
+            return Box::pin(std::future::ready(Err(MutateError::ChainBroken)));
+        }
+        let reply = self.mutate(command);
+        let mut reply: MutateFuture = Box::pin(async move { reply.await.inspect_err(|_| chain.mark_broken()) });
+        match (&mut reply).now_or_never() {
+            Some(outcome) => Box::pin(std::future::ready(outcome)),
+            None => reply,
         }
     }
 

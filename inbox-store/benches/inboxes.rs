@@ -146,7 +146,7 @@ impl World {
             publisher: Some(inbox(0).client),
         };
         let receivers = receivers.map(receiver).collect();
-        Insert { tenant: TenantId::default(), message: Arc::new(message), receivers, origin: Origin::None }
+        Insert { tenant: TenantId::default(), message: Arc::new(message), receivers, origin: Origin::None, chain: None }
     }
 
     fn report(&self, what: &str, count: u64, took: Duration) {

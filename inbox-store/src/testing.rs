@@ -63,5 +63,11 @@ pub(crate) fn to(name: &str, incarnation: u64) -> InboxReceiver {
 }
 
 pub(crate) fn insert(payload: &[u8], receivers: Vec<InboxReceiver>) -> Insert {
-    Insert { tenant: TenantId::default(), message: Arc::new(message(payload)), receivers, origin: Origin::None }
+    Insert {
+        tenant: TenantId::default(),
+        message: Arc::new(message(payload)),
+        receivers,
+        origin: Origin::None,
+        chain: None,
+    }
 }

@@ -2,6 +2,7 @@
 
 use crate::{KvError, KvRead, NEWEST_LOG_FORMAT, RangeId};
 use async_trait::async_trait;
+use base_types::Chain;
 use bytes::Bytes;
 use std::future::Future;
 use std::pin::Pin;
@@ -20,6 +21,9 @@ pub enum MutateError {
     /// The command was not proposed, because this node can't reach a leader of the range's Raft group.
     #[error("this node can't reach a leader of the store's Raft group")]
     NoLeader,
+    /// The command was not proposed, because an earlier command of its [`Chain`] has failed.
+    #[error("an earlier message of the same connection could not be stored, and this one must not overtake it")]
+    ChainBroken,
     /// The command was not proposed, because some nodes of the cluster may run release 0.0.0, which can't read it. A
     /// node knows the releases of the others soon after its start.
     #[error("this node stores nothing yet: a node of the cluster runs Hermod 0.0.0, or may still run it")]
@@ -103,6 +107,17 @@ pub trait RangeClient: Send + Sync + 'static {
     /// The call never blocks: if the queue is full, the result is [`MutateError::Busy`].
     fn mutate(&self, command: Bytes) -> MutateFuture;
 
+    /// Proposes a command as [`Self::mutate`] does, unless an earlier command of `chain` has failed. If this command
+    /// fails, it breaks the chain. The default implementation, which is for tests, does so only when the future is
+    /// polled.
+    fn mutate_in_chain(&self, command: Bytes, chain: Chain) -> MutateFuture {
+        if chain.is_broken() {
+            return Box::pin(std::future::ready(Err(MutateError::ChainBroken)));
+        }
+        let reply = self.mutate(command);
+        Box::pin(async move { reply.await.inspect_err(|_| chain.mark_broken()) })
+    }
+
     /// Proposes a command as [`Self::mutate`] does. Use it for commands that acknowledge messages, end sessions or
     /// delete data, because these commands free disk space sooner or later. A part of the disk space is reserved: when
     /// the disk is full, these commands may use half of the reserve, and other commands are refused.
@@ -125,8 +140,7 @@ pub trait RangeClient: Send + Sync + 'static {
 
     /// Waits until this node may propose commands ([`MutateError::OldNodes`]) and has a replica of the store's range,
     /// and this replica has applied everything that was committed before the call. For that, the node must reach the
-    /// leader. If the node may use the range without a replica, waits only until it reaches the leader. Today each
-    /// store is a single range.
+    /// leader. If the node may use the range without a replica, waits only until it reaches the leader.
     async fn ready(&self);
 
     /// Returns whether this node uses the range without a replica of its own. Then [`Self::read`] and

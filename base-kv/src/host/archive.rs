@@ -102,7 +102,7 @@ impl Host {
         });
         read.await?;
         let (commands, _, last) = std::mem::take(&mut *page.lock());
-        let replies: Vec<_> = commands.iter().map(|command| client.mutate(command, false)).collect();
+        let replies: Vec<_> = commands.iter().map(|command| client.mutate(command, false, None)).collect();
         let count = replies.len();
         for reply in replies {
             reply.await.map_err(|error| ExecuteError::Unknown(error.to_string()))?;

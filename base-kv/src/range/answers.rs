@@ -1,6 +1,7 @@
 //! The replies to the commands of a log entry, and the futures that wait for them.
 
 use base_kv_api::MutateError;
+use base_types::Chain;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::pin::Pin;
@@ -15,15 +16,28 @@ pub(crate) struct Answers(Mutex<State>);
 struct State {
     outcome: Option<Result<Vec<Bytes>, MutateError>>,
     waiting: Vec<Option<Waker>>,
+    /// Chains of the commands, which break if the log entry fails.
+    chains: Vec<Chain>,
 }
 
 impl Answers {
+    pub(crate) fn add_chain(&self, chain: Chain) {
+        self.0.lock().chains.push(chain);
+    }
+
+    pub(crate) fn break_chains(&self) {
+        self.0.lock().chains.iter().for_each(Chain::mark_broken);
+    }
+
     /// Sets the outcome of a log entry's commands, and wakes all tasks that wait for it. Only the first outcome counts.
     pub(crate) fn complete(&self, outcome: Result<Vec<Bytes>, MutateError>) {
         let waiting = {
             let mut state = self.0.lock();
             if state.outcome.is_some() {
                 return;
+            }
+            if outcome.is_err() {
+                state.chains.iter().for_each(Chain::mark_broken);
             }
             state.outcome = Some(outcome);
             std::mem::take(&mut state.waiting)

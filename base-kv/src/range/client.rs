@@ -13,6 +13,7 @@ use crate::raft::wire::{Address, kind};
 use crate::raft::{OutcomeReceiver, SharedCoproc};
 use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT};
 use base_rpc::{Lane, Service};
+use base_types::Chain;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -120,6 +121,9 @@ impl Client {
         // Queued commands must fail before those that were already sent. Otherwise a command that a caller queues in
         // response to a failure would fail with them.
         let overdue = self.session.is_overdue(then);
+        if overdue {
+            self.session.break_chains();
+        }
         self.queue.refuse(Some(then).filter(|_| !overdue), &MutateError::NoLeader);
         self.session.give_up(Some(then));
     }
@@ -132,7 +136,7 @@ impl Client {
         self.put(None);
     }
 
-    pub(crate) fn mutate(&self, command: &[u8], from_reserve: bool) -> MutateFuture {
+    pub(crate) fn mutate(&self, command: &[u8], from_reserve: bool, chain: Option<&Chain>) -> MutateFuture {
         // A command to a range without a replica on this node does not need the disk of this node.
         let full_disk = if self.remote.is_active() { self.remote.full_disk() } else { self.shared.full_disk() };
         let lacks = full_disk.map(|(free, needed)| (free, if from_reserve { needed / 2 } else { needed }));
@@ -143,11 +147,14 @@ impl Client {
         } else if !self.shared.log_format.may_write(OLDEST_LOG_FORMAT) {
             Err(MutateError::OldNodes)
         } else {
-            self.queue.push(command)
+            self.queue.push(command, chain)
         };
         match pushed {
             Ok(answer) => Box::pin(answer),
-            Err(error) => Box::pin(std::future::ready(Err(error))),
+            Err(error) => {
+                chain.inspect(|chain| chain.mark_broken());
+                Box::pin(std::future::ready(Err(error)))
+            }
         }
     }
 

@@ -29,6 +29,7 @@ pub(crate) use requests::AppendReply;
 use crate::stats::RangeStats;
 use async_trait::async_trait;
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId, ReplicaId};
+use base_types::Chain;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
 
@@ -88,11 +89,15 @@ impl Range {
 #[async_trait]
 impl RangeClient for Range {
     fn mutate(&self, command: Bytes) -> MutateFuture {
-        self.client.mutate(&command, false)
+        self.client.mutate(&command, false, None)
+    }
+
+    fn mutate_in_chain(&self, command: Bytes, chain: Chain) -> MutateFuture {
+        self.client.mutate(&command, false, Some(&chain))
     }
 
     fn mutate_from_reserve(&self, command: Bytes) -> MutateFuture {
-        self.client.mutate(&command, true)
+        self.client.mutate(&command, true, None)
     }
 
     fn read(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {

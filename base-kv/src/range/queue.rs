@@ -4,6 +4,7 @@ use super::answers::{Answer, Answers};
 use crate::budget::Share;
 use crate::raft::Gathering;
 use base_kv_api::MutateError;
+use base_types::Chain;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -52,6 +53,8 @@ pub(crate) struct Waiting {
     pub(crate) answers: Arc<Answers>,
     pub(crate) since: Instant,
     bytes: usize,
+    /// Chain of the latest command that has one. Most commands have the same one as the command before.
+    chain: Option<Chain>,
 }
 
 impl Queue {
@@ -60,7 +63,7 @@ impl Queue {
     }
 
     /// Appends a command to the queue, or returns the reason why the queue refuses it.
-    pub(crate) fn push(&self, command: &[u8]) -> Result<Answer, MutateError> {
+    pub(crate) fn push(&self, command: &[u8], chain: Option<&Chain>) -> Result<Answer, MutateError> {
         let Limits { queue_bytes, .. } = &self.limits;
         let Limits { queue_commands, command_bytes, entry_commands, entry_bytes, .. } = self.limits;
         let size = command.len();
@@ -70,6 +73,9 @@ impl Queue {
         let mut state = self.state.lock();
         if let Some(why) = &state.closed {
             return Err(why.clone());
+        }
+        if chain.is_some_and(Chain::is_broken) {
+            return Err(MutateError::ChainBroken);
         }
         if state.commands >= queue_commands || (queue_bytes.lacks(size as u64) && state.commands > 0) {
             return Err(MutateError::Busy { waiting: state.commands });
@@ -87,10 +93,15 @@ impl Queue {
                 answers: Arc::default(),
                 since,
                 bytes: 0,
+                chain: None,
             });
         }
         let Some(last) = state.waiting.back_mut() else { return Err(MutateError::Unknown) };
         last.bytes += size;
+        if let Some(chain) = chain.filter(|chain| last.chain.as_ref() != Some(chain)) {
+            last.answers.add_chain(chain.clone());
+            last.chain = Some(chain.clone());
+        }
         let position = last.gathering.push(command) as usize;
         let answers = Arc::clone(&last.answers);
         drop(state);
@@ -134,6 +145,8 @@ impl Queue {
             }
             (state.commands, state.bytes) = (0, 0);
             self.limits.queue_bytes.set(0);
+            // Under the lock, so that no later command of these chains gets into the queue.
+            state.waiting.iter().for_each(|entry| entry.answers.break_chains());
             std::mem::take(&mut state.waiting)
         };
         refused.into_iter().for_each(|entry| entry.answers.complete(Err(why.clone())));
@@ -176,7 +189,7 @@ mod tests {
     fn commands_stand_in_the_order_of_the_calls_in_entries_of_bounded_size() {
         let queue = queue();
         for n in 0..5u8 {
-            queue.push(&[n]).unwrap();
+            queue.push(&[n], None).unwrap();
         }
         let mut seen = Vec::new();
         while let Some(entry) = queue.take() {
@@ -193,13 +206,32 @@ mod tests {
     fn a_full_queue_is_busy_and_takes_again_once_emptied() {
         let queue = queue();
         for _ in 0..5 {
-            queue.push(b"x").unwrap();
+            queue.push(b"x", None).unwrap();
         }
-        assert_eq!(queue.push(b"x").err(), Some(MutateError::Busy { waiting: 5 }));
+        assert_eq!(queue.push(b"x", None).err(), Some(MutateError::Busy { waiting: 5 }));
         while queue.take().is_some() {}
-        queue.push(&[0; 60]).unwrap();
-        assert_eq!(queue.push(&[0; 60]).err(), Some(MutateError::Busy { waiting: 1 }));
-        assert_eq!(queue.push(&[0; 61]).err(), Some(MutateError::TooLarge { size: 61, limit: 60 }));
+        queue.push(&[0; 60], None).unwrap();
+        assert_eq!(queue.push(&[0; 60], None).err(), Some(MutateError::Busy { waiting: 1 }));
+        assert_eq!(queue.push(&[0; 61], None).err(), Some(MutateError::TooLarge { size: 61, limit: 60 }));
+    }
+
+    #[test]
+    fn a_refused_command_stops_the_later_ones_of_its_chain_before_anybody_reads_its_answer() {
+        let (queue, chain) = (queue(), Chain::default());
+        let _unread = queue.push(b"first", Some(&chain)).unwrap();
+        queue.refuse(None, &MutateError::NoLeader);
+        assert_eq!(queue.push(b"second", Some(&chain)).err(), Some(MutateError::ChainBroken));
+        queue.push(b"other", Some(&Chain::default())).unwrap();
+    }
+
+    #[test]
+    fn a_proposed_command_with_an_unknown_outcome_breaks_its_chain() {
+        let (queue, chains) = (queue(), [Chain::default(), Chain::default()]);
+        for (chain, outcome) in chains.iter().zip([Ok(Vec::new()), Err(MutateError::Unknown)]) {
+            queue.push(b"x", Some(chain)).unwrap();
+            queue.take().unwrap().answers.complete(outcome);
+        }
+        assert_eq!(chains.map(|chain| chain.is_broken()), [false, true]);
     }
 
     #[tokio::test]
@@ -213,26 +245,26 @@ mod tests {
         };
         let queue = Queue::new(limits);
         assert!(!queue.is_filled(false));
-        queue.push(b"x").unwrap();
+        queue.push(b"x", None).unwrap();
         queue.filled(false).await;
         assert!(!queue.is_filled(true));
         let many = queue.filled(true);
-        let more = async { (0..100).for_each(|_| drop(queue.push(b"x").unwrap())) };
+        let more = async { (0..100).for_each(|_| drop(queue.push(b"x", None).unwrap())) };
         tokio::join!(many, more);
         while queue.take().is_some() {}
-        queue.push(&[0; 100_000]).unwrap();
+        queue.push(&[0; 100_000], None).unwrap();
         assert!(queue.is_filled(true), "a large command need not wait");
     }
 
     #[tokio::test]
     async fn closed_means_those_that_wait_and_those_that_come_until_it_is_opened() {
         let queue = queue();
-        let answer = queue.push(b"x").unwrap();
+        let answer = queue.push(b"x", None).unwrap();
         queue.close(&MutateError::NoLeader);
         assert_eq!(answer.await, Err(MutateError::NoLeader));
-        assert_eq!(queue.push(b"x").err(), Some(MutateError::NoLeader));
+        assert_eq!(queue.push(b"x", None).err(), Some(MutateError::NoLeader));
         queue.open();
-        queue.push(b"x").unwrap();
+        queue.push(b"x", None).unwrap();
         assert_eq!(queue.depth(), (1, 1));
     }
 }

@@ -123,6 +123,11 @@ impl Session {
         self.state.lock().unsettled.front().is_some_and(|oldest| oldest.since <= then)
     }
 
+    /// Breaks the chains of all proposed commands without an outcome, because they are about to be given up.
+    pub(crate) fn break_chains(&self) {
+        self.state.lock().unsettled.iter().for_each(|entry| entry.answers.break_chains());
+    }
+
     /// Gives up all proposed log entries without an outcome, and begins a new series. If `then` is given, does this
     /// only if the oldest of these entries is from before that time.
     pub(crate) fn give_up(&self, then: Option<Instant>) {

@@ -13,8 +13,8 @@ use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
-use base_types::{ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
-use inbox_api::{InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
+use base_types::{Chain, ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
+use inbox_api::{InboxFuture, Insert, InsertOutcome, Origin};
 use retain_store::api::RetainFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -96,6 +96,11 @@ pub(crate) trait Courier {
 
     /// Carries a message to clients of other nodes.
     fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>);
+
+    /// Returns the chain of the messages that the publisher repeats in their order if one of them can't be queued.
+    fn chain(&mut self) -> Option<Chain> {
+        None
+    }
 }
 
 /// Courier of tasks outside the shards.
@@ -167,7 +172,12 @@ impl Node {
         if let Origin::Inbound { has_other_receivers: known, members, .. } = &mut origin {
             (*known, *members) = (has_other_receivers, receivers.members.take());
         }
-        let queued = self.queue(tenant, message, &receivers.inboxes, origin);
+        let queued = (!receivers.inboxes.is_empty() || origin != Origin::None).then(|| {
+            // Nobody repeats a message with QoS 0.
+            let chain = if message.qos > QoS::AtMostOnce { courier.chain() } else { None };
+            let (tenant, message, receivers) = (tenant.clone(), Arc::clone(message), receivers.inboxes.clone());
+            self.inbox.insert(Insert { tenant, message, receivers, origin, chain })
+        });
         Ok(Publishing { receivers: count, has_other_receivers, retained, queued })
     }
 
@@ -191,21 +201,6 @@ impl Node {
         }
         self.address(tenant, message, *path, receivers);
         receivers.count() + usize::from(path.ordered && live.has_subscriber(tenant, message, *publisher))
-    }
-
-    /// Queues a message for persistent sessions, and changes the state of its origin in the same step. Returns `None`
-    /// if there is nothing to do.
-    pub(crate) fn queue(
-        &self,
-        tenant: &TenantId,
-        message: &Arc<Message>,
-        receivers: &[InboxReceiver],
-        origin: Origin,
-    ) -> Option<InboxFuture<Vec<InsertOutcome>>> {
-        (!receivers.is_empty() || origin != Origin::None).then(|| {
-            let (tenant, message) = (tenant.clone(), Arc::clone(message));
-            self.inbox.insert(Insert { tenant, message, receivers: receivers.to_vec(), origin })
-        })
     }
 
     /// Records the receivers of a message in the traces that operators watch.

@@ -237,7 +237,13 @@ impl Will<'_> {
     /// begin.
     fn queue(&self, receivers: &[InboxReceiver]) -> InboxFuture<Vec<InsertOutcome>> {
         let (tenant, message) = (self.inbox.tenant.clone(), Arc::clone(&self.message));
-        self.node.inbox.insert(Insert { tenant, message, receivers: receivers.to_vec(), origin: self.origin() })
+        self.node.inbox.insert(Insert {
+            tenant,
+            message,
+            receivers: receivers.to_vec(),
+            origin: self.origin(),
+            chain: None,
+        })
     }
 
     /// Repeats the command that queues the will until it succeeds. Connected subscribers have the will already, so it

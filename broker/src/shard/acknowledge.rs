@@ -11,7 +11,6 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, OpId, PublishOutcome};
 use retain_store::api::{RetainError, RetainFuture};
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use tracing::debug;
@@ -62,10 +61,7 @@ impl Shard {
             let next = conn.borrow_mut().rare().publishing.committing.pop_front();
             let Some(Committing { op, bytes, publishing, deferred, traced }) = next else {
                 let mut conn = conn.borrow_mut();
-                let publishing = &mut conn.rare().publishing;
-                // An empty queue keeps no memory.
-                publishing.committing = VecDeque::new();
-                publishing.is_committing = false;
+                conn.rare().publishing.end_committing();
                 // A SUBSCRIBE may have waited for these messages.
                 conn.wake_if_needed();
                 return;

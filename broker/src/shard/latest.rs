@@ -233,7 +233,8 @@ impl Shard {
             subscription_identifiers: Vec::new(),
         };
         let topic = message.topic.clone();
-        let insert = Insert { tenant: id.tenant.clone(), message, receivers: vec![receiver], origin: Origin::None };
+        let insert =
+            Insert { tenant: id.tenant.clone(), message, receivers: vec![receiver], origin: Origin::None, chain: None };
         let (queued, shard) = (self.node.inbox.insert(insert), Rc::clone(self));
         self.spawn(async move {
             if queued.await.is_err()
@@ -303,7 +304,8 @@ mod tests {
             subscription_identifiers: Vec::new(),
         };
         let message = Arc::new(message("t", "older", true));
-        let insert = Insert { tenant: id.tenant, message, receivers: vec![receiver], origin: Origin::None };
+        let insert =
+            Insert { tenant: id.tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None };
         node.inbox.insert(insert).await.unwrap();
         assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
         assert!(cluster.members[0].to_inboxes.has_come());

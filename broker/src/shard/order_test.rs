@@ -20,6 +20,31 @@ async fn publish_once(publisher: &mut Device, payload: &'static str) {
     assert_eq!(publisher.answer().await, Some(Packet::PubComp(ack(FIRST))));
 }
 
+/// The node gets the second message before it has seen that the first one failed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_is_not_queued_ahead_of_an_earlier_one_that_the_client_has_to_repeat() {
+    for version in [Version::V4, Version::V5] {
+        let cluster = Cluster::start(1).await;
+        let mut subscriber = cluster.connect(0, persistent(version, "subscriber")).await;
+        subscriber.subscribe("t", QoS::AtLeastOnce).await;
+        let both = || [("first", 1), ("second", 2)].map(|(text, id)| publish("t", text, QoS::AtLeastOnce, id));
+        let mut publisher = cluster.connect(0, clean(version, "publisher")).await;
+        cluster.members[0].to_inboxes.doom("first", Fate::Lost);
+        publisher.send_together(both().map(Packet::Publish)).await;
+        if version == Version::V5 {
+            for _ in both() {
+                let answer = publisher.answer().await;
+                assert!(matches!(&answer, Some(Packet::PubAck(ack)) if ack.reason_code.is_error()), "{answer:?}");
+            }
+        } else {
+            publisher.closed().await;
+            publisher = cluster.connect(0, clean(version, "publisher")).await;
+        }
+        publisher.send_together(both().map(Packet::Publish)).await;
+        assert_eq!([subscriber.payload().await, subscriber.payload().await], ["first", "second"]);
+    }
+}
+
 /// rumqttc uses a packet id again after PUBREL, before it gets PUBCOMP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_packet_id_that_is_used_again_after_pubrel_belongs_to_a_new_message() {

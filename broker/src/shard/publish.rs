@@ -12,7 +12,7 @@ use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::publish::{Courier, DiskFull, Publication, Reach};
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
-use base_types::{ClientKey, Message, NodeId, PacketId, TenantId};
+use base_types::{Chain, ClientKey, Message, NodeId, PacketId, TenantId};
 use inbox_api::SessionVersion;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{OpId, PublishOutcome};
@@ -45,6 +45,8 @@ pub(super) struct Publishing {
     pub(super) committing: VecDeque<Committing>,
     /// Whether a task waits for the commits of these messages.
     pub(super) is_committing: bool,
+    /// Links the messages in `committing`, so that none is queued behind one that has failed.
+    chain: Option<Chain>,
     /// Number of messages in `committing` that have not been delivered to connected clients yet.
     pub(super) deferred: usize,
     /// Topics on which later messages must go through the same stores as earlier ones, so that no message overtakes an
@@ -57,6 +59,13 @@ impl Publishing {
     /// subscription routes.
     pub(super) fn is_busy(&self) -> bool {
         self.is_committing || !self.unrouted.is_empty()
+    }
+
+    /// Records that all messages have their outcome. The client knows of each failure before it gets the outcome of a
+    /// later message.
+    pub(super) fn end_committing(&mut self) {
+        // An empty queue keeps no memory.
+        (self.committing, self.is_committing, self.chain) = (VecDeque::new(), false, None);
     }
 }
 
@@ -253,6 +262,10 @@ impl Courier for ShardCourier<'_> {
     #[inline]
     fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>) {
         self.shard.pack(tenant, message, self.source, nodes);
+    }
+
+    fn chain(&mut self) -> Option<Chain> {
+        Some(self.conn.borrow_mut().rare().publishing.chain.get_or_insert_default().clone())
     }
 }
 

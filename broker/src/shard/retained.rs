@@ -306,7 +306,7 @@ impl Shard {
                 subscription_identifiers: options.identifier.into_iter().collect(),
             };
             let (tenant, message) = (id.tenant.clone(), as_answer(&message));
-            let insert = Insert { tenant, message, receivers: vec![receiver], origin: Origin::None };
+            let insert = Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None };
             (self.node.inbox.insert(insert.clone()), insert)
         };
         let inserts: Vec<_> = page.into_iter().map(insert).collect();

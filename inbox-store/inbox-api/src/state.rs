@@ -2,7 +2,7 @@
 
 use crate::{PendingWill, WillFate};
 use base_types::{
-    ClientId, ClientKey, ConnectionOrder, MatchKind, Message, NodeRun, PacketId, QoS, SubscriptionFilter,
+    Chain, ClientId, ClientKey, ConnectionOrder, MatchKind, Message, NodeRun, PacketId, QoS, SubscriptionFilter,
     SubscriptionOptions, TenantId, WallMs,
 };
 use bytestring::ByteString;
@@ -253,6 +253,8 @@ pub struct Insert {
     /// Source of the message. State that is stored for the source, such as the packet id of a QoS 2 PUBLISH, changes
     /// together with the queues.
     pub origin: Origin,
+    /// Messages of the same connection that this one must not overtake. If one of them has failed, this one fails too.
+    pub chain: Option<Chain>,
 }
 
 /// Outcome of queueing a message for one receiver.

@@ -254,6 +254,7 @@ mod tests {
                 subscription_identifiers: vec![1, 70_000],
             }],
             origin: Origin::None,
+            chain: None,
         };
         let bytes = insert(&request, &request.receivers, &request.origin, None);
         let Ok(Command::Insert(read)) = Command::decode(bytes.clone()) else { panic!("expected an insert") };

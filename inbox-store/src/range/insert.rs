@@ -4,7 +4,7 @@ use super::SessionRange;
 use super::retry::refused;
 use crate::command::{self, KnownSource, Source, Span};
 use crate::reply::{self, Assigned, Numbered};
-use base_types::{Message, PacketId};
+use base_types::{Chain, Message, PacketId};
 use bytes::Bytes;
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion};
 use std::sync::atomic::Ordering;
@@ -55,8 +55,13 @@ impl SessionRange {
     ) -> InboxFuture<Vec<InsertOutcome>> {
         let mut span = Span::default();
         let count = insert.receivers.len();
+        // A failure in one of several ranges concerns only the sessions there.
+        let chain = insert.chain.take().map(|chain| match self.number {
+            Some(number) => chain.part(number.into()),
+            None => chain,
+        });
         if count <= USUAL_RECEIVERS || receivers_max == usize::MAX {
-            return self.propose(command(&insert, &insert.receivers, span), count);
+            return self.propose(command(&insert, &insert.receivers, span), count, chain);
         }
         insert.receivers.sort_unstable_by_key(|receiver| receiver.incarnation);
         let mut rest = &insert.receivers[..];
@@ -65,7 +70,7 @@ impl SessionRange {
             let part;
             (part, rest) = rest.split_at(fitting(rest, receivers_max));
             span.upto = part.last().filter(|_| !rest.is_empty()).map(|last| last.incarnation);
-            answers.push(self.propose(command(&insert, part, span), part.len()));
+            answers.push(self.propose(command(&insert, part, span), part.len(), chain.clone()));
             span.after = span.upto.unwrap_or(0);
         }
         Box::pin(async move {
@@ -77,12 +82,16 @@ impl SessionRange {
         })
     }
 
-    fn propose(&self, command: Bytes, receivers: usize) -> InboxFuture<Vec<InsertOutcome>> {
+    fn propose(&self, command: Bytes, receivers: usize, chain: Option<Chain>) -> InboxFuture<Vec<InsertOutcome>> {
         let command = match self.attempt.load(Ordering::Relaxed) {
             0 => command,
             attempt => command::insert_during(attempt, &command),
         };
-        self.send(command, move |reply| reply::read_outcomes(reply, receivers))
+        let reply = match chain {
+            Some(chain) => self.range.mutate_in_chain(command, chain),
+            None => self.range.mutate(command),
+        };
+        Box::pin(async move { reply::read_outcomes(reply.await.map_err(refused)?, receivers) })
     }
 
     /// Sends a command that is not repeated after an error.

@@ -10,7 +10,7 @@ use super::ranges::{Division, Ranges};
 use crate::range::{SessionRange, USUAL_RECEIVERS};
 use crate::schema::spreading::{Spreading, Stage};
 use crate::state::Notice;
-use base_types::ClientKey;
+use base_types::{Chain, ClientKey};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::{Commit, InboxError, InboxFuture, Insert, Origin, SessionVersion};
@@ -113,7 +113,8 @@ impl Queue {
     }
 
     fn refuse_held(&mut self) {
-        for (_, answer) in self.take_held().into_values() {
+        for (insert, answer) in self.take_held().into_values() {
+            insert.chain.inspect(Chain::mark_broken);
             let cause = "the sessions are moving to other ranges, and some of these don't answer".to_owned();
             // The publisher may no longer wait for the outcome.
             let _ = answer.send(Err(InboxError::Unavailable { cause }));

@@ -10,7 +10,7 @@ use super::ranges::Ranges;
 use crate::command::Source;
 use crate::reply::{Assigned, Numbered};
 use crate::schema::source::SourceKind;
-use base_types::{ClientKey, PacketId};
+use base_types::{Chain, ClientKey, PacketId};
 use futures_util::future::join_all;
 use inbox_api::{
     ChosenMembers, Commit, DropCause, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin,
@@ -65,11 +65,12 @@ impl Spreader {
         };
         let Some(publisher) = publisher else { return Box::pin(joined(send(&self.ranges, insert, None))) };
         let Some((on_its_way, turn)) = self.publishers.add(publisher, published.is_some()) else {
+            insert.chain.inspect(Chain::mark_broken);
             let cause = "too many messages of this client are waiting".to_owned();
             return Box::pin(std::future::ready(Err(InboxError::Unavailable { cause })));
         };
         let Some(turn) = turn else {
-            let sent = on_its_way.watch(send(&self.ranges, insert, None));
+            let sent = send(&self.ranges, insert, None);
             return Box::pin(async move {
                 let _on_its_way = on_its_way;
                 joined(sent).await
@@ -191,13 +192,12 @@ async fn publish_later(
     ranges: Ranges,
     mut insert: Insert,
     published: Option<Published>,
-    on_its_way: OnItsWay,
+    _on_its_way: OnItsWay,
     mut turn: Turn,
 ) -> Result<Outcomes, InboxError> {
     turn.begin().await?;
     let Some(Published { inbox, version, packet_id, has_other_receivers, members, number }) = published else {
-        on_its_way.check_order()?;
-        let sent = on_its_way.watch(send(&ranges, insert, None));
+        let sent = send(&ranges, insert, None);
         turn.end();
         return joined(sent).await;
     };
@@ -208,13 +208,12 @@ async fn publish_later(
     let has_members = members.is_some();
     let is_only_queued = first_members.is_some_and(|first| keep_first_choice(&mut insert, members, first));
     let source = Source { incarnation: version.incarnation, kind: SourceKind::Published, number, settled };
-    on_its_way.check_order().map_err(|error| if has_members { InboxError::Unknown } else { error })?;
-    let sent = on_its_way.watch(send(&ranges, insert, Some(source)));
+    let sent = send(&ranges, insert, Some(source));
     turn.end();
     let outcomes = joined(sent).await.map_err(|error| match error {
         // The choice of the members is stored, so connected clients may not get the repetition. The broker counts the
         // message as lost for them only if the outcome is unknown.
-        InboxError::Unavailable { .. } if has_members => InboxError::Unknown,
+        InboxError::Unavailable { .. } | InboxError::NoSpace { .. } if has_members => InboxError::Unknown,
         error => error,
     })?;
     if is_only_queued {

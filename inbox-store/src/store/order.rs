@@ -1,11 +1,10 @@
 //! Keeps the messages of each publisher in order while they go to several ranges.
 
 use base_types::ClientKey;
-use inbox_api::{InboxError, InboxFuture};
+use inbox_api::InboxError;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 use tokio::sync::oneshot::{self, Receiver, Sender, error::TryRecvError};
 
@@ -24,8 +23,6 @@ pub(super) struct Publishers {
 struct Open {
     messages: usize,
     last: Earlier,
-    /// Whether a range has failed to queue one of the messages of the present connection.
-    has_gap: Arc<AtomicBool>,
 }
 
 /// State of the message that the next message of a publisher follows.
@@ -56,25 +53,6 @@ impl Earlier {
 pub(super) struct OnItsWay {
     publishers: Arc<Publishers>,
     publisher: ClientKey,
-    has_gap: Arc<AtomicBool>,
-}
-
-impl OnItsWay {
-    /// Returns the answers of the ranges to this message. Each failure is recorded at once, even if another range has
-    /// not answered yet.
-    pub(super) fn watch<T: Send + 'static>(&self, answers: Vec<InboxFuture<T>>) -> Vec<InboxFuture<T>> {
-        let watch = |answer: InboxFuture<T>| -> InboxFuture<T> {
-            let has_gap = Arc::clone(&self.has_gap);
-            Box::pin(async move { answer.await.inspect_err(|_| has_gap.store(true, Ordering::Release)) })
-        };
-        answers.into_iter().map(watch).collect()
-    }
-
-    /// Fails if a range has failed to queue an earlier message. The client repeats that one, and a message that has
-    /// waited must not overtake it.
-    pub(super) fn check_order(&self) -> Result<(), InboxError> {
-        if self.has_gap.load(Ordering::Acquire) { Err(earlier_failed()) } else { Ok(()) }
-    }
 }
 
 fn earlier_failed() -> InboxError {
@@ -122,14 +100,13 @@ impl Publishers {
             let (sent, held) = oneshot::channel();
             Turn { before: std::mem::replace(&mut open.last, Earlier::Held(held)), sent }
         });
-        Some((OnItsWay { publishers: Arc::clone(self), publisher, has_gap: Arc::clone(&open.has_gap) }, turn))
+        Some((OnItsWay { publishers: Arc::clone(self), publisher }, turn))
     }
 
     /// Lets the messages of a new connection go although one of an earlier connection has failed: the client sends
     /// everything again that was not acknowledged. Call this when the earlier connection has ended.
     pub(super) fn begin_anew(&self, publisher: &ClientKey) {
         if let Some(open) = self.publishers.lock().get_mut(publisher) {
-            open.has_gap = Arc::default();
             open.last.update();
             if matches!(open.last, Earlier::Failed) {
                 open.last = Earlier::Sent;

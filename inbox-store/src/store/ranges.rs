@@ -76,13 +76,14 @@ impl Ranges {
     /// Divides an insert by the ranges of its receivers. Returns for each range with receivers its index and its part.
     pub(super) fn divide(&self, insert: Insert) -> Vec<(usize, Insert)> {
         let mut parts: Vec<Vec<InboxReceiver>> = vec![Vec::new(); self.0.len()];
-        let Insert { tenant, message, receivers, origin } = insert;
+        let Insert { tenant, message, receivers, origin, chain } = insert;
         for receiver in receivers {
             parts[self.index_of(&receiver.client)].push(receiver);
         }
         let parts = parts.into_iter().enumerate().filter(|(_, receivers)| !receivers.is_empty());
         let part = |(index, receivers)| {
-            (index, Insert { tenant: tenant.clone(), message: Arc::clone(&message), receivers, origin: origin.clone() })
+            let (tenant, message) = (tenant.clone(), Arc::clone(&message));
+            (index, Insert { tenant, message, receivers, origin: origin.clone(), chain: chain.clone() })
         };
         parts.map(part).collect()
     }

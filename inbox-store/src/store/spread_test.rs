@@ -369,8 +369,10 @@ async fn a_message_that_has_waited_does_not_overtake_an_earlier_one_that_its_ran
     let version = cluster.attach(0, attach(&name, 100)).await;
     let sessions = cluster.sessions(&[1], None).await;
     let publish = || {
-        let first = cluster.stores[0].insert(exactly_once(&name, version, b"1", &sessions));
-        let second = Insert { message: from(&name, b"2"), ..insert(b"2", receivers(&sessions)) };
+        let chain = Some(base_types::Chain::default());
+        let first = Insert { chain: chain.clone(), ..exactly_once(&name, version, b"1", &sessions) };
+        let first = cluster.stores[0].insert(first);
+        let second = Insert { chain, message: from(&name, b"2"), ..insert(b"2", receivers(&sessions)) };
         futures_util::future::join(first, cluster.stores[0].insert(second))
     };
     // The first message gets its number, and is lost on its way to the receiver.
@@ -380,6 +382,21 @@ async fn a_message_that_has_waited_does_not_overtake_an_earlier_one_that_its_ran
     let (first, second) = publish().await;
     assert!(first.is_ok() && second.is_ok(), "{first:?}, {second:?}");
     assert_eq!(cluster.queues(&sessions).await, [[b"1".to_vec(), b"2".to_vec()]]);
+}
+
+#[tokio::test]
+async fn a_failure_in_one_range_stops_the_later_messages_of_the_connection_only_there() {
+    let cluster = Cluster::new();
+    let sessions = cluster.sessions(&[1, 2], None).await;
+    let chain = Some(base_types::Chain::default());
+    let publish = |payload: &[u8], to: &[Connected]| {
+        cluster.stores[0].insert(Insert { chain: chain.clone(), ..insert(payload, receivers(to)) })
+    };
+    cluster.fates.store(1, Ordering::Relaxed);
+    assert_eq!(publish(b"lost", &sessions[..1]).await, Err(InboxError::Unknown));
+    assert!(matches!(publish(b"later", &sessions[..1]).await, Err(InboxError::Unavailable { .. })));
+    publish(b"elsewhere", &sessions[1..]).await.unwrap();
+    assert_eq!(cluster.queues(&sessions).await, [vec![], vec![b"elsewhere".to_vec()]]);
 }
 
 #[tokio::test]

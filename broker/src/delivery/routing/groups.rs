@@ -143,6 +143,7 @@ impl Node {
                     message: Arc::clone(message),
                     receivers: vec![receiver],
                     origin: Origin::None,
+                    chain: None,
                 };
                 let (inserted, node) = (self.inbox.insert(insert), Arc::clone(self));
                 tokio::spawn(async move {

@@ -168,7 +168,7 @@ impl Member {
         };
         let is_taken = live.is_some() || !receivers.is_empty();
         let origin = Origin::Left { inbox: self.inbox.clone(), incarnation: self.incarnation, seq: entry.seq };
-        let insert = Insert { tenant: tenant.clone(), message: Arc::clone(&message), receivers, origin };
+        let insert = Insert { tenant: tenant.clone(), message: Arc::clone(&message), receivers, origin, chain: None };
         let inserted = is_taken.then(|| node.inbox.insert(insert));
         async move {
             let Some(inserted) = inserted else { return Ok(Outcome::Lost) };
