@@ -148,6 +148,30 @@ async fn a_node_loses_its_replica_before_it_has_applied_its_own_commands_and_all
     cluster.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_never_became_a_member_is_deleted_so_that_its_node_can_use_the_range() {
+    let mut cluster = cluster_with(8).await;
+    // The leader does not learn that the node has created the replica.
+    (0..3).for_each(|voter| cluster.cut(GUEST, voter));
+    let view = loop {
+        let leader = cluster.leader_among(&[0, 1, 2]).await;
+        let view = cluster.view(leader);
+        cluster.execute(leader, with_learner(GUEST)(&view).unwrap()).await.unwrap_err();
+        if cluster.range(GUEST).replica_id().is_some() {
+            break view;
+        }
+    };
+    cluster.stop(GUEST).await;
+    cluster.hub.heal();
+    cluster.start(GUEST).await;
+    let replicas = view.voters.iter().map(|(replica, node)| (*replica, *node)).collect();
+    cluster.node(GUEST).use_remotely(cluster.spec, RangeMembers { range: view.range, replicas });
+    soon(cluster.range(GUEST).ready()).await;
+    assert_eq!(soon(cluster.range(GUEST).mutate(command(1))).await, Ok(command(1)));
+    assert_eq!(cluster.range(GUEST).replica_id(), None);
+    cluster.shutdown().await;
+}
+
 /// Answers with the number of its node and the number of commands that this node has stored.
 struct Count(usize, crate::Range);
 

@@ -71,6 +71,9 @@ impl Inner {
     pub(super) fn ask_if_removed(self: &Arc<Self>, replica: &Arc<Replica>) {
         let Some(nth) = replica.leaderless(replica.stretch(LEADERLESS)) else { return };
         let membership = replica.membership();
+        if membership.log_id().is_none() {
+            return self.retire_blank(replica);
+        }
         let others: Vec<_> = membership.membership().nodes().filter(|(id, _)| **id != replica.id).collect();
         let Some((to, host)) = (!others.is_empty()).then(|| others[nth % others.len()]) else { return };
         let address = Address { range: replica.range, from: replica.id, to: *to };
@@ -84,6 +87,21 @@ impl Inner {
                 && let Err(error) = inner.retire(replica.id.counter).await
             {
                 tracing::error!(range = %replica.range, %error, "could not delete the data of a replica that was removed from its range");
+            }
+        });
+    }
+
+    /// Deletes a replica that has never got a log entry, if this node can use the replicas of other nodes instead. The
+    /// leader that asked for the replica has probably failed before it made the replica a member. Nobody else would
+    /// remove the replica, and it would keep this node from using the range after a restart.
+    fn retire_blank(self: &Arc<Self>, replica: &Arc<Replica>) {
+        if !self.registered(replica.store, replica.range.id).is_some_and(|client| client.remote.knows_members()) {
+            return;
+        }
+        let (inner, replica) = (Arc::clone(self), Arc::clone(replica));
+        tokio::spawn(async move {
+            if let Err(error) = inner.retire(replica.id.counter).await {
+                tracing::error!(range = %replica.range, %error, "could not delete a replica that never became a member of its range");
             }
         });
     }

@@ -84,6 +84,11 @@ impl Remote {
         self.told.notify_one();
     }
 
+    /// Returns whether [`Remote::tell`] has named the replicas on other nodes.
+    pub(crate) fn knows_members(&self) -> bool {
+        self.members.lock().is_some()
+    }
+
     /// Waits for the next call of [`Remote::tell`].
     pub(super) async fn told(&self) {
         self.told.notified().await;
@@ -209,7 +214,7 @@ impl Client {
     /// Begins to use the range without a replica, if this node knows other nodes that have replicas, and these can read
     /// its commands. Returns whether it does so.
     pub(super) fn begin_remote(&self) -> bool {
-        let may_begin = self.remote.members.lock().is_some() && self.shared.log_format.may_write(REMOTE_FORMAT);
+        let may_begin = self.remote.knows_members() && self.shared.log_format.may_write(REMOTE_FORMAT);
         if may_begin {
             let RangeSpec { store, id } = self.spec;
             tracing::info!(
