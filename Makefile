@@ -4,7 +4,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build package quick test verify tests lints clusters fix bench tools compare logins durability powercut cluster lab sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick test verify tests lints clusters fix bench tools compare logins durability powercut cluster lab sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -18,6 +18,9 @@ run: quick ## builds Hermod quickly and starts a node without any configuration;
 
 build: toolchain ## builds the optimized program target/release/hermod
 	cargo build --release -p hermod --bin hermod
+
+tuned: toolchain ## builds the fastest program, target/tuned/hermod, with counts from benchmarks; needs rustup's llvm-tools
+	scripts/tune.py $(ARGS)
 
 package: toolchain ## builds a Debian package and an archive for other Linux systems, in target/package; ARGS="--target aarch64-unknown-linux-gnu"
 	scripts/package.py $(ARGS)

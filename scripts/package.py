@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import tune
 from processor import Processor
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -45,6 +46,10 @@ def git(*arguments: str) -> str:
 
 def build(target: str) -> Path:
     """Builds the optimized program, and returns its path. Without a `target`, it is for this machine."""
+    if not target:
+        if tune.profdata():
+            return tune.tune()
+        print("The program is not tuned, and is slower: run `rustup component add llvm-tools` first.", file=sys.stderr)
     command = ["cargo", "build", "--release", "--package", "hermod", "--bin", "hermod"]
     environment = dict(os.environ)
     if target:

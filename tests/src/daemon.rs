@@ -135,6 +135,10 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
+        // A program that counts its branches for `make tuned` writes the counts only if it stops in order.
+        if std::env::var_os("LLVM_PROFILE_FILE").is_some() {
+            let _ = self.terminate(Duration::from_secs(60));
+        }
         let _ = self.kill();
         if thread::panicking() {
             eprintln!("--- end of {}:\n{}", self.log.display(), self.log_end());
