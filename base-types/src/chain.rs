@@ -22,8 +22,8 @@ impl Default for Chain {
 }
 
 impl Chain {
-    /// Returns the part of the chain with the changes that go to one of several places. A failure there leaves the other
-    /// 63 parts intact.
+    /// Returns the part of the chain with the changes that go to one of several places. A failure there leaves the
+    /// other 63 parts intact.
     #[must_use]
     pub fn part(self, place: u64) -> Self {
         Self { parts: 1 << (place % 64), ..self }
