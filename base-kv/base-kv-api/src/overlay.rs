@@ -147,11 +147,14 @@ impl Writes {
         if keys.start >= keys.end {
             return;
         }
-        let (mut start, mut end) = (Key::from_slice(keys.start), Key::from_slice(keys.end));
-        for (key, written) in self.keys.extract_if(&start..&end, |_, _| true) {
-            self.weight -= written.weight(&key);
-            self.freed = self.freed.saturating_sub(if written.new { written.len() } else { 0 });
+        let gone: Vec<Key> = self.within(keys.clone()).map(|(key, _)| Key::from_slice(key)).collect();
+        for key in gone {
+            if let Some(written) = self.keys.remove(&key) {
+                self.weight -= written.weight(&key);
+                self.freed = self.freed.saturating_sub(if written.new { written.len() } else { 0 });
+            }
         }
+        let (mut start, mut end) = (Key::from_slice(keys.start), Key::from_slice(keys.end));
         while let Some((s, e)) = self.deleted.range(..=end.clone()).next_back().map(|(s, e)| (s.clone(), e.clone())) {
             if e < start {
                 break;
