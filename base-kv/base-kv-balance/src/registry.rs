@@ -216,7 +216,7 @@ impl Registry {
         const ONE_RANGE: &str = "has no effect: the subscription routes are always in one range";
         Self::new()
             .always::<RedundantRangeRemoval>()
-            .default_one::<RangeSplit>()
+            .register::<RangeSplit>()
             .always::<RangeBootstrap>()
             .always::<UnreachableReplicaRemoval>()
             .default_one::<ReplicaCnt>()

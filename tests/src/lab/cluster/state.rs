@@ -79,7 +79,8 @@ impl Cluster<'_> {
     #[must_use]
     pub fn is_spread(&self) -> bool {
         let has_part = |node| self.ranges(node).is_ok_and(|ranges| ranges.iter().any(Range::is_part));
-        self.setup.spreads_sessions || (0..self.nodes.len()).filter(|node| self.runs(*node)).any(has_part)
+        self.setup.spreads_sessions
+            || self.setup.moves_sessions && (0..self.nodes.len()).filter(|node| self.runs(*node)).any(has_part)
     }
 
     /// Returns whether the replicas of the persistent sessions are spread evenly over the nodes. With several ranges,
