@@ -2,6 +2,7 @@
 //! pass messages to the handlers.
 
 use crate::hello::Hello;
+use crate::mesh::Lane;
 use crate::refusal::Refusal;
 use base_types::{Incarnation, NodeId, NodeRun};
 use hashbrown::HashMap;
@@ -41,6 +42,11 @@ impl IncomingLane {
         self.handling.lock()
     }
 
+    /// Like [`IncomingLane::lock_handlers`], but returns `None` instead of waiting.
+    pub(crate) fn try_lock_handlers(&self) -> Option<MutexGuard<'_, ()>> {
+        self.handling.try_lock()
+    }
+
     /// Returns whether this connection may still pass messages to the handlers.
     pub(crate) fn is_open_for(&self, incarnation: Incarnation, connection: u64) -> bool {
         self.incarnation.load(Acquire) == incarnation.0 && self.connection.load(Acquire) == connection
@@ -73,10 +79,11 @@ impl IncomingConnections {
     /// token is cancelled when this connection is replaced in turn.
     pub(crate) fn register(
         &self,
-        hello: &Hello,
+        NodeRun { node, incarnation }: NodeRun,
+        lane: Lane,
+        connection: u64,
         stop: &CancellationToken,
     ) -> Result<(Arc<IncomingLane>, CancellationToken), Refusal> {
-        let NodeRun { node, incarnation } = hello.run;
         let mut peers = self.0.lock();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
             peers.retain(|_, peer| peer.lanes.iter().any(|lane| Arc::strong_count(lane) > 1));
@@ -88,13 +95,29 @@ impl IncomingConnections {
         if incarnation > peer.incarnation {
             peer.restarted(incarnation);
         }
-        let lane = Arc::clone(&peer.lanes[hello.lane.index()]);
-        if hello.connection <= lane.connection.load(Acquire) {
+        let lane = Arc::clone(&peer.lanes[lane.index()]);
+        if connection <= lane.connection.load(Acquire) {
             return Err(Refusal::Superseded);
         }
         let end = stop.child_token();
-        lane.open_for(incarnation, hello.connection, end.clone());
+        lane.open_for(incarnation, connection, end.clone());
         Ok((lane, end))
+    }
+
+    /// Returns the access to the handlers for a message that another node has relayed. The first message on a route
+    /// registers the route like a connection.
+    pub(crate) fn relayed(
+        &self,
+        run: NodeRun,
+        lane: Lane,
+        route: u64,
+        stop: &CancellationToken,
+    ) -> Result<Arc<IncomingLane>, Refusal> {
+        let known = self.0.lock().get(&run.node).map(|peer| Arc::clone(&peer.lanes[lane.index()]));
+        match known {
+            Some(access) if access.is_open_for(run.incarnation, route) => Ok(access),
+            _ => self.register(run, lane, route, stop).map(|(access, _)| access),
+        }
     }
 
     /// Records that the process `run` of a peer was started. If only older processes of the peer were known, ends their

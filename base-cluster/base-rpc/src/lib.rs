@@ -8,7 +8,8 @@
 //! most once. They can get lost. A [`CallError`] says whether the other node may have received the message.
 //!
 //! A call over TCP takes this way: `outgoing_lane` queues it, `outgoing_lane::caller` sends it over a `connection`, and
-//! `responder` on the other node passes it to the handler and returns the reply.
+//! `responder` on the other node passes it to the handler and returns the reply. If two nodes can't reach each other,
+//! `relay` leads their calls through a third one.
 
 mod config;
 mod connection;
@@ -28,6 +29,7 @@ mod outgoing_lane;
 mod peer;
 mod queue;
 mod refusal;
+mod relay;
 mod responder;
 mod rpc;
 mod services;

@@ -57,6 +57,12 @@ impl Service {
     pub const INTRODUCTION: Self = Self(9);
     /// `broker`: users that all nodes share.
     pub const USERS: Self = Self(10);
+    /// `base-rpc`: messages that the called node passes on to a node that the caller can't reach.
+    pub(crate) const RELAY: Self = Self(11);
+    /// `base-rpc`: messages that the calling node passes on for another one.
+    pub(crate) const RELAYED: Self = Self(12);
+    /// `base-kv`: time that the called node waits for the answers to its heartbeats.
+    pub const LINKS: Self = Self(13);
 }
 
 /// Reason why a call to another node has no reply.
@@ -184,8 +190,8 @@ pub trait Mesh: Send + Sync + 'static {
     /// Fails with [`CallError::Unreachable`] or [`CallError::Busy`]. The message may also get lost without an error.
     fn send(&self, to: NodeId, lane: Lane, service: Service, body: Bytes) -> Result<(), CallError>;
 
-    /// Returns whether the connection to a node has ended or was refused, for example because its process has died.
-    /// False if that is not known.
+    /// Returns whether the connection to a node has ended or was refused, for example because its process has died,
+    /// and no other node relays calls to it. False if that is not known.
     fn is_unreachable(&self, _node: NodeId) -> bool {
         false
     }

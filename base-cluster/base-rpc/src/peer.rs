@@ -3,6 +3,7 @@
 use crate::mesh::Lane;
 use crate::outgoing_lane::OutgoingLane;
 use crate::refusal::RefusedBecause;
+use crate::relay::Route;
 use crate::shared::Shared;
 use base_types::{Incarnation, NodeId, NodeRun};
 use parking_lot::Mutex;
@@ -21,6 +22,8 @@ pub struct PeerStatus {
     pub addr: SocketAddr,
     /// Whether the peer is connected and answers pings.
     pub reach: Reach,
+    /// Node that relays the calls to the peer, because the peer can't be reached directly.
+    pub relay: Option<NodeId>,
     /// Time at which the connection for Raft messages was last established or lost. An [`Instant`] of tokio, so that it
     /// follows a simulated clock.
     pub since: Instant,
@@ -62,12 +65,14 @@ pub(crate) struct Peer {
     lanes: [OutgoingLane; 3],
     /// Last measured round-trip time to the peer in microseconds, plus 1; 0 before the first measurement.
     round_trip: AtomicU64,
+    /// Way to the peer while it can't be reached directly.
+    route: Mutex<Option<Route>>,
 }
 
 impl Peer {
     pub(crate) fn new(run: NodeRun, addr: SocketAddr, lanes: [OutgoingLane; 3]) -> Self {
         let (address, round_trip) = (Mutex::new((run.incarnation, addr)), AtomicU64::new(0));
-        Self { node: run.node, address, lanes, round_trip }
+        Self { node: run.node, address, lanes, round_trip, route: Mutex::default() }
     }
 
     pub(crate) fn lane(&self, lane: Lane) -> &OutgoingLane {
@@ -134,6 +139,35 @@ impl Peer {
         }
     }
 
+    /// Returns whether the connection for Raft messages is open.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.lane(Lane::Raft).reach().0 == Reach::Reachable
+    }
+
+    pub(crate) fn route(&self) -> Option<Route> {
+        *self.route.lock()
+    }
+
+    /// Takes a route, unless the peer has one or has been connected in the meantime. Returns whether it was taken.
+    pub(crate) fn offer_route(&self, route: Route) -> bool {
+        let mut present = self.route.lock();
+        let is_needed = present.is_none() && !self.is_connected();
+        if is_needed {
+            *present = Some(route);
+        }
+        is_needed
+    }
+
+    /// Stops using a route, unless another one has replaced it.
+    pub(crate) fn drop_route(&self, route: Route) {
+        self.route.lock().take_if(|present| *present == route);
+    }
+
+    /// Stops using any route.
+    pub(crate) fn clear_route(&self) {
+        *self.route.lock() = None;
+    }
+
     pub(crate) fn set_round_trip(&self, lane: Lane, took: Duration) {
         if lane == Lane::Raft {
             let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX - 1);
@@ -146,6 +180,7 @@ impl Peer {
         let (reach, since) = self.lane(Lane::Raft).reach();
         let round_trip = self.round_trip.load(Relaxed).checked_sub(1).map(Duration::from_micros);
         let refused = self.lane(Lane::Raft).refused();
-        PeerStatus { run: NodeRun { node: self.node, incarnation }, addr, reach, since, refused, round_trip }
+        let relay = self.route().map(|route| route.via);
+        PeerStatus { run: NodeRun { node: self.node, incarnation }, addr, reach, relay, since, refused, round_trip }
     }
 }

@@ -22,7 +22,7 @@ use std::task::Context;
 
 /// Answers the calls of one connection until it ends.
 pub(crate) async fn run(shared: Arc<Shared>, stream: AuthenticatedStream, hello: Hello, addr: SocketAddr) {
-    let (access, end) = match shared.incoming.register(&hello, &shared.stop) {
+    let (access, end) = match shared.incoming.register(hello.run, hello.lane, hello.connection, &shared.stop) {
         Ok(registered) => registered,
         Err(refusal) => return shared.refused(addr, &refusal, true),
     };

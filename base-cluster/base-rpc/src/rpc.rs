@@ -5,8 +5,8 @@ use crate::handshake::Authenticator;
 use crate::listener;
 use crate::mesh::{CallError, CallFuture, Handler, Lane, Mesh, Reply, Service};
 use crate::net::TcpListener;
-use crate::outgoing_lane::{CallGuard, CallResult};
 use crate::peer::{Peer, PeerStatus, Reach};
+use crate::relay::{self, Route};
 use crate::shared::Shared;
 use crate::stats::Counters;
 use base_types::{NodeId, NodeRun};
@@ -14,7 +14,6 @@ use bytes::Bytes;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -23,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 ///
 /// The connection for Raft messages to each peer is always open and checked by pings. Any other connection is opened
 /// when a call needs it. After a failed attempt to connect, the next one follows after a growing pause, and until then
-/// calls fail at once. All tasks run on the runtime on which [`Rpc::start`] was called. Calls may come from any tokio
+/// calls fail at once, unless another node relays them. All tasks run on the runtime on which [`Rpc::start`] was called. Calls may come from any tokio
 /// runtime with time enabled. Dropping the `Rpc` closes all connections. If a handler holds a reference to it, call
 /// [`Rpc::shutdown`] instead.
 pub struct Rpc {
@@ -79,6 +78,7 @@ impl Rpc {
         };
         let addr = listener.local_addr().map_err(StartError::Socket)?;
         let shared = Arc::new(Shared::new(Authenticator::new(me, env, security), bounds, timing, seed));
+        relay::serve(&shared);
         shared.spawn(listener::run(Arc::clone(&shared), listener));
         let local = Lane::ALL.map(|_| {
             let (sender, receiver) = mpsc::channel(shared.bounds.queue_messages.max(1));
@@ -158,25 +158,10 @@ impl Rpc {
         self.shared.tasks.close();
     }
 
-    fn enqueue(
-        &self,
-        to: NodeId,
-        lane: Lane,
-        service: Service,
-        body: Bytes,
-        waiter: Option<oneshot::Sender<CallResult>>,
-    ) -> Result<(Arc<Peer>, u32), CallError> {
-        let Some(peer) = self.shared.peer(to) else {
-            return Err(CallError::Unreachable { to, cause: "its address is not known".into() });
-        };
-        let queued = peer.lane(lane).enqueue(service, body, waiter, peer.lane(Lane::Raft));
-        let (id, new_task) = queued.inspect_err(|error| {
-            if matches!(error, CallError::Busy { .. }) {
-                self.shared.stats.lane(lane).busy.fetch_add(1, Relaxed);
-            }
-        })?;
-        self.shared.connect(&peer, lane, new_task);
-        Ok((peer, id))
+    /// Returns a peer and the route to it, if another node relays the calls to it.
+    fn route(&self, to: NodeId) -> Option<(Route, Arc<Peer>)> {
+        let peer = self.shared.peer(to)?;
+        Some((peer.route()?, peer))
     }
 
     fn send_local(&self, lane: Lane, service: Service, body: Bytes, reply: Reply) -> Result<(), CallError> {
@@ -226,28 +211,24 @@ impl Mesh for Rpc {
                 }
             });
         }
-        let (sender, receiver) = oneshot::channel();
-        let (peer, id) = match self.enqueue(to, lane, service, body, Some(sender)) {
-            Ok(queued) => queued,
-            Err(error) => return Box::pin(std::future::ready(Err(error))),
-        };
-        let mut guard = CallGuard::new(peer, lane, id);
-        Box::pin(async move {
-            let answered = tokio::time::timeout(deadline, receiver).await.map_err(|_| CallError::TimedOut { to })?;
-            guard.answered();
-            answered.unwrap_or(Err(CallError::Lost { to }))
-        })
+        match self.route(to) {
+            Some((route, peer)) => route.call(&self.shared, peer, lane, service, body, deadline),
+            None => self.shared.call(to, lane, service, body, deadline),
+        }
     }
 
     fn send(&self, to: NodeId, lane: Lane, service: Service, body: Bytes) -> Result<(), CallError> {
         if to == self.shared.authenticator.me.node {
             return self.send_local(lane, service, body, Reply::nobody());
         }
-        self.enqueue(to, lane, service, body, None).map(drop)
+        match self.route(to) {
+            Some((route, _)) => route.send(&self.shared, to, lane, service, body),
+            None => self.shared.send(to, lane, service, body),
+        }
     }
 
     fn is_unreachable(&self, node: NodeId) -> bool {
-        self.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)))
+        self.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)) && peer.relay.is_none())
     }
 
     fn serve(&self, service: Service, handler: Arc<dyn Handler>) {

@@ -6,8 +6,8 @@ use crate::hello::Hello;
 use crate::incoming::IncomingConnections;
 use crate::listener::Handshakes;
 use crate::log_limit::LogLimit;
-use crate::mesh::Lane;
-use crate::outgoing_lane::{NewTask, OutgoingLane, caller};
+use crate::mesh::{CallError, CallFuture, Lane, Service};
+use crate::outgoing_lane::{CallGuard, CallResult, NewTask, OutgoingLane, caller};
 use crate::peer::Peer;
 use crate::queue::Limit;
 use crate::refusal::Refusal;
@@ -15,12 +15,14 @@ use crate::services::Services;
 use crate::stats::Stats;
 use arc_swap::ArcSwap;
 use base_types::{NodeId, NodeRun};
+use bytes::Bytes;
 use hashbrown::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -113,12 +115,15 @@ impl Shared {
         if self.stats.connections_in.load(Relaxed) >= self.bounds.connections as u64 {
             return Err(Refusal::TooMany);
         }
-        if let Some(peer) = self.peer(hello.run.node)
-            && hello.run.incarnation < peer.address().0
-        {
+        if self.knows_newer_run(hello.run) {
             return Err(Refusal::OlderRun);
         }
         self.incoming.admit(hello)
+    }
+
+    /// Returns whether a node has been restarted since it started the process `run`.
+    pub(crate) fn knows_newer_run(&self, run: NodeRun) -> bool {
+        self.peer(run.node).is_some_and(|peer| run.incarnation < peer.address().0)
     }
 
     /// Records that a peer has connected to this node. It is alive, and it may have been restarted.
@@ -168,6 +173,60 @@ impl Shared {
             peers
         });
         peer
+    }
+
+    /// Calls another node over a connection to it, see [`Mesh::call`](crate::Mesh::call).
+    pub(crate) fn call(
+        self: &Arc<Self>,
+        to: NodeId,
+        lane: Lane,
+        service: Service,
+        body: Bytes,
+        deadline: Duration,
+    ) -> CallFuture {
+        let (sender, receiver) = oneshot::channel();
+        let (peer, id) = match self.enqueue(to, lane, service, body, Some(sender)) {
+            Ok(queued) => queued,
+            Err(error) => return Box::pin(std::future::ready(Err(error))),
+        };
+        let mut guard = CallGuard::new(peer, lane, id);
+        Box::pin(async move {
+            let answered = tokio::time::timeout(deadline, receiver).await.map_err(|_| CallError::TimedOut { to })?;
+            guard.answered();
+            answered.unwrap_or(Err(CallError::Lost { to }))
+        })
+    }
+
+    /// Sends a message without a reply over a connection to another node.
+    pub(crate) fn send(
+        self: &Arc<Self>,
+        to: NodeId,
+        lane: Lane,
+        service: Service,
+        body: Bytes,
+    ) -> Result<(), CallError> {
+        self.enqueue(to, lane, service, body, None).map(drop)
+    }
+
+    fn enqueue(
+        self: &Arc<Self>,
+        to: NodeId,
+        lane: Lane,
+        service: Service,
+        body: Bytes,
+        waiter: Option<oneshot::Sender<CallResult>>,
+    ) -> Result<(Arc<Peer>, u32), CallError> {
+        let Some(peer) = self.peer(to) else {
+            return Err(CallError::Unreachable { to, cause: "its address is not known".into() });
+        };
+        let queued = peer.lane(lane).enqueue(service, body, waiter, peer.lane(Lane::Raft));
+        let (id, new_task) = queued.inspect_err(|error| {
+            if matches!(error, CallError::Busy { .. }) {
+                self.stats.lane(lane).busy.fetch_add(1, Relaxed);
+            }
+        })?;
+        self.connect(&peer, lane, new_task);
+        Ok((peer, id))
     }
 
     /// Starts the task that opens a connection to a peer, if a new task is needed.

@@ -342,6 +342,10 @@ impl Status {
                 || format!("{cause}. Check the network between them, and the firewall for TCP"),
                 |(because, why)| format!("{why}. {}", remedy(because)),
             );
+            let cause = match peer.relay {
+                Some(relay) => format!("node {} relays their messages: {cause}", self.shown(relay)),
+                None => format!("some of their clients lose messages: {cause}"),
+            };
             (peer.since.elapsed() >= UNREACHED_AFTER).then(|| (member.run.node.to_string(), cause))
         });
         let unreached: Vec<_> = unreached.collect();
@@ -372,8 +376,7 @@ impl Status {
         }
         let finding = |([a, b], cause): ([NodeId; 2], String)| {
             let what = format!("nodes {} and {}", self.shown(a), self.shown(b));
-            Finding::new(what, format!("can't reach each other, so some of their clients lose messages: {cause}"))
-                .urgent()
+            Finding::new(what, format!("can't reach each other, so {cause}")).urgent()
         };
         pairs.into_iter().map(finding).collect()
     }

@@ -16,7 +16,7 @@ use base_kv_api::balance::Liveness;
 use base_kv_api::recovery::RecoveryReport;
 use base_kv_api::{KvError, OtherHistory};
 use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_history};
-use base_rpc::{Lane, Reach, Rpc};
+use base_rpc::{Lane, Mesh, Rpc};
 use base_types::{Incarnation, NodeId, NodeRun};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,8 +42,7 @@ impl Status {
     /// Returns the Raft groups (ranges) of a store, and their problems. A node that can't be reached over TCP counts as
     /// dead, even before gossip declares it dead.
     pub(crate) fn diagnosis(&self, control: &Control) -> Diagnosis {
-        let reach = |node| self.rpc.peer(node).map(|peer| peer.reach);
-        control.diagnosis_without(|node| matches!(reach(node), Some(Reach::Unreachable(_))))
+        control.diagnosis_without(|node| self.rpc.is_unreachable(node))
     }
 
     /// Returns the alarms of all live nodes, such as a full disk. Each names the address of its node. `with_me` says
@@ -93,11 +92,13 @@ impl Status {
     /// its majority.
     pub(crate) fn keeps_from_serving(&self) -> Vec<Reason> {
         // After a recovery, a node may serve although it reaches no other node.
-        let is_whole = |control: &Arc<Control>| {
+        let has_majority = |control: &Arc<Control>| {
             let diagnosis = control.diagnosis();
-            !diagnosis.ranges.is_empty() && diagnosis.ranges.iter().all(|range| is_available(range, &diagnosis))
+            let (parts, single): (Vec<_>, Vec<_>) = diagnosis.ranges.iter().partition(|range| range.range.id != 0);
+            let is_available = |range: &&RangeHealth| is_available(range, &diagnosis);
+            parts.iter().any(is_available) || !single.is_empty() && single.iter().all(is_available)
         };
-        let serves = self.controls.iter().all(is_whole);
+        let serves = self.controls.iter().all(has_majority);
         let me = self.cluster.me().node;
         let mut of_stores: Vec<Reason> = Vec::new();
         for control in &self.controls {

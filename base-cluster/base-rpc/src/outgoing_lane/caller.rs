@@ -7,7 +7,8 @@ use crate::frame::{Frame, Kind};
 use crate::hello::Hello;
 use crate::mesh::{CallError, Lane};
 use crate::peer::Peer;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, RefusedBecause};
+use crate::relay::find_route;
 use crate::shared::Shared;
 use crate::stats::GaugeGuard;
 use std::collections::VecDeque;
@@ -44,6 +45,12 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane, task: 
         let end = End { was_stable, cause: cause.into(), refused };
         if !outgoing.disconnected(&shared, &peer, task, &end) || !outgoing.is_permanent() {
             return;
+        }
+        // A relay must not get around a refusal, for example of a certificate that is no longer valid.
+        if refused.is_some_and(RefusedBecause::shows_a_node) {
+            peer.clear_route();
+        } else if !was_stable {
+            shared.spawn(find_route(Arc::clone(&shared), Arc::clone(&peer), shared.next_connection()));
         }
         outgoing.retry_due(task).await;
         let Some(mut state) = outgoing.lock_for(task) else { return };
@@ -91,6 +98,7 @@ async fn connect(
     outgoing.lock_for(task)?.set_phase(Phase::Connected);
     if outgoing.is_permanent() {
         tracing::info!(peer = %peer.node, %addr, "connected to node {} at {addr}", peer.node);
+        peer.clear_route();
         peer.retry_now();
     }
     let caller = Caller {
