@@ -98,6 +98,7 @@ impl Coproc for DistCoproc {
     }
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
+        self.index.resets().add();
         let mut state = State::default();
         let mut failed = None;
         self.changes.clear();
@@ -134,6 +135,11 @@ impl Coproc for DistCoproc {
 
     fn on_leader(&mut self, leads: bool) {
         self.index.set_leads(leads);
+    }
+
+    /// Counts the reset early, so that readers that have just checked the count are done before the index is replaced.
+    fn on_removed(&mut self) {
+        self.index.resets().add();
     }
 
     /// Returns false, because lost routes can be created again. The routes to persistent sessions are created from the

@@ -10,7 +10,7 @@ use crossbeam_utils::sync::ShardedLock;
 use foldhash::fast::RandomState;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use topic_trie::TopicTrie;
 
@@ -32,6 +32,24 @@ pub struct RouteIndex {
     /// Whether this node leads the Raft group of the routes.
     leads: AtomicBool,
     listener: Listener,
+    resets: Resets,
+}
+
+/// Counts how often a [`RouteIndex`] was replaced, or was about to be. The index of a new replica is empty at first, so
+/// a proof that the index is up to date holds only while the count stays the same.
+#[derive(Clone, Debug, Default)]
+pub struct Resets(Arc<AtomicU64>);
+
+impl Resets {
+    /// Returns the present count.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn add(&self) {
+        self.0.fetch_add(1, Ordering::AcqRel);
+    }
 }
 
 /// Listener that is notified when routes to this node were removed. Empty until [`RouteIndex::listen`] sets it.
@@ -57,12 +75,19 @@ impl RouteIndex {
             runs: Mutex::default(),
             leads: AtomicBool::new(false),
             listener: Listener::default(),
+            resets: Resets::default(),
         }
     }
 
     /// Returns the process of the node that this index belongs to.
     pub(crate) fn own(&self) -> NodeRun {
         self.own
+    }
+
+    /// Returns the counter that tells whether this index was replaced.
+    #[must_use]
+    pub fn resets(&self) -> Resets {
+        self.resets.clone()
     }
 
     /// Finds the receivers of messages to `topic`, and appends them to `into`.

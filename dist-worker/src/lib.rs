@@ -21,5 +21,5 @@ mod testing;
 mod worker;
 
 pub use coproc::DistCoproc;
-pub use index::RouteIndex;
+pub use index::{Resets, RouteIndex};
 pub use worker::DistWorker;

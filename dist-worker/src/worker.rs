@@ -3,7 +3,7 @@
 
 use crate::api::{DistError, DistListener, InboxLives, Matches, Receiver, Route};
 use crate::command::{Command, Op, Reply};
-use crate::index::RouteIndex;
+use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
 use base_types::{Incarnation, NodeId, NodeRun, TenantId, TopicName};
@@ -36,6 +36,12 @@ impl DistWorker {
     #[must_use]
     pub fn new(range: Arc<dyn RangeClient>, index: Arc<RouteIndex>) -> Self {
         Self { range, index }
+    }
+
+    /// Returns the counter that tells whether the routes on this node were replaced.
+    #[must_use]
+    pub fn resets(&self) -> Resets {
+        self.index.resets()
     }
 
     /// Sets the listener that is notified when routes to this node were removed. Only the first call has an effect.

@@ -21,9 +21,12 @@
 //! pause, each connection first has to prove that the session of its client is still on this node
 //! ([`Confirmation::resumed`]).
 //!
+//! A confirmation holds only for the replica of the routes that has got it. If the node gets a new replica, which is empty
+//! at first, messages wait for the next confirmation.
+//!
 //! After the Raft group (range) of one of these stores was recovered without its majority, routes may be missing for
-//! subscriptions of persistent sessions. So there is no confirmation until this node has added the missing routes
-//! (`confirmation/repairs.rs`).
+//! subscriptions of persistent sessions. So there is no confirmation until this node has added the missing routes to the
+//! sessions in all ranges that answer (`confirmation/repairs.rs`).
 
 mod repairs;
 
@@ -31,6 +34,7 @@ use self::repairs::{Histories, Repairs};
 use crate::delivery::node::Node;
 use base_kv_api::RangeClient;
 use base_types::{ClientKey, Clock};
+use dist_worker::Resets;
 use inbox_store::InboxStore;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,6 +73,8 @@ struct Confirmed {
     at: u64,
     round_trip: Duration,
     histories: Histories,
+    /// Count of [`Resets`] when the request began.
+    resets: u64,
 }
 
 /// Latest confirmation, and the task that requests new ones.
@@ -78,6 +84,9 @@ pub(crate) struct Confirmation {
     confirmed_at: AtomicU64,
     /// Time at which the confirmation was requested that ended the latest pause ([`PAUSE`]).
     resumed_at: AtomicU64,
+    resets: Resets,
+    /// Count of `resets` for which the latest confirmation holds.
+    confirmed_resets: AtomicU64,
     /// Time of the latest message that needed a confirmation.
     wanted_at: AtomicU64,
     wanted: Notify,
@@ -91,12 +100,14 @@ pub(crate) struct Confirmation {
 impl Confirmation {
     /// Begins without a confirmation. If `needed` is false, messages never wait for one. `timing_factor` is that of the
     /// cluster.
-    pub(crate) fn new(now: Instant, needed: bool, timing_factor: u32) -> Arc<Self> {
+    pub(crate) fn new(now: Instant, needed: bool, timing_factor: u32, resets: Resets) -> Arc<Self> {
         let zero = || AtomicU64::new(0);
         Arc::new(Self {
             start: now,
             confirmed_at: zero(),
             resumed_at: zero(),
+            resets,
+            confirmed_resets: zero(),
             wanted_at: zero(),
             wanted: Notify::new(),
             confirmed: Notify::new(),
@@ -117,6 +128,12 @@ impl Confirmation {
         millis(now.saturating_duration_since(self.start)) + 1
     }
 
+    /// Returns the time of the latest confirmation, or 0 if there is none for the present replica of the routes.
+    fn latest(&self) -> u64 {
+        let holds = self.confirmed_resets.load(Ordering::Acquire) == self.resets.count();
+        if holds { self.confirmed_at.load(Ordering::Acquire) } else { 0 }
+    }
+
     /// Returns whether the latest confirmation is at most [`BOUND`] old. If not, a new one is requested, and
     /// [`Confirmation::wait`] waits for it.
     pub(crate) fn is_confirmed(&self, now: Instant) -> bool {
@@ -127,7 +144,7 @@ impl Confirmation {
         if self.wanted_at.load(Ordering::Relaxed) < now {
             self.wanted_at.store(now, Ordering::Relaxed);
         }
-        let confirmed_at = self.confirmed_at.load(Ordering::Acquire);
+        let confirmed_at = self.latest();
         let is_confirmed = confirmed_at != 0 && now.saturating_sub(confirmed_at) <= millis(BOUND);
         if !is_confirmed {
             self.wanted.notify_one();
@@ -140,7 +157,7 @@ impl Confirmation {
     /// [`Confirmation::patience`] does not count.
     pub(crate) fn covers(&self, now: Instant, since: Instant) -> bool {
         self.is_confirmed(now) || {
-            let confirmed_at = self.confirmed_at.load(Ordering::Acquire);
+            let confirmed_at = self.latest();
             confirmed_at >= self.ms(since) && self.ms(now).saturating_sub(confirmed_at) <= millis(self.patience)
         }
     }
@@ -180,9 +197,10 @@ impl Confirmation {
             tokio::select! {
                 () = stop.cancelled() => return,
                 Some(request) = requests.join_next() => {
-                    let Ok(Some(Confirmed { at, round_trip, histories })) = request else { continue };
+                    let Ok(Some(Confirmed { at, round_trip, histories, resets })) = request else { continue };
                     interval = (round_trip / REQUESTS_PER_TRIP).clamp(EVERY, BOUND);
                     if repairs.are_done(&histories) {
+                        self.confirmed_resets.fetch_max(resets, Ordering::AcqRel);
                         self.confirm(at, round_trip);
                         continue;
                     }
@@ -202,7 +220,8 @@ impl Confirmation {
                 () = tokio::time::sleep_until(last + interval), if has_room && !is_idle => {}
             }
             last = tokio::time::Instant::now();
-            requests.spawn(request(self.ms(clock.now()), last, Arc::clone(&routes), Arc::clone(&node.inbox)));
+            let (at, resets) = (self.ms(clock.now()), self.resets.count());
+            requests.spawn(request(at, resets, last, Arc::clone(&routes), Arc::clone(&node.inbox)));
         }
     }
 
@@ -224,6 +243,7 @@ impl Confirmation {
 /// was recovered without a majority meanwhile, because it may lack data.
 async fn request(
     at: u64,
+    resets: u64,
     began: tokio::time::Instant,
     routes: Arc<dyn RangeClient>,
     inboxes: Arc<InboxStore>,
@@ -238,7 +258,7 @@ async fn request(
     let after = histories();
     let is_same = if is_spread { before.routes == after.routes } else { before == after };
     let is_whole = matches!(confirmed, (Ok(()), Ok(()))) && is_same;
-    is_whole.then(|| Confirmed { at, round_trip: began.elapsed(), histories: before })
+    is_whole.then(|| Confirmed { at, round_trip: began.elapsed(), histories: before, resets })
 }
 
 impl Node {
@@ -258,12 +278,16 @@ fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base_kv_api::Coproc;
+    use base_kv_api::testing::MemSpace;
+    use base_types::{Incarnation, NodeId, NodeRun};
+    use dist_worker::DistCoproc;
 
     #[test]
     fn a_confirmation_covers_earlier_messages_and_while_it_is_fresh_later_ones() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let fresh = Confirmation::new(start, true, 1);
+        let fresh = Confirmation::new(start, true, 1, Resets::default());
         assert!(!fresh.covers(at(1), at(1)));
         fresh.confirm(fresh.ms(at(100)), Duration::ZERO);
         assert!(fresh.covers(at(120), at(120)), "within the bound");
@@ -275,11 +299,23 @@ mod tests {
     }
 
     #[test]
+    fn a_confirmation_does_not_cover_the_empty_routes_of_a_new_replica() {
+        let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+        let (mut routes, index) = DistCoproc::new(run);
+        let start = Instant::now();
+        let confirmation = Confirmation::new(start, true, 1, index.resets());
+        confirmation.confirm(confirmation.ms(start), Duration::ZERO);
+        assert!(confirmation.covers(start, start));
+        routes.reset(&MemSpace::default()).unwrap();
+        assert!(!confirmation.covers(start, start));
+    }
+
+    #[test]
     fn a_confirmation_may_take_longer_than_a_second_if_the_nodes_are_far_apart() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         for (timing_factor, covers) in [(1, false), (3, true)] {
-            let confirmation = Confirmation::new(start, true, timing_factor);
+            let confirmation = Confirmation::new(start, true, timing_factor, Resets::default());
             confirmation.confirm(confirmation.ms(at(100)), Duration::ZERO);
             assert_eq!(confirmation.covers(at(1_200), at(90)), covers);
         }
@@ -287,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_confirmation_that_took_longer_than_a_client_waits_ends_a_pause() {
-        let confirmation = Confirmation::new(Instant::now(), true, 1);
+        let confirmation = Confirmation::new(Instant::now(), true, 1, Resets::default());
         confirmation.confirm(20, CLIENT_PATIENCE);
         assert_eq!(confirmation.resumed(), 0);
         confirmation.confirm(40, CLIENT_PATIENCE + EVERY);
@@ -298,7 +334,7 @@ mod tests {
     fn a_confirmation_from_before_a_pause_covers_nothing_after_it() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let fresh = Confirmation::new(start, true, 1);
+        let fresh = Confirmation::new(start, true, 1, Resets::default());
         fresh.confirm(fresh.ms(at(100)), Duration::ZERO);
         let resumed = fresh.resumed();
         // The process is stopped here. A request from before ends when the process continues.

@@ -124,7 +124,7 @@ impl Node {
         let NodeParts { clock, calendar, limits, settings, access, owners, subscribe_denied, .. } = parts;
         let NodeParts { metrics, dist, inbox, retain, disk, shard_count, mesh, is_in_cluster, timing_factor, .. } =
             parts;
-        let confirmation = Confirmation::new(clock.now(), is_in_cluster, timing_factor);
+        let confirmation = Confirmation::new(clock.now(), is_in_cluster, timing_factor, dist.resets());
         let node = Arc::new(Self {
             run: mesh.me(),
             clock,
