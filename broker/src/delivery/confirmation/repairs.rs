@@ -3,6 +3,8 @@
 use crate::delivery::node::Node;
 use crate::delivery::routes::repair_routes;
 use base_kv_api::RangeId;
+use futures_util::future::join_all;
+use inbox_store::Division;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-/// Maximum time for which messages wait until a recovered range of the sessions answers. If it does not, they go on:
-/// the range may have lost its majority again, and then no message can be queued for its sessions anyway.
+/// Maximum time for which messages wait after a recovery until a range of the sessions answers. If it does not, they
+/// go on: the range may have lost its majority, and then no message can be queued for its sessions anyway.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
@@ -30,7 +32,9 @@ pub(super) struct Repairs {
     routes: Option<RangeId>,
     /// Ranges of the sessions, by their numbers.
     sessions: BTreeMap<u64, RangeId>,
-    /// Recovered ranges of the sessions that don't answer, and the tasks that wait for them.
+    /// Ranges of the sessions that were not checked since the recovery of the routes, because some of them were silent.
+    unchecked: BTreeSet<u64>,
+    /// Ranges of the sessions that don't answer, and the tasks that wait for them.
     silent: BTreeSet<u64>,
     answers: JoinSet<u64>,
 }
@@ -40,11 +44,15 @@ fn is_recovered(range: &RangeId) -> bool {
 }
 
 impl Repairs {
-    /// Returns the recovered ranges of the sessions whose routes have to be checked now.
-    fn missing(&self, now: &Histories) -> Vec<u64> {
+    /// Returns the ranges of the sessions whose routes have to be checked now.
+    fn missing(&self, now: &Histories) -> BTreeSet<u64> {
         let ranges = now.sessions.iter().filter(|range| is_recovered(range));
         let ranges = ranges.filter(|range| self.sessions.get(&range.id) != Some(*range));
-        ranges.map(|range| range.id).filter(|range| !self.silent.contains(range)).collect()
+        ranges
+            .map(|range| range.id)
+            .chain(self.unchecked.iter().copied())
+            .filter(|range| !self.silent.contains(range))
+            .collect()
     }
 
     /// Returns whether all routes are checked that the recovery of a Raft group may have affected.
@@ -52,7 +60,7 @@ impl Repairs {
         now.routes.filter(is_recovered) == self.routes && self.missing(now).is_empty()
     }
 
-    /// Waits until a recovered range of the sessions answers for which [`Repairs::repair`] has waited in vain. Returns
+    /// Waits until a range of the sessions answers for which [`Repairs::repair`] has waited in vain. Returns
     /// its number, or `None` if there is no such range.
     pub(super) async fn answered(&mut self) -> Option<u64> {
         self.answers.join_next().await?.ok()
@@ -60,26 +68,29 @@ impl Repairs {
 
     /// Checks the routes that the recoveries in `now` may have affected.
     pub(super) async fn repair(&mut self, node: &Arc<Node>, now: Histories) {
-        if now.routes.filter(is_recovered) != self.routes || !node.inbox.is_spread() {
-            if is_repaired(node, None).await {
-                self.routes = now.routes.filter(is_recovered);
-                self.sessions = now.sessions.into_iter().map(|range| (range.id, range)).collect();
-            }
-            return;
-        }
-        for range in self.missing(&now) {
-            let inboxes = Arc::clone(&node.inbox);
-            let mut answer = Box::pin(async move {
-                while inboxes.linearize_range(range).await.is_err() {
-                    sleep(ASK_AGAIN).await;
+        let routes = now.routes.filter(is_recovered);
+        if routes != self.routes || !node.inbox.is_spread() {
+            if !node.inbox.is_spread() || matches!(timeout(ANSWER_WAIT, node.inbox.linearize()).await, Ok(Ok(()))) {
+                if is_repaired(node, None).await {
+                    (self.routes, self.unchecked) = (routes, BTreeSet::new());
+                    self.sessions = now.sessions.into_iter().map(|range| (range.id, range)).collect();
                 }
-                range
-            });
-            if timeout(ANSWER_WAIT, &mut answer).await.is_ok() {
+                return;
+            }
+            (self.routes, self.unchecked) = (routes, Division::Spread.ranges().collect());
+        }
+        let missing = self.missing(&now);
+        let answers = join_all(missing.iter().map(|range| timeout(ANSWER_WAIT, answer(node, *range)))).await;
+        for (range, answered) in missing.into_iter().zip(answers) {
+            if answered.is_ok() {
                 self.repair_range(node, range).await;
             } else {
+                warn!(
+                    range,
+                    "range {range} of the persistent sessions does not answer, so this node can't check whether a recovery has lost subscription routes to its sessions. If so, these sessions miss messages until the range answers"
+                );
                 self.silent.insert(range);
-                self.answers.spawn(answer);
+                self.answers.spawn(answer(node, range));
             }
         }
     }
@@ -89,8 +100,20 @@ impl Repairs {
         self.silent.remove(&range);
         let id = node.inbox.histories().into_iter().find(|id| id.id == range);
         if is_repaired(node, Some(range)).await {
+            self.unchecked.remove(&range);
             self.sessions.extend(id.map(|id| (range, id)));
         }
+    }
+}
+
+/// Waits until a range of the sessions answers, and returns its number.
+fn answer(node: &Node, range: u64) -> impl Future<Output = u64> + use<> {
+    let inboxes = Arc::clone(&node.inbox);
+    async move {
+        while inboxes.linearize_range(range).await.is_err() {
+            sleep(ASK_AGAIN).await;
+        }
+        range
     }
 }
 
@@ -105,4 +128,28 @@ async fn is_repaired(node: &Node, range: Option<u64>) -> bool {
         );
     }
     repaired.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Cluster;
+    use base_types::WallMs;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn after_a_recovery_of_the_routes_a_silent_range_of_the_sessions_stops_no_other_one() {
+        let cluster = Cluster::start_spread(1).await;
+        let node = &cluster.members[0].node;
+        let routes = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(WallMs(1_800_000_000_000), 0, 1);
+        let (now, mut repairs) = (Histories { routes: Some(routes), sessions: Vec::new() }, Repairs::default());
+        assert!(!repairs.are_done(&now));
+        cluster.ranges[3].lead(None);
+        repairs.repair(node, now.clone()).await;
+        assert!(repairs.are_done(&now) && repairs.unchecked.contains(&11));
+        cluster.ranges[3].lead(Some(0));
+        while let Some(range) = repairs.answered().await {
+            repairs.repair_range(node, range).await;
+        }
+        assert!(repairs.are_done(&now) && repairs.unchecked.is_empty());
+    }
 }
