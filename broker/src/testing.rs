@@ -120,12 +120,14 @@ pub(crate) struct Doubtful {
     doubt: Mutex<Option<(&'static str, Fate)>>,
     released: Arc<Notify>,
     late_is_done: Arc<AtomicBool>,
+    /// Number of calls of [`RangeClient::linearize`].
+    pub(crate) reads: AtomicU64,
 }
 
 impl Doubtful {
     fn new(range: impl RangeClient) -> Self {
-        let (doubt, released, late_is_done) = Default::default();
-        Self { range: Arc::new(range), doubt, released, late_is_done }
+        let (doubt, released, late_is_done, reads) = Default::default();
+        Self { range: Arc::new(range), doubt, released, late_is_done, reads }
     }
 
     /// Decides the outcome of the next command whose bytes contain `text`, such as a client id or a payload.
@@ -202,6 +204,7 @@ impl RangeClient for Doubtful {
     }
 
     async fn linearize(&self) -> Result<(), MutateError> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
         self.range.linearize().await
     }
 

@@ -57,6 +57,7 @@ impl Shard {
     }
 
     async fn acknowledge_in_order(self: Rc<Self>, conn: Rc<RefCell<Conn>>) {
+        let mut owner_checked = None;
         loop {
             let next = conn.borrow_mut().rare().publishing.committing.pop_front();
             let Some(Committing { op, bytes, publishing, deferred, traced }) = next else {
@@ -82,7 +83,7 @@ impl Shard {
                     }
                     (PublishOutcome::Accepted { .. }, _) => {
                         let late;
-                        (retained, late) = self.deliver_deferred(&conn, *deferred).await;
+                        (retained, late) = self.deliver_deferred(&conn, *deferred, &mut owner_checked).await;
                         // If the message queue of a late subscriber is full, the publisher gets no error, because
                         // others have the message.
                         let late = inserted(&conn, count, late).await;

@@ -10,7 +10,7 @@ use super::publish::{Batch, ShardCourier};
 use super::queue::{Inserts, Known};
 use super::unrouted::FRESH_WAIT;
 use crate::delivery::batch::BatchTarget;
-use crate::delivery::confirmation::CLIENT_PATIENCE;
+use crate::delivery::confirmation::{BOUND, CLIENT_PATIENCE};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::Target;
 use crate::delivery::publish::{DiskFull, Publication, Reach};
@@ -115,12 +115,14 @@ impl Shard {
 
     /// Publishes a deferred message to the receivers that have not got it yet: connected clients. If the message is
     /// retained, they include future subscribers and persistent sessions that have subscribed since it was routed.
+    /// `checked` is the time at which a leader last confirmed where the publisher is connected.
     pub(super) async fn deliver_deferred(
         self: &Rc<Self>,
         conn: &RefCell<Conn>,
         deferred: Deferred,
+        checked: &mut Option<Instant>,
     ) -> (Option<RetainFuture>, Inserts) {
-        if self.has_moved(&deferred.owner, deferred.since).await {
+        if self.has_moved(&deferred.owner, deferred.since, checked).await {
             self.count_dropped(counters::UNAVAILABLE, deferred.receivers());
             let Deferred { tenant, message, source, path, .. } = deferred;
             let is_retained = message.retain && path.ordered;
@@ -176,18 +178,26 @@ impl Shard {
     /// Returns whether the publisher has connected to another node while its message waited here. Newer messages from
     /// that node may already have been delivered. Returns false without a check if the message waited for at most
     /// [`CLIENT_PATIENCE`]. Returns true if no leader confirms in time where the publisher is connected.
-    async fn has_moved(&self, (inbox, version): &(ClientKey, SessionVersion), since: Instant) -> bool {
+    async fn has_moved(
+        &self,
+        (inbox, version): &(ClientKey, SessionVersion),
+        since: Instant,
+        checked: &mut Option<Instant>,
+    ) -> bool {
         let now = self.node.clock.now();
         if now.saturating_duration_since(since) <= CLIENT_PATIENCE {
             return false;
         }
-        // This process may have been suspended, so its knowledge of the session may be old.
-        let known = async {
-            self.node.confirmation.wait(&*self.node.clock, now).await;
-            self.node.learn_owner(inbox).await;
-        };
-        if tokio::time::timeout(FRESH_WAIT, known).await.is_err() {
-            return true;
+        // This process may have been suspended, so its knowledge of the session may be old. One answer serves all
+        // messages that are ready by then. With a round trip for each of them, the later ones would never catch up.
+        if checked.is_none_or(|checked| now.saturating_duration_since(checked) > BOUND) {
+            let known = async {
+                tokio::join!(self.node.confirmation.wait(&*self.node.clock, now), self.node.learn_owner(inbox))
+            };
+            if tokio::time::timeout(FRESH_WAIT, known).await.is_err() {
+                return true;
+            }
+            *checked = Some(self.node.clock.now());
         }
         !self.node.inbox.owns(inbox, *version) && self.node.inbox.holder(inbox).is_some_and(|run| run != self.node.run)
     }

@@ -1,10 +1,12 @@
 //! Tests that the packets of one client take effect in the order in which it sent them.
 
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
-use base_types::{PacketId, QoS};
+use base_types::{ClientId, ClientKey, PacketId, QoS, TenantId};
 use mqtt_auth::{Access, AccessConfig};
 use mqtt_codec::{Ack, Packet, Publish, ReasonCode, Version};
 use retain_store::RetainConfig;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 const FIRST: PacketId = PacketId::MIN;
 
@@ -43,6 +45,36 @@ async fn a_message_is_not_queued_ahead_of_an_earlier_one_that_the_client_has_to_
         publisher.send_together(both().map(Packet::Publish)).await;
         assert_eq!([subscriber.payload().await, subscriber.payload().await], ["first", "second"]);
     }
+}
+
+/// After a long wait, the node has to ask the leader whether the publisher is still connected to it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_have_waited_long_do_not_take_a_round_trip_each() {
+    const MESSAGES: u16 = 20;
+    let cluster = Cluster::start_spread(1).await;
+    let member = &cluster.members[0];
+    let key = |id: &str| ClientKey { tenant: TenantId::default(), client: ClientId::new(id).unwrap() };
+    let is_in_first_range = |id: &&str| member.node.inbox.number_of(&key(id)) == 8;
+    let id = ["a", "b", "c", "d", "e", "f", "g", "h"].into_iter().find(is_in_first_range).unwrap();
+    let mut subscriber = cluster.connect(0, persistent(Version::V5, id)).await;
+    subscriber.subscribe("queued", QoS::AtLeastOnce).await;
+    let mut live = cluster.connect(0, clean(Version::V5, "live")).await;
+    live.subscribe("live", QoS::AtMostOnce).await;
+    // The subscriber publishes itself, so that a single command stores its first message.
+    member.to_inboxes.doom("first", Fate::Unheard);
+    let first = publish("queued", "first", QoS::ExactlyOnce, 1);
+    let later = (0..MESSAGES).map(|_| publish("live", "later", QoS::AtMostOnce, 0));
+    subscriber.send_together(std::iter::once(first).chain(later).map(Packet::Publish).chain([Packet::PingReq])).await;
+    assert_eq!(subscriber.answer().await, Some(Packet::PingResp));
+    until("the first message is routed", || member.to_inboxes.has_come()).await;
+    cluster.skip(Duration::from_secs(2));
+    let before = member.to_inboxes.reads.load(Ordering::Relaxed);
+    member.to_inboxes.release().await;
+    for _ in 0..MESSAGES {
+        assert_eq!(live.payload().await, "later");
+    }
+    let asked = member.to_inboxes.reads.load(Ordering::Relaxed) - before;
+    assert!((1..MESSAGES.into()).contains(&asked), "the leader was asked {asked} times");
 }
 
 /// rumqttc uses a packet id again after PUBREL, before it gets PUBCOMP.
