@@ -146,7 +146,15 @@ impl Host {
             Command::RemoveLearners { range, config, learners } => {
                 inner.remove_learners(&inner.led(store, range)?, config, learners).await
             }
-            Command::TransferLeader { range, to } => transfer(&*inner.led(store, range)?, to).await,
+            Command::TransferLeader { range, to } => {
+                let leader = inner.led(store, range)?;
+                let node = leader.membership().membership().get_node(&to).map(|host| host.0);
+                // Such a node gives its leaderships away, so it seems to have room for more.
+                if node.is_some_and(|node| inner.shared.network.heartbeats.late().contains(&node)) {
+                    return Err(ExecuteError::Unfit { replica: to, why: "answers heartbeats late again and again" });
+                }
+                transfer(&leader, to).await
+            }
             Command::Recover(order) => self.recover(store, order).await.map(drop),
             Command::GiveBack { range, config, earlier, leader } => {
                 inner.give_back(store, range, config, earlier, leader).await
@@ -296,6 +304,10 @@ impl Inner {
         }
         if let Some((id, _)) = membership.membership().nodes().find(|(_, host)| host.0 == node) {
             return Err(ExecuteError::Unfit { replica: *id, why: "is on that node already" });
+        }
+        // A leader goes on for a moment after it has committed its own removal. A new replica would end it at once.
+        if node == self.shared.node {
+            return Err(ExecuteError::Unfit { replica: leader.id, why: "was removed, but still leads the range" });
         }
         let failed = |cause: String| ExecuteError::Node { node, cause };
         let address = Address { range, from: leader.id, to: ReplicaId::default() };

@@ -4,6 +4,8 @@
 use super::Inner;
 use super::archive::TRIM_EVERY;
 use crate::range::Replica;
+use base_kv_api::ReplicaId;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,9 +13,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Pause between two attempts to hand over leadership while this node can't write to its disk.
 const HAND_OVER_AGAIN: Duration = Duration::from_secs(2);
-/// Pause between two attempts to hand over leadership because of bad connections. The pause is long, because another
+/// Pause between two attempts to hand over the leadership of a range because of bad connections. The pause is long, because another
 /// leader does not help if the connections of all nodes are bad.
-const BAD_LINKS_AGAIN: Duration = Duration::from_secs(30);
+const BAD_LINKS_AGAIN: Duration = Duration::from_secs(10);
 /// Time without a finished write after which the disk counts as stalled. This node then hands leadership to other
 /// nodes, so that their clients need not wait for this disk. Clients of this node may still have to wait.
 const STANDS_STILL: Duration = Duration::from_secs(2);
@@ -41,7 +43,8 @@ async fn run(inner: Weak<Inner>, half: Duration) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut odd = false;
     let (mut trimmed, mut tidied) = (None, Instant::now());
-    let (mut handed_over, mut handed_over_for_links) = (None, None);
+    let mut handed_over = None;
+    let mut handed_over_for_links: BTreeMap<ReplicaId, Instant> = BTreeMap::new();
     let mut disk = Disk { syncs: 0, since: Instant::now(), stalled: None };
     let mut before = Instant::now();
     loop {
@@ -99,10 +102,11 @@ async fn run(inner: Weak<Inner>, half: Duration) {
         }
         if odd {
             let late = inner.shared.network.heartbeats.late();
+            handed_over_for_links.retain(|_, at| now.duration_since(*at) <= BAD_LINKS_AGAIN);
             // With only two nodes, the other one has no better connection.
-            if late.len() > 1 && handed_over_for_links.is_none_or(|at| now.duration_since(at) > BAD_LINKS_AGAIN) {
-                for replica in replicas.values().filter(|replica| replica.leads_over(&late)) {
-                    handed_over_for_links = Some(now);
+            for replica in replicas.values().filter(|replica| late.len() > 1 && replica.leads_over(&late)) {
+                if let Entry::Vacant(last) = handed_over_for_links.entry(replica.id) {
+                    last.insert(now);
                     step_back(replica, "most voters are hard to reach from here");
                 }
             }

@@ -45,14 +45,32 @@ impl Heartbeats {
                 let gathered = all.waiting.lock().remove(&to).unwrap_or_default();
                 let began = Instant::now();
                 let answer = send(&*mesh, to, &gathered, deadline).await;
-                all.links.lock().answered(to, Instant::now(), began.elapsed());
+                let asks = all.links.lock().answered(to, Instant::now(), began.elapsed());
                 for (waiting, outcome) in gathered.into_iter().zip(answer) {
                     // The sender of the heartbeat may have stopped waiting for a reply.
                     let _ = waiting.reply.send(outcome);
                 }
+                if asks {
+                    all.ask_for_slowest(&*mesh, to, deadline).await;
+                }
             });
         }
         Box::pin(async move { replied.await.unwrap_or(Err(CallError::Lost { to })) })
+    }
+
+    /// Asks a node how long it waits for the answers to its own heartbeats. A node of an older release does not tell.
+    async fn ask_for_slowest(&self, mesh: &dyn Mesh, node: NodeId, deadline: Duration) {
+        let reply = mesh.call(node, Lane::Raft, Service::LINKS, Bytes::new(), deadline).await;
+        if let Some(millis) = reply.ok().and_then(|reply| Reader::new(reply).varint().ok()) {
+            self.links.lock().reported(node, Instant::now(), Duration::from_millis(millis.min(u32::MAX.into())));
+        }
+    }
+
+    /// Returns the reply to another node's [`Heartbeats::ask_for_slowest`].
+    pub(crate) fn slowest_reply(&self, asker: NodeId) -> Bytes {
+        let mut out = BytesMut::new();
+        put_varint(&mut out, self.links.lock().slowest_without(asker, Instant::now()).as_millis() as u64);
+        out.freeze()
     }
 
     /// Returns the nodes that answer heartbeats late again and again.

@@ -2,7 +2,8 @@
 //!
 //! If packets are lost or a cable is damaged, a majority may still answer a leader often enough for it to go on, while
 //! each commit waits for TCP to send data again. Only the leader can see that. The other voters have good connections
-//! among themselves, receive the leader's messages in time, and let it lead.
+//! among themselves, receive the leader's messages in time, and let it lead. If their connections are slow too,
+//! another leader does not help. So a leader asks a voter that answers late how long it waits for other nodes.
 
 use base_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,27 +14,54 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub(crate) struct Links(BTreeMap<NodeId, Link>);
 
-/// Times at which recent heartbeats were answered, and how long each answer took.
 #[derive(Default)]
-struct Link(VecDeque<(Instant, Duration)>);
+struct Link {
+    /// Times at which recent heartbeats were answered, and how long each answer took.
+    answers: VecDeque<(Instant, Duration)>,
+    /// Time at which the other node was last asked for [`Links::slowest_without`].
+    asked: Option<Instant>,
+    /// Time of the other node's last reply to that question, and the reply.
+    elsewhere: Option<(Instant, Duration)>,
+}
 
 /// Age at which the answer to a heartbeat no longer counts.
 const RECENT: Duration = Duration::from_secs(3);
 /// Base value for the delay after which the answer to a heartbeat is late. The full delay is this value plus twice the
-/// time of the quickest recent answer. TCP sends lost data again after 200 ms at the earliest.
+/// usual time: that of the quickest recent answer, or the time that the other node waits itself. TCP sends lost data again after 200 ms at the earliest.
 const LATE: Duration = Duration::from_millis(150);
 /// Number of late answers that make a connection bad. They must be spread over at least `APART`, so that a single pause
 /// does not count.
 const LATE_ONES: usize = 3;
 const APART: Duration = Duration::from_secs(1);
+/// Shortest pause between two questions to a node that answers late.
+const ASK_AGAIN: Duration = Duration::from_millis(400);
 
 impl Links {
-    pub(crate) fn answered(&mut self, node: NodeId, now: Instant, took: Duration) {
-        let link = &mut self.0.entry(node).or_default().0;
-        while link.front().is_some_and(|(at, _)| now.duration_since(*at) > RECENT) {
-            link.pop_front();
+    /// Records the answer to a heartbeat. Returns whether the caller has to ask the node how long it waits itself, and
+    /// pass the reply to [`Links::reported`].
+    pub(crate) fn answered(&mut self, node: NodeId, now: Instant, took: Duration) -> bool {
+        let link = self.0.entry(node).or_default();
+        while link.answers.front().is_some_and(|(at, _)| now.duration_since(*at) > RECENT) {
+            link.answers.pop_front();
         }
-        link.push_back((now, took));
+        link.answers.push_back((now, took));
+        let asks = took > LATE && link.asked.is_none_or(|at| now.duration_since(at) >= ASK_AGAIN);
+        if asks {
+            link.asked = Some(now);
+        }
+        asks
+    }
+
+    /// Returns how long this node has recently waited at most on its best connection to a node other than `asker`. It
+    /// is zero if this node sends no heartbeats to such a node.
+    pub(crate) fn slowest_without(&self, asker: NodeId, now: Instant) -> Duration {
+        let others = self.0.iter().filter(|(node, _)| **node != asker);
+        others.filter_map(|(_, link)| link.recent(now).map(|(_, took)| *took).max()).min().unwrap_or_default()
+    }
+
+    /// Records the result of [`Links::slowest_without`] on another node.
+    pub(crate) fn reported(&mut self, node: NodeId, now: Instant, slowest: Duration) {
+        self.0.entry(node).or_default().elsewhere = Some((now, slowest));
     }
 
     /// Returns the nodes whose answers are late again and again.
@@ -43,11 +71,16 @@ impl Links {
 }
 
 impl Link {
+    fn recent(&self, now: Instant) -> impl DoubleEndedIterator<Item = &(Instant, Duration)> {
+        self.answers.iter().filter(move |(at, _)| now.duration_since(*at) <= RECENT)
+    }
+
     fn is_bad(&self, now: Instant) -> bool {
-        let recent = || self.0.iter().filter(|(at, _)| now.duration_since(*at) <= RECENT);
+        let recent = || self.recent(now);
+        let elsewhere = self.elsewhere.filter(|(at, _)| now.duration_since(*at) <= RECENT).map(|(_, took)| took);
         let quickest = |since: Instant| recent().filter(|(at, _)| *at >= since).map(|(_, took)| *took).min();
         let late = |since: Instant| {
-            let most = LATE + 2 * quickest(since).unwrap_or_default();
+            let most = LATE + 2 * quickest(since).max(elsewhere).unwrap_or_default();
             recent().filter(move |(at, took)| *at >= since && *took > most).map(|(at, _)| *at)
         };
         let Some(began) = recent().next().and_then(|(oldest, _)| late(*oldest).next()) else { return false };
@@ -80,6 +113,24 @@ mod tests {
         let lossy = [1, 1, 210, 90, 1, 1, 1, 430, 300, 180, 50, 1, 1, 220, 100, 1];
         assert!(is_bad_after(lossy));
         assert!(!is_bad_after(lossy.into_iter().chain([1; 24])), "a connection can recover");
+    }
+
+    #[test]
+    fn a_late_node_is_no_better_leader_if_it_waits_as_long_for_all_other_nodes() {
+        let (asker, third, dead) = (NodeId(2), NodeId(3), NodeId(4));
+        for (waits_for_third, is_bad) in [(2, true), (300, false)] {
+            let (mut links, mut theirs, mut now) = (Links::default(), Links::default(), Instant::now());
+            for took in [1, 1, 210, 90, 1, 1, 1, 430, 300, 180, 50, 1, 1, 220, 100, 1] {
+                now += Duration::from_millis(125);
+                for (node, took) in [(asker, took), (third, waits_for_third), (dead, 2_000)] {
+                    theirs.answered(node, now, Duration::from_millis(took));
+                }
+                if links.answered(NODE, now, Duration::from_millis(took)) {
+                    links.reported(NODE, now, theirs.slowest_without(asker, now));
+                }
+            }
+            assert_eq!(links.bad(now).contains(&NODE), is_bad, "it waits {waits_for_third} ms for a third node");
+        }
     }
 
     #[test]

@@ -149,7 +149,8 @@ impl Peer {
     }
 
     async fn ask(&self, body: Bytes, option: &RPCOption) -> Result<Reader, RPCError<Types>> {
-        let asked = self.network()?.ask(self.node, Lane::Raft, Service::RAFT, body, option.soft_ttl());
+        // A vote is useful for as long as openraft waits for it.
+        let asked = self.network()?.ask(self.node, Lane::Raft, Service::RAFT, body, option.hard_ttl());
         asked.await.map_err(|failed| failed.rpc())
     }
 

@@ -131,7 +131,8 @@ fn raft_config(config: &KvConfig) -> openraft::Config {
     let lease = config.lease().as_millis() as u64;
     openraft::Config {
         heartbeat_interval: lease * 3 / 4,
-        election_timeout_min: lease * 7 / 8,
+        // Time limit for a vote. It must be shorter than the lease.
+        election_timeout_min: lease - 1,
         election_timeout_max: lease,
         enable_tick: false,
         enable_pre_vote: Some(true),
