@@ -105,6 +105,12 @@ impl Shared {
         held.into_iter().map(|(client, version)| ((*client).clone(), version)).collect()
     }
 
+    /// Tells all connections of this node that they have lost their sessions in this range.
+    pub(crate) fn fence_all(&self) {
+        let lost = self.held_here().into_iter();
+        self.tell(lost.map(|(client, version)| Notice::Fenced(Arc::new(client), version)).collect());
+    }
+
     /// Returns counters of the sessions. Without a replica, these are only the sessions that are connected to this
     /// node, and events that it has counted before.
     pub(crate) fn stats(&self) -> InboxStats {
@@ -185,6 +191,12 @@ impl Coproc for InboxCoproc {
 
     fn on_removed(&mut self) {
         self.shared.state.lock().set_removed();
+    }
+
+    /// Ends the connections of this node. If the group has lost the end of a queue, new messages get numbers that a
+    /// connection has read already, and it would skip them.
+    fn on_other_group(&mut self) {
+        self.shared.fence_all();
     }
 
     fn import(

@@ -129,7 +129,7 @@ impl InboxStore {
         let old = before.map(|_| self.ranges().clone());
         self.crossing.iter().for_each(|crossing| crossing.forget());
         self.place.set(division);
-        old.iter().flat_map(Ranges::all).for_each(|range| range.fence_all());
+        old.iter().flat_map(Ranges::all).for_each(|range| range.shared().fence_all());
     }
 
     /// Returns how the sessions of the cluster are divided into ranges; `None` while this node does not know it.
@@ -648,7 +648,7 @@ impl InboxStore {
 
     /// Returns the number of the range with the session of this client.
     pub fn number_of(&self, inbox: &ClientKey) -> u64 {
-        *self.numbers().start() + self.ranges().index_of(&inbox.client) as u64
+        if self.is_spread() { Division::Spread } else { Division::Whole }.range_of(inbox.client.as_str())
     }
 
     /// Returns the numbers of all ranges, in the order of [`Ranges::all`].

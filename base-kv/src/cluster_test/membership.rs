@@ -139,6 +139,32 @@ async fn commands_for_another_membership_are_refused_and_removed_replicas_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_learns_of_its_removal_from_a_leader_that_joined_later() {
+    let mut cluster = Cluster::of(4).await;
+    cluster.grow_among(&[0, 1, 2]).await;
+    soon(cluster.range(0).ready()).await;
+    let away = cluster.view(0).replica;
+    cluster.kill(0).await;
+    cluster.grow_among(&[1, 2, 3]).await;
+    cluster.lead(&[1, 2, 3], without_vote(away)).await;
+    // As the only voter, the new replica stays the leader.
+    let new = cluster.view(3).replica;
+    let hand_over = |view: &ReplicaView| match view.replica == new {
+        true => view.voters.keys().find(|voter| **voter != new).and_then(|old| without_vote(*old)(view)),
+        false => Some(Command::TransferLeader { range: view.range, to: new }),
+    };
+    cluster.lead(&[1, 2, 3], hand_over).await;
+    // The earlier leaders must not tell the replica any more that they have removed it.
+    for node in [1, 2, 3] {
+        cluster.kill(node).await;
+        cluster.start(node).await;
+    }
+    cluster.start(0).await;
+    until("the removed replica is gone", || cluster.range(0).replica_id().is_none()).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_replica_is_left_alone_and_replaced_by_another_one() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;

@@ -1,8 +1,13 @@
 //! Tests a node that uses a range without a replica of it.
 
-use super::harness::{Cluster, Loss, SOON, command, soon, until, with_learner, without_learners};
+use super::harness::{
+    Cluster, Loss, SOON, command, soon, until, with_all_votes, with_learner, without_learners, without_vote,
+};
+use super::recovery::{alone, recover};
 use crate::RangeMembers;
+use base_kv_api::balance::{Command, ReplicaView};
 use base_kv_api::{AnswerFuture, Answerer, MutateError, RangeClient};
+use base_types::NodeId;
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -149,6 +154,30 @@ async fn a_node_loses_its_replica_before_it_has_applied_its_own_commands_and_all
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_loses_its_replica_before_it_hears_that_its_command_was_applied_and_gets_the_reply() {
+    let cluster = cluster().await;
+    let guest = cluster.range(GUEST);
+    cluster.lead(&[0, 1, 2], with_learner(GUEST)).await;
+    soon(guest.until_remote(false)).await;
+    let voter = cluster.view(GUEST).replica;
+    let lets_another_lead = |view: &ReplicaView| {
+        let to = *view.voters.keys().find(|other| **other != voter)?;
+        (view.replica == voter).then_some(Command::TransferLeader { range: view.range, to })
+    };
+    let leader = cluster.lead(&cluster.all_up(), |view| with_all_votes(view).or_else(|| lets_another_lead(view))).await;
+    soon(guest.linearize()).await.unwrap();
+    let term = cluster.view(leader).term;
+    (0..3).for_each(|other| cluster.cut(other, GUEST));
+    let reply = guest.mutate(command(1));
+    // If a busy machine elects another leader, the command may not arrive.
+    until("the command is applied", || cluster.journal(leader).len() == 1 || cluster.view(leader).term != term).await;
+    cluster.lead(&[0, 1, 2], without_vote(voter)).await;
+    cluster.hub.heal();
+    assert_eq!(soon(reply).await, Ok(command(1)));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_never_became_a_member_is_deleted_so_that_its_node_can_use_the_range() {
     let mut cluster = cluster_with(8).await;
     // The leader does not learn that the node has created the replica.
@@ -169,6 +198,37 @@ async fn a_replica_that_never_became_a_member_is_deleted_so_that_its_node_can_us
     soon(cluster.range(GUEST).ready()).await;
     assert_eq!(soon(cluster.range(GUEST).mutate(command(1))).await, Ok(command(1)));
     assert_eq!(cluster.range(GUEST).replica_id(), None);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_replica_follows_a_recovery_only_if_the_majority_was_really_lost() {
+    let mut cluster = cluster_with(8).await;
+    let guest = cluster.range(GUEST).clone();
+    cluster.isolate(0);
+    soon(guest.mutate(command(1))).await.unwrap();
+    alone(&cluster, 0).await;
+    let range = recover(&cluster, 0).await.after;
+    cluster.hub.heal();
+    soon(cluster.range(0).ready()).await;
+    let view = cluster.view(0);
+    let recovered = RangeMembers { range, replicas: vec![(view.replica, NodeId(1))] };
+    cluster.node(GUEST).use_remotely(cluster.spec, recovered.clone());
+    let refused = cluster.execute(0, with_learner(GUEST)(&view).unwrap()).await;
+    assert!(refused.is_err() && guest.replica_id().is_none(), "{refused:?}");
+    soon(guest.mutate(command(2))).await.unwrap();
+    assert_eq!(cluster.journal(cluster.leader_among(&[1, 2]).await), [1, 2]);
+
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    // Commands that are on their way when the group changes have no outcome.
+    loop {
+        cluster.node(GUEST).use_remotely(cluster.spec, recovered.clone());
+        if soon(guest.ask(Bytes::new(), true)).await.is_ok() && soon(guest.mutate(command(3))).await.is_ok() {
+            break;
+        }
+    }
+    assert_eq!(cluster.journal(0).last(), Some(&3));
     cluster.shutdown().await;
 }
 

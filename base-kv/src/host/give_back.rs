@@ -86,9 +86,14 @@ impl Inner {
         Ok(swapped?)
     }
 
-    /// Asks the leader of the old Raft group since when its majority has worked without a break. Returns whether the
+    /// Asks a member of the old Raft group since when its majority has worked without a break. Returns whether the
     /// majority already worked when the recovery began.
-    async fn outlasts(&self, address: &Address, node: NodeId, recovered: RangeId) -> Result<bool, ExecuteError> {
+    pub(super) async fn outlasts(
+        &self,
+        address: &Address,
+        node: NodeId,
+        recovered: RangeId,
+    ) -> Result<bool, ExecuteError> {
         let failed = |cause: String| ExecuteError::Node { node, cause };
         let body = address.head(kind::STANDING, 0).freeze();
         let asked = self.shared.network.ask(node, Lane::Raft, Service::REPLICA, body, ASK_DEADLINE).await;

@@ -17,6 +17,7 @@ mod service;
 #[cfg(feature = "sim")]
 mod simulated;
 mod ticker;
+mod without_replica;
 
 pub use execute::ExecuteError;
 
@@ -28,7 +29,7 @@ use crate::raft::{
     Change, Heartbeats, LogWriter, Outgoing, Promise, RECORD, SharedNetwork, Slot, global_key, slot_key,
 };
 use crate::random::random;
-use crate::range::{Client, Range, RangeMembers, RangeSpec, Replica, Shared, Start};
+use crate::range::{Client, Range, RangeSpec, Replica, Shared, Start};
 use crate::space::{Probe, Space};
 use crate::stats::{HostStats, KvObserver};
 use base_kv_api::balance::ReplicaView;
@@ -243,13 +244,6 @@ impl Host {
     #[must_use]
     pub fn client(&self, spec: RangeSpec) -> Range {
         Range { client: self.inner.client(spec) }
-    }
-
-    /// Tells this node which other nodes have the replicas of a range. From then on, the node uses the range while it
-    /// has no replica itself, as soon as all nodes can read such commands. Call this again whenever the replicas or the
-    /// leader change.
-    pub fn use_remotely(&self, spec: RangeSpec, members: RangeMembers) {
-        self.inner.client(spec).remote.tell(members);
     }
 
     /// Starts the replica of a range, on the tokio runtime of the caller. A new range is created with this replica as

@@ -4,7 +4,7 @@ use super::record::{Record, State};
 use super::{Inner, Slots};
 use crate::engine::Sync;
 use crate::raft::wire::{self, Address, Refusal, kind};
-use crate::raft::{Change, LogId, Machine, Membership, RECORD, Slot, data_slot_span, put_log_id, read_log_id};
+use crate::raft::{Change, Failed, LogId, Machine, Membership, RECORD, Slot, data_slot_span, put_log_id, read_log_id};
 use crate::raft::{put_membership, read_membership, slot_key};
 use crate::range::{Phase, Replica};
 use base_kv_api::{KvError, ReplicaId};
@@ -12,6 +12,9 @@ use base_rpc::{Lane, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError};
 use bytes::BytesMut;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +60,7 @@ impl Inner {
                     let asked = network.ask(node, Lane::Bulk, Service::REPLICA, body.clone(), ASK_DEADLINE).await;
                     match asked {
                         // A refusal means that the replica is already gone.
-                        Ok(_) | Err(crate::raft::Failed::Refused(_)) => return,
+                        Ok(_) | Err(Failed::Refused(_)) => return,
                         // If no attempt succeeds, the replica itself will ask whether it was removed.
                         Err(_) => tokio::time::sleep(TELL_AGAIN).await,
                     }
@@ -66,29 +69,53 @@ impl Inner {
         }
     }
 
-    /// Asks another member of the range whether the range has removed this replica, if the replica has had no leader
+    /// Asks the other members of the range whether the range has removed this replica, if the replica has had no leader
     /// for a while.
     pub(super) fn ask_if_removed(self: &Arc<Self>, replica: &Arc<Replica>) {
-        let Some(nth) = replica.leaderless(replica.stretch(LEADERLESS)) else { return };
+        if !replica.leaderless(replica.stretch(LEADERLESS)) {
+            return;
+        }
         let membership = replica.membership();
         if membership.log_id().is_none() {
             return self.retire_blank(replica);
         }
-        let others: Vec<_> = membership.membership().nodes().filter(|(id, _)| **id != replica.id).collect();
-        let Some((to, host)) = (!others.is_empty()).then(|| others[nth % others.len()]) else { return };
-        let address = Address { range: replica.range, from: replica.id, to: *to };
-        let (inner, replica, node) = (Arc::clone(self), Arc::clone(replica), host.0);
+        let mut others: BTreeMap<_, _> = membership.membership().nodes().map(|(id, host)| (*id, host.0)).collect();
+        // All members that the replica knows may have been replaced while its node was down.
+        let told = self.registered(replica.store, replica.range.id).and_then(|client| client.remote.members());
+        others.extend(told.into_iter().filter(|told| told.range == replica.range).flat_map(|told| told.replicas));
+        others.remove(&replica.id);
+        let (inner, replica) = (Arc::clone(self), Arc::clone(replica));
         tokio::spawn(async move {
-            let body = address.head(kind::ASK, 0).freeze();
-            let asked = inner.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body, ASK_DEADLINE).await;
-            let Ok(mut r) = asked else { return };
-            if let Ok((at, members)) = read_proof(&mut r)
-                && removed(&replica, at, &members)
-                && let Err(error) = inner.retire(replica.id.counter).await
-            {
-                tracing::error!(range = %replica.range, %error, "could not delete the data of a replica that was removed from its range");
+            let mut proofs: FuturesUnordered<_> =
+                others.into_iter().map(|member| inner.proof_through(&replica, member)).collect();
+            while let Some(proof) = proofs.next().await {
+                let Some((at, members)) = proof else { continue };
+                if removed(&replica, at, &members)
+                    && let Err(error) = inner.retire(replica.id.counter).await
+                {
+                    tracing::error!(range = %replica.range, %error, "could not delete the data of a replica that was removed from its range");
+                }
+                return;
             }
         });
+    }
+
+    /// Asks a member for the leader's [proof](Inner::proof). If the member names another leader, asks that one, because
+    /// it may have joined the range after the replica's last list of members.
+    async fn proof_through(
+        &self,
+        replica: &Replica,
+        member: (ReplicaId, NodeId),
+    ) -> Option<(Option<LogId>, Membership)> {
+        let ask = |(to, node)| {
+            let body = Address { range: replica.range, from: replica.id, to }.head(kind::ASK, 0).freeze();
+            self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body, ASK_DEADLINE)
+        };
+        let answer = match ask(member).await {
+            Err(Failed::Refused(Refusal::NotLeader(Some(leader)))) => ask(leader).await,
+            answer => answer,
+        };
+        read_proof(&mut answer.ok()?).ok()
     }
 
     /// Deletes a replica that has never got a log entry, if this node can use the replicas of other nodes instead. The

@@ -40,6 +40,9 @@ pub(super) fn serve(inner: &Arc<Inner>) {
     mesh.serve(Service::RAFT, handler(raft));
     mesh.serve(Service::RANGE, handler(range));
     mesh.serve(Service::REPLICA, handler(replica));
+    let heartbeats = inner.shared.network.heartbeats.clone();
+    let links = move |from: NodeRun, _: Bytes, reply: Reply| reply.send(heartbeats.slowest_reply(from.node));
+    mesh.serve(Service::LINKS, Arc::new(links));
 }
 
 impl Inner {
@@ -318,13 +321,16 @@ impl Inner {
         origin: Option<Origin>,
     ) -> Result<BytesMut, Refusal> {
         let fork = origin.as_ref().and_then(|origin| origin.fork);
+        let client = self.registered(store, address.range.id);
+        let client = client
+            .ok_or_else(|| failed(format!("this node has no coprocessor for range {} of {store}", address.range.id)))?;
+        if let Some(continuing) = self.outlasting(&client, address.range).await {
+            return Err(Refusal::OtherRange(continuing));
+        }
         let mut slots = self.slots.lock().await;
         if slots.closed {
             return Err(failed("the node is shutting down"));
         }
-        let client = self.registered(store, address.range.id);
-        let client = client
-            .ok_or_else(|| failed(format!("this node has no coprocessor for range {} of {store}", address.range.id)))?;
         if self.left_lately(&slots, store, address.range).map_err(failed)? {
             return Err(failed("this node has just left this cluster and joins another one"));
         }

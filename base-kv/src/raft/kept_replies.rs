@@ -3,7 +3,7 @@
 //! Usually a node gets the replies to its commands from its own replica. A node without a replica gets them from the
 //! leader. If the leader dies before that, the node sends its log entries again to the next leader, which ignores them
 //! as repetitions. So each replica keeps the replies, for the case that it becomes the leader. It also keeps those for
-//! nodes whose replica has no vote: the replica may be removed before it has applied their log entries.
+//! nodes that have a replica: it may be removed before it has applied their log entries.
 
 use super::wire::{Refusal, done, malformed};
 use super::{Origin, Outcome, Proposers, Verdict};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// it knows the outcome of the first one.
 pub(crate) const ENTRIES_KEPT: usize = 4;
 
-/// Replies to the latest log entries of each node without a replica.
+/// Replies to the latest log entries of each other node.
 #[derive(Default)]
 pub(super) struct KeptReplies(BTreeMap<u64, Series>);
 

@@ -439,22 +439,19 @@ impl Machine {
             None => Verdict::Apply,
         };
         let mine = origin.filter(|origin| origin.proposer == self.outcomes.proposer());
-        // The node may have no replica, or may lose it before it has applied this entry. Voters become learners before
-        // they lose their replicas.
-        let votes = |origin: &Origin| applied.membership.voter_ids().any(|id| id.store == origin.proposer);
-        let kept_for = origin.filter(|origin| proposal.is_remote() || !votes(origin));
+        // Another node may have no replica, or may lose it before it has applied this entry.
+        let kept_for = origin.filter(|_| mine.is_none() || proposal.is_remote());
         let mut replies = Vec::new();
         if verdict == Verdict::Apply {
             for command in proposal.commands().map_err(damaged)? {
                 let command = command.map_err(damaged)?;
                 let reply = coproc.mutate(at, &command, space)?;
                 at.position += 1;
-                if mine.is_some() || kept_for.is_some() {
-                    replies.push(reply);
-                }
+                replies.push(reply);
             }
             if let Some(origin) = kept_for {
-                self.kept_replies.lock().keep(&origin, replies.clone(), &applied.proposers);
+                let kept = if mine.is_some() { replies.clone() } else { std::mem::take(&mut replies) };
+                self.kept_replies.lock().keep(&origin, kept, &applied.proposers);
             }
         }
         let outcome = match verdict {

@@ -33,8 +33,8 @@ pub(super) struct ElectionTimer {
     last_contact: Instant,
     /// Time at which this replica last campaigned or last received a message from a leader, whichever was later.
     campaigned: Instant,
-    /// Time at which the replica last asked whether it is still a member of its Raft group, and how often it has asked.
-    asked: (Instant, usize),
+    /// Time at which the replica last asked whether it is still a member of its Raft group.
+    asked: Instant,
     timeout: Duration,
     random: u64,
     /// Time at which the other members last confirmed that this replica may campaign.
@@ -164,16 +164,15 @@ impl Replica {
         self.election_timer.lock().last_contact.elapsed() > self.shared.config.election.1 * 2
     }
 
-    /// Returns a number if the replica has received no message from a leader for longer than `after`. The number rises
-    /// by 1 each time, so that the caller can ask another member each time. After each number, the function returns
-    /// `None` until `after` has passed again.
-    pub(crate) fn leaderless(&self, after: Duration) -> Option<usize> {
+    /// Checks whether the replica has received no message from a leader for longer than `after`. Returns true at most
+    /// once within that time.
+    pub(crate) fn leaderless(&self, after: Duration) -> bool {
         let mut timer = self.election_timer.lock();
-        let leaderless = timer.last_contact.elapsed() > after && timer.asked.0.elapsed() > after;
-        leaderless.then(|| {
-            timer.asked = (Instant::now(), timer.asked.1 + 1);
-            timer.asked.1
-        })
+        let leaderless = timer.last_contact.elapsed() > after && timer.asked.elapsed() > after;
+        if leaderless {
+            timer.asked = Instant::now();
+        }
+        leaderless
     }
 
     /// Sends heartbeats or campaigns, depending on the role of the replica. A leader also checks that a majority
@@ -334,7 +333,7 @@ impl ElectionTimer {
         Self {
             last_contact: now,
             campaigned: now,
-            asked: (now, 0),
+            asked: now,
             timeout: config.election.1,
             random,
             cleared: None,

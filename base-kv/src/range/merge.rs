@@ -26,8 +26,11 @@ use tokio::time::{Instant, sleep_until};
 
 /// First format of the Raft log with merged entries.
 const MERGED_FORMAT: u32 = 3;
-/// Number of large merged entries that may be in progress. A small one is written only if no other is in progress.
-const IN_PROGRESS: u32 = 2;
+/// Room for the merged entries that are in progress. A small entry needs all of it, so it is written only if no other
+/// is in progress. After [`FEW_WAIT`], it needs only one unit.
+const ROOM: u32 = 8;
+/// Room that a large entry needs.
+const LARGE: u32 = ROOM / 2;
 /// Time after which a few commands no longer wait for the outcome of earlier ones.
 pub(super) const FEW_WAIT: Duration = Duration::from_millis(50);
 
@@ -44,7 +47,7 @@ pub(super) enum Sender {
 /// Takes proposals from the queue, and passes them to Raft in the order in which they arrived.
 pub(super) async fn take_proposals(replica: Arc<Replica>, mut proposals: mpsc::Receiver<Proposed>) {
     let mut phase = replica.phase.subscribe();
-    let mut room = Arc::new(Semaphore::new(IN_PROGRESS as usize));
+    let mut room = Arc::new(Semaphore::new(ROOM as usize));
     loop {
         replica.has_next.store(false, Ordering::Release);
         let first = tokio::select! {
@@ -56,9 +59,17 @@ pub(super) async fn take_proposals(replica: Arc<Replica>, mut proposals: mpsc::R
         };
         let (mut batch, mut permit, until) = (vec![first], None, Instant::now() + FEW_WAIT);
         while permit.is_none() && replica.merges() && *replica.phase.borrow() == Phase::Leading {
-            let is_small = !replica.gather(&mut proposals, &mut batch) && Instant::now() < until;
+            let is_large = replica.gather(&mut proposals, &mut batch);
+            let is_small = !is_large && Instant::now() < until;
             replica.has_next.store(true, Ordering::Release);
-            let room = Arc::clone(&room).acquire_many_owned(if is_small { IN_PROGRESS } else { 1 });
+            let needed = if is_large {
+                LARGE
+            } else if is_small {
+                ROOM
+            } else {
+                1
+            };
+            let room = Arc::clone(&room).acquire_many_owned(needed);
             permit = tokio::select! {
                 permit = room => permit.ok(),
                 Some(next) = proposals.recv(), if is_small => {
@@ -77,7 +88,7 @@ pub(super) async fn take_proposals(replica: Arc<Replica>, mut proposals: mpsc::R
             continue;
         }
         // The outcome of entries from this leadership may stay unknown. They must not take the room of later ones.
-        room = Arc::new(Semaphore::new(IN_PROGRESS as usize));
+        room = Arc::new(Semaphore::new(ROOM as usize));
         for (_, sender) in batch {
             if let Sender::Other(reply) = sender {
                 reply.send(wire::reply(Err(Refusal::NotLeader(replica.leader()))));

@@ -7,7 +7,7 @@ use super::replica::{Phase, Replica};
 use super::resend::Resend;
 use crate::raft::wire::{self, Address, Refusal, kind};
 use crate::raft::{Callback, Failed, Proposal};
-use base_kv_api::{MutateError, ReplicaId};
+use base_kv_api::{MutateError, RangeId, ReplicaId};
 use base_rpc::{CallFuture, Lane, Service};
 use base_types::NodeId;
 use bytes::BufMut;
@@ -28,22 +28,16 @@ type Places = watch::Receiver<Option<Arc<Replica>>>;
 /// Proposes the queued commands to the current leader, entry by entry and in order, with a few entries in flight.
 pub(super) async fn run(client: Arc<Client>) {
     let mut places = client.places();
-    let mut range = None;
+    let mut used = UsedGroup::default();
     loop {
         let replica = places.borrow_and_update().clone();
         match replica {
             Some(replica) => {
-                // This node numbers the log entries that it proposes, and the range applies them only in the order of
-                // these numbers. After a recovery, or when the node has joined another cluster, the new replica may
-                // lack earlier entries of this node, and would refuse all later ones. So the node begins a new series
-                // of numbers, from 1.
-                if range.replace(replica.range).is_some_and(|before| before != replica.range) {
-                    client.session.give_up(None);
-                }
+                used.change_to(replica.range, false, &client);
                 Proposer::new(&client, replica).run(&mut places).await;
             }
             None if client.begin_remote() => {
-                RemoteProposer::new(&client).run(&mut range).await;
+                RemoteProposer::new(&client).run(&mut used).await;
                 client.end_remote();
             }
             None => {
@@ -56,6 +50,26 @@ pub(super) async fn run(client: Arc<Client>) {
                     () = tokio::time::sleep(LOOK), if !idle => {}
                 }
             }
+        }
+    }
+}
+
+/// Raft group that this node has used last, and whether it had no replica of it then.
+#[derive(Default)]
+pub(super) struct UsedGroup(Option<(RangeId, bool)>);
+
+impl UsedGroup {
+    /// Records the Raft group that this node uses now. After a recovery, or when the node has joined another cluster,
+    /// that group may lack what the node has written and read before.
+    pub(super) fn change_to(&mut self, range: RangeId, is_remote: bool, client: &Client) {
+        let Some((_, was_remote)) = self.0.replace((range, is_remote)).filter(|(before, _)| *before != range) else {
+            return;
+        };
+        // A group applies the log entries of this node only in the order of their numbers. If it lacks one, it would
+        // refuse all later ones. So the node begins a new series of numbers.
+        client.session.give_up(None);
+        if let Some(coproc) = client.coproc().filter(|_| was_remote || is_remote) {
+            coproc.lock().on_other_group();
         }
     }
 }
@@ -206,7 +220,7 @@ impl<'a> Proposer<'a> {
     /// Returns whether a few commands have to wait until the outcome of the `unsettled` entries is known. They do if
     /// the leader merges proposals, see `merge.rs`.
     fn only_many(&self, unsettled: usize) -> bool {
-        unsettled > 0 && self.replica.merges() && self.resend.has_just_sent()
+        self.replica.merges() && self.resend.has_just_sent(unsettled)
     }
 
     async fn send(&mut self, target: Target, seq: u64, proposal: Proposal, sent_before: bool) {

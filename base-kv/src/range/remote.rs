@@ -53,6 +53,8 @@ pub(super) struct Leader {
 #[derive(Default)]
 pub(crate) struct Remote {
     members: Mutex<Option<RangeMembers>>,
+    /// Members of a Raft group that a recovery has created, while this node checks whether that was a mistake.
+    recovered: Mutex<Option<RangeMembers>>,
     told: Notify,
     doubted: Notify,
     leader: watch::Sender<Option<Leader>>,
@@ -73,8 +75,28 @@ impl RangeMembers {
 
 impl Remote {
     /// Records which nodes have the replicas of the range. From then on, this node uses the range even if it has no
-    /// replica.
-    pub(crate) fn tell(&self, members: RangeMembers) {
+    /// replica. Returns true if the members belong to a new Raft group, which counts only after the caller has checked it
+    /// and called [`Remote::settle_recovery`].
+    pub(crate) fn tell(&self, members: RangeMembers) -> bool {
+        let mut recovered = self.recovered.lock();
+        if self.members.lock().as_ref().is_some_and(|used| members.range.succeeds(&used.range)) {
+            let range = members.range;
+            return recovered.replace(members).is_none_or(|before| before.range != range);
+        }
+        *recovered = None;
+        self.set_members(members);
+        false
+    }
+
+    /// Uses the Raft group `range` from now on, unless its recovery was a mistake or other members were told since.
+    pub(crate) fn settle_recovery(&self, range: RangeId, is_mistake: bool) {
+        let mut recovered = self.recovered.lock();
+        if let Some(members) = recovered.take_if(|members| members.range == range).filter(|_| !is_mistake) {
+            self.set_members(members);
+        }
+    }
+
+    fn set_members(&self, members: RangeMembers) {
         let leader = members.leaders().next();
         let before = self.members.lock().replace(members);
         // A leader that another replica named is newer than a repeated report.
@@ -87,6 +109,11 @@ impl Remote {
     /// Returns whether [`Remote::tell`] has named the replicas on other nodes.
     pub(crate) fn knows_members(&self) -> bool {
         self.members.lock().is_some()
+    }
+
+    /// Returns the replicas on other nodes that this node uses.
+    pub(crate) fn members(&self) -> Option<RangeMembers> {
+        self.members.lock().clone()
     }
 
     /// Waits for the next call of [`Remote::tell`].
@@ -158,7 +185,7 @@ impl Remote {
     /// Asks all replicas at the same time, because a dead one may take long to fail. Returns `None` if the range gets
     /// other members in the meantime.
     async fn find_leader(&self, shared: &Shared) -> Option<Leader> {
-        let members = self.members.lock().clone();
+        let members = self.members();
         let mut asked: FuturesUnordered<_> = members
             .iter()
             .flat_map(|members| members.leaders().map(move |asked| found_by(shared, asked, members)))

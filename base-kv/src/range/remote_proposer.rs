@@ -3,12 +3,11 @@
 
 use super::client::Client;
 use super::merge::merges;
-use super::proposer::LOOK;
+use super::proposer::{LOOK, UsedGroup};
 use super::remote::{Leader, head};
 use super::resend::Resend;
 use crate::raft::wire::{self, Refusal, kind};
 use crate::raft::{ENTRIES_KEPT, Failed, Origin, OutcomeReceiver, Proposal, read_outcome};
-use base_kv_api::RangeId;
 use base_rpc::{CallError, Lane, Service};
 use bytes::Bytes;
 use futures_util::stream::FuturesOrdered;
@@ -34,9 +33,8 @@ impl<'a> RemoteProposer<'a> {
         Self { client, leader: None, answers: FuturesOrdered::new(), resend: Resend::new(&client.shared.config) }
     }
 
-    /// Proposes entries until this node has a replica that has caught up, and all entries have their outcome. `range`
-    /// is the range to which this node has sent its last entry.
-    pub(super) async fn run(mut self, range: &mut Option<RangeId>) {
+    /// Proposes entries until this node has a replica that has caught up, and all entries have their outcome.
+    pub(super) async fn run(mut self, used: &mut UsedGroup) {
         let client = self.client;
         let mut leaders = client.remote.leaders();
         let mut look = interval(LOOK);
@@ -47,11 +45,8 @@ impl<'a> RemoteProposer<'a> {
         client.queue.open();
         loop {
             let leader = *leaders.borrow_and_update();
-            if let Some(leader) = leader
-                && range.replace(leader.range).is_some_and(|before| before != leader.range)
-            {
-                // The present range may lack earlier entries of this node, see `proposer::run`.
-                client.session.give_up(None);
+            if let Some(leader) = leader {
+                used.change_to(leader.range, true, client);
             }
             let progress = client.session.progress();
             if has_replica && progress.unsettled == 0 {
@@ -113,7 +108,7 @@ impl<'a> RemoteProposer<'a> {
     /// Returns whether a few commands have to wait until the outcome of the `unsettled` entries is known. They do if
     /// the leader merges proposals, see `merge.rs`.
     fn only_many(&self, unsettled: usize) -> bool {
-        unsettled > 0 && merges(self.client.spec.id, &self.client.shared) && self.resend.has_just_sent()
+        merges(self.client.spec.id, &self.client.shared) && self.resend.has_just_sent(unsettled)
     }
 
     fn send(&mut self, leader: Leader, seq: u64, proposal: &Proposal) {

@@ -54,9 +54,10 @@ impl Resend {
         (self.cursor, self.sent) = (seq, Instant::now());
     }
 
-    /// Returns whether the last entry was sent so recently that a few commands should wait for its outcome.
-    pub(super) fn has_just_sent(&self) -> bool {
-        self.sent.elapsed() < FEW_WAIT
+    /// Returns whether the last entry was sent so recently that a few commands should wait for the outcome of the
+    /// `unsettled` entries. The more there are, the longer is the wait, so that a slow link gets them at even intervals.
+    pub(super) fn has_just_sent(&self, unsettled: usize) -> bool {
+        self.sent.elapsed() < FEW_WAIT * unsettled as u32
     }
 
     /// Records which entries have got their outcome. All entries without an outcome are sent again if the leader has

@@ -248,13 +248,6 @@ impl SessionRange {
             sleep(AGAIN).await;
         }
     }
-
-    /// Tells all connections of this node that they have lost their sessions in this range.
-    pub(crate) fn fence_all(&self) {
-        let shared = &self.handle.shared;
-        let lost = shared.held_here().into_iter();
-        shared.tell(lost.map(|(client, version)| Notice::Fenced(Arc::new(client), version)).collect());
-    }
 }
 
 /// Asks the leader for queued messages, see [`crate::InboxStore::fetch`].

@@ -32,6 +32,13 @@ impl Division {
         }
     }
 
+    /// Returns the number of the range that has the session of the client with this id.
+    #[must_use]
+    pub fn range_of(self, client: &str) -> u64 {
+        let (first, last) = self.ranges().into_inner();
+        first + u64::from(client_tag(client)) % (last - first + 1)
+    }
+
     /// Returns the division to which the range with this number belongs. Returns `None` for a number that this release
     /// does not know.
     #[must_use]

@@ -114,6 +114,11 @@ impl MemGroup {
         lock(&self.shared.group).replicas[node].coproc.on_removed();
     }
 
+    /// Tells a node without a replica that it uses another Raft group now, see [`Coproc::on_other_group`].
+    pub fn change_group(&self, node: usize) {
+        lock(&self.shared.group).replicas[node].coproc.on_other_group();
+    }
+
     /// Pauses a replica: it applies no commands until [`MemGroup::release`].
     pub fn hold(&self, node: usize) {
         lock(&self.shared.group).replicas[node].held = true;

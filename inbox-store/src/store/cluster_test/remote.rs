@@ -140,6 +140,14 @@ async fn a_connection_on_a_node_without_a_replica_learns_that_its_session_is_los
 }
 
 #[tokio::test]
+async fn a_connection_on_a_node_without_a_replica_ends_when_its_range_is_recovered() {
+    let cluster = cluster().await;
+    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    cluster.group.change_group(GUEST);
+    assert_eq!(cluster.told(GUEST), [TestAnswer::Fenced(inbox("c"), version)]);
+}
+
+#[tokio::test]
 async fn a_node_without_a_replica_waits_for_the_wills_of_a_client_and_reads_its_subscriptions() {
     let cluster = cluster().await;
     let version = cluster.attach(0, Attach { will: Some(will(0)), ..attach("c", 60) }).await;
