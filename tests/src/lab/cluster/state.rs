@@ -3,7 +3,7 @@
 use super::{Cluster, STORES};
 use crate::{accepts_clients, http_get, wait_until};
 use serde_json::Value;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 /// State of a range (Raft group), as reported by one node.
@@ -21,6 +21,8 @@ pub struct Range {
 
 /// Number of ranges over which the persistent sessions are spread.
 const SPREAD: usize = 8;
+/// Time without a new leader after which the balancers count as done.
+const AT_REST: Duration = Duration::from_secs(2);
 /// Time limit for an answer that a test needs. A busy machine may delay it.
 const ANSWER: Duration = Duration::from_secs(300);
 /// Time limit for an answer about the health of a node, which is asked again and again. The clients of the laboratory
@@ -79,8 +81,7 @@ impl Cluster<'_> {
     #[must_use]
     pub fn is_spread(&self) -> bool {
         let has_part = |node| self.ranges(node).is_ok_and(|ranges| ranges.iter().any(Range::is_part));
-        self.setup.spreads_sessions
-            || self.setup.moves_sessions && (0..self.nodes.len()).filter(|node| self.runs(*node)).any(has_part)
+        self.setup.spreads_sessions || (0..self.nodes.len()).filter(|node| self.runs(*node)).any(has_part)
     }
 
     /// Returns whether the replicas of the persistent sessions are spread evenly over the nodes. With several ranges,
@@ -95,6 +96,22 @@ impl Cluster<'_> {
         let ranges = if is_spread { SPREAD } else { 1 };
         let (least, most) = (counts.iter().min(), counts.iter().max());
         counts.iter().sum::<usize>() == ranges * self.setup.voters && most <= least.map(|least| least + 1).as_ref()
+    }
+
+    /// Waits until each node has its share of the sessions, and no leader has moved for a while.
+    ///
+    /// # Errors
+    /// The balancers don't come to rest within `limit`.
+    pub fn wait_settled(&self, limit: Duration) -> io::Result<()> {
+        let mut last = (Instant::now(), Vec::new());
+        wait_until("the replicas and leaders are in their places", limit, || {
+            let led = |node| self.ranges(node).unwrap_or_default().into_iter().map(|range| (range.id, range.led));
+            let now: Vec<_> = (0..self.len()).flat_map(led).collect();
+            if now != last.1 {
+                last = (Instant::now(), now);
+            }
+            Ok(last.0.elapsed() >= AT_REST && self.shares_sessions())
+        })
     }
 
     /// Returns the running node that leads the Raft group of a store, or one of them if there are several.

@@ -6,6 +6,7 @@ use super::links::{cut_off, heal, isolate};
 use crate::lab::load::{ClientStates, Load};
 use crate::wire::{Connect, Level};
 use crate::{Client, wait_until};
+use inbox_store::Division;
 use serde_json::Value;
 use std::io;
 use std::time::Duration;
@@ -38,7 +39,20 @@ pub(super) fn safe(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
 pub(super) fn lossy(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     let minority = stage.random.below(stage.cluster.len() as u64) as usize;
     let majority: Vec<usize> = (0..stage.cluster.len()).filter(|node| *node != minority).collect();
-    let name = format!("witness-{}", stage.number);
+    // With eight ranges, the node can continue only those of which it has a replica.
+    let division = if stage.cluster.is_spread() { Division::Spread } else { Division::Whole };
+    let ranges = stage.cluster.ranges(minority)?.into_iter().filter(|range| range.store == "inbox");
+    let mut numbers = ranges.filter_map(|range| range.id.split('@').next()?.parse().ok());
+    let number = numbers.find(|number| division.ranges().contains(number));
+    let number = number.ok_or_else(|| io::Error::other("the node has no replica of the sessions"))?;
+    let name_in_range = |name: &str| {
+        let mut names = (0..).map(|suffix| format!("{name}-{}-{suffix}", stage.number));
+        names.find(|name| division.range_of(name) == number).unwrap_or_default()
+    };
+    let (name, device) = (name_in_range("witness"), name_in_range("device"));
+    let is_in_range = |event: &Value| {
+        event["store"] == "inbox" && event["range"].as_str().is_some_and(|id| id.starts_with(&format!("{number}@")))
+    };
     let (witness, topic) =
         (Connect { clean: false, session_expiry: 3_600, ..Connect::clean(Level::V5, &name) }, format!("{name}/own"));
     let mut client = Client::connect(stage.cluster.mqtt(majority[0]), &witness)?;
@@ -55,13 +69,13 @@ pub(super) fn lossy(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     // The other clients use the nodes of the majority.
     let ScenarioRun { load: Some(load), cluster, .. } = stage else { return Ok(()) };
     let serves = || {
-        Ok(cluster.events(minority, "rangeRecovered").len() > recovered
+        Ok(cluster.events(minority, "rangeRecovered").iter().skip(recovered).any(is_in_range)
             && matches!(cluster.get(minority, "/ready"), Ok((200, _))))
     };
     if load.play_until(LIMIT, serves)?.is_none() {
         return Err(io::Error::other("the minority did not recover and accept clients alone"));
     }
-    let mut device = Client::connect(cluster.mqtt(minority), &Connect::clean(Level::V5, "device"))?;
+    let mut device = Client::connect(cluster.mqtt(minority), &Connect::clean(Level::V5, &device))?;
     for number in 0..OWN {
         let code = device.publish(&topic, &number.to_string(), 1, false)?;
         if code >= 0x80 {
@@ -71,13 +85,12 @@ pub(super) fn lossy(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     drop(device);
     load.play(Duration::from_secs(1))?;
     heal(stage)?;
-    let inbox = |event: &Value| event["store"] == "inbox";
     wait_until("the minority reports the writes that it gave up", LIMIT, || {
         let events = stage.cluster.events(minority, "historyGaveWay");
-        Ok(events.len() > before && events[before..].iter().any(inbox))
+        Ok(events.len() > before && events[before..].iter().any(is_in_range))
     })?;
     let events = stage.cluster.events(minority, "historyGaveWay");
-    let Some(told) = events.iter().rfind(|event| inbox(event)) else { return Ok(()) };
+    let Some(told) = events.iter().rfind(|event| is_in_range(event)) else { return Ok(()) };
     stage.note(format!("{} writes of the cut-off node given up, exact: {}", told["writes"], told["exact"]));
     let mut wrong = Vec::new();
     if told["exact"] != true || told["writes"].as_u64().is_none_or(|writes| writes < OWN as u64) {

@@ -129,6 +129,10 @@ impl<'a> ScenarioRunner<'a> {
         let mut cluster = Cluster::prepare(self.net, setup, directory)?;
         cluster.recover_by_itself(scenario.recovery);
         cluster.launch_all(self.plan.patience)?;
+        if spreads_sessions && !scenario.moves_sessions && !scenario.upgrades {
+            // The first run must meet the same settled cluster as the later ones.
+            cluster.wait_settled(self.plan.patience)?;
+        }
         Ok(cluster)
     }
 
