@@ -441,8 +441,8 @@ stateStoreConfig:
       #     replaceLeftAfterSec: 30       the same for a node that was shut down normally, 0 to 2592000
       #     spreadVotersOver: rack        spreads the voters over the values of this label (clusterConfig.labels)
       #   RangeLeaderBalancer *  distributes the Raft leaders of all stores over the nodes
-      #   RangeSplitBalancer     only for inboxStoreConfig: spreads the sessions over eight ranges, so that each node
-      #                          stores only a part of them. They never return to a single range
+      #   RangeSplitBalancer *   acts only on inboxStoreConfig: spreads the sessions over eight ranges, so that each
+      #                          node stores only a part of them. They never return to a single range
       #     fromNodes: 4                  smallest number of nodes with which it does so, 1 to 1000; unset: one more
       #                                   than votersPerRange, but never with a single voter
       #   RecoveryBalancer       recovers from a lost majority; may lose acknowledged messages, see docs/recovery.md

@@ -15,7 +15,7 @@
 //! | name | does | runs |
 //! | --- | --- | --- |
 //! | `RedundantRangeRemovalBalancer` | undoes an unnecessary recovery ([`RedundantRangeRemoval`]) | always |
-//! | `RangeSplitBalancer` | spreads a store over several ranges ([`RangeSplit`]) | only if configured |
+//! | `RangeSplitBalancer` | spreads a store over several ranges ([`RangeSplit`]) | by default |
 //! | `RangeBootstrapBalancer` | creates the first replica of a range ([`RangeBootstrap`]) | always |
 //! | `UnreachableReplicaRemovalBalancer` | removes learners from a Raft group if their node has lost the replica ([`UnreachableReplicaRemoval`]) | always |
 //! | `ReplicaCntBalancer` | keeps the wanted numbers of voters and learners, and spreads them ([`ReplicaCnt`]) | by default |

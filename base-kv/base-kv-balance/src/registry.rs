@@ -216,7 +216,7 @@ impl Registry {
         const ONE_RANGE: &str = "has no effect: the subscription routes are always in one range";
         Self::new()
             .always::<RedundantRangeRemoval>()
-            .register::<RangeSplit>()
+            .default_one::<RangeSplit>()
             .always::<RangeBootstrap>()
             .always::<UnreachableReplicaRemoval>()
             .default_one::<ReplicaCnt>()

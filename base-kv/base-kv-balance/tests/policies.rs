@@ -866,7 +866,7 @@ fn names_are_ours_or_bifromqs_and_options_are_typed() {
     assert_eq!(build(&[]).unwrap(), always);
     assert_eq!(
         build(&registry.defaults()).unwrap(),
-        [&always[..], &["ReplicaCntBalancer", "RangeLeaderBalancer"]].concat()
+        [&always[..1], &["RangeSplitBalancer"], &always[1..], &["ReplicaCntBalancer", "RangeLeaderBalancer"]].concat()
     );
     let class = BalancerSpec {
         name: "org.apache.bifromq.dist.worker.balance.ReplicaCntBalancerFactory".into(),

@@ -33,7 +33,7 @@ const ONE_PORT: &str = "nodes communicate with each other only over clusterConfi
 const IDENTITY: &str = "a node generates its identity at its first start and keeps it in dataDir";
 const PACE: &str = "balancers run when something changes, not on a schedule; see their options";
 const SPLITTING: &str =
-    "a store is not split when it grows; `RangeSplitBalancer` divides the sessions of a new cluster";
+    "a store is not split when it grows; `RangeSplitBalancer` spreads the sessions from the fourth node on";
 const STORAGE: &str = "all stores share one Raft log and one storage engine; see stateStoreConfig.durability";
 const MATCHING: &str = "topics are matched with subscriptions in memory, without a cache";
 const RESENDING: &str = "messages are sent again only when the client connects again [MQTT-4.4.0-1]";

@@ -197,7 +197,8 @@ fn balancers_are_a_list_or_a_mapping_and_bifromqs_names_are_known() {
     let names = |loaded: &Loaded| -> Vec<String> {
         loaded.config.state_store.inbox_store.balancers().into_iter().map(|spec| spec.name).collect()
     };
-    assert_eq!(names(&load_all("", &[], &[]).unwrap()), ["ReplicaCntBalancer", "RangeLeaderBalancer"]);
+    let defaults = ["RangeSplitBalancer", "ReplicaCntBalancer", "RangeLeaderBalancer"];
+    assert_eq!(names(&load_all("", &[], &[]).unwrap()), defaults);
     let loaded = balancers("[com.baidu.bifromq.inbox.store.balance.ReplicaCntBalancerFactory]").unwrap();
     assert_eq!(names(&loaded), ["ReplicaCntBalancer"]);
     assert_eq!(loaded.warnings, []);

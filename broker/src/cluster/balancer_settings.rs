@@ -227,9 +227,10 @@ mod tests {
 
     #[test]
     fn a_change_wins_over_the_configuration() {
-        assert_eq!(on(&changed("other", None, json!({}))), ["ReplicaCntBalancer", "RangeLeaderBalancer"]);
-        assert_eq!(on(&changed("RangeLeaderBalancer", Some(false), json!({}))), ["ReplicaCntBalancer"]);
-        assert_eq!(on(&changed("RecoveryBalancer", Some(true), json!({ "mode": "safe" }))).len(), 3);
+        let defaults = ["RangeSplitBalancer", "ReplicaCntBalancer", "RangeLeaderBalancer"];
+        assert_eq!(on(&changed("other", None, json!({}))), defaults);
+        assert_eq!(on(&changed("RangeLeaderBalancer", Some(false), json!({}))), defaults[..2]);
+        assert_eq!(on(&changed("RecoveryBalancer", Some(true), json!({ "mode": "safe" }))).len(), 4);
         let voters = |count: Value| {
             let policies = changed("ReplicaCntBalancer", None, json!({ "votersPerRange": count }));
             policies.build().unwrap();

@@ -457,7 +457,9 @@ impl<'a> Cluster<'a> {
         }
         let ClusterSetup { replace_after, few_store_sessions, spreads_sessions, moves_sessions, .. } = self.setup;
         let has_options = replace_after.is_some() || self.recovery.is_some() || few_store_sessions;
-        if has_options || spreads_sessions || moves_sessions {
+        // The default balancers would move the sessions.
+        let keeps_single_range = !moves_sessions && self.net.hosts() > 3 && self.setup.nodes > 1;
+        if has_options || spreads_sessions || keeps_single_range {
             let replace = replace_after
                 .map_or(String::new(), |after| format!("replaceDeadAfterSec: {after}, replaceLeftAfterSec: {after}"));
             let recovery = self.recovery.as_ref();
