@@ -45,7 +45,9 @@ impl Heartbeats {
                 let gathered = all.waiting.lock().remove(&to).unwrap_or_default();
                 let began = Instant::now();
                 let answer = send(&*mesh, to, &gathered, deadline).await;
-                let asks = all.links.lock().answered(to, Instant::now(), began.elapsed());
+                // If a replica was too busy to answer, the time tells nothing about the connection.
+                let was_busy = answer.iter().any(|reply| reply.as_ref().is_ok_and(Bytes::is_empty));
+                let asks = !was_busy && all.links.lock().answered(to, Instant::now(), began.elapsed());
                 for (waiting, outcome) in gathered.into_iter().zip(answer) {
                     // The sender of the heartbeat may have stopped waiting for a reply.
                     let _ = waiting.reply.send(outcome);

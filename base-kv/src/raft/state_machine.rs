@@ -12,7 +12,9 @@ use std::io;
 use std::sync::Arc;
 
 /// Total size, in bytes, at which the gathered entries are applied as one batch.
-const BATCH_BYTES: usize = 4 << 20;
+const BATCH_BYTES: usize = 512 << 10;
+/// Maximum number of log entries that are applied at once. A small entry may cause much work, such as loading sessions.
+const BATCH_ENTRIES: usize = 8;
 
 /// Gives openraft access to the data of a replica ([`Machine`]).
 pub(crate) struct StateMachine {
@@ -69,9 +71,11 @@ impl RaftStateMachine<Types> for StateMachine {
             let pending = next?;
             bytes += entry_cost(&pending.0);
             batch.push(pending);
-            if bytes >= BATCH_BYTES {
+            if bytes >= BATCH_BYTES || batch.len() >= BATCH_ENTRIES {
                 bytes = 0;
                 self.machine.apply(std::mem::take(&mut batch)).await?;
+                // A replica that catches up shares its thread with the other Raft groups and their heartbeats.
+                tokio::task::yield_now().await;
             }
         }
         if batch.is_empty() { Ok(()) } else { self.machine.apply(batch).await }
