@@ -221,14 +221,14 @@ async fn a_node_without_a_replica_follows_a_recovery_only_if_the_majority_was_re
 
     cluster.kill(1).await;
     cluster.kill(2).await;
-    // Commands that are on their way when the group changes have no outcome.
-    loop {
-        cluster.node(GUEST).use_remotely(cluster.spec, recovered.clone());
-        if soon(guest.ask(Bytes::new(), true)).await.is_ok() && soon(guest.mutate(command(3))).await.is_ok() {
-            break;
-        }
+    // No command may overtake an earlier one that the lost voters took with them.
+    let waiting: Vec<_> = (3..100).map(|n| guest.mutate(command(n))).collect();
+    cluster.node(GUEST).use_remotely(cluster.spec, recovered);
+    for reply in waiting {
+        soon(reply).await.unwrap_err();
     }
-    assert_eq!(cluster.journal(0).last(), Some(&3));
+    soon(guest.mutate(command(100))).await.unwrap();
+    assert_eq!(cluster.journal(0), [100]);
     cluster.shutdown().await;
 }
 

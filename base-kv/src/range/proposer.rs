@@ -66,7 +66,10 @@ impl UsedGroup {
             return;
         };
         // A group applies the log entries of this node only in the order of their numbers. If it lacks one, it would
-        // refuse all later ones. So the node begins a new series of numbers.
+        // refuse all later ones. So the node begins a new series of numbers. The queued commands fail too, because they
+        // would overtake those that their callers send again.
+        client.session.break_chains();
+        client.queue.refuse(None, &MutateError::NoLeader);
         client.session.give_up(None);
         if let Some(coproc) = client.coproc().filter(|_| was_remote || is_remote) {
             coproc.lock().on_other_group();
