@@ -36,6 +36,8 @@ pub struct Scenario {
     pub nodes: (usize, usize),
     /// Smallest number of nodes with which the fault is possible.
     pub least: usize,
+    /// Largest number of nodes with which the fault is possible.
+    pub most: usize,
     /// Number of voters of each Raft group, if not every node has a vote.
     pub voters: Option<usize>,
     /// Whether only voters have a replica of the persistent sessions.
@@ -78,8 +80,11 @@ impl Scenario {
     /// Returns the reason why the scenario can't begin with `nodes` instead of its own number, or `None` if it can.
     #[must_use]
     pub fn refuses(&self, nodes: Option<usize>) -> Option<String> {
-        let few = nodes.filter(|nodes| *nodes < self.least)?;
-        Some(format!("it needs at least {} nodes, but --nodes is {few}", self.least))
+        match nodes? {
+            few if few < self.least => Some(format!("it needs at least {} nodes, but --nodes is {few}", self.least)),
+            many if many > self.most => Some(format!("it needs at most {} nodes, but --nodes is {many}", self.most)),
+            _ => None,
+        }
     }
 }
 

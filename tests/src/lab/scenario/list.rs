@@ -26,6 +26,7 @@ const fn scenario_of(
         what,
         nodes: (3, 3),
         least: 3,
+        most: usize::MAX,
         voters: None,
         few_store_sessions: false,
         spreads_sessions: false,
@@ -468,13 +469,16 @@ pub const SCENARIOS: &[Scenario] = &[
             replicas::follower_in_sync,
         )
     },
-    scenario_of(
-        "older-copy",
-        5,
-        bars(0, 0, 0),
-        "one node gets an older copy of its data while the node with the newest messages is down",
-        replicas::older_copy,
-    ),
+    Scenario {
+        most: 3,
+        ..scenario_of(
+            "older-copy",
+            5,
+            bars(0, 0, 0),
+            "one node gets an older copy of its data while the node with the newest messages is down",
+            replicas::older_copy,
+        )
+    },
     scenario_of(
         "operator-tasks",
         3,
