@@ -1,8 +1,8 @@
 //! Relays the calls between two nodes that can't reach each other through a third node that reaches both.
 //!
 //! The calling node sends an [`Envelope`] to the relay ([`Service::RELAY`]), which passes it on to the called node
-//! ([`Service::RELAYED`]). There, a route counts as a connection with a number, and only the newest one may pass messages
-//! to the handlers. So messages stay in order when they change between a connection and a relay.
+//! ([`Service::RELAYED`]). There, a route counts as a connection with a number, and only the newest one may pass
+//! messages to the handlers. So messages stay in order when they change between a connection and a relay.
 
 use crate::mesh::{CallError, CallFuture, Lane, Reply, ReplySink, Service};
 use crate::peer::Peer;

@@ -22,9 +22,9 @@ use tokio::sync::{mpsc, oneshot};
 ///
 /// The connection for Raft messages to each peer is always open and checked by pings. Any other connection is opened
 /// when a call needs it. After a failed attempt to connect, the next one follows after a growing pause, and until then
-/// calls fail at once, unless another node relays them. All tasks run on the runtime on which [`Rpc::start`] was called. Calls may come from any tokio
-/// runtime with time enabled. Dropping the `Rpc` closes all connections. If a handler holds a reference to it, call
-/// [`Rpc::shutdown`] instead.
+/// calls fail at once, unless another node relays them. All tasks run on the runtime on which [`Rpc::start`] was
+/// called. Calls may come from any tokio runtime with time enabled. Dropping the `Rpc` closes all connections. If a
+/// handler holds a reference to it, call [`Rpc::shutdown`] instead.
 pub struct Rpc {
     shared: Arc<Shared>,
     addr: SocketAddr,

@@ -52,8 +52,9 @@ pub trait Coproc: Send + 'static {
     /// no longer needed: if the node gets another replica, [`Coproc::reset`] rebuilds them.
     fn on_removed(&mut self) {}
 
-    /// Runs when this node changes to another Raft group of the range, such as a recovered one, and has no replica before
-    /// or after the change. The new group may lack data that this node has read, and no [`Coproc::reset`] shows which.
+    /// Runs when this node changes to another Raft group of the range, such as a recovered one, and has no replica
+    /// before or after the change. The new group may lack data that this node has read, and no [`Coproc::reset`] shows
+    /// which.
     fn on_other_group(&mut self) {}
 
     /// Returns whether the store is of a kind whose data can't be created again after a loss. The answer does not

@@ -13,8 +13,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Pause between two attempts to hand over leadership while this node can't write to its disk.
 const HAND_OVER_AGAIN: Duration = Duration::from_secs(2);
-/// Pause between two attempts to hand over the leadership of a range because of bad connections. The pause is long, because another
-/// leader does not help if the connections of all nodes are bad.
+/// Pause between two attempts to hand over the leadership of a range because of bad connections. The pause is long,
+/// because another leader does not help if the connections of all nodes are bad.
 const BAD_LINKS_AGAIN: Duration = Duration::from_secs(10);
 /// Time without a finished write after which the disk counts as stalled. This node then hands leadership to other
 /// nodes, so that their clients need not wait for this disk. Clients of this node may still have to wait.

@@ -1,8 +1,9 @@
 //! Decides which Raft group a node uses for a range of which it has no replica.
 //!
-//! A node that was cut off may have recovered the range alone, while the majority went on. When the network is repaired,
-//! gossip shows its newer group for a moment, and may even report the nodes of the majority as dead. Commands that went
-//! to that group would be acknowledged and then set aside. So a node first asks the members that it has used so far.
+//! A node that was cut off may have recovered the range alone, while the majority went on. When the network is
+//! repaired, gossip shows its newer group for a moment, and may even report the nodes of the majority as dead. Commands
+//! that went to that group would be acknowledged and then set aside. So a node first asks the members that it has used
+//! so far.
 
 use super::{Host, Inner};
 use crate::raft::wire::Address;

@@ -27,7 +27,8 @@ struct Link {
 /// Age at which the answer to a heartbeat no longer counts.
 const RECENT: Duration = Duration::from_secs(3);
 /// Base value for the delay after which the answer to a heartbeat is late. The full delay is this value plus twice the
-/// usual time: that of the quickest recent answer, or the time that the other node waits itself. TCP sends lost data again after 200 ms at the earliest.
+/// usual time: that of the quickest recent answer, or the time that the other node waits itself. TCP sends lost data
+/// again after 200 ms at the earliest.
 const LATE: Duration = Duration::from_millis(150);
 /// Number of late answers that make a connection bad. They must be spread over at least `APART`, so that a single pause
 /// does not count.

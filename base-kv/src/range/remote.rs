@@ -75,8 +75,8 @@ impl RangeMembers {
 
 impl Remote {
     /// Records which nodes have the replicas of the range. From then on, this node uses the range even if it has no
-    /// replica. Returns true if the members belong to a new Raft group, which counts only after the caller has checked it
-    /// and called [`Remote::settle_recovery`].
+    /// replica. Returns true if the members belong to a new Raft group, which counts only after the caller has checked
+    /// it and called [`Remote::settle_recovery`].
     pub(crate) fn tell(&self, members: RangeMembers) -> bool {
         let mut recovered = self.recovered.lock();
         if self.members.lock().as_ref().is_some_and(|used| members.range.succeeds(&used.range)) {

@@ -55,7 +55,8 @@ impl Resend {
     }
 
     /// Returns whether the last entry was sent so recently that a few commands should wait for the outcome of the
-    /// `unsettled` entries. The more there are, the longer is the wait, so that a slow link gets them at even intervals.
+    /// `unsettled` entries. The more there are, the longer is the wait, so that a slow link gets them at even
+    /// intervals.
     pub(super) fn has_just_sent(&self, unsettled: usize) -> bool {
         self.sent.elapsed() < FEW_WAIT * unsettled as u32
     }

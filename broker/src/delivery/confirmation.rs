@@ -21,12 +21,12 @@
 //! pause, each connection first has to prove that the session of its client is still on this node
 //! ([`Confirmation::resumed`]).
 //!
-//! A confirmation holds only for the replica of the routes that has got it. If the node gets a new replica, which is empty
-//! at first, messages wait for the next confirmation.
+//! A confirmation holds only for the replica of the routes that has got it. If the node gets a new replica, which is
+//! empty at first, messages wait for the next confirmation.
 //!
 //! After the Raft group (range) of one of these stores was recovered without its majority, routes may be missing for
-//! subscriptions of persistent sessions. So there is no confirmation until this node has added the missing routes to the
-//! sessions in all ranges that answer (`confirmation/repairs.rs`).
+//! subscriptions of persistent sessions. So there is no confirmation until this node has added the missing routes to
+//! the sessions in all ranges that answer (`confirmation/repairs.rs`).
 
 mod repairs;
 
