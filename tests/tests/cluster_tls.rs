@@ -45,6 +45,8 @@ fn a_program_without_a_certificate_can_neither_join_nor_evict_a_node() -> io::Re
     hermod_tests::wait_until("the nodes refuse the stranger", LIMIT, || {
         Ok(fs::read_to_string(cluster.log(1))?.contains("has no valid certificate of this cluster"))
     })?;
+    // A node gossips before it opens its HTTP port.
+    hermod_tests::wait_until("the stranger answers over HTTP", LIMIT, || Ok(cluster.get(3, "/health").is_ok()))?;
     let (code, printed) = cluster.run(3, &["evict", &victim, "--force"])?;
     assert!(code != Some(0) && printed.contains("does not know node"), "{printed}");
     for node in 0..3 {
