@@ -146,7 +146,11 @@ async fn a_replica_learns_of_its_removal_from_a_leader_that_joined_later() {
     let away = cluster.view(0).replica;
     cluster.kill(0).await;
     cluster.grow_among(&[1, 2, 3]).await;
-    cluster.lead(&[1, 2, 3], without_vote(away)).await;
+    let remover = cluster.lead(&[1, 2, 3], without_vote(away)).await;
+    // This leader repeats for a while that it has removed the replica. Only a busy machine has elected the new node.
+    if remover != 3 {
+        cluster.cut(remover, 0);
+    }
     // As the only voter, the new replica stays the leader.
     let new = cluster.view(3).replica;
     let hand_over = |view: &ReplicaView| match view.replica == new {
@@ -154,11 +158,6 @@ async fn a_replica_learns_of_its_removal_from_a_leader_that_joined_later() {
         false => Some(Command::TransferLeader { range: view.range, to: new }),
     };
     cluster.lead(&[1, 2, 3], hand_over).await;
-    // The earlier leaders must not tell the replica any more that they have removed it.
-    for node in [1, 2, 3] {
-        cluster.kill(node).await;
-        cluster.start(node).await;
-    }
     cluster.start(0).await;
     until("the removed replica is gone", || cluster.range(0).replica_id().is_none()).await;
     cluster.shutdown().await;
