@@ -11,7 +11,7 @@ use super::{RangeSpec, RangeStats};
 use crate::budget::Limit;
 use crate::raft::wire::{Address, kind};
 use crate::raft::{OutcomeReceiver, SharedCoproc};
-use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT};
+use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId};
 use base_rpc::{Lane, Service};
 use base_types::Chain;
 use bytes::Bytes;
@@ -35,6 +35,9 @@ pub(crate) struct Client {
     place: watch::Sender<Option<Arc<Replica>>>,
     coproc: Mutex<Option<SharedCoproc>>,
     driver: Mutex<Option<AbortHandle>>,
+    /// Raft group to which the queued commands go. The task that proposes them notices a new group a moment late, and
+    /// refuses the commands that were queued until then.
+    proposes_to: Mutex<Option<RangeId>>,
 }
 
 /// Maximum time that `linearize` waits until the replica on this node has applied everything that was committed before
@@ -43,6 +46,8 @@ const LINEARIZE_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time that a leader may take to report up to which log entry it has committed (its read index).
 const READ_WAIT: Duration = Duration::from_secs(1);
 const READ_AGAIN: Duration = Duration::from_millis(20);
+/// Pause for the task that proposes the commands, until it has noticed a new Raft group.
+const PROPOSER_WAIT: Duration = Duration::from_millis(1);
 
 impl Client {
     /// Creates the client, and starts a task on the caller's tokio runtime that proposes its queued commands.
@@ -66,6 +71,7 @@ impl Client {
             place: watch::Sender::new(None),
             coproc: Mutex::default(),
             driver: Mutex::default(),
+            proposes_to: Mutex::default(),
         });
         let driver = tokio::spawn(proposer::run(Arc::clone(&client)));
         *client.driver.lock() = Some(driver.abort_handle());
@@ -85,6 +91,11 @@ impl Client {
     pub(crate) fn put(&self, replica: Option<Arc<Replica>>) {
         self.place.send_replace(replica);
         self.shared.changed();
+    }
+
+    /// Records that the queue accepts commands, and that they go to this Raft group.
+    pub(super) fn propose_to(&self, range: RangeId) {
+        *self.proposes_to.lock() = Some(range);
     }
 
     pub(crate) fn coproc(&self) -> Option<SharedCoproc> {
@@ -131,6 +142,7 @@ impl Client {
     /// Removes the current replica, because the data of another cluster or of a recovery replaces it. The waiting
     /// commands fail, because they were computed from the old data.
     pub(crate) fn part(&self) {
+        *self.proposes_to.lock() = None;
         self.queue.close(&MutateError::Joining);
         self.session.give_up(None);
         self.put(None);
@@ -230,10 +242,25 @@ impl Client {
         }
     }
 
+    /// Waits until the range has a leader, and the commands of this node go to its Raft group.
     pub(super) async fn ready(self: &Arc<Self>) {
         while !self.shared.log_format.may_write(OLDEST_LOG_FORMAT) {
             sleep(READ_AGAIN).await;
         }
+        loop {
+            self.has_leader().await;
+            let group = match self.remote.is_active() {
+                true => self.remote.leaders().borrow().map(|leader| leader.range),
+                false => self.replica().map(|replica| replica.range),
+            };
+            if group.is_some() && group == *self.proposes_to.lock() {
+                return;
+            }
+            sleep(PROPOSER_WAIT).await;
+        }
+    }
+
+    async fn has_leader(self: &Arc<Self>) {
         let mut places = self.places();
         loop {
             let replica = places.borrow_and_update().clone();

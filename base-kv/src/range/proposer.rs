@@ -143,6 +143,7 @@ impl<'a> Proposer<'a> {
         let mut look = interval(LOOK);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         client.queue.open();
+        client.propose_to(replica.range);
         loop {
             let now_phase = phase.borrow_and_update().clone();
             let target = match now_phase {

@@ -47,6 +47,7 @@ impl<'a> RemoteProposer<'a> {
             let leader = *leaders.borrow_and_update();
             if let Some(leader) = leader {
                 used.change_to(leader.range, true, client);
+                client.propose_to(leader.range);
             }
             let progress = client.session.progress();
             if has_replica && progress.unsettled == 0 {
