@@ -31,8 +31,10 @@ async fn a_leader_makes_no_snapshot_for_a_node_that_is_away_and_keeps_one_that_d
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // The node is running, but has no disk space for a snapshot.
+    cluster.isolate(away);
     cluster.start(away).await;
     cluster.leave_free(away, 99);
+    cluster.hub.heal();
     for _ in 0..20 {
         assert_eq!(cluster.staged(leader), [""; 0]);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -52,8 +54,11 @@ async fn a_snapshot_waits_for_space_and_the_replica_goes_on() {
     let full = (leader + 1) % 3;
     cluster.kill(full).await;
     outgrow_the_log(&cluster, leader).await;
+    // The snapshot must not arrive before the disk is full.
+    cluster.isolate(full);
     cluster.start(full).await;
     cluster.fill_up(full, true);
+    cluster.hub.heal();
     until("the snapshot has arrived", || !cluster.staged(full).is_empty()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_ne!(cluster.view(full).role, crate::Role::Stopped, "{:?}", cluster.view(full).fault);
