@@ -26,7 +26,7 @@ use crate::data_dir::{DataDir, Marks, OpenError};
 use crate::engine::{Engine, Sync};
 use crate::log_format::LogFormat;
 use crate::raft::{
-    Change, Heartbeats, LogWriter, Outgoing, Promise, RECORD, SharedNetwork, Slot, global_key, slot_key,
+    CatchUpRate, Change, Heartbeats, LogWriter, Outgoing, Promise, RECORD, SharedNetwork, Slot, global_key, slot_key,
 };
 use crate::random::random;
 use crate::range::{Client, Range, RangeSpec, Replica, Shared, Start};
@@ -183,7 +183,8 @@ impl Host {
         let space = Arc::new(space);
         let outgoing = Outgoing::new(Arc::clone(&space));
         let node = mesh.me().node;
-        let network = SharedNetwork { mesh, heartbeats: Heartbeats::default(), outgoing, append_deadline };
+        let (heartbeats, catch_up) = (Heartbeats::default(), CatchUpRate::default());
+        let network = SharedNetwork { mesh, heartbeats, outgoing, catch_up, append_deadline };
         let shared = Shared {
             config: Arc::new(config),
             budgets: Arc::default(),

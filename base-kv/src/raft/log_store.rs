@@ -97,8 +97,10 @@ impl Progress {
     }
 }
 
-/// Maximum number of entries that are read from disk at once.
+/// Maximum number of entries that are read at once.
 const CHUNK: u64 = 64;
+/// Size in bytes at which no further entries are read from disk at once. All Raft groups of the node wait meanwhile.
+const CHUNK_BYTES: usize = 128 << 10;
 /// Size in bytes at which an append request takes no further entries.
 const APPEND_BYTES: usize = 1 << 20;
 /// Maximum size, in bytes, of entries that are already on disk but stay in memory until they are applied. Without a
@@ -251,6 +253,16 @@ impl LogStore {
 
     /// Returns the entries in `[start, end)` that the Raft log contains.
     pub(crate) fn entries(&self, start: u64, end: u64) -> Result<Vec<Entry>, KvError> {
+        self.first_entries(start, end, usize::MAX)
+    }
+
+    /// Returns the first few entries in `[start, end)`, or all if there are only a few.
+    fn chunk(&self, start: u64, end: u64) -> Result<Vec<Entry>, KvError> {
+        self.first_entries(start, end.min(start.saturating_add(CHUNK)), CHUNK_BYTES)
+    }
+
+    /// Returns the entries in `[start, end)`, but ends early when it has read `max_bytes` from disk.
+    fn first_entries(&self, start: u64, end: u64, max_bytes: usize) -> Result<Vec<Entry>, KvError> {
         let (start, from_tail) = {
             let state = self.log.state.lock();
             let start = start.max(next(state.purged.as_ref()));
@@ -267,7 +279,7 @@ impl LogStore {
             }
             (start..disk_end, tail)
         };
-        let mut entries = Vec::new();
+        let (mut entries, mut bytes) = (Vec::new(), 0);
         let mut damage = None;
         let slot = self.log.slot;
         self.log.engine.scan(&entry_start(slot, start.start)..&entry_start(slot, start.end), &mut |key, value| {
@@ -275,12 +287,15 @@ impl LogStore {
                 Ok(entry) => entries.push(entry),
                 Err(error) => damage = Some(error),
             }
-            if damage.is_some() { Visit::Enough } else { Visit::More }
+            bytes += value.len();
+            if damage.is_some() || bytes >= max_bytes { Visit::Enough } else { Visit::More }
         })?;
         if let Some(error) = damage {
             return Err(corrupt("read a log entry")(error));
         }
-        entries.extend(from_tail);
+        if bytes < max_bytes {
+            entries.extend(from_tail);
+        }
         Ok(entries)
     }
 
@@ -321,7 +336,7 @@ impl RaftLogReader<Types> for LogStore {
 
     // Limits the entries of one append request by their size in bytes.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let mut entries = self.entries(start, end.min(start.saturating_add(CHUNK))).map_err(io_error)?;
+        let mut entries = self.chunk(start, end).map_err(io_error)?;
         let mut bytes = 0;
         let fits = entries.iter().take_while(|entry| {
             let fits = bytes < APPEND_BYTES;
@@ -351,7 +366,7 @@ impl RaftLogReader<Types> for LogStore {
             if start >= end {
                 return None;
             }
-            let chunk = match reader.entries(start, end.min(start.saturating_add(CHUNK))) {
+            let chunk = match reader.chunk(start, end) {
                 Ok(entries) if entries.is_empty() => return None,
                 // The replica applies these entries. If it skipped a missing one, its state would differ from that of
                 // the other replicas.

@@ -1,6 +1,7 @@
 //! Provides what openraft needs to run a range: types, log store, state machine and network. Only this folder and
 //! `range` use openraft.
 
+mod catch_up;
 mod codec;
 mod copy;
 mod fence;
@@ -27,6 +28,7 @@ mod suite;
 mod unwritten_state;
 pub(crate) mod wire;
 
+pub(crate) use catch_up::CatchUpRate;
 pub(crate) use codec::{
     put_log_id, put_membership, put_replica, put_vote, read_log_id, read_membership, read_vote, replica,
 };

@@ -1,5 +1,6 @@
 //! Sends the Raft messages of a replica, and its snapshots, to other nodes.
 
+use super::catch_up::{CatchUp, CatchUpRate};
 use super::codec::put_vote;
 use super::heartbeats::Heartbeats;
 use super::outgoing::{Outgoing, Unsent};
@@ -45,6 +46,8 @@ pub(crate) struct Peers {
     /// Whether commands wait at this leader until it has committed its last log entry. The next entry then follows at
     /// once.
     pub(crate) has_next: Arc<AtomicBool>,
+    /// Returns whether a replica is a voter, according to the committed list of members.
+    pub(crate) is_voter: Arc<dyn Fn(ReplicaId) -> bool + Send + Sync>,
 }
 
 /// Network state that all replicas of a node share.
@@ -52,6 +55,7 @@ pub(crate) struct SharedNetwork {
     pub(crate) mesh: Arc<dyn Mesh>,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) outgoing: Outgoing,
+    pub(crate) catch_up: CatchUpRate,
     /// Time limit for an append request, including the fsync on the other node.
     pub(crate) append_deadline: Duration,
 }
@@ -233,6 +237,7 @@ impl RaftNetworkV2<Types> for Peer {
         let fence = Arc::clone(&self.peers.fence);
         let in_sync = self.peers.in_sync.clone().filter(|_| !heartbeat);
         let has_next = Arc::clone(&self.peers.has_next);
+        let catch_up = (!heartbeat && !(self.peers.is_voter)(address.to)).then(CatchUp::default);
         let pipeline = Pipeline {
             input: Some(input),
             pending: VecDeque::with_capacity(1),
@@ -245,6 +250,7 @@ impl RaftNetworkV2<Types> for Peer {
             fence,
             in_sync,
             has_next,
+            catch_up,
             delayed: None,
             held: None,
             leader: None,
@@ -331,6 +337,8 @@ struct Pipeline<S> {
     in_sync: Option<Arc<InSync>>,
     /// See [`Peers::has_next`].
     has_next: Arc<AtomicBool>,
+    /// Pauses between the requests, if the replica was a learner when they began.
+    catch_up: Option<CatchUp>,
     /// Request without entries that only reports which entries are committed. It is not sent if the next request, which
     /// reports this too, follows at once.
     delayed: Option<AppendEntriesRequest<Types>>,
@@ -367,8 +375,13 @@ impl<S> Pipeline<S> {
         } else {
             network.mesh.call(self.node, Lane::Raft, Service::RAFT, body, network.append_deadline)
         };
+        let last = last_of(request);
+        if let Some(catch_up) = self.catch_up.as_mut().filter(|_| !request.entries.is_empty()) {
+            let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+            catch_up.sent(&network.catch_up, bytes, index(request.leader_commit).saturating_sub(index(last)));
+        }
         self.bytes += bytes;
-        self.pending.push_back(InFlight { reply, prev: request.prev_log_id, last: last_of(request), bytes });
+        self.pending.push_back(InFlight { reply, prev: request.prev_log_id, last, bytes });
     }
 
     /// Returns the result of the oldest append request in flight, once it has arrived.
@@ -400,6 +413,9 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
         }
         while this.pending.len() < WINDOW && (this.bytes < WINDOW_BYTES || this.pending.is_empty()) {
             let Some(input) = &mut this.input else { break };
+            if this.catch_up.as_mut().is_some_and(|catch_up| catch_up.poll_turn(cx).is_pending()) {
+                break;
+            }
             match Pin::new(input).poll_next(cx) {
                 Poll::Ready(Some(request)) if this.can_wait(&request) => this.delayed = Some(request),
                 Poll::Ready(Some(request)) => {
@@ -469,6 +485,7 @@ mod tests {
             mesh: Arc::new(hub.enter(run(1))),
             heartbeats: Heartbeats::default(),
             outgoing: Outgoing::new(Arc::new(space)),
+            catch_up: CatchUpRate::default(),
             append_deadline: Duration::from_secs(60),
         };
         Peers {
@@ -479,6 +496,7 @@ mod tests {
             fence: Arc::new(fence),
             in_sync: None,
             has_next: Arc::default(),
+            is_voter: Arc::new(|_| true),
         }
     }
 

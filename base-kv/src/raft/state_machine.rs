@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 /// Total size, in bytes, at which the gathered entries are applied as one batch.
-const BATCH_BYTES: usize = 512 << 10;
+const BATCH_BYTES: usize = 128 << 10;
 /// Maximum number of log entries that are applied at once. A small entry may cause much work, such as loading sessions.
 const BATCH_ENTRIES: usize = 8;
 

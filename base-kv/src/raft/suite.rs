@@ -240,6 +240,23 @@ async fn who_applies_slowly_holds_little_in_memory_and_finds_the_rest_on_disk() 
     assert_eq!(store.held(), 0);
 }
 
+#[tokio::test]
+async fn a_replica_that_catches_up_gets_large_entries_from_the_disk_in_small_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, mut machine, _) =
+        open(Arc::new(MemEngine::default()), Arc::new(MemEngine::default()), dir.path().to_owned()).unwrap();
+    let large = "x".repeat(50 << 10);
+    for index in 0..9 {
+        append(&mut store, vec![entry(index, &[&large])]).await.unwrap();
+        apply(&mut machine, vec![entry(index, &[&large])]).await.unwrap();
+    }
+    // Only the last entry is still in memory.
+    for (start, wanted) in [(0, 0..3), (4, 4..7), (6, 6..9)] {
+        let request = store.limited_get_log_entries(start, 9).await.unwrap();
+        assert_eq!(request.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), wanted.collect::<Vec<_>>());
+    }
+}
+
 /// Runs a replica that appends, applies, flushes and purges, until it is done or its disk fails. Returns the vote and
 /// the number of entries that were acknowledged, which means that their write had returned.
 async fn live(log: Arc<dyn Engine>, data: Arc<dyn Engine>, dir: &Path) -> (Option<Vote>, u64) {

@@ -237,6 +237,7 @@ impl Replica {
         let fence = Arc::new(Fence::new(promise));
         let (network, fenced) = (Arc::clone(&shared.network), Arc::clone(&fence));
         let has_next = Arc::default();
+        let members = Arc::clone(&machine);
         let peers = Peers {
             range,
             from: id,
@@ -245,6 +246,7 @@ impl Replica {
             fence: fenced,
             in_sync: in_sync.clone(),
             has_next: Arc::clone(&has_next),
+            is_voter: Arc::new(move |replica| members.membership().voter_ids().any(|voter| voter == replica)),
         };
         let state_machine = StateMachine::new(Arc::clone(&machine), writer);
         let raft = start_raft(shared, id, start, peers, log.clone(), state_machine).await?;
