@@ -244,11 +244,12 @@ impl ReplicaCnt {
     fn standing(
         &self,
         now: Duration,
-        landscape: &Landscape,
+        shares: &Shares<'_>,
         leader: &ReplicaView,
         replica: ReplicaId,
         home: NodeId,
     ) -> Standing {
+        let landscape = shares.landscape;
         let gone_when = |gone| if gone { Standing::Gone } else { Standing::Away };
         let lasts = |lasting: Option<Duration>, limit| lasting.is_some_and(|lasting| lasting >= limit);
         if replica == leader.replica {
@@ -270,7 +271,8 @@ impl ReplicaCnt {
                     gone_when(lasts(self.stopped.lasting(now, &(leader.range, replica)), self.policy.dead_after))
                 }
                 Some(_) if node.draining => {
-                    let stays = self.policy.copies && !lasts(self.draining.lasting(now, &home), self.policy.left_after);
+                    let leaves_after = self.policy.left_after + shares.wait_to_leave(leader, home);
+                    let stays = self.policy.copies && !lasts(self.draining.lasting(now, &home), leaves_after);
                     if stays { Standing::Here } else { Standing::Leaving }
                 }
                 Some(_) => Standing::Here,

@@ -312,6 +312,42 @@ fn a_new_node_gets_its_share_of_the_replicas_one_after_the_other() {
 }
 
 #[test]
+fn the_fullest_node_gives_a_replica_away_first() {
+    // Node 4 has seven replicas, and nodes 2 and 3 have five and four. Node 1 leads all ranges.
+    let voters = |id| match id {
+        8 => [1, 2, 3],
+        9..12 => [1, 3, 4],
+        _ => [1, 2, 4],
+    };
+    let landscape = (8..16).fold(nodes(5), |all, id| with_range(all, leads(id), &voters(id), &[]));
+    let Decision::Now(Command::AddLearner { range, .. }) = replica_cnt(3, -1).balance(seconds(0), &landscape) else {
+        panic!("node 5 must get a replica")
+    };
+    assert_eq!(range, leads(9));
+}
+
+#[test]
+fn a_drained_node_gives_its_replicas_away_one_after_the_other() {
+    // Node 1 leads all ranges, and those before `first` have left node 3 already.
+    let drained = |first| {
+        let voters = |id| if id < first { [1, 2, 4] } else { [1, 2, 3] };
+        let mut landscape = (8..16).fold(nodes(4), |all, id| with_range(all, leads(id), &voters(id), &[]));
+        node(&mut landscape, 3).draining = true;
+        landscape
+    };
+    let add = |id| Decision::Now(Command::AddLearner { range: leads(id), config: 5, node: NodeId(4) });
+    let mut balancer = replica_cnt(3, -1);
+    balancer.balance(seconds(0), &drained(8));
+    assert_eq!(balancer.balance(seconds(30), &drained(8)), add(8));
+    assert_eq!(balancer.balance(seconds(31), &drained(9)), add(9), "range 8 has left");
+
+    let mut copying = drained(8);
+    leader(&mut copying).learners.insert(on(4), NodeId(4));
+    assert!(is_quiet(&balancer.balance(seconds(39), &copying)), "range 9 waits for range 8");
+    assert_eq!(balancer.balance(seconds(40), &copying), add(9), "range 8 takes long");
+}
+
+#[test]
 fn the_leaders_of_new_ranges_spread_at_once() {
     let landscape = (8..16).fold(nodes(3), |landscape, id| with_range(landscape, leads(id), &[1, 2, 3], &[]));
     let decision = RangeLeader::default().balance(seconds(1), &landscape);

@@ -75,7 +75,7 @@ impl<'a> Group<'a> {
                 replica,
                 home,
                 votes: leader.voters.contains_key(&replica),
-                standing: balancer.standing(now, landscape, leader, replica, home),
+                standing: balancer.standing(now, shares, leader, replica, home),
                 caught_up: leader.matched.get(&replica).is_some_and(|matched| matched + LAG_MAX >= last),
                 lost: landscape.nodes.get(&home).is_some_and(|node| is_alive(node) && node.known)
                     && replica_at(landscape, leader.range, replica, home).is_none(),

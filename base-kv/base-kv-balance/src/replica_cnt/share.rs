@@ -16,12 +16,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Time for which a range waits for each range before it in the order of useful moves.
+/// Time for which a range waits for each range before it in the order of moves.
 const TURN: Duration = Duration::from_secs(10);
 
 /// Number of replicas on each node.
 pub(super) struct Shares<'a> {
-    landscape: &'a Landscape,
+    pub(super) landscape: &'a Landscape,
     /// Number of replicas on each node, over all ranges. If the store has a single range, only its voters count.
     counts: BTreeMap<NodeId, usize>,
     /// Latest known members of each range. Empty if the store has a single range.
@@ -36,6 +36,8 @@ pub(super) struct Move {
     pub(super) to: BTreeSet<NodeId>,
     /// The voter leads its range, so another voter has to take over first.
     pub(super) leads: bool,
+    /// Number of replicas of other ranges on the node of the voter.
+    beside: usize,
 }
 
 fn homes(range: &ReplicaView) -> BTreeSet<NodeId> {
@@ -62,6 +64,13 @@ impl<'a> Shares<'a> {
         count - usize::from(!self.ranges.is_empty() && count > 0 && is_home())
     }
 
+    /// Returns how much longer the replica of a range stays on a node that is being drained, because other ranges leave
+    /// that node first. If all ranges left at once, they would choose the same node, and delay its clients.
+    pub(super) fn wait_to_leave(&self, range: &ReplicaView, node: NodeId) -> Duration {
+        let is_before = |other: &&&ReplicaView| other.range.id < range.range.id && homes(other).contains(&node);
+        TURN.saturating_mul(u32::try_from(self.ranges.iter().filter(is_before).count()).unwrap_or(u32::MAX))
+    }
+
     /// Returns a voter of the range whose node has more replicas than another node that could take the vote. Prefers
     /// the voter on the fullest node, and the leader least of all.
     fn useful_move(&self, range: &ReplicaView, label: Option<&str>) -> Option<Move> {
@@ -81,7 +90,7 @@ impl<'a> Shares<'a> {
             let fits = |node: NodeId| label.is_none_or(|label| self.keeps_apart(range, label, voter, node));
             let to = free.iter().filter(|(node, there)| *there < count && fits(*node)).map(|(node, _)| *node);
             let to: BTreeSet<NodeId> = to.collect();
-            (!to.is_empty()).then_some(Move { voter, to, leads })
+            (!to.is_empty()).then_some(Move { voter, to, leads, beside: count })
         })
     }
 
@@ -102,11 +111,13 @@ impl<'a> Shares<'a> {
             .any(|other| other.changing || other.learners.values().filter(is_live).count() > learners)
     }
 
-    /// Returns how many other ranges come before this one in the order of useful moves.
+    /// Returns how many other ranges come before this one in the order of useful moves. The fullest nodes give replicas
+    /// away first, so that no node gives away one that it has to get back later.
     fn before(&self, range: &ReplicaView, wanted: &Move, label: Option<&str>) -> u32 {
         let others = self.ranges.iter().filter(|other| other.range != range.range);
+        let place = |it: &Move, range: &ReplicaView| (it.leads, Reverse(it.beside), range.range);
         let before = others.filter(|other| {
-            let is_first = |it: Move| (it.leads, other.range) < (wanted.leads, range.range);
+            let is_first = |it: Move| place(&it, other) < place(wanted, range);
             self.useful_move(other, label).is_some_and(is_first)
         });
         u32::try_from(before.count()).unwrap_or(u32::MAX)
