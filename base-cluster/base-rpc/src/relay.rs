@@ -188,7 +188,24 @@ fn pass_on(shared: &Arc<Shared>, envelope: Envelope, reply: Reply) {
         return;
     };
     let call = shared.call(to, lane, Service::RELAYED, envelope.encode(), deadline);
+    let reply = PassedOn::of(reply);
     shared.spawn(async move { reply.send(call.await.unwrap_or_else(|error| vec![outcome_of(&error)].into())) });
+}
+
+/// Reply to an envelope that the relay has passed on. If the relay stops before the answer arrives, the call counts as
+/// lost. A refusal would let the caller repeat a call that may be done.
+struct PassedOn(Reply);
+
+impl PassedOn {
+    fn of(reply: Reply) -> Reply {
+        Reply(Some(Box::new(Self(reply))))
+    }
+}
+
+impl ReplySink for PassedOn {
+    fn send_reply(self: Box<Self>, body: Option<Bytes>) {
+        self.0.send(body.unwrap_or(Bytes::from_static(&[outcome::LOST])));
+    }
 }
 
 /// Passes a relayed message to its handler, unless its sender has changed to a newer connection or route.
@@ -230,6 +247,15 @@ mod tests {
     use super::*;
     use crate::{Listen, Mesh, Rpc, RpcConfig, Security};
     use std::net::Ipv4Addr;
+
+    #[tokio::test]
+    async fn a_call_may_be_done_if_the_relay_stops_after_it_has_passed_it_on() {
+        let (caller, answer) = tokio::sync::oneshot::channel::<Option<Bytes>>();
+        drop(PassedOn::of(Reply(Some(Box::new(caller)))));
+        let (via, to) = (NodeId(3), NodeId(2));
+        let called = answer.await.unwrap().ok_or(CallError::Refused { to: via });
+        assert_eq!(Route { via, number: 1 }.read_reply(to, called), Err(CallError::Lost { to }));
+    }
 
     #[tokio::test]
     async fn a_late_message_on_an_older_route_does_not_overtake_those_on_a_newer_one() {
