@@ -106,9 +106,9 @@ impl Shared {
     }
 
     /// Tells all connections of this node that they have lost their sessions in this range.
-    pub(crate) fn fence_all(&self) {
+    pub(crate) fn interrupt_all(&self) {
         let lost = self.held_here().into_iter();
-        self.tell(lost.map(|(client, version)| Notice::Fenced(Arc::new(client), version)).collect());
+        self.tell(lost.map(|(client, version)| Notice::Interrupted(Arc::new(client), version)).collect());
     }
 
     /// Returns counters of the sessions. Without a replica, these are only the sessions that are connected to this
@@ -131,6 +131,7 @@ impl Shared {
         for notice in notices {
             match notice {
                 Notice::Fenced(inbox, version) => listener.fenced(&inbox, version),
+                Notice::Interrupted(inbox, version) => listener.interrupted(&inbox, version),
                 Notice::Ended(inbox, incarnation, filters) => listener.ended(&inbox, incarnation, filters),
                 Notice::WillDue(inbox, version, will) => listener.will_due(&inbox, version, will),
                 Notice::Queued(inbox, version) => listener.queued(&inbox, version),
@@ -196,7 +197,7 @@ impl Coproc for InboxCoproc {
     /// Ends the connections of this node. If the group has lost the end of a queue, new messages get numbers that a
     /// connection has read already, and it would skip them.
     fn on_other_group(&mut self) {
-        self.shared.fence_all();
+        self.shared.interrupt_all();
     }
 
     fn import(

@@ -129,7 +129,7 @@ impl InboxStore {
         let old = before.map(|_| self.ranges().clone());
         self.crossing.iter().for_each(|crossing| crossing.forget());
         self.place.set(division);
-        old.iter().flat_map(Ranges::all).for_each(|range| range.shared().fence_all());
+        old.iter().flat_map(Ranges::all).for_each(|range| range.shared().interrupt_all());
     }
 
     /// Returns how the sessions of the cluster are divided into ranges; `None` while this node does not know it.

@@ -34,8 +34,9 @@ pub(crate) enum ShardCommand {
     /// Notify a persistent session that its stored queue has new messages.
     Queued(SessionRef),
     /// End a connection that no longer owns its persistent session, usually because the client has connected again.
-    /// Contains the identifier by which the store recognized this connection as the owner.
-    Fenced(SessionRef, SessionVersion),
+    /// Contains the identifier by which the store recognized this connection as the owner, and the reason that
+    /// the client gets.
+    Fenced(SessionRef, SessionVersion, ReasonCode),
     /// Disconnect a client. `done` is dropped once another connection can take over the session, and this ends the wait
     /// of the caller.
     Kick { session: SessionRef, reason: ReasonCode, will: WillFate, done: Option<oneshot::Sender<()>> },

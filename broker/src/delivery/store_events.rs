@@ -7,6 +7,7 @@ use crate::delivery::node::Node;
 use crate::delivery::routes::Ended;
 use base_types::{ClientKey, Message, SubscriptionFilter, TenantId};
 use inbox_api::{InboxListener, PendingWill, SessionVersion};
+use mqtt_codec::ReasonCode;
 use retain_store::api::{Position, RetainListener};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, mpsc};
@@ -90,7 +91,12 @@ impl InboxListener for StoreEvents {
     }
 
     fn fenced(&self, inbox: &ClientKey, version: SessionVersion) {
-        self.send(inbox, |session| ShardCommand::Fenced(session, version));
+        self.send(inbox, |session| ShardCommand::Fenced(session, version, ReasonCode::SessionTakenOver));
+    }
+
+    fn interrupted(&self, inbox: &ClientKey, version: SessionVersion) {
+        // A client that is told of a takeover may not connect again.
+        self.send(inbox, |session| ShardCommand::Fenced(session, version, ReasonCode::ServerBusy));
     }
 }
 

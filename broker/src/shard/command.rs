@@ -1,7 +1,6 @@
 //! Executes the commands that a shard receives from other threads.
 
 use super::deliver::Frames;
-use super::takeover::taken_over;
 use super::{Conn, Shard};
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
@@ -29,7 +28,7 @@ impl Shard {
                 }
             }
             ShardCommand::Queued(session) => self.dispatch(session, Event::Queued),
-            ShardCommand::Fenced(session, version) => self.end_fenced(session, version),
+            ShardCommand::Fenced(session, version, reason) => self.end_fenced(session, version, reason),
             ShardCommand::Kick { session, reason, will, done } => self.end_session(session, reason, will, done),
             ShardCommand::Filters { session, answer } => {
                 if let Some(conn) = self.find(session) {
@@ -59,13 +58,13 @@ impl Shard {
         }
     }
 
-    /// Ends a connection because another one has taken over its session. `version` is the ownership version that is
+    /// Ends a connection because it has lost its session. `version` is the ownership version that is
     /// outdated now. Does nothing if the connection has a different one.
-    fn end_fenced(self: &Rc<Self>, session: SessionRef, version: SessionVersion) {
+    fn end_fenced(self: &Rc<Self>, session: SessionRef, version: SessionVersion, reason: ReasonCode) {
         if let Some(conn) = self.find(session)
             && conn.borrow().attachment.inbox == Some(version)
         {
-            self.dispatch_to(&conn, taken_over());
+            self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard });
         }
     }
 

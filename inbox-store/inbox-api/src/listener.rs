@@ -88,4 +88,10 @@ pub trait InboxListener: Send + Sync + 'static {
     /// `version` must end with Session taken over. A connection may lose its session even before its own call of
     /// `InboxStore::attach` has returned, see `InboxStore::owns`.
     fn fenced(&self, inbox: &ClientKey, version: SessionVersion);
+    /// Reports that a connection on this node has lost its session although no other connection took it: the node uses
+    /// other data now, for example after a recovery. The connection that has `version` must end, and its client should
+    /// connect again.
+    fn interrupted(&self, inbox: &ClientKey, version: SessionVersion) {
+        self.fenced(inbox, version);
+    }
 }

@@ -135,6 +135,7 @@ pub(crate) enum Timer {
 #[derive(Clone, Debug)]
 pub(crate) enum Notice {
     Fenced(Arc<ClientKey>, SessionVersion),
+    Interrupted(Arc<ClientKey>, SessionVersion),
     Ended(Arc<ClientKey>, u64, Vec<SubscriptionFilter>),
     WillDue(Arc<ClientKey>, SessionVersion, PendingWill),
     Queued(Arc<ClientKey>, SessionVersion),

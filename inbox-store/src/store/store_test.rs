@@ -26,6 +26,7 @@ pub(super) enum TestAnswer {
     Will(ClientKey, SessionVersion),
     Ended(ClientKey, u64, Vec<SubscriptionFilter>),
     Fenced(ClientKey, SessionVersion),
+    Interrupted(ClientKey, SessionVersion),
 }
 
 #[derive(Default)]
@@ -48,6 +49,10 @@ impl InboxListener for Listener {
 
     fn fenced(&self, inbox: &ClientKey, version: SessionVersion) {
         self.0.lock().push(TestAnswer::Fenced(inbox.clone(), version));
+    }
+
+    fn interrupted(&self, inbox: &ClientKey, version: SessionVersion) {
+        self.0.lock().push(TestAnswer::Interrupted(inbox.clone(), version));
     }
 }
 

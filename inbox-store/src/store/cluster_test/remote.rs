@@ -144,7 +144,7 @@ async fn a_connection_on_a_node_without_a_replica_ends_when_its_range_is_recover
     let cluster = cluster().await;
     let version = cluster.attach(GUEST, attach("c", 60)).await;
     cluster.group.change_group(GUEST);
-    assert_eq!(cluster.told(GUEST), [TestAnswer::Fenced(inbox("c"), version)]);
+    assert_eq!(cluster.told(GUEST), [TestAnswer::Interrupted(inbox("c"), version)]);
 }
 
 #[tokio::test]
