@@ -81,7 +81,7 @@ enum Command {
         window: usize,
     },
     /// Measures how long the sessions of a cluster of three nodes need to move when two nodes join and one leaves, and
-    /// how long clients wait in the meantime.
+    /// how long clients wait in the meantime. Fails if a message is lost.
     Grow {
         /// Program under test. Default: $HERMOD, or else the program of the latest build.
         #[arg(long)]
@@ -89,6 +89,9 @@ enum Command {
         /// Number of queued messages, with 1 KiB each.
         #[arg(long, default_value_t = 1_000_000)]
         messages: usize,
+        /// Number of runs, each with a new cluster.
+        #[arg(long, default_value_t = 1)]
+        runs: usize,
     },
     /// Compares one node with three nodes: rate of QoS 1 messages to persistent sessions, CPU time of QoS 0 messages,
     /// and CPU use without load.
@@ -152,7 +155,7 @@ fn main() -> ExitCode {
         Command::Spread { hermod, nodes, messages, window } => {
             return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window }));
         }
-        Command::Grow { hermod, messages } => return end(measure_growth(hermod, messages)),
+        Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
         Command::List => {
             for Scenario { name, what, .. } in SCENARIOS {
                 println!("{name:<32} {what}");
@@ -243,17 +246,25 @@ fn measure_spread(hermod: Option<PathBuf>, sizes: &[usize], queueing: Queueing) 
     Ok(if is_even { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn measure_growth(hermod: Option<PathBuf>, messages: usize) -> io::Result<ExitCode> {
-    let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
-    grow(&program(hermod.as_ref())?, directory.path(), messages, |Growth { change, took, waits, stored }| {
+fn measure_growth(hermod: Option<PathBuf>, messages: usize, runs: usize) -> io::Result<ExitCode> {
+    let print = |Growth { change, took, waits, stored }| {
         let [p50, p99, longest] = [0.5, 0.99, 1.0].map(|part| waits.quantile(part).as_secs_f64() * 1e3);
         println!(
             "{change}: {:.0} s; PUBACK for a stored message: p50 {p50:.1} ms, p99 {p99:.1} ms, longest {longest:.0} ms; \
              stored messages on each node: {stored:?}",
             took.as_secs_f64()
         );
-    })?;
-    Ok(ExitCode::SUCCESS)
+    };
+    let mut code = ExitCode::SUCCESS;
+    for run in 1..=runs {
+        let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
+        let lost = grow(&program(hermod.as_ref())?, directory.path(), messages, print)?;
+        println!("run {run} of {runs}: {lost} acknowledged messages lost");
+        if lost > 0 {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
 }
 
 fn measure_wills(

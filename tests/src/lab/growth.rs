@@ -4,7 +4,7 @@
 use super::Range;
 use super::cluster::{Cluster, ClusterSetup};
 use super::net::Net;
-use super::spread::{Queueing, cpu, publish, sleep, stored};
+use super::spread::{Queueing, cpu, missing, publish, receive, sleep, stored};
 use crate::load::store_meanwhile;
 use crate::{Histogram, wait_until};
 use std::io;
@@ -34,17 +34,26 @@ const SAMPLE: Duration = Duration::from_secs(1);
 const MOVED: Duration = Duration::from_secs(1800);
 
 /// Queues messages of 1 KiB in a cluster of three nodes. Then a fourth node joins, a fifth one joins, and the fifth one
-/// is drained. Calls `report` after each change. All nodes use loopback addresses.
+/// is drained. Calls `report` after each change. At the end, the clients return. Returns the number of acknowledged
+/// messages that they don't get. All nodes use loopback addresses.
 ///
 /// # Errors
 /// A node does not start, or the sessions don't move in time.
-pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl FnMut(Growth)) -> io::Result<()> {
+pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl FnMut(Growth)) -> io::Result<usize> {
     let net = Net::loopback(5);
-    let setup = ClusterSetup { moves_sessions: true, ..ClusterSetup::plain(program.to_owned(), 3) };
+    // A single session gets all messages that are published during the changes.
+    let arguments = vec!["-DtenantSettings.SessionInboxSize=1000000".to_owned()];
+    let setup = ClusterSetup { moves_sessions: true, arguments, ..ClusterSetup::plain(program.to_owned(), 3) };
     let mut cluster = Cluster::start(&net, setup, directory, PATIENCE)?;
     sleep(&cluster)?;
     publish(&cluster, Queueing { messages, payload: 1024, window: 10 })?;
     let status = |cluster: &Cluster<'_>| Ok::<_, io::Error>(cluster.run(0, &["status"])?.1);
+
+    let mut meanwhile = 0;
+    let mut report = |growth: Growth| {
+        meanwhile += growth.waits.count() as usize;
+        report(growth);
+    };
 
     until_idle(&cluster)?;
     let start = Instant::now();
@@ -60,7 +69,8 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
     }
     let is_empty = || Ok(cluster.ranges(4).is_ok_and(|ranges| !ranges.iter().any(Range::is_part)));
     report(measure(&cluster, "the fifth node is drained", is_empty)?);
-    Ok(())
+    let received = receive(&cluster, &["stored".to_owned()], meanwhile, |_, _| true)?;
+    Ok(missing(&cluster, messages)? + meanwhile.saturating_sub(received))
 }
 
 /// Waits until RocksDB has merged the files with the new messages, so that the nodes need less than half a processor.

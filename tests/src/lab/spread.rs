@@ -38,6 +38,8 @@ const SESSIONS: usize = 10_000;
 const AT_ONCE: usize = 200;
 const PUBLISHERS: usize = 90;
 const PATIENCE: Duration = Duration::from_secs(120);
+/// Time without a message after which a queue counts as empty.
+const SILENCE: Duration = Duration::from_secs(20);
 /// Time limit for the replicas to move to their nodes. They move one after the other.
 const BALANCED: Duration = Duration::from_secs(300);
 
@@ -87,7 +89,7 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
     std::thread::sleep(Duration::from_secs(1));
 
     let (start, before, mut payload, mut random) = (Instant::now(), cpu(cluster), vec![0; payload], Random::new(1));
-    let (mut sent, mut acked, mut open, mut last) = (0, 0, vec![0; PUBLISHERS], start);
+    let (mut sent, mut acked, mut open, mut last) = (0_usize, 0, vec![0; PUBLISHERS], start);
     while acked < messages {
         for (publisher, open) in open.iter_mut().enumerate() {
             while *open < window && sent < messages {
@@ -95,6 +97,9 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
                 // Payloads that can be compressed would take hardly any disk space.
                 for word in payload.as_chunks_mut().0 {
                     *word = random.below(u64::MAX).to_le_bytes();
+                }
+                if let Some(number) = payload.first_chunk_mut() {
+                    *number = sent.to_be_bytes();
                 }
                 let (topic, payload) = (topic.as_bytes(), &payload[..]);
                 let publish = wire::Publish { dup: false, qos: 1, retain: false, packet_id, topic, payload };
@@ -137,6 +142,47 @@ pub(super) fn sleep(cluster: &Cluster<'_>) -> io::Result<()> {
         swarm.turn_until("the sessions are subscribed", PATIENCE, count, || subscribed.get() == AT_ONCE)?;
     }
     Ok(())
+}
+
+/// Connects the sessions, and returns how many of the messages that [`publish`] has sent don't reach their session.
+pub(super) fn missing(cluster: &Cluster<'_>, messages: usize) -> io::Result<usize> {
+    let mut is_missing = vec![true; messages];
+    for first in (0..SESSIONS).step_by(AT_ONCE) {
+        let sessions = first..first + AT_ONCE;
+        let wanted = sessions.clone().map(|session| (session..messages).step_by(SESSIONS).len()).sum();
+        let client_ids: Vec<_> = sessions.map(|session| format!("session-{session}")).collect();
+        receive(cluster, &client_ids, wanted, |client, payload| {
+            let number = payload.first_chunk().map(|number| usize::from_be_bytes(*number));
+            let own = number.filter(|number| number % SESSIONS == first + client);
+            own.and_then(|number| is_missing.get_mut(number)).is_some_and(std::mem::take)
+        })?;
+    }
+    Ok(is_missing.iter().filter(|is_missing| **is_missing).count())
+}
+
+/// Connects persistent sessions to the first three nodes, and reads their messages until `counts` has accepted `wanted`
+/// of them, or no more arrive. `counts` gets the place of the client in the list, and the payload. Returns the number
+/// of accepted messages.
+pub(super) fn receive(
+    cluster: &Cluster<'_>,
+    client_ids: &[String],
+    wanted: usize,
+    mut counts: impl FnMut(usize, &[u8]) -> bool,
+) -> io::Result<usize> {
+    let mut swarm = Swarm::new(true)?;
+    for (client, client_id) in client_ids.iter().enumerate() {
+        swarm.connect(cluster.mqtt(client % 3), &Connect { clean: false, ..Connect::clean(Level::V4, client_id) })?;
+    }
+    let (mut received, mut last) = (0, Instant::now());
+    while received < wanted && last.elapsed() < SILENCE {
+        swarm.turn(Duration::from_millis(50), |client, event, _| {
+            if let Event::Packet(Incoming::Publish(publish)) = event {
+                received += usize::from(counts(client, publish.payload));
+                last = Instant::now();
+            }
+        })?;
+    }
+    Ok(received)
 }
 
 /// Returns the processor time of all nodes in seconds.

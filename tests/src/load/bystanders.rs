@@ -117,10 +117,11 @@ fn exchange(swarm: &mut Swarm, results: &Mutex<Waits>, stop: &AtomicBool) -> io:
     Ok(())
 }
 
-/// Sends QoS 1 messages to a session without a connection, one after the other, until `during` returns. Returns the
-/// times until their PUBACKs.
+/// Sends QoS 1 messages to the session `stored`, which has no connection, one after the other, until `during` returns.
+/// Returns the times until their PUBACKs. The messages stay in the queue.
 pub(crate) fn store_meanwhile(to: SocketAddr, during: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Histogram> {
     let mut sleeper = Client::connect(to, &Connect::persistent(Level::V5, "stored"))?;
+    sleeper.be_silent();
     sleeper.subscribe("stored", 1)?;
     sleeper.disconnect()?;
     let stop = AtomicBool::new(false);
