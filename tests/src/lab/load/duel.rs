@@ -26,6 +26,13 @@ struct Shared {
     round: Round,
 }
 
+impl Shared {
+    fn subscribe(&self, io: &mut Io<'_>) {
+        let filter = format!("lab/{}/{}/#", self.run, self.id % self.cast.publishers.max(1));
+        wire::subscribe(io.out, io.level, 1, &[(filter, 2)]);
+    }
+}
+
 #[derive(Clone, Copy, Default)]
 struct Side {
     online: bool,
@@ -73,15 +80,17 @@ impl Actor for CompetingClient {
         shared.newest = self.side;
         io.see(Event::Connected { sink: shared.sink, session_present });
         if !shared.subscribed {
-            let filter = format!("lab/{}/{}/#", shared.run, shared.id % shared.cast.publishers.max(1));
-            wire::subscribe(io.out, io.level, 1, &[(filter, 2)]);
+            shared.subscribe(io);
         }
     }
 
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
         let shared = &mut *self.shared.borrow_mut();
-        if matches!(incoming, Incoming::SubAck(..)) {
-            shared.subscribed = true;
+        match incoming {
+            Incoming::SubAck(_, [..0x80]) => shared.subscribed = true,
+            // The load may begin while the subscription routes have no leader.
+            Incoming::SubAck(..) => shared.subscribe(io),
+            _ => {}
         }
         if shared.newest == self.side {
             answer(incoming, io.out);

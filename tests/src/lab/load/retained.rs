@@ -146,6 +146,8 @@ impl Actor for Reader {
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
         answer(incoming, io.out);
         match incoming {
+            // A node refuses subscriptions while their routes can't be stored. Then no retained messages follow.
+            Incoming::SubAck(_, [0x80..=0xff]) => {}
             Incoming::SubAck(..) => {
                 io.see(Event::LookupSubscribed { reader: self.id });
                 (self.subscribed, self.quiet) = (true, io.at);

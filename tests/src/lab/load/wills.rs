@@ -92,6 +92,10 @@ impl Watcher {
     pub(super) fn new(run: u32) -> Self {
         Self { run, subscribed: false, connection: 0, online: false, seen: HashMap::new() }
     }
+
+    fn subscribe(&self, io: &mut Io<'_>) {
+        wire::subscribe(io.out, io.level, 1, &[(format!("will/{}", self.run), 1)]);
+    }
 }
 
 impl Actor for Watcher {
@@ -103,14 +107,16 @@ impl Actor for Watcher {
         self.connection += 1;
         self.online = true;
         if !self.subscribed {
-            wire::subscribe(io.out, io.level, 1, &[(format!("will/{}", self.run), 1)]);
+            self.subscribe(io);
         }
     }
 
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
         answer(incoming, io.out);
         match incoming {
-            Incoming::SubAck(..) => self.subscribed = true,
+            Incoming::SubAck(_, [..0x80]) => self.subscribed = true,
+            // The load may begin while the subscription routes have no leader.
+            Incoming::SubAck(..) => self.subscribe(io),
             Incoming::Publish(publish) => {
                 let will = std::str::from_utf8(publish.payload).ok().and_then(|text| text.parse().ok());
                 if let Some(will) = will {
