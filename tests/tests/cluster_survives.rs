@@ -10,25 +10,6 @@ use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Clients for a load that is small enough for a debug build.
-const CAST: ClientStates = ClientStates {
-    publishers: 6,
-    rate: 10.0,
-    topics: 4,
-    payload: 64,
-    sessions: 12,
-    members: 3,
-    live: 1,
-    retained: 10,
-    subscriptions: 10,
-    churn: 10.0,
-    wills: 2,
-    duels: 0,
-    returning: (0, 0),
-    hasty: true,
-    patience: 3_000,
-};
-
 fn three() -> io::Result<ClusterSetup> {
     ClusterSetup::of(3)
 }
@@ -37,7 +18,7 @@ fn three() -> io::Result<ClusterSetup> {
 fn nothing_acknowledged_is_lost_when_a_leader_is_killed() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, three()?, scratch.path(), LIMIT)?;
-    let mut load = Load::start(cluster.addresses(), CAST, 1, 1, LIMIT)?;
+    let mut load = Load::start(cluster.addresses(), ClientStates::LIGHT, 1, 1, LIMIT)?;
     load.play(Duration::from_secs(2))?;
     let victim = cluster.wait_leader("inbox", LIMIT)?;
     load.fault();
@@ -61,7 +42,7 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let guest = (0..4).find(|node| !cluster.stores_sessions(*node));
     let guest = guest.ok_or_else(|| io::Error::other("each node stores the sessions"))?;
-    let mut load = Load::start(vec![cluster.mqtt(guest)], CAST, 1, 1, LIMIT)?;
+    let mut load = Load::start(vec![cluster.mqtt(guest)], ClientStates::LIGHT, 1, 1, LIMIT)?;
     load.play(Duration::from_secs(2))?;
     for _ in 0..2 {
         let victim = cluster.wait_leader("inbox", LIMIT)?;
@@ -77,30 +58,6 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
         let whole = load.play_until(LIMIT, || Ok(cluster.ailment().is_none()))?;
         assert!(whole.is_some(), "{:?}", cluster.ailment());
     }
-    let findings = load.finish(LIMIT)?;
-    assert_eq!(findings.violations(), 0, "{findings}");
-    assert!(findings.acknowledged > 100, "{findings}");
-    Ok(())
-}
-
-/// Each of four nodes has the sessions in some of eight ranges, and serves the clients of all.
-#[test]
-fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<()> {
-    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
-    let setup = ClusterSetup::with_eight_ranges(4)?;
-    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
-    let (_, status) = cluster.run(0, &["status"])?;
-    assert!(status.contains("inbox: 8 of 8 ranges serve\n"), "{status}");
-    let mut load = Load::start(cluster.addresses(), CAST, 1, 1, LIMIT)?;
-    load.play(Duration::from_secs(2))?;
-    let victim = cluster.wait_leader("inbox", LIMIT)?;
-    load.fault();
-    cluster.kill(victim)?;
-    assert!(load.play_until_served(LIMIT)?.is_some(), "publishers are not served while node {} is dead", victim + 1);
-    load.fault();
-    cluster.launch(victim)?;
-    let whole = load.play_until(LIMIT, || Ok(cluster.ailment().is_none()))?;
-    assert!(whole.is_some(), "{:?}", cluster.ailment());
     let findings = load.finish(LIMIT)?;
     assert_eq!(findings.violations(), 0, "{findings}");
     assert!(findings.acknowledged > 100, "{findings}");

@@ -1,5 +1,5 @@
-//! All end-to-end tests, in one program: most of them wait for nodes, and run beside each other.
-//! `cargo test -p hermod-tests wills::` runs the tests of one file.
+//! The end-to-end tests except for `eight_ranges.rs`, in one program: most of them wait for nodes, and run beside each
+//! other. `cargo test -p hermod-tests wills::` runs the tests of one file.
 
 mod access;
 mod advice;

@@ -77,35 +77,3 @@ fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_r
     // A busy machine may hold an election at the moment of the command.
     wait_until("there is nothing to recover", LIMIT, || Ok(cluster.run(0, &["recover", "--dry-run"])?.0 == Some(0)))
 }
-
-/// Three of five nodes are lost: all those with a replica of one range of the sessions.
-#[test]
-fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Result<()> {
-    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
-    let setup = ClusterSetup::with_eight_ranges(5)?;
-    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
-    wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
-    let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
-    let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(has_range);
-    lost.iter().try_for_each(|node| cluster.kill(*node))?;
-
-    wait_until("the command asks before it gives up sessions", LIMIT, || {
-        let (code, text) = cluster.run(left[0], &["recover", "--yes"])?;
-        Ok(code == Some(1) && text.contains("in inbox range 8@") && text.contains("--force"))
-    })?;
-    wait_until("nothing is left to recover", LIMIT, || {
-        let recover = |node: &usize| Ok(cluster.run(*node, &["recover", "--force"])?.0 == Some(0));
-        Ok(left.iter().map(recover).collect::<io::Result<Vec<_>>>()? == [true, true])
-    })?;
-    // The ids of these clients belong to all eight ranges.
-    for name in (0..8).map(|number| format!("meter-{number}")) {
-        let connect = || Client::connect(cluster.mqtt(left[1]), &Connect::persistent(Level::V5, &name));
-        wait_until("the client gets a session", LIMIT, || Ok(connect().is_ok()))?;
-    }
-
-    lost.iter().try_for_each(|node| cluster.launch(*node))?;
-    cluster.wait_whole(LIMIT)?;
-    wait_until("a returned node has the old range in an archive", LIMIT, || {
-        Ok(cluster.run(lost[0], &["archive", "list"])?.1.contains(" 8@"))
-    })
-}

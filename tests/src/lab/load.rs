@@ -86,6 +86,25 @@ impl ClientStates {
         hasty: true,
         patience: 1_500,
     };
+
+    /// Load that is small enough for a debug build.
+    pub const LIGHT: Self = Self {
+        publishers: 6,
+        rate: 10.0,
+        topics: 4,
+        payload: 64,
+        sessions: 12,
+        members: 3,
+        live: 1,
+        retained: 10,
+        subscriptions: 10,
+        churn: 10.0,
+        wills: 2,
+        duels: 0,
+        returning: (0, 0),
+        hasty: true,
+        patience: 3_000,
+    };
 }
 
 /// Clients of a run in the fault laboratory, with the checker of the messages that they receive.

@@ -1,0 +1,73 @@
+//! Tests of clusters whose sessions are in eight ranges. With a debug build, such a cluster needs two processors. So
+//! these tests are a program of their own, and run one after the other.
+
+use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, wait_until};
+use std::io;
+use std::sync::Mutex;
+use std::time::Duration;
+use tempfile::TempDir;
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// Lock that the running test holds. It works even if a failed test has poisoned it.
+static TURN: Mutex<()> = Mutex::new(());
+
+/// Each of four nodes has the sessions in some of eight ranges, and serves the clients of all.
+#[test]
+fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<()> {
+    let _turn = TURN.lock();
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup::with_eight_ranges(4)?;
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let (_, status) = cluster.run(0, &["status"])?;
+    assert!(status.contains("inbox: 8 of 8 ranges serve\n"), "{status}");
+    let mut load = Load::start(cluster.addresses(), ClientStates::LIGHT, 1, 1, LIMIT)?;
+    load.play(Duration::from_secs(2))?;
+    let victim = cluster.wait_leader("inbox", LIMIT)?;
+    load.fault();
+    cluster.kill(victim)?;
+    assert!(load.play_until_served(LIMIT)?.is_some(), "publishers are not served while node {} is dead", victim + 1);
+    load.fault();
+    cluster.launch(victim)?;
+    let whole = load.play_until(LIMIT, || Ok(cluster.ailment().is_none()))?;
+    assert!(whole.is_some(), "{:?}", cluster.ailment());
+    let findings = load.finish(LIMIT)?;
+    assert_eq!(findings.violations(), 0, "{findings}");
+    assert!(findings.acknowledged > 100, "{findings}");
+    Ok(())
+}
+
+/// Three of five nodes are lost: all those with a replica of one range of the sessions.
+#[test]
+fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Result<()> {
+    let _turn = TURN.lock();
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let setup = ClusterSetup::with_eight_ranges(5)?;
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
+    let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
+    let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(has_range);
+    lost.iter().try_for_each(|node| cluster.kill(*node))?;
+
+    wait_until("the command asks before it gives up sessions", LIMIT, || {
+        let (code, text) = cluster.run(left[0], &["recover", "--yes"])?;
+        Ok(code == Some(1) && text.contains("in inbox range 8@") && text.contains("--force"))
+    })?;
+    wait_until("nothing is left to recover", LIMIT, || {
+        let recover = |node: &usize| Ok(cluster.run(*node, &["recover", "--force"])?.0 == Some(0));
+        Ok(left.iter().map(recover).collect::<io::Result<Vec<_>>>()? == [true, true])
+    })?;
+    // The ids of these clients belong to all eight ranges.
+    for name in (0..8).map(|number| format!("meter-{number}")) {
+        let connect = || Client::connect(cluster.mqtt(left[1]), &Connect::persistent(Level::V5, &name));
+        wait_until("the client gets a session", LIMIT, || Ok(connect().is_ok()))?;
+    }
+
+    lost.iter().try_for_each(|node| cluster.launch(*node))?;
+    cluster.wait_whole(LIMIT)?;
+    wait_until("a returned node has the old range in an archive", LIMIT, || {
+        Ok(cluster.run(lost[0], &["archive", "list"])?.1.contains(" 8@"))
+    })
+}
