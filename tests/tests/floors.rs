@@ -214,10 +214,12 @@ fn the_map_names_only_files_and_functions_that_exist() {
 }
 
 #[test]
-fn every_file_with_end_to_end_tests_is_part_of_their_program() {
+fn every_file_with_end_to_end_tests_is_part_of_a_program() {
+    let manifest = fs::read_to_string(root().join("tests/Cargo.toml")).unwrap();
     let main = fs::read_to_string(root().join("tests/tests/main.rs")).unwrap();
     for file in rust_files(&root().join("tests/tests")) {
         let name = file.file_stem().unwrap().to_string_lossy().into_owned();
-        assert!(name == "main" || main.contains(&format!("\nmod {name};\n")), "main.rs lacks `mod {name};`");
+        let is_program = name == "main" || manifest.contains(&format!("[[test]]\nname = \"{name}\"\n"));
+        assert!(is_program || main.contains(&format!("\nmod {name};\n")), "main.rs lacks `mod {name};`");
     }
 }
