@@ -902,13 +902,18 @@ async fn a_subscription_is_made_although_its_range_changes_hands_meanwhile() {
 async fn a_stopped_replica_is_logged_even_if_an_earlier_attempt_has_an_unknown_outcome() {
     let node = Node::new();
     let version = node.attach(attach("c", 100)).await;
+    let stopped = || MutateError::Stopped { cause: "no such disk".to_owned() };
+    let subscribe = async || node.store.subscribe(&inbox("c"), version, vec![(filter("a"), Default::default())]).await;
+    // `tracing` decides at the first use of a log line whether anybody wants it, and again for each new subscriber. If
+    // the first use came later, in the thread of another test, the line would stay disabled.
+    node.range.refuse_next(stopped());
+    subscribe().await.unwrap_err();
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap())).finish();
     let _logging = tracing::subscriber::set_default(subscriber);
     node.range.refuse_next(MutateError::Unknown);
-    node.range.refuse_next(MutateError::Stopped { cause: "no such disk".to_owned() });
-    let subscribed = node.store.subscribe(&inbox("c"), version, vec![(filter("a"), Default::default())]).await;
-    assert_eq!(subscribed, Err(InboxError::Unknown));
+    node.range.refuse_next(stopped());
+    assert_eq!(subscribe().await, Err(InboxError::Unknown));
     let log = std::fs::read_to_string(log.path()).unwrap();
     assert!(log.contains("no such disk"), "{log}");
 }
