@@ -1,8 +1,9 @@
 //! Limits the speed at which learners catch up from the Raft log.
 //!
 //! Old log entries take the same way as new ones: the thread of the Raft groups, the connection between the nodes, and
-//! the writer of the Raft logs. At full speed, they delay the commands and heartbeats of all other ranges. No command
-//! waits for a learner, so it can take its time. Voters catch up at full speed.
+//! the writer of the Raft logs. At full speed, they delay the commands and heartbeats of all other ranges. No commit
+//! waits for a learner. The price is that a node with a learner needs longer after a restart until it serves clients.
+//! Voters catch up at full speed.
 
 use parking_lot::Mutex;
 use std::pin::Pin;
