@@ -4,7 +4,7 @@ mod compact;
 
 use crate::{KvError, KvRead, KvSpace, Visit};
 use bytes::Bytes;
-use compact::{Key, Value};
+use compact::Compact;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::{Bound, Range};
@@ -28,17 +28,19 @@ pub struct Layer<'a> {
 /// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
-    deleted: BTreeMap<Key, Key>,
-    keys: BTreeMap<Key, Written>,
+    deleted: BTreeMap<Compact, Compact>,
+    keys: BTreeMap<Compact, Written>,
     weight: usize,
     /// Size in bytes of the deleted values that are on disk, as far as it was reported by [`KvSpace::freed`].
     freed: u64,
+    /// Number of writes that have deleted a key, or replaced an earlier one of these writes.
+    undoing: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Written {
     /// New value of the key; `None` if it was deleted.
-    value: Option<Value>,
+    value: Option<Compact>,
     /// The key does not exist in the space below the overlay. If it is deleted again, this entry is simply removed.
     new: bool,
 }
@@ -93,11 +95,16 @@ impl Writes {
         self.freed
     }
 
+    /// Returns whether nearly all writes have set different keys, and hardly any has deleted something.
+    #[must_use]
+    pub fn only_add(&self) -> bool {
+        self.deleted.is_empty() && self.undoing * 16 < self.keys.len()
+    }
+
     /// Adds later writes, which replace earlier ones of the same keys.
     pub fn absorb(&mut self, later: Self) {
         if self.is_empty() {
-            let freed = self.freed + later.freed;
-            *self = Self { freed, ..later };
+            *self = Self { freed: self.freed + later.freed, undoing: self.undoing + later.undoing, ..later };
             return;
         }
         self.freed += later.freed;
@@ -109,13 +116,15 @@ impl Writes {
         }
     }
 
-    fn set(&mut self, key: Key, mut written: Written) {
+    fn set(&mut self, key: Compact, mut written: Written) {
         let added = written.weight(&key);
         match self.keys.entry(key) {
             Entry::Vacant(entry) => {
+                self.undoing += usize::from(written.value.is_none());
                 entry.insert(written);
             }
             Entry::Occupied(mut entry) => {
+                self.undoing += 1;
                 self.weight -= entry.get().weight(entry.key());
                 written.new = entry.get().new;
                 if written.new && written.value.is_none() {
@@ -147,14 +156,14 @@ impl Writes {
         if keys.start >= keys.end {
             return;
         }
-        let gone: Vec<Key> = self.within(keys.clone()).map(|(key, _)| Key::from_slice(key)).collect();
+        let gone: Vec<Compact> = self.within(keys.clone()).map(|(key, _)| Compact::from(key)).collect();
         for key in gone {
             if let Some(written) = self.keys.remove(&key) {
                 self.weight -= written.weight(&key);
                 self.freed = self.freed.saturating_sub(if written.new { written.len() } else { 0 });
             }
         }
-        let (mut start, mut end) = (Key::from_slice(keys.start), Key::from_slice(keys.end));
+        let (mut start, mut end) = (Compact::from(keys.start), Compact::from(keys.end));
         while let Some((s, e)) = self.deleted.range(..=end.clone()).next_back().map(|(s, e)| (s.clone(), e.clone())) {
             if e < start {
                 break;
@@ -204,7 +213,7 @@ impl<'a> Layer<'a> {
 impl KvRead for Layer<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
         match self.writes.keys.get(key) {
-            Some(written) => Ok(written.value.as_ref().map(Value::to_bytes)),
+            Some(written) => Ok(written.bytes().map(Bytes::copy_from_slice)),
             None if self.writes.covers(key) => Ok(None),
             None => self.below.get(key),
         }
@@ -261,18 +270,18 @@ impl KvRead for Overlay<'_> {
 
 impl KvSpace for Overlay<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        let written = Written { value: Some(Value::from_slice(value)), new: false };
-        self.writes.set(Key::from_slice(key), written);
+        let written = Written { value: Some(Compact::from(value)), new: false };
+        self.writes.set(Compact::from(key), written);
     }
 
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "put_new was called for a key that exists: {key:?}");
-        let written = Written { value: Some(Value::from_slice(value)), new: true };
-        self.writes.set(Key::from_slice(key), written);
+        let written = Written { value: Some(Compact::from(value)), new: true };
+        self.writes.set(Compact::from(key), written);
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.writes.set(Key::from_slice(key), Written { value: None, new: false });
+        self.writes.set(Compact::from(key), Written { value: None, new: false });
     }
 
     fn delete_range(&mut self, keys: Range<&[u8]>) {

@@ -353,7 +353,7 @@ impl Machine {
         self.publish(batch);
         loop {
             self.limits.unwritten.set(self.unwritten.lock().writes().weight() as u64);
-            if !self.limits.unwritten.lacks(0) {
+            if !self.limits.unwritten.lacks(0) && !self.unwritten.lock().is_due_early() {
                 return Ok(());
             }
             match self.write_out() {

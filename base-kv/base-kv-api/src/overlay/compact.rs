@@ -1,99 +1,73 @@
 //! Keys and values of collected writes. Most of them are short, and need no allocation.
 
-use bytes::Bytes;
-use smallvec::SmallVec;
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Deref;
+use std::sync::Arc;
 
-/// Most keys are a type byte and two integers of 8 bytes.
-type Short = SmallVec<[u8; SHORT]>;
-const SHORT: usize = 24;
+/// Length up to which bytes need no allocation. Most keys are a type byte and two integers of 8 bytes.
+const SHORT: usize = 22;
 
-/// Key of a write, in the order of its bytes.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Key(Short);
-
-/// Value of a write.
+/// Key or value of a write, in the order of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Value {
-    /// The first bytes of the array are the value, and the number is its length.
+pub(super) enum Compact {
+    /// The bytes, filled up with zeros, and their length.
     Short([u8; SHORT], u8),
-    /// Readers share the memory of a long value.
-    Long(Bytes),
+    Long(Arc<[u8]>),
 }
 
-impl Key {
-    pub(super) fn from_slice(key: &[u8]) -> Self {
-        Self(Short::from_slice(key))
+impl From<&[u8]> for Compact {
+    #[inline]
+    fn from(bytes: &[u8]) -> Self {
+        let mut short = [0; SHORT];
+        let Some(start) = short.get_mut(..bytes.len()) else { return Self::Long(bytes.into()) };
+        start.copy_from_slice(bytes);
+        Self::Short(short, bytes.len() as u8)
     }
 }
 
-impl Clone for Key {
-    /// Copies all bytes at once. `SmallVec` would clone each of them.
-    fn clone(&self) -> Self {
-        Self::from_slice(self)
-    }
+/// Returns numbers that have the order of the bytes. They overlap by two bytes.
+#[inline]
+fn numbers(bytes: &[u8; SHORT]) -> (u128, u64) {
+    let first = bytes.first_chunk().copied().map_or(0, u128::from_be_bytes);
+    (first, bytes.last_chunk().copied().map_or(0, u64::from_be_bytes))
 }
 
-impl Ord for Key {
-    /// Compares eight bytes at a time. For short keys, that is faster than a call of `memcmp`.
+impl Ord for Compact {
+    /// Compares short keys as numbers, which is faster than a call of `memcmp`.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        let (ours, theirs) = (self.as_chunks().0, other.as_chunks().0);
-        if let Some((ours, theirs)) = ours.iter().zip(theirs).find(|(ours, theirs)| ours != theirs) {
-            return u64::from_be_bytes(*ours).cmp(&u64::from_be_bytes(*theirs));
+        match (self, other) {
+            (Self::Short(ours, len), Self::Short(theirs, other_len)) => {
+                (numbers(ours), len).cmp(&(numbers(theirs), other_len))
+            }
+            _ => self[..].cmp(other),
         }
-        let equal = 8 * ours.len().min(theirs.len());
-        self[equal..].iter().cmp(&other[equal..])
     }
 }
 
-impl PartialOrd for Key {
+impl PartialOrd for Compact {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Deref for Key {
+impl Deref for Compact {
     type Target = [u8];
 
     #[inline]
-    fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Borrow<[u8]> for Key {
-    fn borrow(&self) -> &[u8] {
-        self
-    }
-}
-
-impl Value {
-    pub(super) fn from_slice(value: &[u8]) -> Self {
-        let mut short = [0; SHORT];
-        let Some(start) = short.get_mut(..value.len()) else { return Self::Long(Bytes::copy_from_slice(value)) };
-        start.copy_from_slice(value);
-        Self::Short(short, value.len() as u8)
-    }
-
-    pub(super) fn to_bytes(&self) -> Bytes {
-        match self {
-            Self::Short(..) => Bytes::copy_from_slice(self),
-            Self::Long(bytes) => bytes.clone(),
-        }
-    }
-}
-
-impl Deref for Value {
-    type Target = [u8];
-
     fn deref(&self) -> &[u8] {
         match self {
             Self::Short(bytes, len) => &bytes[..usize::from(*len)],
             Self::Long(bytes) => bytes,
         }
+    }
+}
+
+impl Borrow<[u8]> for Compact {
+    #[inline]
+    fn borrow(&self) -> &[u8] {
+        self
     }
 }
 
@@ -105,14 +79,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_are_ordered_as_their_bytes(common in vec(0u8..2, 0..30), a in vec(0u8..3, 0..12), b in vec(0u8..3, 0..12)) {
+        fn keys_are_ordered_as_their_bytes(common in vec(0u8..2, 0..26), a in vec(0u8..3, 0..4), b in vec(0u8..3, 0..4)) {
             let (a, b) = ([&common[..], &a].concat(), [&common[..], &b].concat());
-            prop_assert_eq!(Key::from_slice(&a).cmp(&Key::from_slice(&b)), a.cmp(&b));
+            prop_assert_eq!(Compact::from(&a[..]).cmp(&Compact::from(&b[..])), a.cmp(&b));
         }
 
         #[test]
         fn values_of_any_length_keep_their_bytes(bytes in vec(any::<u8>(), 0..2 * SHORT)) {
-            prop_assert_eq!(Value::from_slice(&bytes).to_bytes(), bytes);
+            prop_assert_eq!(&Compact::from(&bytes[..])[..], bytes);
         }
     }
 }
