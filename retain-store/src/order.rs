@@ -8,9 +8,11 @@
 use crate::api::{Position, RetainListener};
 use crate::schema;
 use base_types::{Message, TenantId, TopicFilter, TopicName};
+use foldhash::HashMap;
+use foldhash::quality::RandomState;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
-use std::hash::{BuildHasher, RandomState};
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock};
 
 /// Minimum number of recently changed topics whose positions are kept. There may be up to twice as many. If more topics
@@ -35,12 +37,13 @@ struct State {
     /// which this process began.
     log_begins: Position,
     changed: Changed,
-    /// Changes that subscribers already have, but that are not in the store yet, by key.
-    open: BTreeMap<Vec<u8>, Open>,
+    /// Changes that subscribers already have, but that are not in the store yet, in the order of their positions.
+    open: VecDeque<Open>,
 }
 
 struct Open {
     position: Position,
+    key: Vec<u8>,
     message: Arc<Message>,
 }
 
@@ -57,7 +60,8 @@ struct Changed {
 impl Changed {
     fn note(&mut self, key: &[u8], position: Position) {
         if self.latest.len() >= TOPICS_KNOWN {
-            self.earlier = std::mem::take(&mut self.latest);
+            std::mem::swap(&mut self.earlier, &mut self.latest);
+            self.latest.clear();
         }
         self.latest.insert(self.hasher.hash_one(key), position);
         self.newest = self.newest.max(position);
@@ -95,7 +99,6 @@ impl Order {
     /// the change of the store. Changes are proposed in the order of their positions.
     pub(crate) fn publish<T>(
         &self,
-        key: &[u8],
         tenant: &TenantId,
         message: &Arc<Message>,
         set: impl FnOnce() -> T,
@@ -106,8 +109,9 @@ impl Order {
             let position = Position(state.position.0 + 1);
             state.position = position;
             if message.retain {
-                state.changed.note(key, position);
-                state.open.insert(key.to_vec(), Open { position, message: Arc::clone(message) });
+                let key = schema::retained_key(tenant, message.topic.as_str());
+                state.changed.note(&key, position);
+                state.open.push_back(Open { position, key, message: Arc::clone(message) });
             }
             position
         };
@@ -118,11 +122,16 @@ impl Order {
         (position, set)
     }
 
-    /// Removes a change that [`Order::publish`] added, because the change is in the store now, or has failed.
-    pub(crate) fn settle(&self, key: &[u8], position: Position) {
-        let mut state = self.state.lock();
-        if state.open.get(key).is_some_and(|open| open.position == position) {
-            state.open.remove(key);
+    /// Removes a change that [`Order::publish`] added, because its outcome is known. If it `is_applied`, the earlier
+    /// changes are removed too: the store applies changes in order, and an earlier one must not hide a later one.
+    pub(crate) fn settle(&self, position: Position, is_applied: bool) {
+        let open = &mut self.state.lock().open;
+        if is_applied {
+            while open.front().is_some_and(|open| open.position <= position) {
+                open.pop_front();
+            }
+        } else if let Ok(at) = open.binary_search_by_key(&position, |open| open.position) {
+            open.remove(at);
         }
     }
 
@@ -186,14 +195,13 @@ impl Order {
         }
         let prefix = schema::tenant_prefix(tenant);
         let after = after.map(|after| schema::retained_key(tenant, after.as_str()));
-        let from = after.as_ref().unwrap_or(&prefix);
-        let of_tenant = state.open.range::<Vec<u8>, _>(from..).take_while(|(key, _)| key.starts_with(&prefix));
-        of_tenant
-            .filter(|(key, open)| {
-                after.as_ref() != Some(key) && open.position <= upto && filter.matches(&open.message.topic)
-            })
-            .map(|(key, open)| (key.clone(), Arc::clone(&open.message)))
-            .collect()
+        let is_wanted = |open: &&Open| {
+            open.key.starts_with(&prefix) && Some(&open.key) > after.as_ref() && filter.matches(&open.message.topic)
+        };
+        let mut latest = BTreeMap::new();
+        latest.extend(state.open.iter().filter(is_wanted).map(|open| (&open.key, open)));
+        let known = latest.into_values().filter(|open| open.position <= upto);
+        known.map(|open| (open.key.clone(), Arc::clone(&open.message))).collect()
     }
 }
 

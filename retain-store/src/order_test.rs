@@ -169,6 +169,17 @@ fn the_store_can_be_read_while_subscribers_hear_of_a_message() {
     assert_eq!(*reader.1.lock(), [value("1"), value("2")]);
 }
 
+/// The task of the first publisher has not run since its change was applied.
+#[tokio::test]
+async fn an_acknowledged_change_is_not_hidden_by_an_earlier_one() {
+    let (_, nodes) = nodes(1);
+    let (store, _) = &nodes[0];
+    let publish = |payload| store.publish(&tenant("t"), Arc::new(message("a", payload, None)), live(1));
+    let _first = publish("1");
+    assert_eq!(publish("2").await, Ok(()));
+    assert_eq!(read(store, Position::LAST), [("a".to_owned(), "2".to_owned())]);
+}
+
 /// The node joins another cluster, whose Raft log is shorter than the one of its old cluster.
 #[test]
 fn topics_that_have_changed_in_the_old_cluster_are_read_in_the_new_one() {

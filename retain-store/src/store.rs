@@ -72,19 +72,19 @@ impl RetainStore {
         message: &Message,
         from: ConnectionOrder,
         encode: fn(&TenantId, &Message, &Sent, Option<u64>) -> Bytes,
-    ) -> RetainFuture {
+    ) -> impl Future<Output = Result<(), RetainError>> + use<> {
         let topics_max = self.config.topics_max;
         // A refused change is not repeated here, because it might overtake a later change of the same topic.
         let change = self.range.mutate(encode(tenant, message, &self.sent(from), topics_max));
         let (clock, began) = (Arc::clone(&self.clock), self.clock.now());
-        Box::pin(async move {
+        async move {
             match reply(change.await)? {
                 // The change was on its way for so long that it counts as applied, and then replaced by a later one.
                 // After a shorter time, a refusal means that a clock is wrong, and is an error.
                 Reply::Outdated if clock.now().duration_since(began) >= CLEARLY_LATER => Ok(()),
                 reply => changed(reply, topics_max),
             }
-        })
+        }
     }
 
     /// Returns the connection and the time of a message that is sent to the store now. The time is never before that of
@@ -95,13 +95,13 @@ impl RetainStore {
 
     /// Delivers a message to the subscribers at once, on a node that is not in a cluster.
     fn publish_alone(&self, tenant: &TenantId, message: Arc<Message>, from: ConnectionOrder) -> RetainFuture {
-        let key = schema::retained_key(tenant, message.topic.as_str());
         let set = || message.retain.then(|| self.set(tenant, &message, from, Command::encode_set));
-        let (position, change) = self.figures.order.publish(&key, tenant, &message, set);
+        let (position, change) = self.figures.order.publish(tenant, &message, set);
         let Some(change) = change else { return Box::pin(std::future::ready(Ok(()))) };
-        let settles = Settles { figures: Arc::clone(&self.figures), key, position };
+        let mut settles = Settles { figures: Arc::clone(&self.figures), position, is_applied: false };
         Box::pin(async move {
             let result = change.await;
+            settles.is_applied = result.is_ok();
             drop(settles);
             result
         })
@@ -112,13 +112,13 @@ impl RetainStore {
 /// readers find the change in memory.
 struct Settles {
     figures: Arc<RetainFigures>,
-    key: Vec<u8>,
     position: Position,
+    is_applied: bool,
 }
 
 impl Drop for Settles {
     fn drop(&mut self) {
-        self.figures.order.settle(&self.key, self.position);
+        self.figures.order.settle(self.position, self.is_applied);
     }
 }
 
@@ -153,7 +153,7 @@ impl RetainStore {
     ///
     /// This call does not deliver the message to subscribers; [`RetainStore::publish`] does.
     pub fn retain(&self, tenant: &TenantId, message: Arc<Message>, from: ConnectionOrder) -> RetainFuture {
-        self.set(tenant, &message, from, Command::encode_set)
+        Box::pin(self.set(tenant, &message, from, Command::encode_set))
     }
 
     /// Sets a retained message whose client has sent it again, because the connection broke before the acknowledgement.
@@ -200,7 +200,7 @@ impl RetainStore {
             return self.publish_alone(tenant, message, from);
         }
         if message.retain {
-            return self.set(tenant, &message, from, Command::encode_set_and_tell);
+            return Box::pin(self.set(tenant, &message, from, Command::encode_set_and_tell));
         }
         let told = self.range.mutate(Command::encode_tell(tenant, &message));
         Box::pin(async move { reply(told.await).map(drop) })

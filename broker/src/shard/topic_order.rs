@@ -7,8 +7,8 @@
 
 use crate::delivery::routing::DeliveryPath;
 use base_types::TopicName;
+use foldhash::HashMap;
 use foldhash::fast::RandomState;
-use std::collections::HashMap;
 use std::hash::BuildHasher;
 
 /// Minimum number of recent topics for which a connection remembers the path of its messages.
@@ -38,7 +38,8 @@ impl TopicOrder {
     pub(super) fn require(&mut self, topic: &TopicName, path: DeliveryPath) {
         let path = path.and(self.of(topic));
         if self.latest.len() >= TOPICS {
-            self.earlier = std::mem::take(&mut self.latest);
+            std::mem::swap(&mut self.earlier, &mut self.latest);
+            self.latest.clear();
         }
         self.latest.insert(self.hasher.hash_one(topic.as_str()), path);
     }
