@@ -46,8 +46,9 @@ pub(crate) struct Gathering {
 }
 
 impl Gathering {
-    pub(crate) fn new(first: usize) -> Self {
-        let mut bytes = BytesMut::with_capacity((HEADER + first + 10).max(512));
+    /// Creates an empty proposal with room for about `expected` bytes of commands.
+    pub(crate) fn new(expected: usize) -> Self {
+        let mut bytes = BytesMut::with_capacity((HEADER + expected + expected / 8 + 10).max(512));
         bytes.put_bytes(FORMAT, HEADER);
         Self { bytes, count: 0 }
     }

@@ -38,6 +38,9 @@ struct State {
     waiting: VecDeque<Waiting>,
     commands: usize,
     bytes: usize,
+    /// Size of the log entry that was taken last, in bytes. The next one starts with as much room, because growing
+    /// would copy its commands.
+    last_bytes: usize,
     closed: Option<MutateError>,
 }
 
@@ -87,9 +90,9 @@ impl Queue {
         let is_due = first || !was_large && state.is_large();
         let room = |w: &Waiting| w.gathering.count() < entry_commands && w.gathering.len() + size <= entry_bytes;
         if !state.waiting.back().is_some_and(room) {
-            let since = Instant::now();
+            let (since, expected) = (Instant::now(), size.max(std::mem::take(&mut state.last_bytes)));
             state.waiting.push_back(Waiting {
-                gathering: Gathering::new(size),
+                gathering: Gathering::new(expected),
                 answers: Arc::default(),
                 since,
                 bytes: 0,
@@ -130,6 +133,7 @@ impl Queue {
         let taken = state.waiting.pop_front()?;
         state.commands -= taken.gathering.count();
         state.bytes -= taken.bytes;
+        state.last_bytes = taken.bytes;
         self.limits.queue_bytes.set(state.bytes as u64);
         Some(taken)
     }
