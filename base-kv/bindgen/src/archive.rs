@@ -27,7 +27,8 @@ const JOINED: [usize; 3] = [40, 20, 1];
 /// Memory in GB that the compiler needs for each of the largest joined files.
 const MEMORY: u64 = 3;
 
-const FLAGS: &[&str] = &["-std=c++20", "-include", "cstdint"];
+/// With `-fno-semantic-interposition`, the compiler may inline any function: no shared library replaces one.
+const FLAGS: &[&str] = &["-std=c++20", "-include", "cstdint", "-fno-semantic-interposition"];
 
 /// Instructions that every x86-64 processor since 2010 has. Without them, RocksDB computes the checksum of all written
 /// data in software. `hermod start` refuses older processors.
@@ -40,6 +41,9 @@ const FLAGS_AARCH64: &[&str] = &["-march=armv8-a+crc+crypto"];
 const MACROS: &[&str] = &[
     "LZ4",
     "NDEBUG",
+    // RocksDB's counters of each thread, which Hermod never reads
+    "NPERF_CONTEXT",
+    "NIOSTATS_CONTEXT",
     "HAVE_ALIGNED_NEW",
     "HAVE_UINT128_EXTENSION",
     "OS_LINUX",

@@ -22,6 +22,8 @@ pub(crate) struct RocksEngine {
     /// Dropped before `db`, which its thread uses.
     compactor: Compactor,
     db: Arc<DB>,
+    /// Default options for reading a key, which RocksDB would otherwise allocate for each one.
+    reading: ReadOptions,
     /// Mark that shows how far the write-ahead log (WAL) is on disk. `None` for the database with the data of the
     /// replicas, which has no WAL: unflushed data is replayed from the Raft log.
     mark: Option<Mark>,
@@ -133,6 +135,9 @@ const LOG_FILES: i32 = 16;
 /// Size of a block in the table files with Raft logs, in bytes. It is large because the logs are read in order.
 const LOG_BLOCK: usize = 128 << 10;
 
+/// Size of a block in the table files with data, in bytes. Larger blocks make merges and long reads cheaper, but
+/// RocksDB decompresses a whole block to read one key.
+const DATA_BLOCK: usize = 8 << 10;
 /// Number of new table files with data at which RocksDB merges them with older ones.
 const DATA_FILES: i32 = 8;
 /// Largest size of the level with which new table files are merged, in bytes. Each new file has keys of all queues, so
@@ -251,6 +256,7 @@ fn settings(options: &RocksOptions) -> Options {
             db.set_max_bytes_for_level_multiplier(LEVEL_FACTOR);
             db.set_target_file_size_base(FIRST_FILES);
             db.set_target_file_size_multiplier(2);
+            table.set_block_size(DATA_BLOCK);
             table.set_bloom_filter(10.0, false);
             // Most keys that a state machine looks up before it writes them are new.
             db.set_memtable_whole_key_filtering(true);
@@ -312,7 +318,7 @@ impl RocksEngine {
 
     fn new(db: DB, mark: Option<Mark>) -> Self {
         let db = Arc::new(db);
-        Self { compactor: Compactor::new(Arc::clone(&db)), db, mark, _data_dir: None }
+        Self { compactor: Compactor::new(Arc::clone(&db)), db, reading: ReadOptions::default(), mark, _data_dir: None }
     }
 
     /// Keeps the data directory locked as long as this engine exists.
@@ -444,7 +450,7 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        Ok(self.db.get(key).map_err(failed("read a key"))?.map(Bytes::from))
+        Ok(self.db.get_opt(key, &self.reading).map_err(failed("read a key"))?.map(Bytes::from))
     }
 
     fn scan(&self, keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError> {
