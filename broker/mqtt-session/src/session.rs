@@ -223,7 +223,7 @@ impl Session {
             if let Some((op, commit)) = inbox.commits.leave() {
                 out.push(Action::Commit { op, commit });
             }
-            inbox.puller.fetch(self.window.limit(), out);
+            inbox.puller.fetch(&self.window, out);
         }
     }
 

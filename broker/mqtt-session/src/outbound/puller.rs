@@ -1,5 +1,6 @@
 //! Reads the queued messages of a client's stored session while the client is connected.
 
+use super::window::Window;
 use crate::Action;
 use inbox_api::Entry;
 use std::collections::VecDeque;
@@ -74,6 +75,7 @@ impl InboxReader {
         }
         self.more = true;
         self.stirred = true;
+        self.ready.reserve_exact(entries.len());
         for entry in entries {
             if entry.seq >= self.from_seq {
                 self.from_seq = entry.seq + 1;
@@ -84,12 +86,18 @@ impl InboxReader {
 
     /// Requests more messages from the queue once all messages that were read have been sent. If the queue has no more,
     /// the next request follows only after [`Event::Queued`](crate::Event::Queued).
-    pub(crate) fn fetch(&mut self, window: u16, out: &mut Vec<Action>) {
-        if self.more && !self.fetching && self.ready.is_empty() {
+    pub(crate) fn fetch(&mut self, window: &Window, out: &mut Vec<Action>) {
+        if !self.ready.is_empty() {
+            return;
+        }
+        // An empty list keeps no memory.
+        self.ready = VecDeque::new();
+        if self.more && !self.fetching {
             self.more = false;
             self.fetching = true;
-            let max = usize::from(window).clamp(FETCH_MIN, FETCH_MAX);
-            out.push(Action::Fetch { from_seq: self.from_seq, max });
+            // Only a few messages are read while none can be sent, because thousands of clients may return at once.
+            let max = if window.admits(window.next()) { usize::from(window.limit()) } else { 0 };
+            out.push(Action::Fetch { from_seq: self.from_seq, max: max.clamp(FETCH_MIN, FETCH_MAX) });
         }
     }
 

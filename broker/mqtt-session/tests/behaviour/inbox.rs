@@ -275,6 +275,18 @@ fn a_repetition_is_answered_behind_what_came_before_it() {
 }
 
 #[test]
+fn only_a_few_messages_are_read_ahead_for_a_client_that_can_get_none() {
+    let mut rig = Rig::new(mqtt_session::Settings::default());
+    let mut connect = connect(Version::V5);
+    connect.properties.receive_maximum = std::num::NonZeroU16::new(50);
+    connect.properties.session_expiry_interval = Some(60);
+    let out = rig.connect_with(connect, Attached { sent_upto: 1000, ..fresh_inbox() });
+    assert!(matches!(out.last(), Some(Action::Fetch { from_seq: 1, max: 50 })), "{out:?}");
+    let out = rig.event(Event::Fetched((1..=50).map(|seq| entry(seq, QoS::AtLeastOnce)).collect()));
+    assert!(matches!(out.last(), Some(Action::Fetch { from_seq: 51, max: 16 })), "{out:?}");
+}
+
+#[test]
 fn reading_goes_on_until_there_is_nothing_and_only_while_there_is_use_for_it() {
     let mut rig = Rig::new(mqtt_session::Settings::default());
     let mut connect = connect(Version::V5);
