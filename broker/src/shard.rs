@@ -92,6 +92,7 @@ use tokio::task::LocalSet;
 /// Starts the thread of a shard. The thread ends after [`ShardCommand::Shutdown`], once its last connection is gone.
 pub(crate) fn spawn(index: u16, node: Arc<Node>) -> std::io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+    node.shards[usize::from(index)].runs_on(runtime.handle());
     std::thread::Builder::new().name(format!("shard-{index}")).spawn(move || {
         let local = LocalSet::new();
         local.block_on(&runtime, Shard::new(index, node).run());

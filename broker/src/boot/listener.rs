@@ -8,14 +8,17 @@ use crate::records::refusals::EarlyRefusal;
 use mqtt_transport::Setup;
 use parking_lot::Mutex;
 use rustix::io::{Errno, retry_on_intr};
-use rustix::net::{Shutdown, SocketFlags, acceptfrom_with};
+use rustix::net::{SocketFlags, acceptfrom_with};
+use std::io;
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 use telemetry::Metrics;
+use tokio::io::Interest;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -63,38 +66,25 @@ pub(crate) struct Acceptor {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-/// Starts a thread that accepts client connections until `stop`, and passes them to the shards (threads) in turn.
-///
-/// A task of tokio would need more processor time: its event loop would begin to watch each new socket, which then
-/// moves to the event loop of its shard.
+/// Starts a task that accepts client connections until `stop`, and passes them to the shards (threads) in turn. The
+/// task runs on the first shard, which saves a wake-up for each connection of that shard.
 ///
 /// # Errors
-/// When the thread can't be started.
+/// When the event loop of the shard can't watch the socket.
 pub(crate) fn start(listener: TcpListener, acceptor: Acceptor, stop: CancellationToken) -> io::Result<()> {
-    let listener = listener.into_std()?;
-    listener.set_nonblocking(false)?;
-    let (socket, stopped) = (listener.try_clone()?, stop.clone());
-    let runtime = Handle::current();
-    thread::Builder::new().name("accept".to_owned()).spawn(move || {
-        // The log messages about refused clients need the runtime.
-        let _context = runtime.enter();
-        accept(&listener, &acceptor, &stop);
-    })?;
-    tokio::spawn(async move {
-        stopped.cancelled().await;
-        // This ends the wait of the thread for the next connection.
-        let _ = rustix::net::shutdown(&socket, Shutdown::Both);
-    });
+    let runtime = acceptor.shards.first().and_then(ShardHandle::runtime).unwrap_or_else(Handle::current);
+    let _context = runtime.enter();
+    // tokio's listener would let this event loop watch each new socket, although it may belong to another shard. As a
+    // stream, the socket only tells when a connection waits.
+    let listener = tokio::net::TcpStream::from_std(OwnedFd::from(listener.into_std()?).into())?;
+    runtime.spawn(stop.run_until_cancelled_owned(accept(listener, acceptor)));
     Ok(())
 }
 
-fn accept(listener: &std::net::TcpListener, acceptor: &Acceptor, stop: &CancellationToken) {
+async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
     let (mut next, mut warned) = (0, None);
     loop {
-        let accepted = accept_nonblocking(listener);
-        if stop.is_cancelled() {
-            return;
-        }
+        let accepted = listener.async_io(Interest::READABLE, || accept_nonblocking(listener.as_fd())).await;
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -103,7 +93,7 @@ fn accept(listener: &std::net::TcpListener, acceptor: &Acceptor, stop: &Cancella
                     let (listener, advice) = (&acceptor.setup.listener, advice(&error));
                     warn!(%error, "new clients can't connect to the listener {listener} at the moment: {advice}");
                 }
-                thread::sleep(TRY_AGAIN);
+                sleep(TRY_AGAIN).await;
                 continue;
             }
         };
@@ -121,13 +111,13 @@ fn accept(listener: &std::net::TcpListener, acceptor: &Acceptor, stop: &Cancella
         acceptor.shards[next].send(ShardCommand::Arrival(Arrival { stream, peer, setup, permit }));
         let wait = acceptor.rate.take(Instant::now());
         if !wait.is_zero() {
-            thread::sleep(wait);
+            sleep(wait).await;
         }
     }
 }
 
-/// Waits for the next connection. Its socket is nonblocking, without a further system call.
-fn accept_nonblocking(listener: &std::net::TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+/// Accepts the next connection. Its socket is nonblocking, without a further system call.
+fn accept_nonblocking(listener: BorrowedFd<'_>) -> io::Result<(TcpStream, SocketAddr)> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let (socket, peer) = retry_on_intr(|| acceptfrom_with(listener, flags))?;
     Ok((socket.into(), peer.ok_or(Errno::NOTCONN)?.try_into()?))

@@ -147,7 +147,7 @@ impl Running {
             let acceptor = Acceptor { setup, connections, shards, limit, rate: Arc::clone(&rate), metrics };
             let name = Arc::clone(&acceptor.setup.listener);
             if let Err(error) = listener::start(socket, acceptor, self.stop_accepting.clone()) {
-                error!(%error, "the listener {name} accepts no clients, because its thread can't be started");
+                error!(%error, "the listener {name} accepts no clients, because the event loop can't watch its socket");
             }
         }
         urls

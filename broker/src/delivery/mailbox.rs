@@ -7,8 +7,9 @@ use inbox_api::{SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 /// Queue of commands for a shard. Each push holds the lock only briefly, and the shard takes all commands at once.
@@ -118,11 +119,22 @@ impl Mailbox {
 #[derive(Clone, Debug)]
 pub(crate) struct ShardHandle {
     mailbox: Arc<Mailbox>,
+    runtime: Arc<OnceLock<Handle>>,
 }
 
 impl ShardHandle {
     pub(crate) fn new() -> Self {
-        Self { mailbox: Arc::default() }
+        Self { mailbox: Arc::default(), runtime: Arc::default() }
+    }
+
+    /// Records the runtime of the shard's thread.
+    pub(crate) fn runs_on(&self, runtime: &Handle) {
+        self.runtime.get_or_init(|| runtime.clone());
+    }
+
+    /// Returns the runtime of the shard's thread, once that thread is started.
+    pub(crate) fn runtime(&self) -> Option<Handle> {
+        self.runtime.get().cloned()
     }
 
     /// Returns the queue from which the shard takes its commands.

@@ -22,6 +22,10 @@ const READS_IN_A_ROW: usize = 4;
 const LINGER: Duration = Duration::from_secs(2);
 
 impl Conn {
+    fn has_sent_disconnect(&self) -> bool {
+        self.report.end_cause == Some(counters::BY_CLIENT)
+    }
+
     /// Returns whether the connection has nothing to do until its client sends more, as after most reads. The task of
     /// `cx` is woken then.
     fn has_read_all(&self, cx: &mut Context<'_>) -> bool {
@@ -94,6 +98,10 @@ impl Shard {
         match conn.phase {
             Phase::Open => {}
             Phase::Closing if !conn.output.outbox.is_empty() => return Poll::Pending,
+            // A client sends nothing after DISCONNECT [MQTT-3.14.4-1], but TLS and WebSocket still close themselves.
+            Phase::Closing if conn.has_sent_disconnect() && matches!(conn.transport, Transport::Tcp(_)) => {
+                return Poll::Ready(ControlFlow::Break(()));
+            }
             Phase::Closing => {
                 // An error does not matter: the client may have closed the transport first.
                 let _ = ready!(Pin::new(&mut conn.transport).poll_shutdown(cx));
