@@ -22,7 +22,7 @@ pub fn map_large_blocks() {
         return;
     }
     let mut tunables = OsString::from(
-        "glibc.malloc.tcache_count=256:glibc.malloc.top_pad=2097152:glibc.malloc.trim_threshold=4194304",
+        "glibc.malloc.tcache_count=256:glibc.malloc.top_pad=2097152:glibc.malloc.trim_threshold=16777216",
     );
     if let Some(own) = var_os(TUNABLES) {
         // Later values win.
