@@ -11,14 +11,24 @@ use std::time::{Duration, Instant};
 pub(super) fn one_by_one(target: &Target, clients: usize) -> io::Result<Figures> {
     let before = Usage::of(target.pid)?;
     let mut swarm = Swarm::new(true)?;
+    let files = open_files(target)?;
     let span = Span::start(target)?;
     let (clients, _) = connect(&mut swarm, target, "load-client", clients, true)?;
     let count = clients.len() as u64;
     clients.for_each(|client| wire::disconnect(swarm.out(client)));
     until_closed(&mut swarm, count)?;
+    // A broker may end a connection first, and close its socket later. Meanwhile it may open a few other files.
+    let start = Instant::now();
+    while open_files(target)? > files + 10 && start.elapsed() < PATIENCE {
+        std::thread::sleep(Duration::from_millis(5));
+    }
     let mut figures = Figures { unit: "connected", rss_before: before.rss, ..Figures::default() };
     span.end(&mut figures, count)?;
     Ok(figures)
+}
+
+fn open_files(target: &Target) -> io::Result<usize> {
+    Ok(std::fs::read_dir(format!("/proc/{}/fd", target.pid))?.count())
 }
 
 /// Waits until the broker has closed the connections of clients that have sent DISCONNECT.

@@ -110,7 +110,7 @@ pub(super) fn publish(
 
 /// Connects the clients of all sessions, and reads the `each` messages that wait for each of them.
 pub(super) fn drain(swarm: &mut Swarm, target: &Target, sessions: usize, each: u64) -> io::Result<Figures> {
-    let span = Span::start(target)?;
+    let (before, span) = (Usage::of(target.pid)?, Span::start(target)?);
     let first = swarm.len();
     for session in 0..sessions {
         let client_id = format!("load-session-{session}");
@@ -133,6 +133,10 @@ pub(super) fn drain(swarm: &mut Swarm, target: &Target, sessions: usize, each: u
     let mut figures = Figures { unit: "drained", ..Figures::default() };
     span.end(&mut figures, delivered)?;
     figures.more.push(("longest time without a message, ms", silence.as_secs_f64() * 1e3));
+    figures.more.push((
+        "highest memory above that before the return, MB",
+        figures.rss_peak.saturating_sub(before.rss) as f64 / 1e6,
+    ));
     figures.found = tracker.finish(&[each], |_, _| true);
     Ok(figures)
 }
