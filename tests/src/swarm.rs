@@ -106,7 +106,16 @@ impl Swarm {
     /// The operating system has no free socket, or no route to the address.
     pub fn dial(&mut self, client: usize, to: SocketAddr, connect: &wire::Connect<'_>) -> io::Result<()> {
         self.close(client);
-        let mut stream = mio::net::TcpStream::connect(to)?;
+        self.dial_over(client, mio::net::TcpStream::connect(to)?, connect)
+    }
+
+    /// Gives a client a connection that is being opened, and sends CONNECT over it.
+    pub(crate) fn dial_over(
+        &mut self,
+        client: usize,
+        mut stream: mio::net::TcpStream,
+        connect: &wire::Connect<'_>,
+    ) -> io::Result<()> {
         let _ = stream.set_nodelay(true);
         self.poll.registry().register(&mut stream, Token(client), Interest::READABLE | Interest::WRITABLE)?;
         let state = &mut self.clients[client];

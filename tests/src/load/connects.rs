@@ -4,7 +4,11 @@ use super::figures::Span;
 use super::{Figures, PATIENCE, Target, connect};
 use crate::wire::{self, Connect, Incoming};
 use crate::{Event, Swarm, Usage, raise_file_limit};
+use mio::net::TcpStream;
+use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 /// Connects clients without a persistent session, up to 100 at a time, and then disconnects all of them.
@@ -43,6 +47,23 @@ fn until_closed(swarm: &mut Swarm, mut open: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Begins to open the connection of one of very many clients. All but the first 10,000 come from a second loopback
+/// address: once half of the ports of an address are in use, the kernel needs milliseconds to find a free one.
+fn open(client: usize, to: SocketAddr) -> io::Result<TcpStream> {
+    if client < 10_000 || to.ip() != Ipv4Addr::LOCALHOST {
+        return TcpStream::connect(to);
+    }
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
+    // Otherwise the port would stay in use for a minute after the scenario.
+    sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
+    net::bind(&socket, &SocketAddr::from(([127, 0, 0, 2], 0)))?;
+    match net::connect(&socket, &to) {
+        Ok(()) | Err(Errno::INPROGRESS) => Ok(TcpStream::from_std(socket.into())),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Connects clients without a persistent session at the same moment, as after an outage. There may be fewer of them, if
 /// the limit of open files is low.
 pub(super) fn at_once(target: &Target, clients: usize) -> io::Result<Figures> {
@@ -59,7 +80,8 @@ pub(super) fn at_once(target: &Target, clients: usize) -> io::Result<Figures> {
     while connected < clients {
         // The kernel resets some connections while too many wait. These clients try again at once.
         for client in closed.drain(..) {
-            swarm.dial(client, target.address, &Connect::clean(target.level, &format!("load-client-{client}")))?;
+            let stream = open(client, target.address)?;
+            swarm.dial_over(client, stream, &Connect::clean(target.level, &format!("load-client-{client}")))?;
         }
         swarm.turn(Duration::from_millis(50), |client, event, _| match event {
             Event::Packet(Incoming::ConnAck { code: 0, .. }) => (connected, last) = (connected + 1, Instant::now()),
