@@ -3,7 +3,7 @@
 use super::figures::Span;
 use super::{Figures, PATIENCE, Target, connect};
 use crate::wire::{self, Connect, Incoming};
-use crate::{Event, Swarm, Usage, raise_file_limit};
+use crate::{Event, Swarm, Usage, raise_file_limit, wait_until};
 use mio::net::TcpStream;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
@@ -22,10 +22,7 @@ pub(super) fn one_by_one(target: &Target, clients: usize) -> io::Result<Figures>
     clients.for_each(|client| wire::disconnect(swarm.out(client)));
     until_closed(&mut swarm, count)?;
     // A broker may end a connection first, and close its socket later. Meanwhile it may open a few other files.
-    let start = Instant::now();
-    while open_files(target)? > files + 10 && start.elapsed() < PATIENCE {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_until("the broker has closed its sockets", PATIENCE, || Ok(open_files(target)? <= files + 10))?;
     let mut figures = Figures { unit: "connected", rss_before: before.rss, ..Figures::default() };
     span.end(&mut figures, count)?;
     Ok(figures)
