@@ -44,6 +44,8 @@ pub const SCENARIOS: &[Scenario] = &[
     flow("fan-out-0", "fan-out 1 → 1000 QoS 0, window 10", Some((0.76, 0.41)), Route::FanOut, 1, 1000, 0, 10),
     flow("fan-out-1", "fan-out 1 → 1000 QoS 1, window 10", Some((0.79, 0.79)), Route::FanOut, 1, 1000, 1, 10),
     flow("shared-1", "shared group QoS 1, 20 × 20 → 10", Some((0.45, 0.25)), Route::Shared, 20, 10, 1, 20),
+    // The smallest payload with room for the publisher, the number and the time of a message
+    sized("20b-0", "20 bytes, fan-in QoS 0, 10 × 100 → 2", 20, 0),
     sized("1k-0", "1 KiB, fan-in QoS 0, 10 × 100 → 2", 1 << 10, 0),
     sized("1k-1", "1 KiB, fan-in QoS 1, 10 × 100 → 2", 1 << 10, 1),
     sized("4k-0", "4 KiB, fan-in QoS 0, 10 × 100 → 2", 4 << 10, 0),
