@@ -1,6 +1,8 @@
 //! Data of released versions, and the names that users of these versions rely on. For each release, `tests/released`
-//! holds the data directory of a stopped node and of a killed node, and a list of its commands, flags, configuration
-//! keys, metrics and HTTP routes.
+//! holds the data directory of a stopped node and of a killed node, those of a [`cluster`], and a list of its
+//! commands, flags, configuration keys, metrics and HTTP routes.
+
+pub mod cluster;
 
 mod routes;
 mod stored;
@@ -17,21 +19,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// Argument of a node whose sessions never expire, so that the data stays valid in later years.
+const NO_EXPIRY: &str = "-DMaxSessionExpirySeconds=4294967295";
+
 /// Returns the folder with the data directories of all releases, and with the lists of their commands and other names.
 #[must_use]
 pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
 }
 
-/// Starts a node on the data directory of a release. Its sessions never expire, so that the data stays valid in later
-/// years.
+/// Starts a node on the data directory of a release.
 ///
 /// # Errors
 /// The node does not start.
 pub fn start(data_dir: &Path, program: Option<&Path>) -> io::Result<Node> {
     Node::start(NodeSetup {
         data_dir: Some(data_dir.to_owned()),
-        arguments: vec![format!("-DMaxSessionExpirySeconds={}", u32::MAX)],
+        arguments: vec![NO_EXPIRY.to_owned()],
         program: program.map(Path::to_owned),
         ..NodeSetup::default()
     })
@@ -46,6 +50,14 @@ pub fn unpack(archive: &Path) -> io::Result<TempDir> {
     let (archive, to) = (archive.display().to_string(), folder.path().display().to_string());
     Tool::run("tar", &["xzf", &archive, "-C", &to])?;
     Ok(folder)
+}
+
+/// Packs some files and folders in `from` into an archive.
+fn pack(archive: &Path, from: &Path, names: &[&str]) -> io::Result<()> {
+    let (archive, from) = (archive.display().to_string(), from.display().to_string());
+    // RocksDB's own log contains the name of the machine, and no program reads it.
+    let options = ["czf", &archive, "--exclude=LOG*", "--owner=0", "--group=0", "-C", &from];
+    Tool::run("tar", &[&options, names].concat()).map(drop)
 }
 
 /// Lets a node store one item of each kind.
@@ -77,12 +89,28 @@ pub fn add(name: &str, program: &Path, folder: &Path) -> io::Result<()> {
             node.daemon().terminate(Duration::from_secs(60))?;
         }
         let archive = folder.join(format!("{name}-{}.tar.gz", if killed { "killed" } else { "stopped" }));
-        let (archive, from) = (archive.display().to_string(), scratch.path().display().to_string());
-        // RocksDB's own log contains the name of the machine, and no program reads it.
-        Tool::run("tar", &["czf", &archive, "--exclude=LOG*", "--owner=0", "--group=0", "-C", &from, "data"])?;
+        pack(&archive, scratch.path(), &["data"])?;
     }
     let mut list: BTreeSet<String> = surface(program)?;
     list.extend(KINDS.iter().map(|kind| format!("stored {}", kind.name)));
     let lines: String = list.into_iter().map(|line| line + "\n").collect();
     std::fs::write(folder.join(format!("{name}.surface")), lines)
+}
+
+/// Adds the data and the backups of a cluster that runs `program` to `folder`, as the file `NAME-cluster.tar.gz`.
+///
+/// # Errors
+/// As [`add`].
+pub fn add_cluster(name: &str, program: &Path, folder: &Path) -> io::Result<()> {
+    cluster::add(program, &folder.join(format!("{name}-cluster.tar.gz")))
+}
+
+/// Returns the files `NAME-cluster.tar.gz` of all releases. The first two releases have none.
+///
+/// # Errors
+/// The folder can't be read, or has no such file.
+pub fn clusters() -> io::Result<Vec<PathBuf>> {
+    let files = std::fs::read_dir(folder())?.filter_map(|file| Some(file.ok()?.path()));
+    let archives: Vec<_> = files.filter(|path| path.to_string_lossy().ends_with("-cluster.tar.gz")).collect();
+    if archives.is_empty() { Err(io::Error::other("no release has the data of a cluster")) } else { Ok(archives) }
 }

@@ -99,7 +99,7 @@ struct Facts {
 fn check(nodes: &[SocketAddr], facts: &Facts) -> io::Result<()> {
     let at = |number: usize| nodes[number % nodes.len()];
     for kind in KINDS {
-        (kind.check)(at(0)).map_err(|error| io::Error::other(format!("{}: {error}", kind.name)))?;
+        kind.check_at(at(0))?;
     }
     let mut guest = guest(at(1))?;
     // Marks the end of each queue.

@@ -1,25 +1,20 @@
 //! Tests of clusters whose sessions are in eight ranges. With a debug build, such a cluster needs two processors. So
-//! these tests are a program of their own, and run one after the other.
+//! `.config/nextest.toml` runs few other tests beside them.
 
 use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, wait_until};
+use hermod_tests::{Client, released, wait_until};
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Lock that the running test holds. It works even if a failed test has poisoned it.
-static TURN: Mutex<()> = Mutex::new(());
-
 /// Each of four nodes has the sessions in some of eight ranges, and serves the clients of all.
 #[test]
 fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<()> {
-    let _turn = TURN.lock();
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
-    let setup = ClusterSetup::with_eight_ranges(4)?;
+    let setup = ClusterSetup::of(4)?.in_eight_ranges();
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let (_, status) = cluster.run(0, &["status"])?;
     assert!(status.contains("inbox: 8 of 8 ranges serve\n"), "{status}");
@@ -42,9 +37,8 @@ fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<(
 /// Three of five nodes are lost: all those with a replica of one range of the sessions.
 #[test]
 fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Result<()> {
-    let _turn = TURN.lock();
     let (net, scratch) = (Net::loopback(5), TempDir::new()?);
-    let setup = ClusterSetup::with_eight_ranges(5)?;
+    let setup = ClusterSetup::of(5)?.in_eight_ranges();
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
     let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
@@ -70,4 +64,11 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     wait_until("a returned node has the old range in an archive", LIMIT, || {
         Ok(cluster.run(lost[0], &["archive", "list"])?.1.contains(" 8@"))
     })
+}
+
+#[test]
+fn four_nodes_find_everything_that_a_released_cluster_stored() -> io::Result<()> {
+    released::clusters()?
+        .iter()
+        .try_for_each(|archive| released::cluster::check_data(released::unpack(archive)?.path()))
 }

@@ -1,7 +1,7 @@
 //! Checks that the current `hermod` opens the data of all released versions, and still has all their commands, flags,
 //! configuration keys, metrics and HTTP routes.
 
-use hermod_tests::released::{self, KINDS};
+use hermod_tests::released::{self, KINDS, cluster};
 use hermod_tests::{Node, hermod};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,8 +30,7 @@ fn check_items(node: &Node, list: &BTreeSet<String>, file: &Path) -> io::Result<
         assert!(KINDS.iter().any(|kind| kind.name == *name), "KINDS has no check for stored {name}");
     }
     for kind in KINDS.iter().filter(|kind| stored.contains(&kind.name)) {
-        (kind.check)(node.mqtt())
-            .map_err(|error| io::Error::other(format!("{}, {}: {error}", file.display(), kind.name)))?;
+        kind.check_at(node.mqtt()).map_err(|error| io::Error::other(format!("{}, {error}", file.display())))?;
     }
     Ok(())
 }
@@ -82,6 +81,11 @@ fn a_node_restores_the_backups_of_released_versions() -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_node_restores_the_incremental_backups_of_released_clusters() -> io::Result<()> {
+    released::clusters()?.iter().try_for_each(|archive| cluster::check_backup(released::unpack(archive)?.path()))
 }
 
 #[test]

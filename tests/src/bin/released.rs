@@ -1,5 +1,5 @@
-//! Adds a release to `tests/released`: the data of a stopped node and of a killed node, and the list of commands,
-//! configuration keys and other names that users rely on.
+//! Adds a release to `tests/released`: the data of a stopped node, of a killed node and of a cluster, and the list of
+//! commands, configuration keys and other names that users rely on.
 
 use clap::Parser;
 use hermod_tests::{hermod, released};
@@ -23,6 +23,7 @@ fn main() -> io::Result<()> {
     let Arguments { name, program, folder } = Arguments::parse();
     let program = program.map_or_else(hermod, std::path::absolute)?;
     released::add(&name, &program, &folder)?;
+    released::add_cluster(&name, &program, &folder)?;
     println!("the files of release {name} are in {}", folder.display());
     Ok(())
 }

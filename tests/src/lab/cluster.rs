@@ -46,19 +46,15 @@ impl ClusterSetup {
         Ok(Self::plain(crate::hermod()?, nodes))
     }
 
-    /// Returns the settings for a number of nodes whose sessions are in eight ranges with three voters each. The nodes
-    /// wait three times as long for each other: on a busy machine, a debug build can't answer the heartbeats of ten
-    /// Raft groups in time, so that these would elect new leaders all the time.
-    ///
-    /// # Errors
-    /// The program was not found.
-    pub fn with_eight_ranges(nodes: usize) -> io::Result<Self> {
+    /// Puts the sessions into eight ranges with three voters each. The nodes then wait three times as long for each
+    /// other: on a busy machine, a debug build can't answer the heartbeats of ten Raft groups in time, so that these
+    /// would elect new leaders all the time.
+    #[must_use]
+    pub fn in_eight_ranges(self) -> Self {
         let arguments = vec!["-DclusterConfig.timingFactor=3".to_owned()];
-        Ok(Self { voters: 3, spreads_sessions: true, arguments, ..Self::of(nodes)? })
+        Self { voters: 3, spreads_sessions: true, arguments, ..self }
     }
-}
 
-impl ClusterSetup {
     /// Returns the settings for a number of nodes that run `program`. Each node votes in every Raft group.
     #[must_use]
     pub fn plain(program: PathBuf, nodes: usize) -> Self {

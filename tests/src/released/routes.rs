@@ -93,7 +93,9 @@ fn fields(value: &Value, path: &str, found: &mut dyn FnMut(&str)) {
     for item in value.as_array().into_iter().flatten() {
         fields(item, &format!("{path}[]"), found);
     }
-    for (name, value) in value.as_object().into_iter().flatten() {
+    // Some objects have the ids of nodes or replicas as their keys, which differ in each run.
+    let is_id = |name: &str| name.bytes().take_while(u8::is_ascii_hexdigit).count() == 16;
+    for (name, value) in value.as_object().into_iter().flatten().filter(|(name, _)| !is_id(name)) {
         let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
         found(&path);
         fields(value, &path, found);

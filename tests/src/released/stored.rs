@@ -11,9 +11,19 @@ pub struct Kind {
     /// Name of the kind in the file `*.surface` of a release, after the word `stored`.
     pub name: &'static str,
     /// Function that lets a node store items of this kind.
-    pub fill: fn(SocketAddr) -> io::Result<()>,
+    pub(super) fill: fn(SocketAddr) -> io::Result<()>,
     /// Function that checks that the node still has the items. The check may use them up.
-    pub check: fn(SocketAddr) -> io::Result<()>,
+    check: fn(SocketAddr) -> io::Result<()>,
+}
+
+impl Kind {
+    /// Checks that the node at `to` still has the items of this kind.
+    ///
+    /// # Errors
+    /// An item is missing. The error names the kind.
+    pub fn check_at(&self, to: SocketAddr) -> io::Result<()> {
+        (self.check)(to).map_err(|error| io::Error::other(format!("{}: {error}", self.name)))
+    }
 }
 
 /// All kinds of items, in the order in which they are checked.
@@ -31,12 +41,12 @@ const QUEUED: usize = 300;
 /// Persistent sessions, with the filter and QoS of their subscriptions.
 const SESSIONS: [(&str, &str, u8); 2] = [("sleeper", "keep/queue/+", 2), ("reader", "keep/queue/#", 1)];
 
-fn session(to: SocketAddr, client_id: &str) -> io::Result<Client> {
+pub(super) fn session(to: SocketAddr, client_id: &str) -> io::Result<Client> {
     Client::connect(to, &Connect::persistent(Level::V5, client_id))
 }
 
 /// Connects a client whose session the node must still have.
-fn kept_session(to: SocketAddr, client_id: &str) -> io::Result<Client> {
+pub(super) fn kept_session(to: SocketAddr, client_id: &str) -> io::Result<Client> {
     let client = session(to, client_id)?;
     if client.session_present() {
         Ok(client)
@@ -45,11 +55,11 @@ fn kept_session(to: SocketAddr, client_id: &str) -> io::Result<Client> {
     }
 }
 
-fn guest(to: SocketAddr) -> io::Result<Client> {
+pub(super) fn guest(to: SocketAddr) -> io::Result<Client> {
     Client::connect(to, &Connect::clean(Level::V5, "guest"))
 }
 
-fn equal<T: PartialEq + std::fmt::Debug>(what: &str, found: &T, expected: &T) -> io::Result<()> {
+pub(super) fn equal<T: PartialEq + std::fmt::Debug>(what: &str, found: &T, expected: &T) -> io::Result<()> {
     if found == expected {
         return Ok(());
     }
