@@ -15,9 +15,6 @@ use crate::{Error, runtime};
 
 /// Optimisation level of RocksDB's own Makefile. One level more takes a tenth longer to compile.
 const OPTIMISATION: u32 = 2;
-/// Optimisation level for programs that have at most this level themselves, because somebody waits for their first
-/// build. It compiles in three quarters of the time.
-const QUICK: u32 = 1;
 
 /// Numbers of source files that are joined into one, in the order in which they are tried. If the compiler refuses the
 /// joined files or runs out of memory, the next number is used. Joining more files saves processor time, but leaves
@@ -100,22 +97,18 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     if variable("CARGO_CFG_TARGET_OS") != "linux" || variable("CARGO_CFG_TARGET_POINTER_WIDTH") != "64" {
         return Ok(None);
     }
-    let mut flags = FLAGS.to_vec();
+    let mut build = cc::Build::new();
+    build.cpp(true).opt_level(OPTIMISATION).debug(false).warnings(false).flags(FLAGS).flag("-w");
     match &*variable("CARGO_CFG_TARGET_ARCH") {
-        "x86_64" => flags.extend(FLAGS_X86_64),
-        "aarch64" => flags.extend(FLAGS_AARCH64),
-        _ => {}
-    }
-    let name = |level: u32| {
-        let mut hasher = DefaultHasher::new();
-        (&flags, MACROS, level, JOINED, UNUSED).hash(&mut hasher);
-        // The build script runs as librocksdb-sys, so this is the version of RocksDB and its bindings.
-        format!("rocksdb-{}-{}-{:08x}", variable("CARGO_PKG_VERSION"), variable("TARGET"), hasher.finish() as u32)
+        "x86_64" => build.flags(FLAGS_X86_64),
+        "aarch64" => build.flags(FLAGS_AARCH64),
+        _ => &mut build,
     };
-    let is_optimised = cache().is_some_and(|cache| cache.join(name(OPTIMISATION)).join(ARCHIVE).exists());
-    let is_quick = matches!(&*variable("OPT_LEVEL"), "0" | "1") && !is_optimised;
-    let level = if is_quick { QUICK } else { OPTIMISATION };
-    let name = name(level);
+    for name in MACROS {
+        build.define(name, "1");
+    }
+    // The build script runs as librocksdb-sys, so this is the version of RocksDB and its bindings.
+    let name = format!("rocksdb-{}-{}-{:08x}", variable("CARGO_PKG_VERSION"), variable("TARGET"), key(&build)?);
 
     let out = PathBuf::from(variable("OUT_DIR"));
     let folder = match cache() {
@@ -130,7 +123,7 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     if !folder.join(ARCHIVE).exists() {
         let scratch = out.join("joined");
         create(&scratch)?;
-        compile(&flags, level, &scratch)?;
+        compile(build, &scratch)?;
         let unfinished = folder.join(format!("{ARCHIVE}.{}", process::id()));
         fs::copy(scratch.join(ARCHIVE), &unfinished)
             .and_then(|_| fs::rename(&unfinished, folder.join(ARCHIVE)))
@@ -139,6 +132,18 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     }
     runtime::add(&folder, &cc::Build::new());
     Ok(Some(folder))
+}
+
+/// Returns a hash of everything that decides what the library contains: the compiler with its version, its flags, which
+/// include those of `CXXFLAGS`, and the choice of sources. Also tells cargo which variables choose the compiler and its
+/// flags.
+pub(crate) fn key(build: &cc::Build) -> Result<u32, Error> {
+    let compiler = build.try_get_compiler().map_err(|error| Error::Compile(error.to_string()))?;
+    let version = process::Command::new(compiler.path()).arg("--version").output();
+    let version = version.map_err(|error| Error::Compiler(compiler.path().to_owned(), error))?;
+    let mut hasher = DefaultHasher::new();
+    (compiler.path(), version.stdout, compiler.args(), JOINED, UNUSED).hash(&mut hasher);
+    Ok(hasher.finish() as u32)
 }
 
 /// Returns the folder for libraries that are compiled once per machine and shared by all clones of the Git repository.
@@ -153,22 +158,15 @@ fn create(folder: &Path) -> Result<(), Error> {
     fs::create_dir_all(folder).map_err(|error| Error::Write(folder.to_owned(), error))
 }
 
-/// Compiles the sources in the current folder, which is that of `librocksdb-sys`, into a static library in `scratch`,
-/// with an optimisation level.
-fn compile(flags: &[&str], level: u32, scratch: &Path) -> Result<(), Error> {
+/// Compiles the sources in the current folder, which is that of `librocksdb-sys`, into a static library in `scratch`.
+fn compile(mut build: cc::Build, scratch: &Path) -> Result<(), Error> {
     let list = PathBuf::from("rocksdb_lib_sources.txt");
     let sources = fs::read_to_string(&list).map_err(|error| Error::Read(list, error))?;
     let is_used = |file: &&str| !UNUSED.iter().any(|unused| file.starts_with(unused));
     let sources: Vec<&str> = sources.split_whitespace().filter(is_used).collect();
 
-    let mut build = cc::Build::new();
-    build.cpp(true).opt_level(level).debug(false).warnings(false).flags(flags).flag("-w");
     build.includes([".", "rocksdb", "rocksdb/include"]).includes(env::var_os("DEP_LZ4_INCLUDE"));
-    for name in MACROS {
-        build.define(name, "1");
-    }
     build.cargo_metadata(false).out_dir(scratch).file("build_version.cc");
-    find_compiler(&build)?;
 
     let processors = env::var("NUM_JOBS").ok().and_then(|number| number.parse().ok()).unwrap_or(1);
     let mut result = Ok(());
@@ -210,12 +208,4 @@ fn free_memory() -> Option<u64> {
 /// Returns the total size of some sources, as an estimate of their compile time.
 fn size(files: &[&str]) -> u64 {
     files.iter().filter_map(|file| fs::metadata(Path::new("rocksdb").join(file)).ok()).map(|file| file.len()).sum()
-}
-
-fn find_compiler(build: &cc::Build) -> Result<(), Error> {
-    let compiler = build.try_get_compiler().map_err(|error| Error::Compile(error.to_string()))?;
-    match process::Command::new(compiler.path()).arg("--version").output() {
-        Ok(_) => Ok(()),
-        Err(error) => Err(Error::Compiler(compiler.path().to_owned(), error)),
-    }
 }
