@@ -137,9 +137,9 @@ impl Cluster {
         links.serve(Service::FACTS, Arc::new(handler));
         let (commands, receiver) = mpsc::channel(64);
         let task = exchange::Task::new(Arc::clone(&exchange), Arc::clone(&links), shared.members.subscribe(), rng);
-        tokio::spawn(task.run());
+        base_task::critical("exchange of facts").long_lived().spawn(task.run());
         let driver = Driver::new(swim, socket, local, links, introductions, Arc::clone(&shared), Arc::clone(&exchange));
-        tokio::spawn(driver.run(receiver, options.seeds, advertised));
+        base_task::critical("gossip").long_lived().spawn(driver.run(receiver, options.seeds, advertised));
         Ok(Self(Arc::new(Inner { me: options.me, started, advertised, commands, shared, exchange })))
     }
 

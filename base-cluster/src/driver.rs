@@ -98,7 +98,13 @@ impl<S: Datagrams, L: Links + ?Sized> Driver<S, L> {
 
     pub(crate) async fn run(mut self, mut commands: mpsc::Receiver<Command>, seeds: Vec<String>, me: SocketAddr) {
         let (resolved, mut resolutions) = mpsc::channel(1);
-        tokio::spawn(look_up::repeatedly(seeds, me, self.local, resolved, self.shared.joined.subscribe()));
+        base_task::critical("seed look-up").long_lived().spawn(look_up::repeatedly(
+            seeds,
+            me,
+            self.local,
+            resolved,
+            self.shared.joined.subscribe(),
+        ));
         if let Err(error) = self.exchange.write(ADDRESS, Some(me.to_string().into())) {
             tracing::warn!(%error, "can't share the address of this node with the other nodes: {error}");
         }

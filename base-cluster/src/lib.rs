@@ -6,6 +6,8 @@
 //! [`MemberEvent`]). It also spreads the shared values ([`Facts`]) to all nodes, by calls over [`Links`]. A [`Problem`]
 //! describes to the operator why a node can't take part.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 mod cluster;
 mod driver;
 mod exchange;

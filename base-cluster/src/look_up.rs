@@ -26,7 +26,9 @@ impl Name {
     where
         F: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     {
-        self.running.get_or_insert_with(|| (Instant::now(), tokio::spawn(look_up(self.name.clone()))));
+        self.running.get_or_insert_with(|| {
+            (Instant::now(), base_task::critical("name look-up").spawn(look_up(self.name.clone())))
+        });
     }
 
     /// Returns the result of the look-up, or the reason why there is none at the time `until`.

@@ -5,6 +5,7 @@
 //! Run it with `cargo bench -p base-kv --bench propose [-- DIRECTORY [SECONDS]]`. DIRECTORY selects the disk, by
 //! default that of the build directory `target`. Each measurement takes SECONDS, by default 2.
 
+#![allow(clippy::disallowed_methods, reason = "a benchmark sees the panics of its own tasks")]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic reports the failure")]
 
 mod cluster;

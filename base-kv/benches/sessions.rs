@@ -4,6 +4,7 @@
 //!
 //! Run it with `cargo bench -p base-kv --bench sessions [-- SECONDS]`. Each measurement takes SECONDS, by default 2.
 
+#![allow(clippy::disallowed_methods, reason = "a benchmark sees the panics of its own tasks")]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic reports the failure")]
 
 mod cluster;

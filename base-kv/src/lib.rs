@@ -22,6 +22,8 @@
 //! No type of openraft or RocksDB is part of a public signature. Start reading at [`Host`], then continue with
 //! `range/proposer.rs` and `raft/log_writer.rs`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 mod budget;
 #[cfg(test)]
 mod cluster_test;

@@ -5,7 +5,7 @@ use tokio::task::JoinError;
 /// time.
 #[cfg(not(feature = "sim"))]
 pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    tokio::task::spawn_blocking(work).await
+    base_task::critical("disk access").spawn_blocking(work).await
 }
 
 #[cfg(feature = "sim")]

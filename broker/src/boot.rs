@@ -25,8 +25,11 @@ use crate::operators::{capacity, gauges};
 use crate::records::counters;
 pub(crate) use access::{access_config, tls_files};
 use base_cluster::Identity;
+use base_task::Supervisor;
 use data_dir::Unusable;
 pub(crate) use error::StartError;
+use futures_util::FutureExt;
+use futures_util::future::select;
 use http::HttpParts;
 pub(crate) use limits::range_threads;
 use limits::{connections_max, output_bytes_max};
@@ -36,6 +39,7 @@ use node_config::Loaded;
 pub(crate) use private::TOKEN_FILE;
 pub(crate) use running::Running;
 use sockets::NodeSockets;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -44,11 +48,18 @@ use telemetry::{BuildInfo, LogHandle, Metrics};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+/// Time limit for closing the stores of a node that has lost one of its tasks.
+const CLOSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
+
 /// Starts a node. The node accepts no clients until the caller calls [`Running::serve`].
-pub(crate) async fn start(loaded: &Loaded, logs: LogHandle) -> Result<Running, StartError> {
+pub(crate) async fn start(
+    loaded: &Loaded,
+    logs: LogHandle,
+    supervisor: &'static Supervisor,
+) -> Result<Running, StartError> {
     let config = &loaded.config;
     let server = &config.mqtt_service.server;
-    let stop = CancellationToken::new();
+    let (stop, stop_http) = (CancellationToken::new(), CancellationToken::new());
 
     // Find mistakes that an operator has to correct, before the data directory changes.
     late_addresses::wait(loaded).await;
@@ -109,18 +120,27 @@ pub(crate) async fn start(loaded: &Loaded, logs: LogHandle) -> Result<Running, S
         listeners,
         certificates,
         cast_out: std::sync::OnceLock::new(),
+        supervisor,
     });
     let api_at = sockets.api.first().map(|(address, _)| *address);
     let mqtt: Vec<String> = sockets.mqtt.iter().map(|socket| socket.url.clone()).collect();
     if let Some(membership) = &membership {
         membership.publish_addresses(mqtt.clone(), api_at);
-        tokio::spawn(capacity::run(membership.cluster.clone(), Arc::clone(&ready), stop.clone()));
-        tokio::spawn(cluster::report_alarms(Arc::clone(&membership.status), Arc::clone(&ready) as _, stop.clone()));
+        base_task::service(
+            "capacity",
+            &stop,
+            capacity::run(membership.cluster.clone(), Arc::clone(&ready), stop.clone()),
+        );
+        base_task::service(
+            "alarms",
+            &stop,
+            cluster::report_alarms(Arc::clone(&membership.status), Arc::clone(&ready) as _, stop.clone()),
+        );
     }
     if !sockets.api.is_empty() {
         let (host, membership) = (&stores.host, membership.as_ref());
         let parts = HttpParts { loaded, node: &node, host, membership, users: &users, ready: &ready, logs, mqtt };
-        http::serve(sockets.api, sockets.api_tls, parts, &stop);
+        http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
     }
     Ok(Running {
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
@@ -136,6 +156,7 @@ pub(crate) async fn start(loaded: &Loaded, logs: LogHandle) -> Result<Running, S
         connections_per_sec: server.max_conn_per_sec,
         stop_accepting: CancellationToken::new(),
         stop_services: stop,
+        stop_http,
         api_at,
         plain_at: server.tcp.hosts.with_port(server.tcp.port).next().filter(|_| server.tcp.enable),
         grace: Duration::from_secs(u64::from(server.shutdown_grace_sec)),
@@ -143,10 +164,16 @@ pub(crate) async fn start(loaded: &Loaded, logs: LogHandle) -> Result<Running, S
 }
 
 impl Running {
-    /// Returns a future that completes when this node can't go on without a restart.
-    pub(crate) fn failure(&self) -> impl Future<Output = Failure> + use<> {
+    /// Returns a future that completes when this node must stop because one of its tasks is gone. With `any`, it also
+    /// completes for all other reasons that only a restart removes.
+    pub(crate) fn failure(&self, any: bool) -> impl Future<Output = Failure> + use<> {
         let ready = Arc::clone(&self.ready);
-        async move { ready.failed().await }
+        async move {
+            tokio::select! {
+                failure = ready.failed(), if any => failure,
+                failure = ready.supervisor.failed() => Failure { why: failure.to_string(), restart_helps: true },
+            }
+        }
     }
 
     /// Waits until the stores of this node are up to date, then accepts clients. Returns the URLs for clients.
@@ -162,13 +189,21 @@ impl Running {
 
     /// Stops the node. If a store would lose its Raft majority without the node, first waits until enough other nodes
     /// run. This wait ends after 30 s, or earlier if the future `at_once` completes, for example after a second signal.
+    ///
+    /// A node that has lost one of its tasks waits for no other node, and its HTTP server goes on to show the reason.
     pub(crate) async fn stop(mut self, at_once: impl Future<Output = ()>) {
-        let reason = self.hand_over(at_once).await;
+        let supervisor = self.ready.supervisor;
+        let reason = self.hand_over(select(pin!(at_once), pin!(supervisor.failed())).map(drop)).await;
         self.ready.serving.store(false, Ordering::Relaxed);
         self.stop_accepting.cancel();
         self.disconnect_clients(reason).await;
         self.stop_services.cancel();
-        self.close_stores().await;
+        if supervisor.failure().is_none() {
+            self.stop_http.cancel();
+        }
+        // The stores may wait for the task that is gone. The next start restores their changes from the Raft log.
+        let given_up = supervisor.failed().then(|_| tokio::time::sleep(CLOSE_AFTER_FAILURE));
+        select(pin!(self.close_stores()), pin!(given_up)).await;
         self.leave_cluster().await;
     }
 }

@@ -1,6 +1,7 @@
 //! The program `hermod`: client connections, message routing, cluster and command line. The other crates contain parts
 //! of the program, such as the stores. This crate creates these parts and connects them.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 #![cfg_attr(
     not(feature = "node"),
     allow(dead_code, unused_imports, reason = "a simulated node has no client connections")

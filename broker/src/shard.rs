@@ -30,6 +30,7 @@
 //!   in the end.
 //! - `connection` contains the state of all steps.
 //! - `deadlines`, `timers` and `throttle` decide when a connection must wait or end.
+//! - `isolation` ends a connection whose code has panicked, and no other.
 //! - `report` informs operators.
 //! - `command` executes the commands of other threads, which arrive in the `Mailbox` of the shard.
 
@@ -45,6 +46,7 @@ mod deliver;
 mod detach;
 mod flush;
 mod inbox;
+mod isolation;
 mod latest;
 mod login;
 mod node_batches;
@@ -73,14 +75,16 @@ use crate::delivery::mailbox::Mailbox;
 use crate::delivery::node::Node;
 use crate::delivery::routing::Receivers;
 use crate::records::unheard::Sampler;
+use base_task::Task;
 use base_types::WallMs;
 use bytes::BytesMut;
 use connection::Conn;
+use isolation::isolate;
 use mqtt_session::{Action, Event};
 use node_batches::Outgoing;
 use slab::Slab;
 use std::cell::{Cell, RefCell};
-use std::pin::Pin;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
@@ -89,13 +93,15 @@ use telemetry::ShardMetrics;
 use timers::Timers;
 use tokio::task::LocalSet;
 
+/// Work that all connections of a shard depend on.
+const SHARD: Task = base_task::critical("shard");
+
 /// Starts the thread of a shard. The thread ends after [`ShardCommand::Shutdown`], once its last connection is gone.
 pub(crate) fn spawn(index: u16, node: Arc<Node>) -> std::io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     node.shards[usize::from(index)].runs_on(runtime.handle());
-    std::thread::Builder::new().name(format!("shard-{index}")).spawn(move || {
-        let local = LocalSet::new();
-        local.block_on(&runtime, Shard::new(index, node).run());
+    SHARD.spawn_thread(&format!("shard-{index}"), move || {
+        LocalSet::new().block_on(&runtime, SHARD.run(pin!(Shard::new(index, node).run())));
     })
 }
 
@@ -165,8 +171,8 @@ impl Shard {
     }
 
     async fn run(self: Rc<Self>) {
-        let flusher = tokio::task::spawn_local(Rc::clone(&self).flush_loop());
-        let timers = tokio::task::spawn_local(Rc::clone(&self).timer_loop());
+        let flusher = base_task::critical("output of a shard").spawn_local(Rc::clone(&self).flush_loop());
+        let timers = base_task::critical("timers of a shard").spawn_local(Rc::clone(&self).timer_loop());
         let mut commands = Vec::new();
         while !(self.shutting_down.get() && self.conns.borrow().is_empty()) {
             self.mailbox.arrived().await;
@@ -205,22 +211,17 @@ impl Shard {
 
     /// Passes events to a session, and routes the messages that the session publishes as a result.
     fn dispatch_all(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, events: impl IntoIterator<Item = Event>) {
-        let mut published = Vec::new();
-        {
+        isolate(conn, || {
+            let mut published = Vec::new();
             let mut conn_ref = conn.borrow_mut();
             for event in events {
                 self.handle(&mut conn_ref, at, event, &mut published);
             }
             self.mark_dirty(conn, &mut conn_ref);
-        }
-        if !published.is_empty() {
-            self.route(conn, at, published);
-        }
-    }
-
-    /// Runs a task on this shard. The future is boxed first, so that all these tasks share the code of one future type.
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let task: Pin<Box<dyn Future<Output = ()>>> = Box::pin(task);
-        tokio::task::spawn_local(task);
+            drop(conn_ref);
+            if !published.is_empty() {
+                self.route(conn, at, published);
+            }
+        });
     }
 }

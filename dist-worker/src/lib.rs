@@ -10,6 +10,8 @@
 //! Every node has a replica of all routes. This crate does not detect dead nodes: the broker reports them with
 //! [`DistWorker::forget_run`]. The crate knows no sessions and delivers no messages. Read [`RouteIndex`] first.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 pub mod api;
 mod clients;
 mod command;

@@ -20,6 +20,8 @@
 //! and never depends on the order of a hash map, so that all replicas reach the same state. Read `schema` first, then
 //! `state`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 mod adoption;
 mod archive;
 mod command;

@@ -93,7 +93,10 @@ impl SessionRange {
             (state.config().deadline, state.config().readers, state.config().node)
         };
         let follower = Follower::new(range.clone(), handle.shared.clone(), node);
-        let tasks = [tokio::spawn(task.run()), tokio::spawn(follower.clone().run())].map(|task| task.abort_handle());
+        let tasks = [
+            base_task::critical("session timers").long_lived().spawn(task.run()).abort_handle(),
+            base_task::critical("session index").long_lived().spawn(follower.clone().run()).abort_handle(),
+        ];
         let queues = Arc::new(QueueReader {
             range: range.clone(),
             shared: handle.shared.clone(),

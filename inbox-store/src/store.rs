@@ -70,7 +70,10 @@ impl Spread {
     fn start(ranges: impl IntoIterator<Item = RangeParts>, clock: &Arc<dyn Clock>) -> Self {
         let start = |(number, (range, handle))| SessionRange::start(range, handle, Arc::clone(clock), Some(number));
         let ranges = Ranges::new((0..).zip(ranges).map(start));
-        let forgetting = tokio::spawn(forget::run(ranges.clone())).abort_handle();
+        let forgetting = base_task::critical("cleanup after ended sessions")
+            .long_lived()
+            .spawn(forget::run(ranges.clone()))
+            .abort_handle();
         let spreader = Spreader { ranges: ranges.clone(), publishers: Arc::default(), runtime: Handle::current() };
         Self { ranges, spreader: Arc::new(spreader), forgetting }
     }
@@ -88,7 +91,9 @@ impl InboxStore {
         let crossing = whole.only().zip(spread.as_ref()).map(|(single, Spread { ranges, spreader, .. })| {
             Crossing::new(Arc::clone(single), ranges.clone(), Arc::clone(spreader), Arc::clone(&place))
         });
-        let following = crossing.as_ref().map(|crossing| tokio::spawn(Arc::clone(crossing).run()).abort_handle());
+        let following = crossing.as_ref().map(|crossing| {
+            base_task::critical("move of sessions").long_lived().spawn(Arc::clone(crossing).run()).abort_handle()
+        });
         Arc::new(Self { whole, spread, place, crossing, following })
     }
 

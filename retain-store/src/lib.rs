@@ -9,6 +9,8 @@
 //! through the keys in order, and skips subtrees that can't match: `#` reads all keys, and `a/+/c` jumps from one
 //! `a/x/c` to the next. Read [`RetainStore`] first, then `walk.rs`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 pub mod api;
 mod backup;
 mod command;

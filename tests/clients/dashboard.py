@@ -199,8 +199,6 @@ def look_at_all(browser: Browser, page: Page) -> None:
     assert not plain.get_by_label("Password").is_visible(), "the browser could send the MQTT password in the URL"
     plain.context.close()
     print("plain done", flush=True)
-    if not AXE.exists():
-        print("SKIPPED: axe-core is not installed; scripts/setup.sh installs it", flush=True)
     for width in (1280, 390):
         for scheme in ("light", "dark"):
             context = browser.new_context(
@@ -219,11 +217,10 @@ def look_at(page: Page, name: str) -> None:
         page.screenshot(path=f"{PICTURES}/{name}.png", full_page=True)
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     assert not wide, f"{name} is wider than the screen"
-    if AXE.exists():
-        page.add_script_tag(path=AXE)
-        found = page.evaluate("axe.run().then((result) => result.violations)")
-        faults = [f"{it['id']}: {it['help']}: {it['nodes'][0]['html']}" for it in found]
-        assert not faults, f"{name}: {faults}"
+    page.add_script_tag(path=AXE)
+    found = page.evaluate("axe.run().then((result) => result.violations)")
+    faults = [f"{it['id']}: {it['help']}: {it['nodes'][0]['html']}" for it in found]
+    assert not faults, f"{name}: {faults}"
 
 
 def main() -> None:

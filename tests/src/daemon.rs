@@ -5,9 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -146,22 +148,35 @@ impl Drop for Daemon {
     }
 }
 
-/// Returns a loopback port that was free a moment ago. The system does not use it for outgoing connections, and each
-/// call in a process returns another port.
+/// Returns a loopback port that was free a moment ago. The system does not use it for outgoing connections, and no
+/// other call returns it while this process runs, not even in another process.
 ///
 /// # Errors
 /// No port is free.
 pub fn free_port() -> io::Result<u16> {
-    static CALLS: AtomicU32 = AtomicU32::new(0);
-    const PORTS: Range<u32> = 10_000..32_000;
-    // The starting point depends on the process id, so that test processes that run at the same time don't choose the
-    // same port.
-    let start = process::id().wrapping_mul(7919);
-    for _ in PORTS {
-        let nth = start.wrapping_add(CALLS.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
-        let port = (PORTS.start + nth) as u16;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut unused = UNUSED.lock().unwrap_or_else(PoisonError::into_inner);
+    loop {
+        match unused.next() {
+            Some(port) if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() => return Ok(port),
+            Some(_) => {}
+            None => *unused = reserve_ports()?,
+        }
+    }
+}
+
+/// Reserves some ports until this process ends. An abstract Unix socket serves as the lock, because it belongs to the
+/// network namespace, as the ports do.
+fn reserve_ports() -> io::Result<Range<u16>> {
+    const PORTS: Range<u16> = 10_000..32_000;
+    const AT_ONCE: u16 = 20;
+    let blocks = PORTS.step_by(AT_ONCE.into());
+    // Each process begins elsewhere, so that a port is seldom used again while clients of an earlier test still call.
+    for first in blocks.clone().cycle().skip(process::id() as usize % blocks.len()).take(blocks.len()) {
+        let name = UnixAddr::from_abstract_name(format!("hermod-test-ports-{first}"))?;
+        if let Ok(lock) = UnixDatagram::bind_addr(&name) {
+            std::mem::forget(lock);
+            return Ok(first..first + AT_ONCE);
         }
     }
     Err(io::ErrorKind::AddrNotAvailable.into())

@@ -22,17 +22,12 @@ pub struct Nginx {
 
 impl Nginx {
     /// Starts nginx, whose workers belong to `user`. `locations` are the parts of its configuration that say where HTTP
-    /// requests go; TCP connections go to `mqtt`. Its files are in `directory`. Returns `None` if nginx is not
-    /// installed.
+    /// requests go; TCP connections go to `mqtt`. Its files are in `directory`.
     ///
     /// # Errors
     /// nginx does not start.
-    pub fn start(directory: &Path, user: &str, locations: &str, mqtt: SocketAddr) -> io::Result<Option<Self>> {
+    pub fn start(directory: &Path, user: &str, locations: &str, mqtt: SocketAddr) -> io::Result<Self> {
         let stream = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
-        if !Path::new("/usr/sbin/nginx").exists() || !stream.exists() {
-            eprintln!("SKIPPED: nginx is not installed; scripts/setup.sh installs it");
-            return Ok(None);
-        }
         let (http, tcp) = (loopback(free_port()?), loopback(free_port()?));
         fs::create_dir_all(directory)?;
         let config = directory.join("nginx.conf");
@@ -48,7 +43,7 @@ impl Nginx {
         command.arg("-e").arg("stderr").arg("-p").arg(directory).arg("-c").arg(&config);
         let mut daemon = Daemon::spawn(&mut command, &directory.join("log"))?;
         daemon.wait_ready(LIMIT, || TcpStream::connect(http).is_ok())?;
-        Ok(Some(Self { daemon, http, mqtt: tcp }))
+        Ok(Self { daemon, http, mqtt: tcp })
     }
 }
 

@@ -21,14 +21,14 @@ impl Tool {
     /// Starts a program with arguments.
     ///
     /// # Errors
-    /// The program is not installed; `scripts/setup.sh` installs it.
+    /// The program is not installed; `make setup` installs it.
     pub fn start(program: impl AsRef<Path>, arguments: &[&str]) -> io::Result<Self> {
         let program = program.as_ref();
         let output = tempfile::tempfile()?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
         let child = command.spawn().map_err(|error| {
-            io::Error::new(error.kind(), format!("{}: {error}; scripts/setup.sh installs it", program.display()))
+            io::Error::new(error.kind(), format!("{}: {error}; `make setup` installs it", program.display()))
         })?;
         Ok(Self { name: program.display().to_string(), child, output })
     }

@@ -3,11 +3,10 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Event, Nginx, Swarm, Tool, http, python, raise_file_limit, script};
+use hermod_tests::{Client, Event, Nginx, Program, Swarm, Tool, http, lacks, python, raise_file_limit, script};
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -19,8 +18,7 @@ const TOKEN: &str = "the token of the laboratory";
 
 #[test]
 fn an_operator_solves_the_tasks_of_a_day_and_learns_of_a_dead_node() -> io::Result<()> {
-    if !Path::new("/usr/bin/chromium").exists() {
-        eprintln!("SKIPPED: chromium is not installed; scripts/setup.sh installs it");
+    if lacks(&[Program::Chromium, Program::Nginx, Program::NodeJs, Program::Python]) {
         return Ok(());
     }
     // The test uses fewer clients if the limit of open files is low.
@@ -39,7 +37,7 @@ fn an_operator_solves_the_tasks_of_a_day_and_learns_of_a_dead_node() -> io::Resu
     let direct = format!("http://{}", cluster.api(0));
     let locations = format!("location /broker/ {{ proxy_pass {direct}/; }}");
     let nginx = Nginx::start(&scratch.path().join("nginx"), "root", &locations, cluster.mqtt(0))?;
-    let url = nginx.as_ref().map_or_else(|| direct.clone(), |nginx| format!("http://{}/broker", nginx.http));
+    let url = format!("http://{}/broker", nginx.http);
     let (dashboard, sensor) = (script("dashboard.py"), format!("sensor-{last}"));
     let mut browser = Tool::start(python(), &[&dashboard, &url, &direct, TOKEN, &sensor])?;
     let is_done = AtomicBool::new(false);

@@ -31,11 +31,14 @@ impl SmallDisk {
         match mounted {
             Ok(done) if done.status.success() => Ok(Some(Self { at })),
             Ok(done) => {
-                println!("SKIPPED: mounting is not permitted: {}", String::from_utf8_lossy(&done.stderr).trim());
+                skipped::because(format!(
+                    "mounting is not permitted: {}",
+                    String::from_utf8_lossy(&done.stderr).trim()
+                ));
                 Ok(None)
             }
             Err(error) => {
-                println!("SKIPPED: there is no `mount`: {error}");
+                skipped::because(format!("there is no `mount`: {error}"));
                 Ok(None)
             }
         }

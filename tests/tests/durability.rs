@@ -28,7 +28,7 @@ fn play(name: &str) -> io::Result<()> {
     let runner = ScenarioRunner::new(&net, scratch.path(), plan);
     let scenario = scenario(name).ok_or_else(|| io::Error::other("no such scenario"))?;
     if let Some(why) = runner.lacks(scenario) {
-        eprintln!("SKIPPED {name}: {why}");
+        skipped::because(why);
         return Ok(());
     }
     for run in runner.play(scenario, |_, _| {})? {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// Crates of each floor, the lowest floor first. A crate may depend only on crates of lower floors.
 const FLOORS: &[&[&str]] = &[
-    &["base-files", "base-local", "base-types", "base2histogram", "bindgen"],
+    &["base-files", "base-local", "base-task", "base-types", "base2histogram", "bindgen", "skipped"],
     &["base-kv-api", "base-rpc", "inbox-api", "mqtt-codec", "mqtt-transport", "telemetry", "topic-trie"],
     &[
         "backup-file",
@@ -214,12 +214,16 @@ fn the_map_names_only_files_and_functions_that_exist() {
 }
 
 #[test]
-fn every_file_with_end_to_end_tests_is_part_of_a_program() {
-    let manifest = fs::read_to_string(root().join("tests/Cargo.toml")).unwrap();
-    let main = fs::read_to_string(root().join("tests/tests/main.rs")).unwrap();
-    for file in rust_files(&root().join("tests/tests")) {
-        let name = file.file_stem().unwrap().to_string_lossy().into_owned();
-        let is_program = name == "main" || manifest.contains(&format!("[[test]]\nname = \"{name}\"\n"));
-        assert!(is_program || main.contains(&format!("\nmod {name};\n")), "main.rs lacks `mod {name};`");
+fn every_file_with_tests_is_part_of_a_program() {
+    let is_test = |file: &PathBuf| file.ancestors().skip(1).take(2).any(|folder| folder.ends_with("tests"));
+    let mut programs = rust_files(&root());
+    programs.retain(|file| file.ends_with("main.rs") && is_test(file));
+    assert!(programs.len() > 5, "{programs:?}");
+    for program in programs {
+        let main = fs::read_to_string(&program).unwrap();
+        for file in rust_files(program.parent().unwrap()).iter().filter(|file| file.parent() == program.parent()) {
+            let name = file.file_stem().unwrap().to_string_lossy();
+            assert!(name == "main" || main.contains(&format!("\nmod {name};\n")), "{program:?} lacks `mod {name};`");
+        }
     }
 }

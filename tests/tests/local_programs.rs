@@ -2,7 +2,7 @@
 //! machine, and other users of this machine.
 
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Daemon, Nginx, Node, free_port, http, loopback, wait_until};
+use hermod_tests::{Client, Daemon, Nginx, Node, Program, free_port, http, lacks, loopback, wait_until};
 use std::fs::{self, Permissions};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ const NOBODY: u32 = 65534;
 
 /// Starts nginx in front of a node, with the settings that its documentation shows first: it passes on HTTP requests
 /// without saying so. Its workers belong to `user`.
-fn start_nginx(node: &Node, user: &str) -> io::Result<Option<Nginx>> {
+fn start_nginx(node: &Node, user: &str) -> io::Result<Nginx> {
     let locations = format!("location / {{ proxy_pass http://{}; }}", node.http());
     Nginx::start(&node.scratch().join(format!("nginx-{user}")), user, &locations, node.mqtt())
 }
@@ -52,10 +52,13 @@ fn answer(at: SocketAddr, request: &str, headers: &str, body: &str) -> io::Resul
 
 #[test]
 fn clients_of_nginx_may_do_nothing_without_a_token() -> io::Result<()> {
+    if lacks(&[Program::Nginx]) {
+        return Ok(());
+    }
     let node = Node::start_default()?;
     // Workers of nginx belong to a user of their own, or to the one who starts nginx. That can be the user of the node.
     for user in ["www-data", "root"] {
-        let Some(nginx) = start_nginx(&node, user)? else { return Ok(()) };
+        let nginx = start_nginx(&node, user)?;
         assert_eq!(status(nginx.http, "GET /health", &[], "")?, 200);
         for request in ["GET /api/v1/clients", "GET /api/v1/tokens", "DELETE /api/v1/tokens/x", "DELETE /kill"] {
             assert_eq!(status(nginx.http, request, &[], "")?, 403, "{request}, workers of {user}");
@@ -75,10 +78,13 @@ fn clients_of_nginx_may_do_nothing_without_a_token() -> io::Result<()> {
 
 #[test]
 fn mqtt_clients_of_nginx_are_not_local() -> io::Result<()> {
+    if lacks(&[Program::Nginx]) {
+        return Ok(());
+    }
     let node = Node::start_default()?;
-    let Some(nginx) = start_nginx(&node, "www-data")? else { return Ok(()) };
+    let nginx = start_nginx(&node, "www-data")?;
     if !is_root() {
-        eprintln!("SKIPPED: without root, nginx belongs to the user of the node");
+        skipped::because("without root, nginx belongs to the user of the node");
         return Ok(());
     }
     let anonymous = Connect::clean(Level::V4, "anonymous");
@@ -88,8 +94,11 @@ fn mqtt_clients_of_nginx_are_not_local() -> io::Result<()> {
 
 #[test]
 fn a_person_logs_in_behind_nginx_without_giving_the_token_to_the_browser() -> io::Result<()> {
+    if lacks(&[Program::Nginx]) {
+        return Ok(());
+    }
     let node = Node::start_default()?;
-    let Some(nginx) = start_nginx(&node, "www-data")? else { return Ok(()) };
+    let nginx = start_nginx(&node, "www-data")?;
     let token = fs::read_to_string(node.data_dir().join("api-token"))?;
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
     let page = format!("Host: hermod.example\r\nOrigin: https://hermod.example\r\n{form}");
@@ -123,7 +132,7 @@ fn a_person_logs_in_behind_nginx_without_giving_the_token_to_the_browser() -> io
 #[test]
 fn another_user_of_the_machine_needs_a_token() -> io::Result<()> {
     if !is_root() || !Path::new("/usr/bin/setpriv").exists() {
-        eprintln!("SKIPPED: only root can act as another user, with setpriv");
+        skipped::because("only root can act as another user, with setpriv");
         return Ok(());
     }
     let node = Node::start_default()?;
@@ -147,7 +156,7 @@ fn another_user_of_the_machine_needs_a_token() -> io::Result<()> {
 #[test]
 fn root_manages_a_node_of_another_user_without_further_ado() -> io::Result<()> {
     if !is_root() || !Path::new("/usr/bin/setpriv").exists() {
-        eprintln!("SKIPPED: only root can act as another user, with setpriv");
+        skipped::because("only root can act as another user, with setpriv");
         return Ok(());
     }
     let (scratch, program) = (tempfile::TempDir::new()?, hermod_tests::hermod()?);

@@ -1,5 +1,4 @@
-//! The end-to-end tests except for `eight_ranges.rs`, in one program: most of them wait for nodes, and run beside each
-//! other. `cargo test -p hermod-tests wills::` runs the tests of one file.
+//! The end-to-end tests, in one program. `make test ARGS=wills::` runs the tests of one file.
 
 mod access;
 mod advice;
@@ -16,6 +15,7 @@ mod cluster_tls;
 mod dashboard;
 mod disk_full;
 mod durability;
+mod eight_ranges;
 mod floors;
 mod hostile;
 mod import;
@@ -27,6 +27,7 @@ mod logins;
 mod management;
 mod management_tls;
 mod metrics;
+mod panics;
 mod pipes;
 mod proxy_protocol;
 mod real_clients;

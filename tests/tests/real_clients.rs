@@ -1,26 +1,16 @@
 //! Tests with common MQTT clients, which publish to themselves and to other clients.
 
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, Peer, Tool, python, script, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Peer, Program, Tool, lacks, python, script, wait_until};
 use std::io;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 const MOSQUITTO_VERSIONS: [&str; 3] = ["mqttv31", "mqttv311", "mqttv5"];
 
-/// Returns whether a program is installed. If not, prints that its test is skipped.
-fn installed(program: &str, argument: &str) -> bool {
-    let found = Command::new(program).arg(argument).output().is_ok();
-    if !found {
-        eprintln!("SKIPPED: {program} is not installed; scripts/setup.sh installs it");
-    }
-    found
-}
-
 #[test]
 fn mosquitto_clients_hear_each_other_in_every_version_and_qos() -> io::Result<()> {
-    if !installed("mosquitto_pub", "--help") {
+    if lacks(&[Program::MosquittoClients]) {
         return Ok(());
     }
     let node = Node::start_default()?;
@@ -55,7 +45,7 @@ fn mosquitto_clients_hear_each_other_in_every_version_and_qos() -> io::Result<()
 
 #[test]
 fn mosquitto_sub_gets_what_was_retained_before() -> io::Result<()> {
-    if !installed("mosquitto_pub", "--help") {
+    if lacks(&[Program::MosquittoClients]) {
         return Ok(());
     }
     let node = Node::start_default()?;
@@ -71,7 +61,7 @@ fn mosquitto_sub_gets_what_was_retained_before() -> io::Result<()> {
 #[test]
 fn a_bridge_of_mosquitto_passes_messages_on_in_each_direction_once() -> io::Result<()> {
     const BROKER: &str = "/usr/sbin/mosquitto";
-    if !installed(BROKER, "-h") {
+    if lacks(&[Program::Mosquitto]) {
         return Ok(());
     }
     // A root process of mosquitto becomes the user `mosquitto`, whose programs need a password otherwise.
@@ -117,6 +107,9 @@ fn a_bridge_of_mosquitto_passes_messages_on_in_each_direction_once() -> io::Resu
 
 #[test]
 fn paho_mqtt_passes_its_script() -> io::Result<()> {
+    if lacks(&[Program::Python]) {
+        return Ok(());
+    }
     let node = Node::start_default()?;
     let output = Tool::run(python(), &[&script("paho_client.py"), &node.mqtt().port().to_string()])?;
     assert!(output.ends_with("passed\n"), "{output}");
@@ -125,9 +118,7 @@ fn paho_mqtt_passes_its_script() -> io::Result<()> {
 
 #[test]
 fn mqtt_js_passes_its_script_over_tcp_and_websocket() -> io::Result<()> {
-    let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("node_modules/mqtt");
-    if !installed("node", "--version") || !modules.exists() {
-        eprintln!("SKIPPED: mqtt.js is not installed; scripts/setup.sh installs it");
+    if lacks(&[Program::NodeJs]) {
         return Ok(());
     }
     let node = Node::start_default()?;

@@ -1,14 +1,13 @@
 //! Tests of MQTT over TLS and over secure WebSocket, with a certificate made for the test.
 
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, Tool, free_port, loopback, script};
+use hermod_tests::{Client, Node, NodeSetup, Program, Tool, free_port, lacks, loopback, script};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -136,6 +135,9 @@ fn a_burst_of_small_messages_comes_in_small_tls_records() -> io::Result<()> {
 /// Asks with `openssl s_client` for records of 1 KiB (RFC 6066 §4).
 #[test]
 fn a_client_that_asks_for_small_tls_records_gets_them() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl]) {
+        return Ok(());
+    }
     let secure = node()?;
     let mut client = Client::over(
         handshake(secure.tls, Some(secure.certificate.clone()))?,
@@ -145,13 +147,7 @@ fn a_client_that_asks_for_small_tls_records_gets_them() -> io::Result<()> {
     let mut command = Command::new("openssl");
     command.args(["s_client", "-connect", &secure.tls.to_string(), "-maxfraglen", "1024", "-msg", "-ign_eof"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut openssl = match command.spawn() {
-        Ok(openssl) => openssl,
-        Err(error) => {
-            eprintln!("SKIPPED: openssl can't be started: {error}");
-            return Ok(());
-        }
-    };
+    let mut openssl = command.spawn()?;
     let mut input = openssl.stdin.take().ok_or_else(|| io::Error::other("openssl has no input"))?;
     // CONNECT of the client "d" with 3.1.1, SUBSCRIBE to "large", and DISCONNECT after a PUBLISH has begun to arrive.
     input.write_all(b"\x10\x0d\0\x04MQTT\x04\x02\0\x3c\0\x01d\x82\x0a\0\x01\0\x05large\0")?;
@@ -194,8 +190,7 @@ fn plain_mqtt_on_the_tls_port_is_closed() -> io::Result<()> {
 
 #[test]
 fn mqtt_js_passes_its_script_over_tls_and_secure_websocket() -> io::Result<()> {
-    if !Path::new(env!("CARGO_MANIFEST_DIR")).join("node_modules/mqtt").exists() {
-        eprintln!("SKIPPED: mqtt.js is not installed; scripts/setup.sh installs it");
+    if lacks(&[Program::NodeJs]) {
         return Ok(());
     }
     let secure = node()?;

@@ -1,5 +1,7 @@
 //! Measures the cost of a message between two nodes: wall time with criterion, and CPU time of this process, in which
 //! both nodes run.
+
+#![allow(clippy::disallowed_methods, reason = "a benchmark sees the panics of its own tasks")]
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs, reason = "a failure here is the finding")]
 
 use base_rpc::{CallError, Lane, Listen, Mesh, Reply, Rpc, RpcConfig, Secret, Security, Service, Tls};

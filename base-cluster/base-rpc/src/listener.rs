@@ -5,6 +5,7 @@ use crate::net::{TcpListener, TcpStream};
 use crate::refusal::Refusal;
 use crate::responder;
 use crate::shared::Shared;
+use base_task::isolated;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -57,7 +58,7 @@ impl Handshakes {
         tasks.last_number += 1;
         let number = tasks.last_number;
         let (shared_, this) = (Arc::clone(shared), self.clone());
-        let task = shared.spawn(async move {
+        let task = shared.spawn(isolated("handshake of a node"), async move {
             let accepting = shared_.authenticator.accept(tcp, |hello| shared_.admit(hello));
             let accepted = tokio::time::timeout(shared_.timing.accept, accepting).await;
             if this.0.lock().running.remove(&number).is_none() {
@@ -66,7 +67,10 @@ impl Handshakes {
             match accepted.unwrap_or(Err(Refusal::Slow)) {
                 Ok((stream, hello)) => {
                     let shared = Arc::clone(&shared_);
-                    shared_.spawn(responder::run(shared, stream, hello, addr));
+                    shared_.spawn(
+                        isolated("connection from a node").long_lived(),
+                        responder::run(shared, stream, hello, addr),
+                    );
                 }
                 Err(refusal) => shared_.refused(addr, &refusal, true),
             }

@@ -65,7 +65,7 @@ impl MemHub {
         let node = Arc::new(Node { run, handlers: Mutex::default(), lanes });
         for mut receiver in receivers {
             let node = Arc::downgrade(&node);
-            tokio::spawn(async move {
+            base_task::critical("calls in memory").long_lived().spawn(async move {
                 while let Some(message) = receiver.recv().await {
                     let Some(node) = node.upgrade() else { return };
                     let handler = node.handlers.lock().get(&message.service).cloned();

@@ -154,7 +154,10 @@ pub(crate) async fn find_route(shared: Arc<Shared>, peer: Arc<Peer>, number: u64
         peer.drop_route(route);
     }
     let relays = shared.peers().into_iter().filter(|relay| relay.node != peer.node && relay.is_connected());
-    let mut probes: JoinSet<_> = relays.map(|relay| probe(Route { via: relay.node, number })).collect();
+    let mut probes = JoinSet::new();
+    for relay in relays {
+        base_task::critical("search for a relay").spawn_in(&mut probes, probe(Route { via: relay.node, number }));
+    }
     while let Some(probed) = probes.join_next().await {
         let Ok(Ok(route)) = probed else { continue };
         if peer.offer_route(route) {
@@ -189,7 +192,9 @@ fn pass_on(shared: &Arc<Shared>, envelope: Envelope, reply: Reply) {
     };
     let call = shared.call(to, lane, Service::RELAYED, envelope.encode(), deadline);
     let reply = PassedOn::of(reply);
-    shared.spawn(async move { reply.send(call.await.unwrap_or_else(|error| vec![outcome_of(&error)].into())) });
+    shared.spawn(base_task::isolated("relayed call"), async move {
+        reply.send(call.await.unwrap_or_else(|error| vec![outcome_of(&error)].into()))
+    });
 }
 
 /// Reply to an envelope that the relay has passed on. If the relay stops before the answer arrives, the call counts as

@@ -9,10 +9,10 @@ use crate::peer::{Peer, PeerStatus, Reach};
 use crate::relay::{self, Route};
 use crate::shared::Shared;
 use crate::stats::Counters;
+use base_task::{critical, isolated};
 use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -79,10 +79,10 @@ impl Rpc {
         let addr = listener.local_addr().map_err(StartError::Socket)?;
         let shared = Arc::new(Shared::new(Authenticator::new(me, env, security), bounds, timing, seed));
         relay::serve(&shared);
-        shared.spawn(listener::run(Arc::clone(&shared), listener));
+        shared.spawn(critical("listener for nodes").long_lived(), listener::run(Arc::clone(&shared), listener));
         let local = Lane::ALL.map(|_| {
             let (sender, receiver) = mpsc::channel(shared.bounds.queue_messages.max(1));
-            shared.spawn(handle_local(Arc::clone(&shared), receiver));
+            shared.spawn(critical("local calls").long_lived(), handle_local(Arc::clone(&shared), receiver));
             sender
         });
         Ok(Arc::new(Self { shared, addr, local }))
@@ -243,6 +243,6 @@ async fn handle_local(shared: Arc<Shared>, mut messages: mpsc::Receiver<LocalMes
     while let Some(LocalMessage { service, body, reply }) = messages.recv().await {
         // A panic must not end this task, because all later calls of this node to itself would fail. A handler that is
         // called over a connection ends only that connection when it panics.
-        let _ = catch_unwind(AssertUnwindSafe(|| shared.services.handle(service, me, body, reply)));
+        let _ = isolated("local call").catch(|| shared.services.handle(service, me, body, reply));
     }
 }

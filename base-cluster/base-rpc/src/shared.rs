@@ -14,6 +14,7 @@ use crate::refusal::Refusal;
 use crate::services::Services;
 use crate::stats::Stats;
 use arc_swap::ArcSwap;
+use base_task::{Task, critical};
 use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -69,12 +70,12 @@ impl Shared {
     }
 
     /// Spawns a task. If the task still runs when the [`Rpc`](crate::Rpc) is closed, it is cancelled.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+    pub(crate) fn spawn(&self, task: Task, work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let stop = self.stop.clone();
-        let task = async move {
-            stop.run_until_cancelled(task).await;
+        let work = async move {
+            stop.run_until_cancelled(work).await;
         };
-        self.tasks.spawn_on(task, &self.runtime).abort_handle()
+        task.spawn_on(&self.runtime, self.tasks.track_future(work)).abort_handle()
     }
 
     /// Returns the number for a new connection to another node.
@@ -232,7 +233,10 @@ impl Shared {
     /// Starts the task that opens a connection to a peer, if a new task is needed.
     pub(crate) fn connect(self: &Arc<Self>, peer: &Arc<Peer>, lane: Lane, new_task: NewTask) {
         if let Some(task) = new_task {
-            self.spawn(caller::run(Arc::clone(self), Arc::clone(peer), lane, task));
+            self.spawn(
+                critical("connection to a node").long_lived(),
+                caller::run(Arc::clone(self), Arc::clone(peer), lane, task),
+            );
         }
     }
 }

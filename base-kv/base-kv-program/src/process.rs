@@ -91,7 +91,11 @@ impl Process {
             return Err(Fault::Start(io::ErrorKind::BrokenPipe.into()));
         };
         let said = Arc::default();
-        let listening = tokio::spawn(listen(spec.name.clone(), errors, Arc::clone(&said)));
+        let listening = base_task::isolated("balancer output").long_lived().spawn(listen(
+            spec.name.clone(),
+            errors,
+            Arc::clone(&said),
+        ));
         let (timeout, output) = (spec.timeout, BufReader::new(output));
         Ok(Self { child, group, input, output, said, listening, timeout, has_answered: false })
     }

@@ -60,7 +60,10 @@ impl Program {
     #[must_use]
     pub fn start(store: &str, spec: ProgramSpec, news: Arc<Notify>) -> Self {
         let (name, exchange) = (spec.name.clone(), Arc::new(Exchange::default()));
-        let running = tokio::spawn(keep_running(store.to_owned(), spec, Arc::clone(&exchange), news)).abort_handle();
+        let running = base_task::critical("balancer program")
+            .long_lived()
+            .spawn(keep_running(store.to_owned(), spec, Arc::clone(&exchange), news))
+            .abort_handle();
         Self { name, dialogue: Dialogue::default(), run: 0, exchange, fault: None, running }
     }
 }

@@ -126,13 +126,10 @@ async fn a_recovered_range_survives_a_restart_on_a_real_disk() {
     host.shutdown().await.ok();
 }
 
-/// Creates the range with three voters in `KILL_DIR` and kills its own process. With `KILL_AFTER`, it recovers the
-/// third member instead, and kills its process that many microseconds after the start.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "another test starts this one as a process"]
-async fn recover_until_killed() {
-    let Ok(dir) = std::env::var("KILL_DIR") else { return };
-    let (hub, dir) = (MemHub::default(), Path::new(&dir));
+/// Creates the range with three voters in `dir` and kills its own process. With `KILL_AFTER`, it recovers the third
+/// member instead, and kills its process that many microseconds after the start.
+async fn recover_until_killed(dir: &Path) {
+    let hub = MemHub::default();
     let Ok(after) = std::env::var("KILL_AFTER") else {
         let _nodes = make_three(&hub, dir, COMMANDS).await;
         std::process::abort();
@@ -149,10 +146,14 @@ async fn recover_until_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_dies_while_it_recovers_has_everything_afterwards() {
+    // The test starts itself as the process that dies.
+    if let Ok(dir) = std::env::var("KILL_DIR") {
+        return recover_until_killed(Path::new(&dir)).await;
+    }
     let made = tempfile::tempdir().unwrap();
     let run = |dir: &Path, after: Option<u64>| {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        child.args(["recover_until_killed", "--ignored", "--nocapture"]).env("KILL_DIR", dir);
+        child.args([std::thread::current().name().unwrap(), "--exact", "--nocapture"]).env("KILL_DIR", dir);
         child.envs(after.map(|after| ("KILL_AFTER", after.to_string())));
         assert!(!child.output().unwrap().status.success());
     };

@@ -114,7 +114,7 @@ impl Compactor {
             return;
         }
         let shared = Arc::clone(&self.shared);
-        match std::thread::Builder::new().name("kv-compact".into()).spawn(move || shared.run()) {
+        match base_task::critical("compaction").spawn_thread("kv-compact", move || shared.run()) {
             Ok(started) => *thread = Some(started),
             Err(error) => {
                 tracing::warn!(%error, "the disk space of deleted data is not freed yet: the thread for it can't be started");

@@ -36,7 +36,7 @@ impl Host {
     ) -> Result<RecoveryReport, ExecuteError> {
         // Use a separate task, so that a caller that is dropped does not leave a range that is recorded but never runs.
         let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
-        let creating = tokio::spawn(async move { inner.recreate(store, before, lost).await });
+        let creating = base_task::critical("new range").spawn(async move { inner.recreate(store, before, lost).await });
         creating.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
     }
 }
@@ -64,7 +64,7 @@ impl Inner {
         let survivor = ReplicaId { store: self.shared.store, counter: record.counter };
         let records = vec![record];
         if !self.start_created(&records).await {
-            tokio::spawn(start_later(Arc::downgrade(self), records));
+            base_task::critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
         }
         tracing::warn!(store, range = %before, later = %after, "created a range anew without any data, because all its replicas are lost");
         let report = RecoveryReport {
@@ -109,7 +109,7 @@ impl Inner {
         let ranges: Vec<RangeId> = ids.iter().map(|id| first.sibling(*id)).collect();
         let records = self.write_down_all(&mut slots, store, &ranges, State::Founded).await?;
         if !self.start_created(&records).await {
-            tokio::spawn(start_later(Arc::downgrade(self), records));
+            base_task::critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
         }
         Ok(())
     }

@@ -221,7 +221,7 @@ impl Inner {
     /// Starts a task that asks the other members of a replica's range whether a recovery has replaced their Raft group.
     pub(super) fn inquire(self: &Arc<Self>, replica: &Arc<Replica>) {
         let (inner, replica) = (Arc::clone(self), Arc::clone(replica));
-        tokio::spawn(async move {
+        base_task::critical("inquiry about recoveries").spawn(async move {
             // Read the promise before asking, because the answers refer to the promise that was given by then.
             let (promise, asked) = (replica.fence.promise(), Instant::now());
             let answers = ask_members(&inner.shared.network, &replica, None).await;

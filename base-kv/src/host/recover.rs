@@ -75,7 +75,8 @@ impl Host {
     pub async fn recover(&self, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
         // Use a separate task, so that a caller that is dropped does not leave the recovery unfinished.
         let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
-        let recovering = tokio::spawn(async move { inner.recover(&store, &order).await });
+        let recovering =
+            base_task::critical("recovery").long_lived().spawn(async move { inner.recover(&store, &order).await });
         recovering.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
     }
 

@@ -68,7 +68,7 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Refusal {
 
 /// Answers a request of another node when its outcome is known.
 fn answer(reply: Reply, outcome: impl Future<Output = Result<BytesMut, Refusal>> + Send + 'static) {
-    tokio::spawn(async move { reply.send(wire::reply(outcome.await)) });
+    base_task::critical("Raft request").spawn(async move { reply.send(wire::reply(outcome.await)) });
 }
 
 fn raft(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> {
@@ -82,7 +82,7 @@ fn raft(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> 
         }
         // The leader waits for the reply to a heartbeat for 3/4 of its lease.
         let patience = inner.shared.config.lease() * 2 / 3;
-        tokio::spawn(async move { reply.send(gather(replies, patience).await) });
+        base_task::critical("heartbeat replies").spawn(async move { reply.send(gather(replies, patience).await) });
         return Ok(());
     }
     if what == kind::APPEND {

@@ -20,7 +20,7 @@ impl Host {
         let (client, range) = (self.inner.client(spec), members.range);
         if client.remote.tell(members) {
             let inner = Arc::clone(&self.inner);
-            tokio::spawn(async move {
+            base_task::critical("range without replica").long_lived().spawn(async move {
                 let is_mistake = inner.outlasting(&client, range).await.is_some();
                 client.remote.settle_recovery(range, is_mistake);
             });

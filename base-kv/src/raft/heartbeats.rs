@@ -40,7 +40,7 @@ impl Heartbeats {
         };
         if first {
             let (all, mesh) = (self.clone(), Arc::clone(mesh));
-            tokio::spawn(async move {
+            base_task::critical("heartbeats").spawn(async move {
                 tokio::time::sleep(GATHER).await;
                 let gathered = all.waiting.lock().remove(&to).unwrap_or_default();
                 let began = Instant::now();

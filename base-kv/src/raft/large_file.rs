@@ -56,7 +56,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     std::fs::remove_file(path)?;
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn(crate::off_thread::off_thread(move || drop(file)));
+        base_task::critical("file removal").spawn_on(&runtime, crate::off_thread::off_thread(move || drop(file)));
     }
     Ok(())
 }

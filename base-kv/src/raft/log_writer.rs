@@ -101,8 +101,8 @@ impl LogWriter {
         let shared =
             Arc::new(Shared { queue: Mutex::default(), work: parking_lot::Condvar::new(), totals: Totals::default() });
         let mine = Arc::clone(&shared);
-        let thread =
-            std::thread::Builder::new().name("kv-log".into()).spawn(move || run(&mine, &*engine, sync, &*observer))?;
+        let thread = base_task::critical("Raft log writer")
+            .spawn_thread("kv-log", move || run(&mine, &*engine, sync, &*observer))?;
         Ok(Self { shared, thread: Mutex::new(Some(thread)) })
     }
 
@@ -112,7 +112,7 @@ impl LogWriter {
         let shared =
             Arc::new(Shared { queue: Mutex::default(), work: tokio::sync::Notify::new(), totals: Totals::default() });
         let mine = Arc::clone(&shared);
-        tokio::spawn(async move {
+        base_task::critical("Raft log writer").long_lived().spawn(async move {
             let mut jobs = Vec::new();
             loop {
                 let bytes = gather(&mut mine.queue.lock(), &mut jobs);

@@ -73,7 +73,7 @@ impl Client {
             driver: Mutex::default(),
             proposes_to: Mutex::default(),
         });
-        let driver = tokio::spawn(proposer::run(Arc::clone(&client)));
+        let driver = base_task::critical("proposer").long_lived().spawn(proposer::run(Arc::clone(&client)));
         *client.driver.lock() = Some(driver.abort_handle());
         client
     }

@@ -111,7 +111,7 @@ fn finish_change(replica: &Arc<Replica>) {
     let Some(target) = membership.membership().get_joint_config().get(1).cloned() else { return };
     let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
     let replica = Arc::clone(replica);
-    tokio::spawn(async move {
+    base_task::critical("change of voters").spawn(async move {
         match replica.raft.change_membership_if(target, false, [unchanged]).await {
             Ok(_) | Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {}
             Err(error) => {

@@ -51,7 +51,7 @@ impl Reads {
         };
         if asks {
             let reads = Arc::clone(self);
-            tokio::spawn(async move {
+            base_task::critical("read index").spawn(async move {
                 while let Some(batch) = reads.take() {
                     let answer = ask().await;
                     // A reader may have stopped waiting, and then needs no answer.

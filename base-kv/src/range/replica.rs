@@ -29,6 +29,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Running replica of a range.
 pub(crate) struct Replica {
@@ -135,6 +136,8 @@ fn raft_config(config: &KvConfig) -> openraft::Config {
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         enable_tick: false,
+        // From openraft 0.10.1 on, elections have a timer of their own, which ignores `enable_tick`.
+        enable_elect: false,
         enable_pre_vote: Some(true),
         // A restarted leader has not applied everything that it acknowledged, and does not know how much that was. Only
         // an election shows this, but openraft would by default let it continue as leader.
@@ -276,10 +279,16 @@ impl Replica {
             stopping: OnceLock::new(),
         });
         replica.record_contact();
-        tokio::spawn(follow(Arc::clone(&replica)));
-        tokio::spawn(purge(Arc::clone(&replica)));
+        replica.start_task("role of a replica", follow(Arc::clone(&replica)));
+        replica.start_task("Raft log purge", purge(Arc::clone(&replica)));
         waiting.pass_to(&replica);
         Ok(replica)
+    }
+
+    /// Starts a task that runs until this replica stops. Its log messages name the range.
+    pub(super) fn start_task(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        let span = tracing::error_span!(parent: None, "replica", task = name, store = self.store, range = %self.range);
+        base_task::critical(name).spawn(work.instrument(span));
     }
 
     /// Deletes snapshot files that are of no more use: the part of a snapshot that this replica has received from a
@@ -304,7 +313,7 @@ impl Replica {
         tracing::error!(store = self.store, range = %self.range, error = error.cause, "stopped this replica to keep its committed log entries, which its leader lacks");
         self.halt(&error.cause);
         let replica = Arc::clone(self);
-        tokio::spawn(async move { replica.stop("").await });
+        base_task::critical("stop of a replica").spawn(async move { replica.stop("").await });
     }
 
     /// Returns the read index: a replica that has applied all log entries up to this index has everything that is

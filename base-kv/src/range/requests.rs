@@ -46,8 +46,8 @@ impl RequestQueues {
 impl WaitingRequests {
     /// Starts the tasks that pass all requests to the Raft instance of `replica`, until it stops.
     pub(super) fn pass_to(self, replica: &Arc<Replica>) {
-        tokio::spawn(take_appends(Arc::clone(replica), self.appends));
-        tokio::spawn(take_proposals(Arc::clone(replica), self.proposals));
+        replica.start_task("Raft appends", take_appends(Arc::clone(replica), self.appends));
+        replica.start_task("Raft proposals", take_proposals(Arc::clone(replica), self.proposals));
     }
 }
 

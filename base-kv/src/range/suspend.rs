@@ -87,7 +87,7 @@ impl Replica {
             return;
         }
         let replica = Arc::clone(self);
-        tokio::spawn(async move {
+        base_task::critical("change of voters").spawn(async move {
             let members = ChangeMembers::ReplaceAllVoters(remaining);
             let changed = replica.raft.change_membership_if(members, true, [unchanged]).await;
             let (store, range) = (replica.store, replica.range);

@@ -126,7 +126,8 @@ impl Answers {
         let (allow, is_due) = self.look(question)?;
         if is_due {
             let (answers, client, action) = (Arc::clone(self), client.clone(), action.clone());
-            tokio::spawn(async move { answers.ask_service(question, &client, &action).await });
+            base_task::isolated("permission request")
+                .spawn(async move { answers.ask_service(question, &client, &action).await });
         }
         Some(allow)
     }

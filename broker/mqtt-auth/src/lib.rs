@@ -11,6 +11,8 @@
 //! If a file has a mistake when it is read again, its previous content stays in force. If an error makes a check
 //! impossible, access is denied.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 mod access;
 mod account_files;
 mod accounts;

@@ -84,7 +84,7 @@ impl Verifier {
         };
         if wants_thread {
             let thread = Thread { shared: Arc::clone(&self.0), is_counted: true };
-            let started = std::thread::Builder::new().name("passwords".into()).spawn(move || thread.run());
+            let started = base_task::isolated("password checks").spawn_thread("passwords", move || thread.run());
             if let Err(error) = started {
                 warn!(%error, "cannot start a thread that checks passwords; logins may wait longer or be refused");
             }

@@ -3,6 +3,8 @@
 //! that precedes the first MQTT byte. It returns a [`Transport`] and the [`Peer`] at the other end. This crate does not
 //! interpret MQTT packets.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 mod accept;
 #[cfg(fuzzing)]
 pub mod fuzzing;

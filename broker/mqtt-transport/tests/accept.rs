@@ -1,5 +1,6 @@
 //! Tests every kind of listener over real sockets.
 
+#![allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks")]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests may panic")]
 
 use futures_util::{SinkExt, StreamExt};

@@ -35,13 +35,14 @@ pub(super) struct HttpParts<'a> {
     pub(super) mqtt: Vec<String>,
 }
 
-/// Starts the HTTP server on all `sockets`. It runs until `stop` is cancelled. If `tls` is given, all sockets accept
-/// only HTTPS.
+/// Starts the HTTP server on all `sockets`. It runs until `stop_http` is cancelled, and its background tasks until
+/// `stop` is. If `tls` is given, all sockets accept only HTTPS.
 pub(super) fn serve(
     sockets: Vec<(SocketAddr, TcpListener)>,
     tls: Option<Arc<Tls>>,
     parts: HttpParts<'_>,
     stop: &CancellationToken,
+    stop_http: &CancellationToken,
 ) {
     let HttpParts { loaded, node, host, membership, users, ready, logs, mqtt } = parts;
     let gate = Arc::new(Gate::new(loaded.api_token.as_ref().and_then(|token| Token::new(token.expose()))));
@@ -74,7 +75,11 @@ pub(super) fn serve(
     let management = Management { cluster: nodes, gate };
     let router = telemetry::router(Arc::new(state)).merge(management::router(Arc::new(management)));
     let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
-    tokio::spawn(telemetry::serve(sockets, tls.map(encrypt), router, stop.clone()));
+    base_task::service(
+        "HTTP server",
+        stop_http,
+        telemetry::serve(sockets, tls.map(encrypt), router, stop_http.clone()),
+    );
 }
 
 /// Returns the tokens that belong to this node: the one in its configuration, and the one in its data directory.

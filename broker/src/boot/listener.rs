@@ -5,6 +5,7 @@ use crate::delivery::arrival::{Arrival, ConnectionLimit, ListenerConnections};
 use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::records::counters;
 use crate::records::refusals::EarlyRefusal;
+use futures_util::FutureExt;
 use mqtt_transport::Setup;
 use parking_lot::Mutex;
 use rustix::io::{Errno, retry_on_intr};
@@ -77,7 +78,8 @@ pub(crate) fn start(listener: TcpListener, acceptor: Acceptor, stop: Cancellatio
     // tokio's listener would let this event loop watch each new socket, although it may belong to another shard. As a
     // stream, the socket only tells when a connection waits.
     let listener = tokio::net::TcpStream::from_std(OwnedFd::from(listener.into_std()?).into())?;
-    runtime.spawn(stop.run_until_cancelled_owned(accept(listener, acceptor)));
+    let accepting = stop.clone().run_until_cancelled_owned(accept(listener, acceptor));
+    base_task::service("MQTT listener", &stop, accepting.map(drop));
     Ok(())
 }
 

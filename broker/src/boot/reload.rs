@@ -56,7 +56,7 @@ pub(super) async fn reload_files(
             "this node can't receive SIGHUP, so it reads changed users, access rules and certificates only after a \
              restart"
         );
-        return;
+        return stop.cancelled().await;
     };
     let share = || {
         if let Some(cluster) = &cluster {

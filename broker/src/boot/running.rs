@@ -48,6 +48,7 @@ pub(crate) struct Running {
     pub(super) connections_per_sec: u32,
     pub(super) stop_accepting: CancellationToken,
     pub(super) stop_services: CancellationToken,
+    pub(super) stop_http: CancellationToken,
     /// Address of the HTTP API.
     pub(crate) api_at: Option<SocketAddr>,
     /// First address for MQTT over plain TCP.
@@ -108,7 +109,11 @@ impl Running {
     }
 
     pub(super) fn start_cleanup(&self) {
-        tokio::spawn(cleanup::run_housekeeping(Arc::clone(&self.node), self.stop_services.clone()));
+        base_task::service(
+            "housekeeping",
+            &self.stop_services,
+            cleanup::run_housekeeping(Arc::clone(&self.node), self.stop_services.clone()),
+        );
     }
 
     /// Sends all clients to other nodes when the cluster excludes this process, because an operator evicted the node or
@@ -117,7 +122,7 @@ impl Running {
         let Some(membership) = self.membership.clone() else { return };
         let (node, host, ready) = (Arc::clone(&self.node), Arc::clone(&self.host), Arc::clone(&self.ready));
         let (stop_accepting, stop) = (self.stop_accepting.clone(), self.stop_services.clone());
-        tokio::spawn(async move {
+        base_task::critical("exclusion").long_lived().spawn(async move {
             let why = tokio::select! {
                 () = stop.cancelled() => return,
                 why = membership.excluded() => why,
@@ -167,22 +172,18 @@ impl Running {
     pub(super) async fn disconnect_clients(&mut self, reason: ReasonCode) {
         end_sessions(&self.node, reason);
         let threads = std::mem::take(&mut self.threads);
-        let joined = tokio::task::spawn_blocking(move || threads.into_iter().all(|thread| thread.join().is_ok()));
+        // The supervisor has reported the panic of a thread already.
+        let join = move || threads.into_iter().for_each(|thread| drop(thread.join()));
+        let joined = base_task::critical("end of shards").spawn_blocking(join);
         // The rest of the grace period remains for closing the stores.
         let patience = self.grace.mul_f32(0.8);
-        match tokio::time::timeout(patience, joined).await {
-            Ok(Ok(true)) => {}
-            Ok(_) => {
-                warn!(
-                    "a thread that serves clients has panicked, so its clients got no DISCONNECT; see the earlier log \
-                     messages"
-                )
-            }
-            Err(_) => warn!(
+        if tokio::time::timeout(patience, joined).await.is_err() {
+            warn!(
                 "some clients have not disconnected within {:.1} s, so their connections are closed; raise \
                  `shutdownGraceSec` to give them more time",
                 patience.as_secs_f32()
-            ),
+            );
+            self.node.shards.iter().for_each(|shard| shard.send(ShardCommand::End));
         }
     }
 

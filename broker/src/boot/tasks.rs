@@ -26,11 +26,11 @@ pub(super) fn start(
     stop: &CancellationToken,
 ) {
     services::start(node, queues, stop);
-    tokio::spawn(Arc::clone(&network.clock).run(stop.clone()));
-    tokio::spawn(run_disk(Arc::clone(&node.disk), stop.clone()));
+    base_task::service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
+    base_task::service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));
     let cluster = membership.map(|membership| membership.cluster.clone());
-    tokio::spawn(run_sys(Arc::clone(node), cluster.clone(), stop.clone()));
-    tokio::spawn(cluster::run_dead_nodes(Arc::clone(node), cluster, stop.clone()));
+    base_task::service("$SYS topics", stop, run_sys(Arc::clone(node), cluster.clone(), stop.clone()));
+    base_task::service("dead nodes", stop, cluster::run_dead_nodes(Arc::clone(node), cluster, stop.clone()));
     if let Some(membership) = membership {
         start_in_cluster(membership, node, network, stop);
     }
@@ -43,9 +43,13 @@ fn start_in_cluster(membership: &Arc<Membership>, node: &Arc<Node>, network: &Ne
         control.listen(Box::new(move |kind, text| node.events.record_node(node.calendar.wall(), kind, text)));
     }
     let (clock, mesh, members) = (Arc::clone(&network.clock), Arc::clone(&network.mesh), membership.cluster.members());
-    tokio::spawn(cluster::follow_clocks(clock, mesh, members, stop.clone()));
-    tokio::spawn(Arc::clone(membership).follow_members(Arc::clone(node), stop.clone()));
-    tokio::spawn(cluster::watch_other_clusters(Arc::clone(&membership.status), stop.clone()));
+    base_task::service("cluster time", stop, cluster::follow_clocks(clock, mesh, members, stop.clone()));
+    base_task::service("members", stop, Arc::clone(membership).follow_members(Arc::clone(node), stop.clone()));
+    base_task::service(
+        "other clusters",
+        stop,
+        cluster::watch_other_clusters(Arc::clone(&membership.status), stop.clone()),
+    );
 }
 
 /// Starts the task that reads users, access rules and certificates again when their files change. It runs until `stop`
@@ -58,10 +62,14 @@ pub(super) fn reload(
     membership: Option<&Arc<Membership>>,
     stop: &CancellationToken,
 ) {
-    tokio::spawn(Arc::clone(&certificates).watch(stop.clone()));
+    base_task::service("certificates", stop, Arc::clone(&certificates).watch(stop.clone()));
     let every = reload::interval(config);
     let cluster = membership.map(|membership| membership.cluster.clone());
-    tokio::spawn(reload::reload_files(access, cluster, certificates, Arc::clone(node), every, stop.clone()));
+    base_task::service(
+        "changed files",
+        stop,
+        reload::reload_files(access, cluster, certificates, Arc::clone(node), every, stop.clone()),
+    );
 }
 
 /// Reads the users of the cluster, and starts the tasks that keep them up to date until `stop` is cancelled.
@@ -74,8 +82,8 @@ pub(super) fn share_users(
 ) -> Arc<SharedUsers> {
     let cluster = network.cluster.as_ref().map(|cluster| cluster.gossip.clone());
     let users = SharedUsers::open(users, &config.data_dir, Arc::clone(&network.mesh), cluster);
-    tokio::spawn(Arc::clone(&users).run(stop.clone()));
-    tokio::spawn(reload::follow_users(users.ended(), Arc::clone(node), stop.clone()));
+    base_task::service("shared users", stop, Arc::clone(&users).run(stop.clone()));
+    base_task::service("ended users", stop, reload::follow_users(users.ended(), Arc::clone(node), stop.clone()));
     users
 }
 

@@ -190,7 +190,7 @@ impl PubArgs {
 async fn send_lines(client: &mut Client, message: Publish) -> Result<u64, CliError> {
     let (lines, mut incoming) = mpsc::channel(256);
     // This thread ends with standard input or with the process.
-    std::thread::spawn(move || {
+    let reading = base_task::critical("standard input").spawn_thread("stdin", move || {
         for line in std::io::stdin().lock().split(b'\n') {
             let failed = line.is_err();
             if lines.blocking_send(line).is_err() || failed {
@@ -198,6 +198,7 @@ async fn send_lines(client: &mut Client, message: Publish) -> Result<u64, CliErr
             }
         }
     });
+    reading.map_err(CliError::io("cannot read standard input"))?;
     let mut count = 0;
     loop {
         tokio::select! {

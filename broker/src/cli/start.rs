@@ -4,11 +4,11 @@ use crate::boot;
 use crate::boot::{Running, StartError, TOKEN_FILE};
 use crate::cli::{CliError, ConfigSource};
 use crate::operators::readiness::Failure;
+use base_task::Supervisor;
 use mqtt_auth::Anonymous;
 use node_config::NodeConfig;
 use rustix::fs::Mode;
 use sd_notify::NotifyState;
-use std::future::pending;
 use std::io::Write;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -58,13 +58,16 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
         .build()
         .map_err(|error| CliError::Start(StartError::Thread(error).to_string()))?;
     let result = runtime.block_on(async {
-        let mut running =
-            boot::start(&loaded, logs.clone()).await.map_err(|error| CliError::Start(error.to_string()))?;
+        let supervisor = Supervisor::install();
+        let mut running = tokio::select! {
+            started = boot::start(&loaded, logs.clone(), supervisor) => started.map_err(|error| error.to_string()),
+            failure = supervisor.failed() => Err(failure.to_string()),
+        }
+        .map_err(CliError::Start)?;
         let mut signals = StopSignals::listen().map_err(|error| CliError::Start(error.to_string()))?;
-        // Without systemd, a failed node keeps running, so that `/health` shows the reason to another supervisor.
-        let failure = running.failure();
-        let failed =
-            async { if std::env::var_os("NOTIFY_SOCKET").is_some() { failure.await } else { pending().await } };
+        // Without systemd, a failed process keeps running, so that `/health` shows the reason to another supervisor.
+        let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
+        let failed = running.failure(has_systemd);
         tokio::pin!(failed);
         let mut ended = tokio::select! {
             serving = running.serve() => {
@@ -76,7 +79,7 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
             failure = &mut failed => Some(Err(failure)),
         };
         if ended.is_none() {
-            tokio::spawn(feed_watchdog());
+            base_task::critical("systemd watchdog").long_lived().spawn(feed_watchdog());
             ended = tokio::select! {
                 () = signals.next() => Some(Ok(())),
                 failure = &mut failed => Some(Err(failure)),
@@ -84,6 +87,9 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
         }
         notify_systemd(NotifyState::Stopping);
         running.stop(signals.next()).await;
+        if matches!(ended, Some(Err(_))) && !has_systemd {
+            signals.next().await;
+        }
         match ended {
             Some(Err(Failure { why, restart_helps: true })) => Err(CliError::NeedsRestart(why)),
             Some(Err(Failure { why, restart_helps: false })) => Err(CliError::Duplicate(why)),

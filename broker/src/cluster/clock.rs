@@ -97,7 +97,7 @@ async fn ask(clock: &Arc<RunningClock>, mesh: &Arc<dyn Mesh>, peers: Vec<NodeId>
         let asked = clock.running();
         let call = mesh.call(peer, Lane::Data, Service::CLOCK, Bytes::new(), DEADLINE);
         let clock = Arc::clone(clock);
-        answers.spawn(async move {
+        base_task::critical("clock request").spawn_in(&mut answers, async move {
             let mut answer = call.await.ok()?;
             // The node answered about half a round trip ago.
             let since = i64::midpoint(asked, clock.running());

@@ -30,6 +30,8 @@ const COMMAND_DEADLINE: Duration = Duration::from_secs(30);
 /// Time after which the balancers decide again even if no change was reported. Some changes are not reported, for
 /// example that a learner has caught up.
 const DECIDE_AGAIN: Duration = Duration::from_millis(500);
+/// Pause of the balancers after one of them has panicked, so that its panics do not fill the log.
+const AFTER_PANIC: Duration = Duration::from_secs(10);
 /// Format of the Raft log with which nodes can use a store that is spread over several ranges.
 const SPREAD_FORMAT: u32 = 3;
 /// Pause after a command of a balancer, so that the next decision sees its effect.
@@ -164,7 +166,13 @@ impl Control {
     /// again.
     async fn decide(&self) -> Duration {
         let landscape = self.landscape();
-        let decision = self.controller.lock().next(self.start.elapsed(), &landscape).0;
+        // A balancer can be the code of a user. Clients are served without balancers too.
+        let decided =
+            base_task::isolated("balancer").catch(|| self.controller.lock().next(self.start.elapsed(), &landscape).0);
+        let Ok(decision) = decided else {
+            sleep(AFTER_PANIC).await;
+            return Duration::ZERO;
+        };
         let command = match decision {
             Decision::Idle => return DECIDE_AGAIN,
             Decision::WakeAfter(after) => return after.min(DECIDE_AGAIN),

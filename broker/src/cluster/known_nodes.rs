@@ -122,7 +122,9 @@ impl KnownNodesFile {
                 gone.filter(|node| addresses.contains(&node.addr)).for_each(|node| rpc.forget_peer(node.run.node));
                 self.nodes.0.store(Arc::new(after.clone()));
                 let directory = self.directory.clone();
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write(&directory, &after)).await {
+                if let Ok(Err(error)) =
+                    base_task::critical("known nodes").spawn_blocking(move || write(&directory, &after)).await
+                {
                     warn!(
                         path = %self.directory.display(),
                         %error,

@@ -205,7 +205,7 @@ impl SharedSettings {
 
     /// Adopts newer settings of other nodes, until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let Some(cluster) = &self.cluster else { return };
+        let Some(cluster) = &self.cluster else { return stop.cancelled().await };
         let (mut facts, mut joined) = (cluster.facts(), cluster.joined());
         let (settled_at, mut is_settled) = (Instant::now() + SETTLED_AFTER, false);
         // Settings of the other nodes at the last look, and whether this node knew them all.
@@ -354,7 +354,8 @@ impl SharedSettings {
             return Ok(());
         }
         let (path, text) = (self.path.clone(), encode(&settings));
-        let written = tokio::task::spawn_blocking(move || base_files::replace(&path, text.as_bytes()));
+        let written =
+            base_task::critical("shared settings").spawn_blocking(move || base_files::replace(&path, text.as_bytes()));
         let written = written.await.unwrap_or_else(|e| Err(e.into()));
         // Other nodes have the changed setting, so it comes into force here even if the disk fails.
         *origin = settings.origin;

@@ -122,7 +122,7 @@ impl SharedUsers {
 
     /// Fetches changes that this node has missed from other nodes, until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let Some(cluster) = &self.cluster else { return };
+        let Some(cluster) = &self.cluster else { return stop.cancelled().await };
         let settled_at = Instant::now() + SETTLED_AFTER;
         let mut every = interval(EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -341,7 +341,7 @@ fn write(folder: &Path, path: &Path, content: &impl Serialize) -> io::Result<()>
 
 /// Runs file I/O on a thread that may block.
 async fn blocking(io: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
-    tokio::task::spawn_blocking(io).await.unwrap_or_else(|error| Err(error.into()))
+    base_task::critical("shared users").spawn_blocking(io).await.unwrap_or_else(|error| Err(error.into()))
 }
 
 /// Answers the requests of other nodes about users.
@@ -355,7 +355,7 @@ impl Handler for Answering {
         match request {
             Request::Part(part) => reply.send(serde_json::to_vec(&users.users.part(part)).unwrap_or_default().into()),
             Request::Change(changes) => {
-                tokio::spawn(async move {
+                base_task::isolated("request for users").spawn(async move {
                     match users.apply(changes).await {
                         Ok(()) => reply.send(Bytes::new()),
                         // The change is in force, but the other node does not count on it.

@@ -183,7 +183,7 @@ impl Confirmation {
     /// subscription routes.
     pub(crate) async fn run(self: Arc<Self>, routes: Arc<dyn RangeClient>, node: Arc<Node>, stop: CancellationToken) {
         if !self.needed {
-            return;
+            return stop.cancelled().await;
         }
         let clock = Arc::clone(&node.clock);
         let mut repairs = Repairs::default();
@@ -221,7 +221,8 @@ impl Confirmation {
             }
             last = tokio::time::Instant::now();
             let (at, resets) = (self.ms(clock.now()), self.resets.count());
-            requests.spawn(request(at, resets, last, Arc::clone(&routes), Arc::clone(&node.inbox)));
+            base_task::critical("confirmation request")
+                .spawn_in(&mut requests, request(at, resets, last, Arc::clone(&routes), Arc::clone(&node.inbox)));
         }
     }
 

@@ -5,7 +5,8 @@
 //! that sent the first announcement then ends its connection. If the user names differ, other rules apply ([`stays`]).
 //!
 //! Each connection has a number that shows which of two connections is newer. A new number exceeds all numbers that its
-//! node has assigned or received, so wrong clocks do no harm.
+//! node has assigned or received, so wrong clocks do no harm. Two connections to different nodes count as simultaneous
+//! until the announcement of the first one has arrived: either of them may stay.
 //!
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
 //! not confirm an announcement, gets the complete list of connections from each other node.
@@ -104,6 +105,12 @@ impl ClientConnections {
         ConnectionNumber(wall.0.max(before + 1))
     }
 
+    /// Returns the largest connection number that this node has assigned or received.
+    #[cfg(test)]
+    pub(crate) fn newest(&self) -> ConnectionNumber {
+        ConnectionNumber(self.newest.load(Ordering::Acquire))
+    }
+
     /// Queues the announcement of a connection to all other nodes.
     pub(crate) fn tell(&self, connection: ClientConnection) {
         let mut queue = self.queue.lock();
@@ -151,10 +158,12 @@ impl ClientConnections {
                 peers.into_iter().partition(|peer| all_to_all || all_to.contains(peer) || is_due(peer));
             for peer in all_to {
                 missed.remove(&peer);
-                sending.spawn(send_all(Arc::clone(&self.mesh), Arc::clone(&node), peer));
+                base_task::critical("connection announcement")
+                    .spawn_in(&mut sending, send_all(Arc::clone(&self.mesh), Arc::clone(&node), peer));
             }
             for peer in others.into_iter().filter(|peer| !announcement.is_empty() && !missed.contains_key(peer)) {
-                sending.spawn(send(Arc::clone(&self.mesh), peer, announcement.clone()));
+                base_task::critical("connection announcement")
+                    .spawn_in(&mut sending, send(Arc::clone(&self.mesh), peer, announcement.clone()));
             }
         }
     }

@@ -60,6 +60,8 @@ pub(crate) enum ShardCommand {
     AccessChanged,
     /// Disconnect all clients, and then end the thread of the shard.
     Shutdown { wills: WillFate, reason: ReasonCode },
+    /// Give up the connections that are left after `Shutdown`, so that the thread of the shard ends and closes them.
+    End,
 }
 
 impl ShardCommand {

@@ -134,7 +134,11 @@ impl OtherNodes {
             return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
         }
         if peer.unconfirmed.add(bytes, count) {
-            tokio::spawn(ask_until_settled(Arc::clone(&self.mesh), Arc::clone(node), peer));
+            base_task::critical("unconfirmed batches").spawn(ask_until_settled(
+                Arc::clone(&self.mesh),
+                Arc::clone(node),
+                peer,
+            ));
         }
     }
 
@@ -143,14 +147,14 @@ impl OtherNodes {
     fn call(&self, node: &Arc<Node>, to: NodeId, body: Bytes, count: u32, tried: SmallVec<[NodeId; TRIES]>) {
         let Some(peer) = self.alive.load().get(&to).cloned() else {
             let node = Arc::clone(node);
-            tokio::spawn(async move { redirect(&node, to, &body, None, tried) });
+            base_task::critical("shared delivery").spawn(async move { redirect(&node, to, &body, None, tried) });
             return;
         };
         let bytes = body.len();
         peer.unconfirmed.bytes.fetch_add(bytes, Ordering::Relaxed);
         let call = self.mesh.call(to, Lane::Data, Service::LIVE, body.clone(), DEADLINE);
         let node = Arc::clone(node);
-        tokio::spawn(async move {
+        base_task::critical("shared delivery").spawn(async move {
             let answer = call.await;
             peer.unconfirmed.bytes.fetch_sub(bytes, Ordering::Relaxed);
             match answer {

@@ -23,11 +23,15 @@ pub(crate) struct StoreQueues {
 pub(crate) fn start(node: &Arc<Node>, queues: StoreQueues, stop: &CancellationToken) {
     let StoreQueues { events, routes_lost, read_by_publish } = queues;
     let (own, stopped) = (|| Arc::clone(node), || stop.clone());
-    tokio::spawn(node.routes.clone().run(Arc::clone(&node.dist), node.run, stopped()));
-    tokio::spawn(run_wills(own(), events.wills, stopped()));
-    tokio::spawn(run_ended(own(), events.ended, stopped()));
-    tokio::spawn(run_adopted(own(), events.adopted, stopped()));
-    tokio::spawn(run_own_routes(own(), routes_lost, stopped()));
-    tokio::spawn(Arc::clone(&node.confirmation).run(read_by_publish, own(), stopped()));
-    tokio::spawn(Arc::clone(&node.client_connections).run(own(), stopped()));
+    base_task::service("routes", stop, node.routes.clone().run(Arc::clone(&node.dist), node.run, stopped()));
+    base_task::service("wills", stop, run_wills(own(), events.wills, stopped()));
+    base_task::service("ended sessions", stop, run_ended(own(), events.ended, stopped()));
+    base_task::service("adopted sessions", stop, run_adopted(own(), events.adopted, stopped()));
+    base_task::service("lost routes", stop, run_own_routes(own(), routes_lost, stopped()));
+    base_task::service(
+        "route confirmation",
+        stop,
+        Arc::clone(&node.confirmation).run(read_by_publish, own(), stopped()),
+    );
+    base_task::service("connection announcements", stop, Arc::clone(&node.client_connections).run(own(), stopped()));
 }

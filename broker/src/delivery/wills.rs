@@ -106,7 +106,7 @@ pub(crate) async fn run_wills(node: Arc<Node>, mut due: mpsc::Receiver<Due>, sto
         };
         if let Some((client, version, will)) = next {
             let (node, known) = (Arc::clone(&node), published.wills.contains_key(&version));
-            publishing.spawn(async move {
+            base_task::critical("will").spawn_in(&mut publishing, async move {
                 let result = match known {
                     true => Ok(Outcome::Published),
                     false => publish_will(&node, &client, version, &will).await,

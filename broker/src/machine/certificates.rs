@@ -131,7 +131,7 @@ impl Certificates {
     /// Logs when a certificate ends soon or has ended, and again each day, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         let mut logged: BTreeMap<&str, (Stage, u32)> = BTreeMap::new();
-        while !self.0.is_empty() {
+        loop {
             let warnings = self.warnings_at(now_seconds());
             logged.retain(|port, _| warnings.contains_key(port));
             for (port, (stage, reason)) in warnings {

@@ -152,7 +152,8 @@ impl RunningClock {
 
     async fn save(self: &Arc<Self>) {
         let clock = Arc::clone(self);
-        let saved = tokio::task::spawn_blocking(move || clock.write()).await.unwrap_or_else(|e| Err(e.into()));
+        let saved =
+            base_task::critical("clock").spawn_blocking(move || clock.write()).await.unwrap_or_else(|e| Err(e.into()));
         if let Err(error) = saved {
             warn!(file = %self.file.display(), %error, "the time can't be saved to this file; if the wall clock is wrong at the next start, sessions and messages expire too early or too late");
         }

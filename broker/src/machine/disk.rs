@@ -140,7 +140,7 @@ pub(crate) async fn run_disk(disk: Arc<Disk>, stop: CancellationToken) {
     loop {
         let measured = Arc::clone(&disk);
         // The call may block for long if the file system hangs.
-        drop(tokio::task::spawn_blocking(move || measured.measure()).await);
+        drop(base_task::critical("disk measurement").spawn_blocking(move || measured.measure()).await);
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(MEASURE_EVERY) => {}

@@ -154,7 +154,7 @@ pub(crate) async fn download(
 async fn open(url: &Url) -> Result<Sender, String> {
     let stream = connect(url).await?;
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    tokio::spawn(connection);
+    base_task::isolated("HTTP client").spawn(connection);
     Ok(sender)
 }
 

@@ -104,7 +104,7 @@ impl Nodes {
         };
         let (parts, mut blocks) = mpsc::channel(BLOCKS_WAITING);
         let (begin, begun) = oneshot::channel();
-        tokio::task::spawn_blocking(move || {
+        base_task::isolated("backup").spawn_blocking(move || {
             let _turn = turn;
             source.run(begin, &parts);
         });

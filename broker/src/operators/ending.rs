@@ -77,7 +77,10 @@ async fn end_all(
     let (mut ended, mut kept) = (Vec::new(), Vec::new());
     for some in led.chunks(AT_ONCE) {
         // Each session ends in a task of its own, which continues even if the operator cancels the request.
-        let ending = some.iter().cloned().map(|(inbox, since)| tokio::spawn(end(Arc::clone(node), inbox, since)));
+        let ending = some
+            .iter()
+            .cloned()
+            .map(|(inbox, since)| base_task::isolated("operator request").spawn(end(Arc::clone(node), inbox, since)));
         for ((inbox, _), outcome) in some.iter().zip(join_all(ending).await) {
             let client = inbox.client.as_str();
             match outcome {

@@ -8,6 +8,7 @@ use crate::machine::certificates::Certificates;
 use crate::sessions::SESSIONS;
 use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
+use base_task::Supervisor;
 use inbox_store::RANGES;
 use management::words::{count, list};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +36,7 @@ pub(crate) struct Ready {
     pub(crate) certificates: Arc<Certificates>,
     /// Reason why the cluster excluded this node, if it did. The node can join again only after a restart.
     pub(crate) cast_out: OnceLock<Problem>,
+    pub(crate) supervisor: &'static Supervisor,
 }
 
 /// Reason why a node can't go on without a restart.
@@ -93,6 +95,10 @@ impl Readiness for Ready {
     fn not_ready(&self) -> Vec<Reason> {
         let stats = self.host.stats();
         let mut reasons = self.unhealthy();
+        // The node has closed its stores, so all other reasons would be consequences.
+        if self.supervisor.failure().is_some() {
+            return reasons;
+        }
         if !self.serving.load(Ordering::Relaxed) {
             let why = "this node accepts no clients, because it is still starting or is being stopped";
             reasons.push(Reason { what: "clients".to_owned(), why: why.to_owned() });
@@ -191,6 +197,10 @@ impl Readiness for Ready {
     fn unhealthy(&self) -> Vec<Reason> {
         let log = self.host.stats().failure.map(|why| Reason { what: "log".to_owned(), why });
         let cluster = self.cast_out.get().map(|why| Reason { what: "cluster".to_owned(), why: why.to_string() });
-        log.into_iter().chain(cluster).collect()
+        let task = self
+            .supervisor
+            .failure()
+            .map(|why| Reason { what: "task".to_owned(), why: format!("{why}; restart this node") });
+        log.into_iter().chain(task).chain(cluster).collect()
     }
 }

@@ -60,8 +60,7 @@ pub(super) fn start(events: &Events) {
 
 fn pass(events: &Events, receive: Receive) -> std::io::Result<()> {
     let mut events = events.listen();
-    let thread = std::thread::Builder::new().name("event-receiver".to_owned());
-    let started = thread.spawn(move || {
+    let started = base_task::isolated("event receiver").spawn_thread("event-receiver", move || {
         loop {
             match events.blocking_recv() {
                 Ok(event) => receive(&event),

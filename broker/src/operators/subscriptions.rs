@@ -39,7 +39,9 @@ pub(super) async fn change(
     let Some(session) = here else {
         let view = node.inbox.view(&id, 0, 0).ok()??;
         // The change runs in a task of its own, which releases the session even if the operator cancels the request.
-        let changed = tokio::spawn(of_sleeper(Arc::clone(node), id, view, filter, options)).await;
+        let changed = base_task::isolated("operator request")
+            .spawn(of_sleeper(Arc::clone(node), id, view, filter, options))
+            .await;
         return Some(changed.unwrap_or_else(|error| Err(NotChanged::failed(error))));
     };
     let (answer, may) = oneshot::channel();
@@ -118,7 +120,7 @@ async fn of_sleeper(
     let detach = Detach { inbox: id, version, expiry_secs: None, will: WillFate::Discard };
     let (first, tried) = oneshot::channel::<()>();
     // The operator does not wait until the store is available again.
-    tokio::spawn(async move { detach::detach(&node, detach, || drop(first)).await });
+    base_task::critical("session release").spawn(async move { detach::detach(&node, detach, || drop(first)).await });
     drop(tried.await);
     changed
 }

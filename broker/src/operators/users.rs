@@ -61,7 +61,10 @@ async fn accounts(edits: Vec<(UserEdit, Option<Account>)>) -> Result<Vec<(String
         });
         each.collect()
     };
-    tokio::task::spawn_blocking(accounts).await.map_err(|error| AskError::Failed(error.to_string()))?
+    base_task::isolated("operator request")
+        .spawn_blocking(accounts)
+        .await
+        .map_err(|error| AskError::Failed(error.to_string()))?
 }
 
 impl Nodes {

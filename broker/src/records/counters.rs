@@ -69,6 +69,8 @@ pub(crate) const CONNECT_TIMEOUT: &str = "connect_timeout";
 pub(crate) const PACKET_TIMEOUT: &str = "packet_timeout";
 /// Ended connection: the client read nothing for a minute, although data waited for it.
 pub(crate) const NOT_READING: &str = "not_reading";
+/// Ended connection: the code that serves it has panicked.
+pub(crate) const INTERNAL_ERROR: &str = "internal_error";
 /// Refused connection: the node has its maximum number of connections.
 pub(crate) const TOO_MANY_CONNECTIONS: &str = "too_many_connections";
 
@@ -133,7 +135,7 @@ pub(crate) fn expect(node: &NodeMetrics) {
         R::UseAnotherServer,
     ];
     node.disconnects.expect(ended.map(ReasonCode::name));
-    node.disconnects.expect([BY_CLIENT, TRANSPORT_CLOSED, PACKET_TIMEOUT, NOT_READING]);
+    node.disconnects.expect([BY_CLIENT, TRANSPORT_CLOSED, PACKET_TIMEOUT, NOT_READING, INTERNAL_ERROR]);
 }
 
 /// Returns the metric label for a PUBLISH or will that the access rules denied.
@@ -172,6 +174,7 @@ pub(crate) fn in_words(cause: &'static str) -> &'static str {
         "server_shutting_down" => "the node stopped",
         "use_another_server" => "the node stopped or was drained, and sent the client to another node",
         NOT_READING => "the client read nothing for a minute, although data waited for it",
+        INTERNAL_ERROR => "the node had an internal error while it served the client; see the log of the node",
         PACKET_TIMEOUT => "the rest of a packet from the client did not arrive in time",
         cause => cause,
     }

@@ -274,7 +274,7 @@ impl Refusals {
         window.left_out += 1;
         if let (1, Some(ends)) = (window.left_out, window.ends) {
             let refusals = Arc::clone(self);
-            tokio::spawn(async move {
+            base_task::critical("refusal summary").spawn(async move {
                 tokio::time::sleep_until(ends).await;
                 let left_out = std::mem::take(&mut *refusals.0.lock()).left_out;
                 info!(

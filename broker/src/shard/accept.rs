@@ -1,11 +1,13 @@
 //! Accepts a new client socket from the listener: does the handshake of the transport, and creates the connection.
 
-use super::Shard;
 use super::connection::Conn;
+use super::isolation::CONNECTION;
+use super::{SHARD, Shard};
 use crate::delivery::arrival::{Arrival, ConnectionPermit};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use crate::records::refusals::EarlyRefusal;
+use base_task::Panicked;
 use futures_util::FutureExt;
 use mqtt_session::Session;
 use mqtt_transport::{AcceptError, Peer, Setup, Transport};
@@ -28,25 +30,27 @@ impl Shard {
             }
         };
         let with = Arc::clone(&setup);
-        let mut handshake = Box::pin(async move { mqtt_transport::accept(stream, peer, &with).await });
+        let mut handshake =
+            CONNECTION.catching(Box::pin(async move { mqtt_transport::accept(stream, peer, &with).await }));
         if let Some(accepted) = (&mut handshake).now_or_never() {
             return self.begin(accepted, peer, &setup, permit);
         }
         let shard = Rc::clone(self);
-        self.spawn(async move { shard.begin(handshake.await, peer, &setup, permit) });
+        SHARD.spawn_local(async move { shard.begin(handshake.await, peer, &setup, permit) });
     }
 
     /// Begins a connection after the handshake of its transport.
     fn begin(
         self: &Rc<Self>,
-        accepted: Result<(Transport, Peer), AcceptError>,
+        accepted: Result<Result<(Transport, Peer), AcceptError>, Panicked>,
         peer: SocketAddr,
         setup: &Setup,
         permit: ConnectionPermit,
     ) {
         let (transport, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
+            Ok(Ok(accepted)) => accepted,
+            Err(Panicked) => return self.node.metrics.node().handshakes_failed.inc(counters::INTERNAL_ERROR),
+            Ok(Err(error)) => {
                 // A load balancer that connects only to check whether the port is open is not logged.
                 if error.is_refusal() {
                     permit.refusals().report_early(peer, &setup.listener, &EarlyRefusal::Transport(&error));
@@ -67,7 +71,7 @@ impl Shard {
         let packet_bytes_max = limits.connect_bytes_max.min(self.node.settings.max_packet_size());
         let conn = self.insert_conn(|me| Conn::new(me, session, transport, peer, permit, packet_bytes_max, now));
         self.schedule(&mut conn.borrow_mut(), now);
-        tokio::task::spawn_local(Rc::clone(self).serve(conn));
+        SHARD.spawn_local(Rc::clone(self).serve(conn));
     }
 
     /// Puts a connection into a free slot of the shard. The connection gets a new number, which distinguishes it from

@@ -49,10 +49,10 @@ impl Shard {
             return;
         }
         let mut conn_ref = conn.borrow_mut();
-        let publishing = &mut conn_ref.rare().publishing;
+        let (me, publishing) = (conn_ref.me, &mut conn_ref.rare().publishing);
         publishing.committing.extend(committing);
         if !std::mem::replace(&mut publishing.is_committing, true) {
-            tokio::task::spawn_local(Rc::clone(self).acknowledge_in_order(Rc::clone(conn)));
+            self.spawn_for(me, Rc::clone(self).acknowledge_in_order(Rc::clone(conn)));
         }
     }
 

@@ -66,15 +66,15 @@ pub(super) async fn ask(client: &Principal, actions: &[Action]) -> Vec<bool> {
 impl Shard {
     /// Performs a request of a client as soon as a service has decided about it.
     pub(super) fn ask_first(self: &Rc<Self>, conn: &mut Conn, request: Asked) {
-        let (this, asking) = (self.find(conn.me), &mut conn.rare().asking);
+        let (me, asking) = (conn.me, &mut conn.rare().asking);
         asking.requests.push_back(request);
         if std::mem::replace(&mut asking.is_busy, true) {
             return;
         }
         // The request can be a message with QoS 0 from a connection that ends now.
-        let Some(conn) = this else { return };
+        let Some(conn) = self.find(me) else { return };
         let shard = Rc::clone(self);
-        self.spawn(async move { shard.decide_in_order(&conn).await });
+        self.spawn_for(me, async move { shard.decide_in_order(&conn).await });
     }
 
     async fn decide_in_order(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {

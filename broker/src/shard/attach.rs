@@ -93,7 +93,7 @@ impl Shard {
             return self.take_session(conn, id, request, true);
         };
         let (me, shard) = (conn.me, Rc::clone(self));
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let may_have_will = ask(&client, &[will]).await == [true];
             if let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_open()) {
                 let events = shard.take_session(&mut conn.borrow_mut(), id, request, may_have_will);
@@ -122,7 +122,7 @@ impl Shard {
             return self.attached(conn, id, ends_with_connection, result);
         }
         let (me, shard) = (conn.me, Rc::clone(self));
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let result = opening.await;
             match shard.find(me) {
                 Some(conn) => {

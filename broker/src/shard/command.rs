@@ -55,6 +55,7 @@ impl Shard {
                 // A shard without connections ends at once.
                 self.mailbox.wake();
             }
+            ShardCommand::End => self.conns.borrow_mut().clear(),
         }
     }
 

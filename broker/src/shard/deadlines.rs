@@ -2,11 +2,13 @@
 
 use super::Shard;
 use super::connection::{Conn, Phase};
+use super::isolation::isolate;
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use inbox_api::WillFate;
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
@@ -82,28 +84,32 @@ impl Shard {
             self.wake_stalled(now);
             while let Some(session) = self.timers.due(now) {
                 let Some(conn) = self.find(session) else { continue };
-                let mut conn_ref = conn.borrow_mut();
-                conn_ref.timer_fired(now);
-                conn_ref.ping_if_due(now);
-                let is_stuck = conn_ref.is_stuck(now);
-                let is_packet_late = conn_ref.is_packet_late(now);
-                drop(conn_ref);
-                if is_stuck {
-                    conn.borrow_mut().give_up();
-                } else if is_packet_late {
-                    let event = conn.borrow_mut().packet_is_late();
-                    self.dispatch_to(&conn, event);
-                } else if conn.borrow().is_login_over(now) {
-                    let event = conn.borrow_mut().login_is_over();
-                    self.dispatch_to(&conn, event);
-                } else if conn.borrow().session_deadline().is_some_and(|at| at <= now) {
-                    self.dispatch_to(&conn, Event::Timeout);
-                }
-                let mut conn_ref = conn.borrow_mut();
-                conn_ref.wake_if_throttled();
-                self.schedule(&mut conn_ref, now);
+                isolate(&conn, || self.handle_timer(&conn, now));
             }
         }
+    }
+
+    fn handle_timer(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, now: Instant) {
+        let mut conn_ref = conn.borrow_mut();
+        conn_ref.timer_fired(now);
+        conn_ref.ping_if_due(now);
+        let is_stuck = conn_ref.is_stuck(now);
+        let is_packet_late = conn_ref.is_packet_late(now);
+        drop(conn_ref);
+        if is_stuck {
+            conn.borrow_mut().give_up();
+        } else if is_packet_late {
+            let event = conn.borrow_mut().packet_is_late();
+            self.dispatch_to(conn, event);
+        } else if conn.borrow().is_login_over(now) {
+            let event = conn.borrow_mut().login_is_over();
+            self.dispatch_to(conn, event);
+        } else if conn.borrow().session_deadline().is_some_and(|at| at <= now) {
+            self.dispatch_to(conn, Event::Timeout);
+        }
+        let mut conn_ref = conn.borrow_mut();
+        conn_ref.wake_if_throttled();
+        self.schedule(&mut conn_ref, now);
     }
 
     /// Sets a timer for the next deadline of a connection, unless an earlier timer is set already.

@@ -1,6 +1,7 @@
 //! Delivers messages to connected clients, and encodes a PUBLISH once for many receivers.
 
 use super::connection::Conn;
+use super::isolation::isolate;
 use super::outbox::SHARE_FROM;
 use super::{Moment, Shard};
 use crate::delivery::live::Target;
@@ -10,6 +11,7 @@ use base_types::{Message, PacketId, QoS, WallMs};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::{PublishParts, Version};
 use mqtt_session::{Alias, Delivery};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -92,7 +94,19 @@ impl Conn {
 impl Shard {
     /// Delivers a message to one client of this shard (thread).
     pub(super) fn deliver(self: &Rc<Self>, at: Moment, message: &Arc<Message>, target: Target, frames: &mut Frames) {
-        let Some(conn) = self.find(target.session) else { return };
+        if let Some(conn) = self.find(target.session) {
+            isolate(&conn, || self.deliver_to(&conn, at, message, target, frames));
+        }
+    }
+
+    fn deliver_to(
+        self: &Rc<Self>,
+        conn: &Rc<RefCell<Conn>>,
+        at: Moment,
+        message: &Arc<Message>,
+        target: Target,
+        frames: &mut Frames,
+    ) {
         let mut conn_ref = conn.borrow_mut();
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {
             self.count_dropped(counters::NOT_AUTHORIZED, 1);
@@ -129,7 +143,7 @@ impl Shard {
         if conn_ref.output.fills_a_write() {
             self.write(&mut conn_ref, at.now);
         }
-        self.mark_dirty(&conn, &mut conn_ref);
+        self.mark_dirty(conn, &mut conn_ref);
     }
 
     /// Delivers a message to connected clients of this node: to those of this shard (thread) at once, and to those of

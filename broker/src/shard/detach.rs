@@ -35,7 +35,7 @@ impl Shard {
         if let Some(id) = &claimed {
             node.registry.close(id, me);
         }
-        self.spawn(async move {
+        super::SHARD.spawn_local(async move {
             let detach = Detach { inbox, version, expiry_secs, will };
             let after_first = || {
                 if let Some(id) = claimed {
@@ -51,7 +51,7 @@ impl Shard {
     /// Marks a stored session as disconnected, because its connection ended before CONNACK.
     pub(super) fn detach_unused(&self, detach: Detach) {
         let node = Arc::clone(&self.node);
-        self.spawn(async move { detach::detach(&node, detach, || ()).await });
+        super::SHARD.spawn_local(async move { detach::detach(&node, detach, || ()).await });
     }
 
     /// Removes the subscriptions and frees the client id of a connection whose transport is gone, unless

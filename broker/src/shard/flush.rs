@@ -2,6 +2,7 @@
 //! of its thread, so that it can write all new output of a connection together.
 
 use super::connection::Conn;
+use super::isolation::isolate;
 use super::{Moment, Shard};
 use crate::delivery::live::SessionRef;
 use std::cell::RefCell;
@@ -55,7 +56,7 @@ impl Shard {
             let dirty = std::mem::take(&mut *self.dirty.borrow_mut());
             let at = self.moment();
             for conn in &dirty {
-                self.flush(conn, at);
+                isolate(conn, || self.flush(conn, at));
             }
             self.reuse_list(dirty);
             if self.has_output() {
@@ -100,7 +101,7 @@ impl Shard {
     /// Flushes a connection again after the other tasks of the shard had their turn.
     fn flush_again(self: &Rc<Self>, me: SessionRef) {
         let shard = Rc::clone(self);
-        tokio::task::spawn_local(async move {
+        super::SHARD.spawn_local(async move {
             tokio::task::yield_now().await;
             if let Some(conn) = shard.find(me) {
                 shard.mark_dirty(&conn, &mut conn.borrow_mut());

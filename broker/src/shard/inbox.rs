@@ -33,7 +33,7 @@ impl Shard {
                 },
                 Poll::Pending => {
                     let (me, shard) = (conn.me, Rc::clone(self));
-                    self.spawn(async move { shard.fetch_later(me, id, version, max, entries).await });
+                    self.spawn_for(me, async move { shard.fetch_later(me, id, version, max, entries).await });
                     return None;
                 }
             }
@@ -122,7 +122,7 @@ impl Shard {
     fn remove_entries(&self, id: &ClientKey, version: SessionVersion, entries: Vec<u64>) {
         let committed = self.node.inbox.commit(id, version, Commit { done: entries, ..Commit::default() });
         let client = id.client.clone();
-        self.spawn(async move {
+        super::SHARD.spawn_local(async move {
             if let Err(error) = committed.await {
                 debug!(%client, %error, "could not remove unwanted messages from the queue of a client: the access rules deny them, or the client already has the same or newer ones; the next read of the queue tries again");
             }
@@ -135,7 +135,7 @@ impl Shard {
         let Some((id, version)) = conn.inbox() else { return };
         let committed = self.node.inbox.commit(&id, version, commit);
         let (me, shard) = (conn.me, Rc::clone(self));
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let result = match committed.await {
                 Ok(()) => Ok(()),
                 Err(InboxError::Fenced) => {

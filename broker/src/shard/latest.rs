@@ -177,7 +177,7 @@ impl Shard {
             return;
         }
         let shard = Rc::clone(self);
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             while shard.correct_silent(me).await {
                 tokio::time::sleep(SILENT / 2).await;
             }
@@ -236,7 +236,7 @@ impl Shard {
         let insert =
             Insert { tenant: id.tenant.clone(), message, receivers: vec![receiver], origin: Origin::None, chain: None };
         let (queued, shard) = (self.node.inbox.insert(insert), Rc::clone(self));
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             if queued.await.is_err()
                 && let Some(conn) = shard.find(me)
             {

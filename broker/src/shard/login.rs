@@ -136,7 +136,7 @@ impl Shard {
             return Some(self.decided(conn, decision, &info));
         }
         let (me, shard) = (conn.me, Rc::clone(self));
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let (decision, info) = tokio::select! {
                 decided = login => decided,
                 () = shard.client_has_left(me) => return,

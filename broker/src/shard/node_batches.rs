@@ -93,7 +93,7 @@ impl Shard {
         let Some(next_send) = next_send else { return self.send_batches() };
         self.outgoing.is_delayed.set(true);
         let shard = Rc::clone(self);
-        self.spawn(async move {
+        super::SHARD.spawn_local(async move {
             tokio::time::sleep_until(next_send).await;
             shard.outgoing.is_delayed.set(false);
             shard.send_batches();

@@ -311,7 +311,7 @@ impl Shard {
         };
         let inserts: Vec<_> = page.into_iter().map(insert).collect();
         let (me, shard) = (conn.me, Rc::clone(self));
-        tokio::task::spawn_local(async move {
+        self.spawn_for(me, async move {
             for (mut queued, insert) in inserts {
                 while let Err(error) = queued.await {
                     debug!(

@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::{Conn, Phase};
+use super::isolation::isolate;
 use crate::records::counters;
 use bytes::BytesMut;
 use mqtt_session::Event;
@@ -38,7 +39,7 @@ impl Conn {
 impl Shard {
     /// Serves a connection until its transport is gone.
     pub(super) async fn serve(self: Rc<Self>, conn: Rc<RefCell<Conn>>) {
-        std::future::poll_fn(|cx| self.poll_conn(&conn, cx)).await;
+        std::future::poll_fn(|cx| isolate(&conn, || self.poll_conn(&conn, cx)).unwrap_or(Poll::Ready(()))).await;
         self.finish(&conn);
     }
 

@@ -205,7 +205,7 @@ impl Shard {
             self.node.routes.add(&tenant, routes)
         };
         let shard = Rc::clone(self);
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let mut cursors = Vec::new();
             let (committed, is_updated) = tokio::join!(committed, shard.update_retained());
             let is_committed = matches!(committed, Ok(Ok(())));
@@ -239,7 +239,7 @@ impl Shard {
     ) {
         let Request { me, op, mut turn, granted, mut outcomes } = request;
         let (shard, began) = (Rc::clone(self), self.node.clock.now());
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let list: Vec<_> = granted.iter().map(|(_, e)| (e.filter.detached(), e.options)).collect();
             let route = |(filter, options): &(SubscriptionFilter, SubscriptionOptions)| {
                 Route::to_inbox(id.clone(), version.into(), filter.clone(), *options)
@@ -303,7 +303,7 @@ impl Shard {
         if self.node.clock.now().saturating_duration_since(began) > CLIENT_PATIENCE {
             // SUBACK does not wait for this check, which may take long.
             let (shard, id) = (Rc::clone(self), id.clone());
-            self.spawn(async move { shard.remove_late_routes(&id, version, routes).await });
+            super::SHARD.spawn_local(async move { shard.remove_late_routes(&id, version, routes).await });
         }
         added.map_err(|error| error.to_string())
     }

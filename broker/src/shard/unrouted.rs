@@ -52,7 +52,7 @@ impl Shard {
         if is_first && !published.iter().any(|next| next.is_allowed && (must_ask || is_stored(&next.message))) {
             return;
         }
-        let unrouted = &mut conn_ref.rare().publishing.unrouted;
+        let (me, unrouted) = (conn_ref.me, &mut conn_ref.rare().publishing.unrouted);
         for next in std::mem::take(published) {
             let message = &next.message;
             let waits = must_ask
@@ -68,7 +68,7 @@ impl Shard {
             }
         }
         if is_first && !unrouted.is_empty() {
-            tokio::task::spawn_local(Rc::clone(self).route_when_fresh(Rc::clone(conn)));
+            self.spawn_for(me, Rc::clone(self).route_when_fresh(Rc::clone(conn)));
         }
     }
 

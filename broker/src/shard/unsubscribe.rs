@@ -44,7 +44,7 @@ impl Shard {
             self.node.routes.remove(&conn.identity.tenant, routes)
         };
         let (me, shard) = (conn.me, Rc::clone(self));
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             // The subscription is removed even if its route remains: a route without a subscriber is harmless.
             drop(committed.await);
             turn.wait().await;
@@ -60,7 +60,7 @@ impl Shard {
         filters: Vec<SubscriptionFilter>,
     ) {
         let shard = Rc::clone(self);
-        self.spawn(async move {
+        self.spawn_for(me, async move {
             let filters: Vec<_> = filters.iter().map(SubscriptionFilter::detached).collect();
             let route = |filter: &SubscriptionFilter| {
                 Route::to_inbox(id.clone(), version.into(), filter.clone(), SubscriptionOptions::default())

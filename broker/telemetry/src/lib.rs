@@ -4,6 +4,8 @@
 //! that knows a current value registers a callback with [`Metrics::on_scrape`]. [`table`] defines the name and the
 //! meaning of every metric once; `/metrics`, `docs/metrics.md` and the `$SYS` topics are made from it.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
 mod counter;
 mod encode;
 mod histogram;

@@ -1,5 +1,6 @@
 //! Tests of the HTTP server and its routes over real sockets.
 
+#![allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks")]
 #![allow(clippy::unwrap_used, reason = "a failure in a helper must fail the test")]
 
 use axum::body::{Body, Bytes};

@@ -73,7 +73,7 @@ impl QueueReader {
         // The turn ends when the caller polls this future and gets the messages.
         let _turn = turns.acquire().await.map_err(|error| unavailable(error.to_string()))?;
         let reader = Arc::clone(self);
-        let read = runtime.spawn_blocking(move || reader.read(&request));
+        let read = base_task::critical("queue reader").spawn_blocking_on(runtime, move || reader.read(&request));
         read.await.unwrap_or_else(|error| Err(unavailable(error.to_string())))
     }
 

@@ -18,7 +18,6 @@ use inbox_api::InboxError;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Size of the copies in one command.
@@ -221,7 +220,11 @@ impl Copier<'_> {
         if single.shared().state.lock().config().readers == 0 {
             return read(&single).map_err(unreadable);
         }
-        spawn_blocking(move || read(&single)).await.map_err(|_| InboxError::Unknown)?.map_err(unreadable)
+        base_task::critical("move of sessions")
+            .spawn_blocking(move || read(&single))
+            .await
+            .map_err(|_| InboxError::Unknown)?
+            .map_err(unreadable)
     }
 
     /// Stores about once a second which percentage is copied. This also shows that this node is still at work.

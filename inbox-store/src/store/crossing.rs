@@ -228,7 +228,7 @@ impl Crossing {
     fn send(self: &Arc<Self>, queue: &mut Queue, number: u64, (insert, answer): Held) {
         queue.open += 1;
         let (crossing, sent) = (Arc::clone(self), self.single.insert(insert.clone()));
-        self.runtime.spawn(async move {
+        base_task::critical("move of sessions").spawn_on(&self.runtime, async move {
             let outcome = sent.await;
             let mut queue = crossing.queue.lock();
             queue.open = queue.open.saturating_sub(1);
@@ -419,7 +419,7 @@ impl Crossing {
         self.single.set_left(true);
         for (insert, answer) in queue.take_held().into_values() {
             let sent = self.spreader.insert(insert);
-            self.runtime.spawn(async move {
+            base_task::critical("move of sessions").spawn_on(&self.runtime, async move {
                 // The publisher may no longer wait for the outcome.
                 let _ = answer.send(sent.await);
             });

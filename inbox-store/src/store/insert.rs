@@ -76,7 +76,8 @@ impl Spreader {
                 joined(sent).await
             });
         };
-        let task = self.runtime.spawn(publish_later(self.ranges.clone(), insert, published, on_its_way, turn));
+        let publishing = publish_later(self.ranges.clone(), insert, published, on_its_way, turn);
+        let task = base_task::critical("queueing").spawn_on(&self.runtime, publishing);
         Box::pin(async move { task.await.unwrap_or(Err(InboxError::Unknown)) })
     }
 

@@ -50,7 +50,10 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane, task: 
         if refused.is_some_and(RefusedBecause::shows_a_node) {
             peer.clear_route();
         } else if !was_stable {
-            shared.spawn(find_route(Arc::clone(&shared), Arc::clone(&peer), shared.next_connection()));
+            shared.spawn(
+                base_task::critical("search for a relay"),
+                find_route(Arc::clone(&shared), Arc::clone(&peer), shared.next_connection()),
+            );
         }
         outgoing.retry_due(task).await;
         let Some(mut state) = outgoing.lock_for(task) else { return };

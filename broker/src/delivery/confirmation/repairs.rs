@@ -90,7 +90,7 @@ impl Repairs {
                     "range {range} of the persistent sessions does not answer, so this node can't check whether a recovery has lost subscription routes to its sessions. If so, these sessions miss messages until the range answers"
                 );
                 self.silent.insert(range);
-                self.answers.spawn(answer(node, range));
+                base_task::critical("confirmation request").spawn_in(&mut self.answers, answer(node, range));
             }
         }
     }

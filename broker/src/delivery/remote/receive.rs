@@ -145,7 +145,7 @@ fn reply_when_uncongested(node: &Arc<Node>, answer: Bytes, reply: Reply) {
         return reply.send(answer);
     }
     let node = Arc::clone(node);
-    tokio::spawn(async move {
+    base_task::critical("received batch").spawn(async move {
         let deadline = Instant::now() + CONGESTION_WAIT;
         while is_congested(&node) && Instant::now() < deadline {
             tokio::time::sleep(LOOK_AGAIN).await;

@@ -146,7 +146,7 @@ impl Node {
                     chain: None,
                 };
                 let (inserted, node) = (self.inbox.insert(insert), Arc::clone(self));
-                tokio::spawn(async move {
+                base_task::critical("shared delivery").spawn(async move {
                     if inserted.await.is_err() {
                         node.metrics.node().dropped.inc(counters::UNAVAILABLE);
                     }

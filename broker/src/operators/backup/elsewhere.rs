@@ -62,7 +62,7 @@ impl Nodes {
         let (out, blocks) = mpsc::channel(2);
         let (begin, begun) = oneshot::channel();
         let node = Arc::clone(&self.node);
-        tokio::task::spawn_blocking(move || {
+        base_task::isolated("backup").spawn_blocking(move || {
             let mut begin = Some(begin);
             let read = node.inbox.snapshot(true, &mut |sessions| {
                 begin.take().into_iter().for_each(|begin| _ = begin.send(sessions.ranges()));
@@ -90,7 +90,7 @@ impl Nodes {
         let ranges = begun.await.map_err(|_| AskError::Failed("the sessions can't be read".to_owned()))?;
         let export = Export { blocks, latest: (0, None), used: Instant::now() };
         self.backups.exports.0.lock().insert(backup.clone(), Arc::new(tokio::sync::Mutex::new(export)));
-        tokio::spawn(drop_when_idle(Arc::clone(&self.backups.exports), backup));
+        base_task::isolated("backup").spawn(drop_when_idle(Arc::clone(&self.backups.exports), backup));
         Ok(ranges)
     }
 

@@ -124,7 +124,8 @@ pub async fn serve(listeners: Vec<TcpListener>, encrypt: Option<Encrypt>, router
     let places = Places { probes, others };
     let mut loops = JoinSet::new();
     for listener in listeners {
-        loops.spawn(accept_loop(listener, encrypt.clone(), router.clone(), places.clone(), shutdown.clone()));
+        let accepting = accept_loop(listener, encrypt.clone(), router.clone(), places.clone(), shutdown.clone());
+        base_task::critical("HTTP listener").long_lived().spawn_in(&mut loops, accepting);
     }
     while loops.join_next().await.is_some() {}
 }
@@ -145,7 +146,8 @@ async fn accept_loop(
             accepted = accept(&listener, &places, &mut warned) => accepted,
         };
         if let Some((stream, peer, place)) = accepted {
-            connections.spawn(connection(stream, encrypt.clone(), peer, router.clone(), place, shutdown.clone()));
+            let serving = connection(stream, encrypt.clone(), peer, router.clone(), place, shutdown.clone());
+            base_task::isolated("HTTP connection").spawn_in(&mut connections, serving);
         }
     }
     drop(listener);

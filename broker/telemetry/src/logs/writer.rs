@@ -60,7 +60,7 @@ impl LineWriter {
         let (queue, jobs) = sync_channel(MAX_LINES);
         let state = Arc::<State>::default();
         let of_thread = Arc::clone(&state);
-        std::thread::Builder::new().name("log".into()).spawn(move || write_all(out, &jobs, &of_thread))?;
+        base_task::critical("log messages").spawn_thread("log", move || write_all(out, &jobs, &of_thread))?;
         Ok(Self { queue, state })
     }
 
