@@ -1,11 +1,8 @@
 //! Rules that hold for all packets and all byte sequences, checked with random input.
-#![allow(clippy::unwrap_used, missing_docs)]
 
-mod common;
-
+use crate::common::*;
 use base_types::{PacketId, QoS};
 use bytes::{Bytes, BytesMut};
-use common::*;
 use mqtt_codec::*;
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,7 +1,6 @@
 //! Tests of configuration files as people save them: encodings and line ends make no difference, and each mistake is
 //! reported with its file, line, key, wrong value and the allowed values.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "an error in the setup must fail the test")]
 use node_config::{Inputs, Loaded, NodeConfig, load};
 
 /// Loads a file with this content. The path of the file in messages is shortened to its name.

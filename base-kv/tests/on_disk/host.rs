@@ -1,7 +1,5 @@
 //! Tests the key-value store of a node on a real disk.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic reports the failure")]
-
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec, RangeStats, Role};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, MutateError, RangeClient, Visit};
 use base_types::{Incarnation, NodeId, NodeRun, SystemClock};

@@ -1,7 +1,5 @@
 //! Tests the store of the persistent sessions on a node without a replica, with real Raft logs on disk.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use base_kv::{Host, KvConfig, RangeMembers, RangeSpec, Role};
 use base_kv_api::NEWEST_LOG_FORMAT;
 use base_kv_api::balance::{Command, ReplicaView};

@@ -1,7 +1,5 @@
 //! Tests when `RecoveryBalancer` recovers a range that has lost its majority, and what it says while it waits.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, Role};
 use base_kv_api::recovery::{Answer, Member, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};

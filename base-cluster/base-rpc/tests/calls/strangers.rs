@@ -1,15 +1,11 @@
 //! Tests that nodes and other programs without the right settings are refused and counted, and don't disturb the
 //! cluster.
-#![cfg(not(feature = "sim"))]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
-mod common;
-
+use crate::common::{A, Authority, B, Collected, SOON, config, echo, eventually, pair, run, secret, start, tls};
 use base_rpc::net::TcpStream;
 use base_rpc::{CallError, Lane, Mesh, Reach, RefusedBecause, Reply, Rpc, Secret, Security, Service, Timing};
 use base_types::NodeRun;
 use bytes::Bytes;
-use common::{A, Authority, B, Collected, SOON, config, echo, eventually, pair, run, secret, start, tls};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use std::sync::Arc;
@@ -301,7 +297,7 @@ async fn changed_bytes_of_a_sealed_connection_end_it() {
     let (a, b) = (start(run(A, 1), secret("s")).await, start(run(B, 1), secret("s")).await);
     echo(&*b);
     // A proxy between the nodes changes one byte some way into the stream.
-    let listener = base_rpc::net::TcpListener::bind(common::any_port()).await.unwrap();
+    let listener = base_rpc::net::TcpListener::bind(crate::common::any_port()).await.unwrap();
     let middle = listener.local_addr().unwrap();
     let to = b.local_addr();
     tokio::spawn(async move {

@@ -1,17 +1,13 @@
 //! Checks for each packet type which bytes the specifications allow and forbid. Citations without a version refer to
 //! MQTT 5.0.
-#![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "common/bytes.rs"]
-mod notation;
-
+use crate::notation::bytes;
 use base_types::{PacketId, QoS, RetainHandling, TopicName};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::ReasonCode::*;
 use mqtt_codec::Role::{Client, Server};
 use mqtt_codec::Version::{V3, V4, V5};
 use mqtt_codec::*;
-use notation::bytes;
 use std::num::{NonZeroU16, NonZeroU32};
 
 fn decode(role: Role, version: Option<Version>, notation: &str) -> Result<Option<Packet>, DecodeError> {

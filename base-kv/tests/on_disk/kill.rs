@@ -1,7 +1,5 @@
 //! Tests that a process which is killed while it acknowledges commands loses none of them.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic reports the failure")]
-
 use base_kv::{Host, KvConfig, Range, RangeSpec};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeClient};
 use base_types::{Incarnation, NodeId, NodeRun, SystemClock};
@@ -56,12 +54,10 @@ async fn open(dir: &Path) -> (Host, Range, u64) {
     (host, range, last)
 }
 
-/// Runs as the process that the test below kills. It is no test by itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "started by the test below"]
-async fn acknowledge_until_killed() {
-    let Some(dir) = std::env::var_os(DIRECTORY) else { return };
-    let (_host, range, mut last) = open(Path::new(&dir)).await;
+/// Runs in the process that the test below kills.
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledge_until_killed(dir: &Path) {
+    let (_host, range, mut last) = open(dir).await;
     println!("\nfound {last}");
     loop {
         let replies: Vec<_> =
@@ -77,11 +73,14 @@ async fn acknowledge_until_killed() {
 
 #[test]
 fn a_killed_process_finds_everything_that_it_answered() {
+    if let Some(dir) = std::env::var_os(DIRECTORY) {
+        return acknowledge_until_killed(Path::new(&dir));
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut answered = 0;
     for round in 0..8 {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["acknowledge_until_killed", "--exact", "--ignored", "--nocapture"])
+            .args([std::thread::current().name().unwrap(), "--exact", "--nocapture"])
             .env(DIRECTORY, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

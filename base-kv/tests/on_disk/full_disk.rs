@@ -1,7 +1,5 @@
 //! Tests the key-value store of a node on a file system that is really full. Without the right to mount a file system,
-//! the test prints a message and passes.
-
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic reports the failure")]
+//! the test is skipped.
 
 use base_kv::{Host, KvConfig, RangeSpec};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, MutateError, RangeClient, Visit};
@@ -66,7 +64,7 @@ fn count(range: &base_kv::Range) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_file_system_stops_acknowledgements_and_nothing_else() {
     let Some(small) = Small::mount("96m") else {
-        eprintln!("skipped: no right to mount a file system");
+        skipped::because("no right to mount a file system");
         return;
     };
     let dir = small.0.path();

@@ -1,7 +1,5 @@
 //! Tests the registry, the controller, the diagnosis, and single decisions of the balancers.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
-
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Recovery, Survey};
 use base_kv_api::{OtherHistory, RangeId, ReplicaId};

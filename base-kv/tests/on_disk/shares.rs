@@ -1,10 +1,7 @@
 //! Tests that the balancers give each node its share of the persistent sessions. Replicas move when nodes join and
 //! leave, while messages are sent to sessions in all ranges.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod in_ranges;
-
+use crate::in_ranges::{Node, message, queued, run, spec, start, subscriber};
 use base_kv::{RangeMembers, Role};
 use base_kv_api::balance::{Decision, Joined, Landscape, Liveness, NodeView};
 use base_kv_api::recovery::Recovery;
@@ -13,7 +10,6 @@ use base_kv_balance::{
 };
 use base_rpc::MemHub;
 use base_types::{NodeId, QoS, TenantId};
-use in_ranges::{Node, message, queued, run, spec, start, subscriber};
 use inbox_api::{InboxReceiver, Insert, Origin};
 use inbox_store::RANGES;
 use parking_lot::Mutex;

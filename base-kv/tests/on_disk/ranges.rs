@@ -1,15 +1,11 @@
 //! Tests persistent sessions that are spread over eight ranges, with real Raft logs on disk. Each range has replicas on
 //! three of four nodes, and each node dies while it sends messages to sessions in all ranges.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod in_ranges;
-
+use crate::in_ranges::{Node, attach, client, message, queued, run, spec, start, subscriber};
 use base_kv::{RangeMembers, Role};
 use base_kv_api::balance::{Command, ReplicaView};
 use base_rpc::MemHub;
 use base_types::{PacketId, QoS, TenantId};
-use in_ranges::{Node, attach, client, message, queued, run, spec, start, subscriber};
 use inbox_api::{Commit, InboxReceiver, Insert, Origin, SessionVersion};
 use inbox_store::RANGES;
 use std::collections::VecDeque;

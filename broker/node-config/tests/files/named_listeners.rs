@@ -1,6 +1,5 @@
 //! Tests of the section with further listeners.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "an error in the setup must fail the test")]
 use mqtt_auth::Anonymous;
 use node_config::{Inputs, Listener, ListenerKind, Loaded, Refused, load};
 

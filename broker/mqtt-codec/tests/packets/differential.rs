@@ -3,18 +3,11 @@
 //!
 //! The other codecs are called peers. They are `mqttbytes`, which many clients use, its successor `rumqttc`, and two
 //! codecs that are especially strict: `rmqtt-codec` and `mqtt-protocol-core`.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
-mod common;
-#[path = "common/bytes.rs"]
-mod notation;
-#[path = "common/peers.rs"]
-mod peers;
-
+use crate::common::*;
+use crate::peers::{PEERS, Peer, Verdict};
 use bytes::{Bytes, BytesMut};
-use common::*;
 use mqtt_codec::*;
-use peers::{PEERS, Peer, Verdict};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -305,7 +298,7 @@ fn peers_agree_on_what_is_no_packet_but_for_explained_differences() {
         if !frame.starts_with("10") {
             decoder.set_version(*version);
         }
-        compare(&mut decoder, *version, &notation::bytes(frame));
+        compare(&mut decoder, *version, &crate::notation::bytes(frame));
     }
     let mut runner = TestRunner::deterministic();
     for _ in 0..10_000 {

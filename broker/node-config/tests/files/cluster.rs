@@ -1,6 +1,5 @@
 //! Tests of the settings for clusters, replicas and balancers.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "an error in the setup must fail the test")]
 use base_kv_balance::{ProgramSpec, Registry};
 use node_config::{Inputs, Loaded, Refused, Source, load};
 use std::time::Duration;

@@ -1,13 +1,9 @@
 //! Tests of connections that break, and of peers that stop and return.
-#![cfg(not(feature = "sim"))]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
-mod common;
-
+use crate::common::{A, B, Collected, Proxy, SOON, any_port, config, echo, eventually, pair, run, secret, start};
 use base_rpc::{CallError, Lane, Listen, Mesh, Reach, Reply, Rpc, Security, Service, StartError};
 use base_types::NodeRun;
 use bytes::Bytes;
-use common::{A, B, Collected, Proxy, SOON, any_port, config, echo, eventually, pair, run, secret, start};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -1,13 +1,9 @@
 //! Tests of the guarantees that each implementation of `Mesh`, the interface for calls between nodes, must keep.
-#![cfg(not(feature = "sim"))]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
-mod common;
-
+use crate::common::{A, B, Collected, SOON, eventually, pair, run, secret, tls};
 use base_rpc::{CallError, Lane, MemHub, Mesh, Reply, Security, Service};
 use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
-use common::{A, B, Collected, SOON, eventually, pair, run, secret, tls};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

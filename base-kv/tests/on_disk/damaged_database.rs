@@ -1,7 +1,5 @@
 //! Tests a single node whose databases lost files that RocksDB needs to open them.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic reports the failure")]
-
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeClient, Visit};
 use base_types::{Incarnation, NodeId, NodeRun, SystemClock};

@@ -1,8 +1,6 @@
 //! Tests the diagnosis of a range that still needs the vote of an evicted node, and of one whose voters are not known
 //! yet.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
-
 use base_kv_api::balance::{Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};

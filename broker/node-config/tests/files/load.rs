@@ -1,6 +1,5 @@
 //! Tests of loading a configuration: defaults, sources, mistakes, warnings and files of BifroMQ.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "an error in the setup must fail the test")]
 use base_kv_api::Durability;
 use mqtt_auth::Anonymous;
 use node_config::{DeniedSubAck, Inputs, Loaded, NodeConfig, ProxyProtocolMode, Refused, Source, load};

@@ -1,13 +1,9 @@
 //! Tests of two nodes that can't reach each other, while a third node reaches both.
-#![cfg(not(feature = "sim"))]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
-mod common;
-
+use crate::common::{A, B, Collected, SOON, echo, eventually, run, secret, start};
 use base_rpc::{CallError, Lane, Mesh, Reach, Reply, Rpc, Service};
 use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
-use common::{A, B, Collected, SOON, echo, eventually, run, secret, start};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use tokio::net::TcpSocket;
