@@ -1,10 +1,11 @@
 # make run     builds Hermod if necessary and starts a node
-# make test    runs all checks; writes only to build folders
+# make test    runs the tests; writes only to build folders
+# make check   checks the format, the lints and the docs, and simulates clusters
 # make help    lists all commands
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick test verify tests lints clusters fix bench tools compare logins durability powercut cluster lab sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick test check lints clusters unpatched fix bench tools compare logins durability powercut cluster lab sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -13,7 +14,7 @@ FUZZ_SECONDS ?= 600
 help: ## lists these commands
 	@grep -E '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
-run: quick ## builds Hermod quickly and starts a node without any configuration; ARGS="-D key=value"
+run: quick ## builds Hermod and starts a node without any configuration; ARGS="-D key=value"
 	./target/quick/hermod start $(ARGS)
 
 build: toolchain ## builds the optimized program target/release/hermod
@@ -32,39 +33,30 @@ quick: toolchain
 	  cargo build --profile quick -p librocksdb-sys; }
 	cargo build --profile quick -p hermod --bin hermod
 
-test: verify ## checks the format, the lints and the docs, runs all tests, and simulates 33 clusters
+test: toolchain ## runs the tests; ARGS="wills::" runs some of them
+	@scripts/setup.sh tests
+	@scripts/test.sh $(ARGS)
 
-# Most tests wait for nodes, not for a processor: so they run beside each other, and beside the lints, the docs and the
-# simulated clusters.
-verify: toolchain setup
-	@echo "== format"
-	cargo fmt --all --check
-	@$(MAKE) --no-print-directory --jobs 2 tests lints clusters
+check: lints clusters ## checks the format, the lints and the docs, and simulates clusters with faults
 
-tests: export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
-tests:
-	@echo "== tests"
-	cargo build --workspace --bins --tests --quiet
-	cargo test --workspace --no-fail-fast
-
-# Cargo locks a build folder while it compiles, so the lints have their own. Otherwise the tests would wait for them.
-# With `nice`, the lints use the time in which tests wait, instead of delaying their build.
-lints: export CARGO_TARGET_DIR := target/lints
 lints: export RUSTDOCFLAGS := -D warnings
-lints:
-	@echo "== lints"
-	@scripts/lint.sh
-	nice cargo clippy --workspace --all-targets --quiet -- -D warnings
-	@echo "== docs"
-	nice cargo doc --workspace --no-deps --quiet
+lints: toolchain
+	@scripts/setup.sh tests
+	cargo fmt --all --check
+	cd tests/sim && cargo fmt --check
+	scripts/lint.sh
+	cargo clippy --workspace --all-targets --quiet -- -D warnings
+	cd tests/sim && cargo clippy --all-targets --quiet -- -D warnings
+	cargo doc --workspace --no-deps --quiet
 
-# Simulated clusters have a clock of their own, so they leave the processor to the tests. `make sim` simulates more.
-# CI must end in time: it sets SIMULATE_UNTIL to the second (since 1970) at which a slow machine goes on without them.
-clusters:
-	@echo "== simulated clusters"
-	@left=0; if [ -n "$$SIMULATE_UNTIL" ]; then left=$$((SIMULATE_UNTIL - $$(date +%s))); [ $$left -gt 0 ] || left=1; fi; \
-	cd tests/sim && nice timeout $$left cargo test --quiet --test seeds clusters -- --test-threads 1 || \
-	  { [ $$? = 124 ] && echo "This machine was too slow to simulate the clusters in time. Run: make clusters"; }
+# Each of these tests uses two processors. After a panic in a simulation, its test fails, but the test program can't end
+# (src/run.rs): `timeout` then fails too. The second command checks that the simulation finds planted faults.
+clusters: toolchain
+	cd tests/sim && timeout 20m cargo test --locked --no-fail-fast -- --test-threads 1
+	set -o pipefail; cd tests/sim && cargo run --quiet -- --seeds 5000 --plants | grep '^planted fault'
+
+unpatched: toolchain ## builds Hermod without [patch.crates-io], and compares the two bindgens; needs libclang
+	scripts/unpatched.py
 
 fix: toolchain ## formats the code, and applies the suggestions of the lints
 	cargo fmt --all
@@ -108,7 +100,7 @@ else
 	$(SIM) --seeds 5000 --plants
 endif
 
-released: tools ## adds a release to tests/released; NAME=0.1.0
+released: tools ## adds a release to tests/released; NAME=0.3.0
 	./target/release/hermod-released $(NAME) $(ARGS)
 
 paho: build ## runs the interoperability suites of Eclipse Paho; PAHO_TESTING=checkout of paho.mqtt.testing
@@ -124,5 +116,5 @@ fuzz: ## feeds random bytes to the parsers, for FUZZ_SECONDS (600) to each targe
 toolchain:
 	@command -v cargo >/dev/null || { echo "Rust is missing. Install it with rustup (https://rustup.rs)." >&2; exit 1; }
 
-setup: # installs the MQTT clients and tools that the tests use
-	@scripts/setup.sh
+setup: ## installs all programs that the tests use, such as Mosquitto, nginx and Chromium; needs root and apt
+	@scripts/setup.sh system tests

@@ -5,8 +5,9 @@
     scripts/first_message.py install  cargo install --git, hermod start, one message
     scripts/first_message.py library  a crate of its own with Hermod from Git (docs/library.md), one message
 
-All take the last commit of this repository and work in a temporary folder. `run` hides the caches of this machine, so
-it downloads and compiles everything; Rust itself must be installed. The others use the caches and do not optimise.
+All take the last commit of this repository and work in a temporary folder. `run` and `install` hide the caches of this
+machine, so they download and compile everything; Rust itself must be installed. `library` uses the caches and does not
+optimise.
 """
 
 import argparse
@@ -32,8 +33,16 @@ def free_ports(count: int) -> list[int]:
         return [one.getsockname()[1] for one in sockets]
 
 
+def listeners() -> tuple[int, str]:
+    """Returns a free port for MQTT, and the arguments of a node that uses only free ports."""
+    mqtt, websocket, http = free_ports(3)
+    settings = f"-D mqttServiceConfig.server.tcpListener.port={mqtt} -D apiServerConfig.httpPort={http}"
+    return mqtt, f"{settings} -D mqttServiceConfig.server.wsListener.port={websocket}"
+
+
 def without_caches(home: Path) -> dict[str, str]:
     """Returns the environment of a new user, who has Rust and an empty home folder."""
+    home.mkdir()
     rustup = os.environ.get("RUSTUP_HOME", str(Path.home() / ".rustup"))
     hidden = ("CARGO", "RUSTUP", "HERMOD", "XDG", "ROCKSDB")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(hidden)}
@@ -82,24 +91,23 @@ def create_crate(folder: Path, url: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("way", choices=["run", "install", "library"])
-    way = parser.parse_args().way
+    parser.add_argument("--keep", type=Path, metavar="FILE", help="copy the program to FILE, for `make compare`")
+    arguments = parser.parse_args()
+    way = arguments.way
     # SIGTERM and the time limit raise an exception, so that the node is stopped and the folder is removed.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped."))
     signal.signal(signal.SIGALRM, lambda *_: sys.exit(f"No message was received within {TIME_LIMIT_SECONDS} s."))
     signal.alarm(TIME_LIMIT_SECONDS)
 
-    mqtt, websocket, http = free_ports(3)
-    listeners = f"-D mqttServiceConfig.server.tcpListener.port={mqtt} -D apiServerConfig.httpPort={http}"
-    listeners += f" -D mqttServiceConfig.server.wsListener.port={websocket}"
+    mqtt, settings = listeners()
     with tempfile.TemporaryDirectory(prefix="hermod-first-message.") as name:
         folder = Path(name)
         clone = folder / "hermod"
         began = time.monotonic()
         subprocess.run(["git", "clone", "--quiet", ROOT, clone], check=True)
         if way == "run":
-            (folder / "home").mkdir()
             environment = without_caches(folder / "home")
-            command = ["make", "run", f"ARGS={listeners}"]
+            command = ["make", "run", f"ARGS={settings}"]
             hermod = clone / "target/quick/hermod"
         elif way == "library":
             environment = dict(os.environ)
@@ -108,19 +116,21 @@ def main() -> None:
             # CARGO_TARGET_DIR may name a folder whose libraries are compiled already.
             target = Path(environment.get("CARGO_TARGET_DIR", folder / "own-node/target"))
             hermod = target / "debug/own-node"
-            command = [str(hermod), "start", *listeners.split()]
+            command = [str(hermod), "start", *settings.split()]
         else:
-            environment = dict(os.environ)
-            install = ["cargo", "install", "--locked", "--debug", "--root", str(folder)]
+            environment = without_caches(folder / "home")
+            install = ["cargo", "install", "--locked", "--root", str(folder)]
             install += ["--git", clone.as_uri(), "hermod"]
             subprocess.run(install, cwd=folder, env=environment, check=True, stdout=sys.stderr)
             hermod = folder / "bin/hermod"
-            command = [str(hermod), "start", *listeners.split()]
+            command = [str(hermod), "start", *settings.split()]
         with running(command, clone, environment) as node:
             wait_for_port(mqtt, node)
             send_message(hermod, mqtt)
             seconds = time.monotonic() - began
             version = subprocess.run([hermod, "--version"], check=True, capture_output=True, text=True).stdout.strip()
+        if arguments.keep:
+            shutil.copy(hermod, arguments.keep)
     print(f"{version}: first message after {seconds:.0f} s")
 
 

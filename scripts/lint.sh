@@ -4,6 +4,12 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+# Reports a check that can't run on this machine, and fails in CI.
+skip() {
+  echo "SKIPPED $1; run \`make setup\`" >&2
+  [ -z "${CI:-}" ]
+}
+
 python3 scripts/comments.py
 
 tests/.venv/bin/ruff check --quiet --no-cache --target-version py39 --line-length 120 --select B,E,F,I,SIM,UP --ignore UP045 \
@@ -17,7 +23,7 @@ if [ -x tests/node_modules/.bin/tsc ]; then
     --lib es2023,dom,dom.iterable broker/management/assets/*.js
   tests/node_modules/.bin/eslint --config tests/eslint.config.mjs --max-warnings 0 broker/management/assets
 else
-  echo "lint.sh: no npm, so JavaScript is not checked" >&2
+  skip "the checks of JavaScript: this machine lacks npm"
 fi
 
 for alert in $(sed -n 's/.*- alert: //p' conf/monitoring/alerts.yml); do
@@ -27,5 +33,5 @@ if command -v promtool >/dev/null; then
   promtool check config conf/monitoring/prometheus.yml >/dev/null
   promtool test rules tests/alerts.yml >/dev/null
 else
-  echo "lint.sh: no promtool, so the alert rules are not checked" >&2
+  skip "the checks of the alert rules: this machine lacks promtool"
 fi

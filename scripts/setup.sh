@@ -1,59 +1,84 @@
 #!/usr/bin/env bash
-# Installs the programs that the tests run (mosquitto_pub and mosquitto_sub, paho-mqtt, mqtt.js, nginx, Chromium), and the
-# tools that check Python, JavaScript and the alert rules. Programs that exist already are not installed again.
+# Installs the programs that the tests and the lints use, unless they exist already.
+#
+#   scripts/setup.sh tests    installs nextest, and the packages for Python and Node.js, into folders of this checkout
+#   scripts/setup.sh system   installs Debian's packages, such as Mosquitto, nginx and Chromium; needs root
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .cache
 
-apt() {
+install_system() {
+  local missing=()
+  # Each line has a Debian package, and a command or a pattern of files that shows that it is installed.
+  while read -r package sign; do
+    command -v "$sign" >/dev/null || compgen -G "$sign" >/dev/null || missing+=("$package")
+  done <<'LIST'
+chromium /usr/bin/chromium
+e2fsprogs mkfs.ext4
+iproute2 ip
+libclang-dev /usr/lib/llvm-*/lib/libclang.so*
+libnginx-mod-stream /usr/lib/nginx/modules/ngx_stream_module.so
+mosquitto /usr/sbin/mosquitto
+mosquitto-clients mosquitto_pub
+mount losetup
+nginx /usr/sbin/nginx
+npm npm
+openssl openssl
+prometheus promtool
+util-linux setpriv
+LIST
+  python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+  [ ${#missing[@]} != 0 ] || return 0
   if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
+    echo "setup.sh: these packages are missing, and only root can install them, with apt: ${missing[*]}" >&2
     return 1
   fi
-  { apt-get update && apt-get install -y --no-install-recommends "$@"; } > .cache/apt.log 2>&1
+  echo "Installing ${missing[*]}." >&2
+  [ ! -d /run/systemd/system ] || echo "Debian starts mosquitto, nginx and prometheus as services, which you can stop." >&2
+  { apt-get update && apt-get install -y --no-install-recommends "${missing[@]}"; } > .cache/apt.log 2>&1 ||
+    { tail .cache/apt.log >&2; return 1; }
 }
 
-if ! command -v mosquitto_pub >/dev/null; then
-  echo "Installing mosquitto_pub and mosquitto_sub." >&2
-  apt mosquitto-clients || echo "setup.sh: no mosquitto_pub: its tests are skipped (Debian: apt install mosquitto-clients)" >&2
-fi
+install_nextest() {
+  local version=0.9.132
+  if command -v cargo-nextest >/dev/null || [ -x .cache/nextest/bin/cargo-nextest ]; then
+    return 0
+  fi
+  echo "Installing nextest $version into .cache." >&2
+  if command -v micromamba >/dev/null &&
+    micromamba create --yes --quiet --prefix "$PWD/.cache/nextest" --channel conda-forge "cargo-nextest=$version" >&2; then
+    return 0
+  fi
+  echo "Compiling nextest takes some minutes. A cargo-nextest on the PATH would be used instead." >&2
+  cargo install --locked --debug --root .cache/nextest "cargo-nextest@$version"
+}
 
-# With systemd, the Debian package starts mosquitto as a service on port 1883. There the script does not install it.
-if ! [ -x /usr/sbin/mosquitto ] && ! [ -d /run/systemd/system ]; then
-  echo "Installing mosquitto for the test of its bridge." >&2
-  apt mosquitto || echo "setup.sh: no mosquitto: the test with its bridge is skipped (Debian: apt install mosquitto)" >&2
-fi
-
-# The Debian package starts nginx as a service if systemd runs.
-if ! [ -e /usr/lib/nginx/modules/ngx_stream_module.so ] && ! [ -d /run/systemd/system ]; then
-  echo "Installing nginx for the tests with a proxy." >&2
-  apt nginx libnginx-mod-stream || echo "setup.sh: no nginx: the tests with a proxy are skipped (Debian: apt install nginx libnginx-mod-stream)" >&2
-fi
-
-if ! [ -x /usr/bin/chromium ]; then
-  echo "Installing Chromium for the test of the dashboard." >&2
-  apt chromium || echo "setup.sh: no chromium: the test of the dashboard is skipped (Debian: apt install chromium)" >&2
-fi
-
-# promtool is part of the package with the Prometheus server, which Debian starts as a service if systemd runs.
-if ! command -v promtool >/dev/null && ! [ -d /run/systemd/system ]; then
-  echo "Installing promtool, which checks the alert rules." >&2
-  apt prometheus || echo "setup.sh: no promtool: the alert rules are not checked (Debian: apt install prometheus)" >&2
-fi
-
-packages="playwright==1.66.1 paho-mqtt==2.1.0 ruff==0.17.8 mypy==2.5.0"
-if [ "$(cat tests/.venv/packages 2>/dev/null)" != "$packages" ]; then
+install_python() {
+  local packages="playwright==1.66.1 paho-mqtt==2.1.0 ruff==0.17.8 mypy==2.5.0"
+  [ "$(cat tests/.venv/packages 2>/dev/null)" != "$packages" ] || return 0
   echo "Installing $packages into tests/.venv." >&2
   rm -rf tests/.venv
-  python3 -m venv tests/.venv 2>.cache/venv.log || { apt python3-venv && rm -rf tests/.venv && python3 -m venv tests/.venv; }
   # shellcheck disable=SC2086 # several words
-  tests/.venv/bin/python -m pip install --quiet --disable-pip-version-check $packages
-  echo "$packages" > tests/.venv/packages
-fi
+  python3 -m venv tests/.venv && tests/.venv/bin/python -m pip install --quiet --disable-pip-version-check $packages &&
+    echo "$packages" > tests/.venv/packages
+}
 
-if ! command -v npm >/dev/null; then
-  echo "setup.sh: no npm: the tests with mqtt.js are skipped (Debian: apt install npm)" >&2
-elif ! cmp -s tests/package.json tests/node_modules/.package.json; then
+install_node() {
+  ! cmp -s tests/package.json tests/node_modules/.package.json || return 0
   echo "Installing mqtt.js, axe, eslint and the TypeScript checker into tests/node_modules." >&2
-  (cd tests && npm install --silent --no-package-lock --no-audit --no-fund)
-  cp tests/package.json tests/node_modules/.package.json
-fi
+  (cd tests && npm install --silent --no-package-lock --no-audit --no-fund) &&
+    cp tests/package.json tests/node_modules/.package.json
+}
+
+for part in "$@"; do
+  case $part in
+    system) install_system ;;
+    tests)
+      install_nextest
+      # Without these packages, some tests are skipped, and they fail in CI.
+      install_python || echo "setup.sh: the packages for Python are not installed (Debian: apt install python3-venv)" >&2
+      install_node || echo "setup.sh: the packages for Node.js are not installed (Debian: apt install npm)" >&2
+      ;;
+    *) echo "setup.sh: the arguments are 'tests' and 'system', not '$part'" >&2 && exit 2 ;;
+  esac
+done

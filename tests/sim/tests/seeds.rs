@@ -1,9 +1,9 @@
-//! Simulates clusters with random faults, each from another seed. `make test` runs the tests whose names begin with
-//! `clusters`, which simulate 33 clusters. `make sim` simulates many more.
+//! Simulates clusters with random faults, each from another seed. `make clusters` runs these tests, and `make sim`
+//! simulates many more clusters.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
 use hermod_sim::course::Course;
-use hermod_sim::{Kind, Plan, Plant, Report, run};
+use hermod_sim::{Kind, Plan, Report, run};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -90,14 +90,4 @@ fn the_same_seed_tells_the_same_story() {
         (again.hash != report.hash).then(|| line.unwrap_or_default())
     });
     assert_eq!(differs, Vec::<String>::new());
-}
-
-/// Checks the invariants themselves: they must find each fault that is put into the code on purpose.
-#[test]
-fn every_fault_that_is_put_in_is_found() {
-    for plant in Plant::ALL {
-        let seeds = (1..=5_000).filter(|seed| plant.can_show(*seed));
-        let found = simulate(seeds, Plan { plant: Some(plant), kind: plant.kind(), ..PLAIN }, findings);
-        assert!(!found.is_empty(), "{plant:?} was not found");
-    }
 }
