@@ -53,8 +53,17 @@ def declarations(report: dict[str, Any]) -> set[str]:
         (r"\s+", " "),
         (r" ?([^\w ]) ?", r"\1"),
         (r",([)>}])", r"\1"),
+        (r"\{_\w+:\[u8;0\]\}", "{}"),
     ]:
         text = re.sub(pattern, replacement, text)
+    # The real bindgen names the type of each enum, and computes the values of its constants.
+    for alias, integer in re.findall(r"pub type (_bindgen_ty_\d+)=(\w+);", text):
+        text = text.replace(f":{alias}=", f":{integer}=")
+    values: dict[str, int] = {}
+    for name, left, operator, right in re.findall(r"pub const (rocksdb_\w+):\w+=(\w+)(?:(\+|<<)(\d+))?;", text):
+        value = values[left] if left in values else int(left, 0)
+        values[name] = value << int(right) if operator == "<<" else value + int(right or 0)
+        text = re.sub(rf"(pub const {name}:\w+=)[^;]*", rf"\g<1>{values[name]}", text)
     return set(re.findall(r"pub (?:fn|const|type|static) [^;]*;|pub struct \w+\{[^}]*\}", text))
 
 
