@@ -39,6 +39,7 @@ use backup::Backups;
 use base_cluster::MemberState;
 use base_kv::Host;
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
+use base_task::{isolated, service};
 use base_types::{NodeId, NodeRun, TenantId};
 use bytes::Bytes;
 use figures::Reported;
@@ -131,20 +132,16 @@ impl Nodes {
         let agreed = |name, max| {
             let cluster = membership.as_ref().map(|membership| membership.cluster.clone());
             let agreed = SharedSettings::open(name, max, &loaded.config.data_dir, node.run.node, cluster);
-            base_task::service("shared settings", stop, Arc::clone(&agreed).run(stop.clone()));
+            service("shared settings", stop, Arc::clone(&agreed).run(stop.clone()));
             agreed
         };
         let bans = agreed("bans", BANS_MAX);
         let tokens = Tokens::new(agreed("tokens", TOKENS_MAX), agreed("logins", LOGINS_MAX), own_tokens);
         let backups = Backups::new(agreed("backups", backup::NOTES_MAX));
-        base_task::service(
-            "restore guard",
-            stop,
-            backup::keep_clients_away(Arc::clone(node), backups.notes(), stop.clone()),
-        );
-        base_task::service("bans", stop, follow_bans(Arc::clone(node), Arc::clone(&bans), stop.clone()));
+        service("restore guard", stop, backup::keep_clients_away(Arc::clone(node), backups.notes(), stop.clone()));
+        service("bans", stop, follow_bans(Arc::clone(node), Arc::clone(&bans), stop.clone()));
         let history = Arc::new(History::open(loaded.config.data_dir.clone(), me.id.clone()));
-        base_task::service("history", stop, Arc::clone(&history).run(Arc::clone(node), stop.clone()));
+        service("history", stop, Arc::clone(&history).run(Arc::clone(node), stop.clone()));
         let nodes = Arc::new(Self {
             node: Arc::clone(node),
             host: Arc::clone(host),
@@ -170,32 +167,20 @@ impl Nodes {
         });
         if let Some(membership) = &nodes.membership {
             let names = Arc::clone(&membership.status.names);
-            base_task::service(
-                "node names",
-                stop,
-                names.follow(membership.cluster.clone(), nodes.logs.clone(), stop.clone()),
-            );
+            service("node names", stop, names.follow(membership.cluster.clone(), nodes.logs.clone(), stop.clone()));
             membership.rpc.serve(Service::ADMIN, Arc::new(Answering(Arc::clone(&nodes))));
         }
-        base_task::service("alarm events", stop, Arc::clone(&nodes).watch_alarms(stop.clone()));
+        service("alarm events", stop, Arc::clone(&nodes).watch_alarms(stop.clone()));
         if nodes.membership.is_some() {
-            base_task::service(
-                "rebalance",
-                stop,
-                Arc::clone(&nodes).keep_balanced(loaded.config.cluster.rebalance, stop.clone()),
-            );
-            base_task::service("drain permissions", stop, Arc::clone(&nodes).follow_drains(stop.clone()));
-            base_task::service(
-                "drain",
-                stop,
-                drain::keep_empty(Arc::clone(node), Arc::clone(&nodes.handed_over), stop.clone()),
-            );
+            service("rebalance", stop, Arc::clone(&nodes).keep_balanced(loaded.config.cluster.rebalance, stop.clone()));
+            service("drain permissions", stop, Arc::clone(&nodes).follow_drains(stop.clone()));
+            service("drain", stop, drain::keep_empty(Arc::clone(node), Arc::clone(&nodes.handed_over), stop.clone()));
         }
-        base_task::service("history copies", stop, Arc::clone(&nodes).copy_journals(stop.clone()));
+        service("history copies", stop, Arc::clone(&nodes).copy_journals(stop.clone()));
         receivers::start(&node.events);
-        base_task::service("event subscribers", stop, outlets::to_subscribers(Arc::clone(node), stop.clone()));
+        service("event subscribers", stop, outlets::to_subscribers(Arc::clone(node), stop.clone()));
         if let Some(url) = loaded.config.events.webhook.as_ref().and_then(|url| Url::parse(url).ok()) {
-            base_task::service(
+            service(
                 "webhook",
                 stop,
                 outlets::to_webhook(Arc::clone(node), url, loaded.webhook_token.clone(), stop.clone()),
@@ -239,9 +224,8 @@ impl Nodes {
             })),
             Question::Events(search) => {
                 let (node, history) = (Arc::clone(node), Arc::clone(&self.history));
-                let found = base_task::isolated("operator request")
-                    .spawn_blocking(move || history::find(&node, &history, &search))
-                    .await;
+                let found =
+                    isolated("operator request").spawn_blocking(move || history::find(&node, &history, &search)).await;
                 value(&found.unwrap_or_default())
             }
             Question::Incidents { since_millis } => {
@@ -253,7 +237,7 @@ impl Nodes {
             Question::JournalParts { ends } => {
                 let history = Arc::clone(&self.history);
                 value(
-                    &base_task::isolated("operator request")
+                    &isolated("operator request")
                         .spawn_blocking(move || history.missing(&ends))
                         .await
                         .unwrap_or_default(),
@@ -494,7 +478,7 @@ impl Handler for Answering {
         // A node with a later release may pass on a request that is unknown here. Dropping `reply` refuses the call.
         let Ok(question) = serde_json::from_slice::<Question>(&body) else { return };
         let nodes = Arc::clone(&self.0);
-        base_task::isolated("operator request").spawn(async move {
+        isolated("operator request").spawn(async move {
             let answer = Answer::from(nodes.answer(question).await);
             reply.send(serde_json::to_vec(&answer).unwrap_or_default().into());
         });

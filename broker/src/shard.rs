@@ -75,7 +75,7 @@ use crate::delivery::mailbox::Mailbox;
 use crate::delivery::node::Node;
 use crate::delivery::routing::Receivers;
 use crate::records::unheard::Sampler;
-use base_task::Task;
+use base_task::{Task, critical};
 use base_types::WallMs;
 use bytes::BytesMut;
 use connection::Conn;
@@ -94,7 +94,7 @@ use timers::Timers;
 use tokio::task::LocalSet;
 
 /// Work that all connections of a shard depend on.
-const SHARD: Task = base_task::critical("shard");
+const SHARD: Task = critical("shard");
 
 /// Starts the thread of a shard. The thread ends after [`ShardCommand::Shutdown`], once its last connection is gone.
 pub(crate) fn spawn(index: u16, node: Arc<Node>) -> std::io::Result<std::thread::JoinHandle<()>> {
@@ -171,8 +171,8 @@ impl Shard {
     }
 
     async fn run(self: Rc<Self>) {
-        let flusher = base_task::critical("output of a shard").spawn_local(Rc::clone(&self).flush_loop());
-        let timers = base_task::critical("timers of a shard").spawn_local(Rc::clone(&self).timer_loop());
+        let flusher = critical("output of a shard").spawn_local(Rc::clone(&self).flush_loop());
+        let timers = critical("timers of a shard").spawn_local(Rc::clone(&self).timer_loop());
         let mut commands = Vec::new();
         while !(self.shutting_down.get() && self.conns.borrow().is_empty()) {
             self.mailbox.arrived().await;

@@ -9,6 +9,7 @@ use crate::raft::Slot;
 use crate::random::random;
 use base_kv_api::recovery::{Member, RecoveryReport};
 use base_kv_api::{KvError, RangeId, ReplicaId};
+use base_task::critical;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -36,7 +37,7 @@ impl Host {
     ) -> Result<RecoveryReport, ExecuteError> {
         // Use a separate task, so that a caller that is dropped does not leave a range that is recorded but never runs.
         let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
-        let creating = base_task::critical("new range").spawn(async move { inner.recreate(store, before, lost).await });
+        let creating = critical("new range").spawn(async move { inner.recreate(store, before, lost).await });
         creating.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
     }
 }
@@ -64,7 +65,7 @@ impl Inner {
         let survivor = ReplicaId { store: self.shared.store, counter: record.counter };
         let records = vec![record];
         if !self.start_created(&records).await {
-            base_task::critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
+            critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
         }
         tracing::warn!(store, range = %before, later = %after, "created a range anew without any data, because all its replicas are lost");
         let report = RecoveryReport {
@@ -109,7 +110,7 @@ impl Inner {
         let ranges: Vec<RangeId> = ids.iter().map(|id| first.sibling(*id)).collect();
         let records = self.write_down_all(&mut slots, store, &ranges, State::Founded).await?;
         if !self.start_created(&records).await {
-            base_task::critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
+            critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use crate::raft::{put_membership, read_membership, slot_key};
 use crate::range::{Phase, Replica};
 use base_kv_api::{KvError, ReplicaId};
 use base_rpc::{Lane, Service};
+use base_task::critical;
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError};
 use bytes::BytesMut;
@@ -52,7 +53,7 @@ impl Inner {
         for (to, node) in gone {
             let (network, proof) = (Arc::clone(&self.shared.network), proof.clone());
             let address = Address { range: leader.range, from: leader.id, to };
-            base_task::critical("replica removal").spawn(async move {
+            critical("replica removal").spawn(async move {
                 let mut body = address.head(kind::RETIRE, proof.len());
                 body.extend_from_slice(&proof);
                 let body = body.freeze();
@@ -85,7 +86,7 @@ impl Inner {
         others.extend(told.into_iter().filter(|told| told.range == replica.range).flat_map(|told| told.replicas));
         others.remove(&replica.id);
         let (inner, replica) = (Arc::clone(self), Arc::clone(replica));
-        base_task::critical("replica removal").spawn(async move {
+        critical("replica removal").spawn(async move {
             let mut proofs: FuturesUnordered<_> =
                 others.into_iter().map(|member| inner.proof_through(&replica, member)).collect();
             while let Some(proof) = proofs.next().await {
@@ -126,7 +127,7 @@ impl Inner {
             return;
         }
         let (inner, replica) = (Arc::clone(self), Arc::clone(replica));
-        base_task::critical("replica removal").spawn(async move {
+        critical("replica removal").spawn(async move {
             if let Err(error) = inner.retire(replica.id.counter).await {
                 tracing::error!(range = %replica.range, %error, "could not delete a replica that never became a member of its range");
             }

@@ -5,6 +5,7 @@ use super::Inner;
 use super::archive::TRIM_EVERY;
 use crate::range::Replica;
 use base_kv_api::ReplicaId;
+use base_task::critical;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -33,9 +34,7 @@ impl Inner {
         let mut ticker = self.ticker.lock();
         if ticker.is_none() {
             let half = (self.shared.config.heartbeat / 2).max(Duration::from_millis(1));
-            *ticker = Some(
-                base_task::critical("Raft timer").long_lived().spawn(run(Arc::downgrade(self), half)).abort_handle(),
-            );
+            *ticker = Some(critical("Raft timer").long_lived().spawn(run(Arc::downgrade(self), half)).abort_handle());
         }
     }
 }
@@ -71,12 +70,12 @@ async fn run(inner: Weak<Inner>, half: Duration) {
         if trimmed.is_none_or(|at| now.duration_since(at) > TRIM_EVERY) {
             trimmed = Some(now);
             let inner = Arc::clone(&inner);
-            base_task::critical("archive cleanup").spawn(async move { inner.trim_archives().await });
+            critical("archive cleanup").spawn(async move { inner.trim_archives().await });
         }
         if now.duration_since(tidied) > TIDIES_EVERY {
             tidied = now;
             for replica in replicas.values() {
-                base_task::critical("snapshot cleanup").spawn(Arc::clone(replica).delete_useless_snapshots(now));
+                critical("snapshot cleanup").spawn(Arc::clone(replica).delete_useless_snapshots(now));
             }
         }
         let totals = inner.shared.writer.totals();
@@ -155,7 +154,7 @@ fn step_back(replica: &Arc<Replica>, why: &'static str) {
     if let Some(to) = replica.next_leader() {
         tracing::warn!(store = replica.store, range = %replica.range, %to, why, "handing leadership of a range to another replica");
         let replica = Arc::clone(replica);
-        base_task::critical("leader transfer").spawn(async move {
+        critical("leader transfer").spawn(async move {
             if let Err(error) = replica.raft.trigger().transfer_leader(to).await {
                 tracing::warn!(range = %replica.range, %error, "could not hand leadership of the range to another replica");
             }

@@ -13,6 +13,7 @@ use crate::operators::readiness::Ready;
 use crate::sessions::SESSIONS;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
+use base_task::{critical, service};
 use inbox_api::{DEFERRED_SECS, WillFate};
 use inbox_store::InboxStore;
 use mqtt_codec::ReasonCode;
@@ -109,7 +110,7 @@ impl Running {
     }
 
     pub(super) fn start_cleanup(&self) {
-        base_task::service(
+        service(
             "housekeeping",
             &self.stop_services,
             cleanup::run_housekeeping(Arc::clone(&self.node), self.stop_services.clone()),
@@ -122,7 +123,7 @@ impl Running {
         let Some(membership) = self.membership.clone() else { return };
         let (node, host, ready) = (Arc::clone(&self.node), Arc::clone(&self.host), Arc::clone(&self.ready));
         let (stop_accepting, stop) = (self.stop_accepting.clone(), self.stop_services.clone());
-        base_task::critical("exclusion").long_lived().spawn(async move {
+        critical("exclusion").long_lived().spawn(async move {
             let why = tokio::select! {
                 () = stop.cancelled() => return,
                 why = membership.excluded() => why,
@@ -174,7 +175,7 @@ impl Running {
         let threads = std::mem::take(&mut self.threads);
         // The supervisor has reported the panic of a thread already.
         let join = move || threads.into_iter().for_each(|thread| drop(thread.join()));
-        let joined = base_task::critical("end of shards").spawn_blocking(join);
+        let joined = critical("end of shards").spawn_blocking(join);
         // The rest of the grace period remains for closing the stores.
         let patience = self.grace.mul_f32(0.8);
         if tokio::time::timeout(patience, joined).await.is_err() {

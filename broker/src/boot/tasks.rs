@@ -10,6 +10,7 @@ use crate::machine::certificates::Certificates;
 use crate::machine::disk::run_disk;
 use crate::operators::sys_topics::run_sys;
 use crate::shard;
+use base_task::service;
 use mqtt_auth::{Access, ClusterUsers};
 use node_config::NodeConfig;
 use std::io;
@@ -26,11 +27,11 @@ pub(super) fn start(
     stop: &CancellationToken,
 ) {
     services::start(node, queues, stop);
-    base_task::service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
-    base_task::service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));
+    service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
+    service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));
     let cluster = membership.map(|membership| membership.cluster.clone());
-    base_task::service("$SYS topics", stop, run_sys(Arc::clone(node), cluster.clone(), stop.clone()));
-    base_task::service("dead nodes", stop, cluster::run_dead_nodes(Arc::clone(node), cluster, stop.clone()));
+    service("$SYS topics", stop, run_sys(Arc::clone(node), cluster.clone(), stop.clone()));
+    service("dead nodes", stop, cluster::run_dead_nodes(Arc::clone(node), cluster, stop.clone()));
     if let Some(membership) = membership {
         start_in_cluster(membership, node, network, stop);
     }
@@ -43,13 +44,9 @@ fn start_in_cluster(membership: &Arc<Membership>, node: &Arc<Node>, network: &Ne
         control.listen(Box::new(move |kind, text| node.events.record_node(node.calendar.wall(), kind, text)));
     }
     let (clock, mesh, members) = (Arc::clone(&network.clock), Arc::clone(&network.mesh), membership.cluster.members());
-    base_task::service("cluster time", stop, cluster::follow_clocks(clock, mesh, members, stop.clone()));
-    base_task::service("members", stop, Arc::clone(membership).follow_members(Arc::clone(node), stop.clone()));
-    base_task::service(
-        "other clusters",
-        stop,
-        cluster::watch_other_clusters(Arc::clone(&membership.status), stop.clone()),
-    );
+    service("cluster time", stop, cluster::follow_clocks(clock, mesh, members, stop.clone()));
+    service("members", stop, Arc::clone(membership).follow_members(Arc::clone(node), stop.clone()));
+    service("other clusters", stop, cluster::watch_other_clusters(Arc::clone(&membership.status), stop.clone()));
 }
 
 /// Starts the task that reads users, access rules and certificates again when their files change. It runs until `stop`
@@ -62,10 +59,10 @@ pub(super) fn reload(
     membership: Option<&Arc<Membership>>,
     stop: &CancellationToken,
 ) {
-    base_task::service("certificates", stop, Arc::clone(&certificates).watch(stop.clone()));
+    service("certificates", stop, Arc::clone(&certificates).watch(stop.clone()));
     let every = reload::interval(config);
     let cluster = membership.map(|membership| membership.cluster.clone());
-    base_task::service(
+    service(
         "changed files",
         stop,
         reload::reload_files(access, cluster, certificates, Arc::clone(node), every, stop.clone()),
@@ -82,8 +79,8 @@ pub(super) fn share_users(
 ) -> Arc<SharedUsers> {
     let cluster = network.cluster.as_ref().map(|cluster| cluster.gossip.clone());
     let users = SharedUsers::open(users, &config.data_dir, Arc::clone(&network.mesh), cluster);
-    base_task::service("shared users", stop, Arc::clone(&users).run(stop.clone()));
-    base_task::service("ended users", stop, reload::follow_users(users.ended(), Arc::clone(node), stop.clone()));
+    service("shared users", stop, Arc::clone(&users).run(stop.clone()));
+    service("ended users", stop, reload::follow_users(users.ended(), Arc::clone(node), stop.clone()));
     users
 }
 

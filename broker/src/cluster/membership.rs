@@ -15,6 +15,7 @@ use crate::sessions::{self, SESSIONS};
 use base_cluster::{Cluster, Problem};
 use base_kv::Host;
 use base_rpc::Rpc;
+use base_task::{critical, service};
 use base_types::NodeRun;
 use futures_util::FutureExt;
 use inbox_store::InboxStore;
@@ -69,14 +70,14 @@ impl Membership {
             Ok((store, settings, controller))
         });
         let balancers = balancers.into_iter().collect::<Result<Vec<_>, JoinError>>()?;
-        base_task::service("balancer settings", stop, Arc::clone(&balancer_changes).run(stop.clone()));
+        service("balancer settings", stop, Arc::clone(&balancer_changes).run(stop.clone()));
 
         let known_nodes_file = KnownNodesFile::open(&config.data_dir);
         let known_nodes = known_nodes_file.nodes().clone();
         for node in known_nodes.all().values().filter(|node| node.addr.port() != 0) {
             rpc.set_peer(node.run, node.addr);
         }
-        base_task::critical("known nodes").long_lived().spawn(known_nodes_file.follow(
+        critical("known nodes").long_lived().spawn(known_nodes_file.follow(
             gossip.members(),
             gossip.facts(),
             Arc::clone(rpc),
@@ -97,12 +98,12 @@ impl Membership {
         });
         let controls: Vec<_> = controls.collect();
         for control in &controls {
-            base_task::service("balancers", stop, Arc::clone(control).run(stop.clone()));
+            service("balancers", stop, Arc::clone(control).run(stop.clone()));
             if control.store() == SESSIONS {
                 let (control, gossip) = (Arc::clone(control), gossip.clone());
                 let (host, inbox) = (Arc::clone(host), Arc::clone(inbox));
                 let following = async move { sessions::follow(|| control.landscape(), &gossip, &host, &inbox).await };
-                base_task::service("session ranges", stop, stop.clone().run_until_cancelled_owned(following).map(drop));
+                service("session ranges", stop, stop.clone().run_until_cancelled_owned(following).map(drop));
             }
         }
         let status = Arc::new(Status {
@@ -114,7 +115,7 @@ impl Membership {
             known_nodes,
             names,
         });
-        base_task::service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
+        service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
         let about = parking_lot::Mutex::default();
         let (rpc, cluster) = (Arc::clone(rpc), gossip.clone());
         Ok(Arc::new(Self { rpc, cluster, status, balancer_changes, about, draining }))

@@ -18,6 +18,7 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use arc_swap::ArcSwap;
 use base_rpc::{Lane, Mesh, Service};
+use base_task::critical;
 use base_types::wire::Reader;
 use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId};
 use bytes::Bytes;
@@ -134,11 +135,7 @@ impl OtherNodes {
             return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
         }
         if peer.unconfirmed.add(bytes, count) {
-            base_task::critical("unconfirmed batches").spawn(ask_until_settled(
-                Arc::clone(&self.mesh),
-                Arc::clone(node),
-                peer,
-            ));
+            critical("unconfirmed batches").spawn(ask_until_settled(Arc::clone(&self.mesh), Arc::clone(node), peer));
         }
     }
 
@@ -147,14 +144,14 @@ impl OtherNodes {
     fn call(&self, node: &Arc<Node>, to: NodeId, body: Bytes, count: u32, tried: SmallVec<[NodeId; TRIES]>) {
         let Some(peer) = self.alive.load().get(&to).cloned() else {
             let node = Arc::clone(node);
-            base_task::critical("shared delivery").spawn(async move { redirect(&node, to, &body, None, tried) });
+            critical("shared delivery").spawn(async move { redirect(&node, to, &body, None, tried) });
             return;
         };
         let bytes = body.len();
         peer.unconfirmed.bytes.fetch_add(bytes, Ordering::Relaxed);
         let call = self.mesh.call(to, Lane::Data, Service::LIVE, body.clone(), DEADLINE);
         let node = Arc::clone(node);
-        base_task::critical("shared delivery").spawn(async move {
+        critical("shared delivery").spawn(async move {
             let answer = call.await;
             peer.unconfirmed.bytes.fetch_sub(bytes, Ordering::Relaxed);
             match answer {

@@ -5,6 +5,7 @@ use crate::delivery::routes::{run_adopted, run_ended, run_own_routes};
 use crate::delivery::store_events::EventQueues;
 use crate::delivery::wills::run_wills;
 use base_kv_api::RangeClient;
+use base_task::service;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -23,15 +24,11 @@ pub(crate) struct StoreQueues {
 pub(crate) fn start(node: &Arc<Node>, queues: StoreQueues, stop: &CancellationToken) {
     let StoreQueues { events, routes_lost, read_by_publish } = queues;
     let (own, stopped) = (|| Arc::clone(node), || stop.clone());
-    base_task::service("routes", stop, node.routes.clone().run(Arc::clone(&node.dist), node.run, stopped()));
-    base_task::service("wills", stop, run_wills(own(), events.wills, stopped()));
-    base_task::service("ended sessions", stop, run_ended(own(), events.ended, stopped()));
-    base_task::service("adopted sessions", stop, run_adopted(own(), events.adopted, stopped()));
-    base_task::service("lost routes", stop, run_own_routes(own(), routes_lost, stopped()));
-    base_task::service(
-        "route confirmation",
-        stop,
-        Arc::clone(&node.confirmation).run(read_by_publish, own(), stopped()),
-    );
-    base_task::service("connection announcements", stop, Arc::clone(&node.client_connections).run(own(), stopped()));
+    service("routes", stop, node.routes.clone().run(Arc::clone(&node.dist), node.run, stopped()));
+    service("wills", stop, run_wills(own(), events.wills, stopped()));
+    service("ended sessions", stop, run_ended(own(), events.ended, stopped()));
+    service("adopted sessions", stop, run_adopted(own(), events.adopted, stopped()));
+    service("lost routes", stop, run_own_routes(own(), routes_lost, stopped()));
+    service("route confirmation", stop, Arc::clone(&node.confirmation).run(read_by_publish, own(), stopped()));
+    service("connection announcements", stop, Arc::clone(&node.client_connections).run(own(), stopped()));
 }

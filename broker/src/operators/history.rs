@@ -9,6 +9,7 @@ use super::losses::Losses;
 use crate::delivery::node::Node;
 use crate::records::events::{combined, is_combined, matcher, short, summarized};
 use crate::records::journal::{Journals, KEPT_FOR, Kind};
+use base_task::{critical, isolated};
 use base_types::WallMs;
 use management::model::{Event, EventSearch, HistoryPage, JournalEnd, JournalPart, Moment, OfGoneNodes, Span};
 use management::{AskError, Cluster, Question};
@@ -311,7 +312,7 @@ impl History {
     /// events. Also updates the message rate of each client.
     pub(crate) async fn run(self: Arc<Self>, node: Arc<Node>, stop: CancellationToken) {
         let (history, restored) = (Arc::clone(&self), Arc::clone(&node));
-        let _ = base_task::critical("history").spawn_blocking(move || history.restore(&restored)).await;
+        let _ = critical("history").spawn_blocking(move || history.restore(&restored)).await;
         let mut before = Totals::of(&node, &node.metrics.samples());
         let mut losses = Losses::default();
         while !stop.is_cancelled() {
@@ -329,7 +330,7 @@ impl History {
             let moment = (!is_stopping).then_some(moment);
             self.add(&self.me, moment.clone());
             let (history, node) = (Arc::clone(&self), Arc::clone(&node));
-            let _ = base_task::critical("history").spawn_blocking(move || history.write(&node, moment.as_ref())).await;
+            let _ = critical("history").spawn_blocking(move || history.write(&node, moment.as_ref())).await;
         }
     }
 
@@ -379,7 +380,7 @@ impl Nodes {
         let ids = gone.clone();
         let history = Arc::clone(&self.history);
         let events = async move |search: EventSearch| {
-            let found = base_task::isolated("operator request").spawn_blocking(move || {
+            let found = isolated("operator request").spawn_blocking(move || {
                 let mut found: Vec<Arc<Event>> = gone.iter().flat_map(|id| history.events(id, &search)).collect();
                 found.sort_by_key(|event| std::cmp::Reverse(event.at_millis));
                 (found, search)
@@ -419,10 +420,8 @@ impl Nodes {
                     let Ok(parts) = serde_json::from_value::<Vec<JournalPart>>(answer) else { break };
                     let (history, size) =
                         (Arc::clone(&self.history), parts.iter().map(|part| part.text.len()).sum::<usize>());
-                    let is_copied = base_task::critical("history copies")
-                        .spawn_blocking(move || history.copy(&parts))
-                        .await
-                        .is_ok();
+                    let is_copied =
+                        critical("history copies").spawn_blocking(move || history.copy(&parts)).await.is_ok();
                     // A shorter answer has all that was missing.
                     if !is_copied || size < MORE {
                         break;
