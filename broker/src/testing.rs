@@ -122,12 +122,14 @@ pub(crate) struct Doubtful {
     late_is_done: Arc<AtomicBool>,
     /// Number of calls of [`RangeClient::linearize`].
     pub(crate) reads: AtomicU64,
+    /// Whether these calls wait, as during an election.
+    pub(crate) is_electing: AtomicBool,
 }
 
 impl Doubtful {
     fn new(range: impl RangeClient) -> Self {
-        let (doubt, released, late_is_done, reads) = Default::default();
-        Self { range: Arc::new(range), doubt, released, late_is_done, reads }
+        let (doubt, released, late_is_done, reads, is_electing) = Default::default();
+        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing }
     }
 
     /// Decides the outcome of the next command whose bytes contain `text`, such as a client id or a payload.
@@ -205,6 +207,7 @@ impl RangeClient for Doubtful {
 
     async fn linearize(&self) -> Result<(), MutateError> {
         self.reads.fetch_add(1, Ordering::Relaxed);
+        until("the election ends", || !self.is_electing.load(Ordering::Relaxed)).await;
         self.range.linearize().await
     }
 

@@ -8,7 +8,9 @@
 //!   then. That message is the same one or a newer one.
 //! - If clients of several nodes publish to a topic at the same moment, the last message in the queue may be older than
 //!   the retained one. So once the queue is empty and the topic has had no message for a second, the connection
-//!   compares the two. If they differ, it sends the retained message too.
+//!   compares the two. If they differ, the retained message may be the older one instead, because its Raft group is
+//!   behind or elects a leader. So the connection waits until that group works, compares again a second later, and only
+//!   then sends the retained message too.
 
 use super::Shard;
 use super::connection::Conn;
@@ -25,8 +27,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time without a message on a topic after which the last message that the client got is compared with the retained
-/// one. By then, this node normally has the newest messages, because its replicas are less than a second behind the
-/// Raft leaders.
+/// one. By then, this node has the newest messages if its Raft groups work, because its replicas are less than a second
+/// behind the leaders.
 const SILENT: Duration = Duration::from_secs(1);
 
 /// Maximum number of topics for which a connection remembers the last message. On further topics, the last message is
@@ -64,6 +66,17 @@ struct Sent {
     /// Reason why the topic has no retained message now, if it has none. True: a client has deleted the retained
     /// message. False: the message may also have expired, or the topic never had one.
     may_be_cleared: bool,
+    check: Check,
+}
+
+/// Progress of the comparison of a sent message with the retained one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    First,
+    /// The two messages differed. The next comparison waits until the store of the retained messages works.
+    Differed,
+    /// That store has worked since, so another difference is real.
+    Last,
 }
 
 impl Latest {
@@ -104,11 +117,19 @@ impl Latest {
     fn record(&mut self, now: Instant, message: &Message, qos: QoS, is_retained: bool, is_answer: bool) {
         let value = is_retained.then(|| self.hash(&message.payload));
         let may_be_cleared = (is_answer || message.payload.is_empty()) && message.expires_at.is_none();
-        let sent = Sent { at: now, qos, value, subscribe: self.subscribe, may_be_cleared };
+        let sent = Sent { at: now, qos, value, subscribe: self.subscribe, may_be_cleared, check: Check::First };
         if let Some(last) = self.topics.get_mut(&message.topic) {
             *last = Sent { may_be_cleared: last.may_be_cleared || may_be_cleared, ..sent };
         } else if self.topics.len() < TOPICS && (is_retained || self.is_answering) {
             self.topics.insert(message.topic.detached(), sent);
+        }
+    }
+
+    /// Records that the store of the retained messages works. Topics with a difference are compared again a second
+    /// later.
+    fn check_again(&mut self, now: Instant) {
+        for sent in self.topics.values_mut().filter(|sent| sent.check == Check::Differed) {
+            (sent.at, sent.check) = (now, Check::Last);
         }
     }
 
@@ -185,10 +206,14 @@ impl Shard {
     }
 
     /// Compares the last message with the retained one on each topic that has had no message for a second. If they
-    /// differ, queues the retained message for the client. Returns whether topics remain to be compared.
+    /// still differ, queues the retained message for the client. Returns whether topics remain to be compared.
     async fn correct_silent(self: &Rc<Self>, me: SessionRef) -> bool {
         let Some(conn) = self.find(me) else { return false };
         let Some((id, version)) = conn.borrow().inbox() else { return false };
+        let has_differed = conn.borrow_mut().rare().latest.topics.values().any(|sent| sent.check == Check::Differed);
+        if has_differed && self.node.retain.fresh().await.is_ok() {
+            conn.borrow_mut().rare().latest.check_again(self.node.clock.now());
+        }
         let read_upto = conn.borrow_mut().rare().latest.read_upto;
         let rest = self.node.inbox.fetch(&id, version, read_upto, 1, 1).await;
         let mut conn = conn.borrow_mut();
@@ -207,8 +232,11 @@ impl Shard {
         let silent: Vec<_> = latest.topics.extract_if(is_silent).collect();
         for (topic, sent) in silent.into_iter().filter(|(_, sent)| sent.value.is_some()) {
             let Ok(retained) = self.retained_message(&id, &topic) else { continue };
-            if let Some(message) = latest.correction(topic, sent, retained.as_deref()) {
+            let Some(message) = latest.correction(topic.clone(), sent, retained.as_deref()) else { continue };
+            if sent.check == Check::Last {
                 self.queue_correction(me, &id, version, message, sent, retained.is_some());
+            } else {
+                latest.topics.insert(topic, Sent { check: Check::Differed, ..sent });
             }
         }
         latest.has_task = !latest.topics.is_empty();
@@ -259,9 +287,10 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, Fate, persistent};
+    use crate::testing::{Cluster, Device, Fate, persistent, until};
     use base_types::{ClientId, ConnectionOrder, TenantId};
     use mqtt_codec::Version;
+    use std::sync::atomic::Ordering;
 
     fn message(topic: &str, payload: &'static str, retain: bool) -> Message {
         let (qos, properties, expires_at, publisher) = (QoS::AtLeastOnce, Bytes::new(), None, None);
@@ -284,18 +313,24 @@ mod tests {
         assert!(latest.record_answer(now, &message("b", "1", true), qos), "each SUBSCRIBE must be answered");
     }
 
-    /// An older message arrives last, as if another node had queued it late.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_retained_message_follows_an_older_one_although_a_command_fails() {
-        let cluster = Cluster::start(1).await;
-        let node = &cluster.members[0].node;
-        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("subscriber").unwrap() };
-        let newest = Arc::new(message("t", "newest", true));
-        node.retain.retain(&id.tenant, newest, ConnectionOrder::default()).await.unwrap();
+    async fn retain(cluster: &Cluster, payload: &'static str) {
+        let (node, message) = (&cluster.members[0].node, Arc::new(message("t", payload, true)));
+        node.retain.retain(&TenantId::default(), message, ConnectionOrder::default()).await.unwrap();
+    }
+
+    /// Connects a persistent session that gets `retained` as the retained message of its subscription.
+    async fn subscriber(cluster: &Cluster, retained: &'static str) -> Device {
+        retain(cluster, retained).await;
         let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
         subscriber.subscribe("t", QoS::AtLeastOnce).await;
-        assert_eq!(subscriber.payload().await, "newest");
-        cluster.members[0].to_inboxes.doom("newest", Fate::Lost);
+        assert_eq!(subscriber.payload().await, retained);
+        subscriber
+    }
+
+    /// Queues a message with the RETAIN flag for the subscriber, without retaining it.
+    async fn queue(cluster: &Cluster, payload: &'static str) {
+        let node = &cluster.members[0].node;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("subscriber").unwrap() };
         let receiver = InboxReceiver {
             client: id.client.clone(),
             incarnation: node.inbox.incarnation(&id).unwrap(),
@@ -303,12 +338,40 @@ mod tests {
             retain: false,
             subscription_identifiers: Vec::new(),
         };
-        let message = Arc::new(message("t", "older", true));
+        let message = Arc::new(message("t", payload, true));
         let insert =
             Insert { tenant: id.tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None };
         node.inbox.insert(insert).await.unwrap();
+    }
+
+    /// An older message arrives last, as if another node had queued it late.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_retained_message_follows_an_older_one_although_a_command_fails() {
+        let cluster = Cluster::start(1).await;
+        let mut subscriber = subscriber(&cluster, "newest").await;
+        cluster.members[0].to_inboxes.doom("newest", Fate::Lost);
+        queue(&cluster, "older").await;
         assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
         assert!(cluster.members[0].to_inboxes.has_come());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_old_retained_message_does_not_follow_a_new_one_that_waits_for_an_election() {
+        let cluster = Cluster::start(3).await;
+        let mut subscriber = subscriber(&cluster, "old").await;
+        let range = &cluster.members[0].to_retained;
+        range.is_electing.store(true, Ordering::Relaxed);
+        let reads = range.reads.load(Ordering::Relaxed);
+        queue(&cluster, "new").await;
+        assert_eq!(subscriber.payload().await, "new");
+        tokio::select! {
+            () = until("the node asks the leader", || range.reads.load(Ordering::Relaxed) > reads) => {}
+            payload = subscriber.payload() => panic!("the subscriber got {payload:?} after the new message"),
+        }
+        // The node still corrects a difference that remains after the election.
+        retain(&cluster, "newest").await;
+        range.is_electing.store(false, Ordering::Relaxed);
+        assert_eq!(subscriber.payload().await, "newest");
     }
 
     #[test]
