@@ -33,6 +33,7 @@ use futures_util::future::select;
 use http::HttpParts;
 pub(crate) use limits::range_threads;
 use limits::{connections_max, output_bytes_max};
+use management::model::EventKind;
 use mqtt_auth::{Access, AccessConfig, ClusterUsers};
 use network::Network;
 use node_config::Loaded;
@@ -193,6 +194,10 @@ impl Running {
     /// A node that has lost one of its tasks waits for no other node, and its HTTP server goes on to show the reason.
     pub(crate) async fn stop(mut self, at_once: impl Future<Output = ()>) {
         let supervisor = self.ready.supervisor;
+        if let Some(failure) = supervisor.failure() {
+            let text = format!("this node stops serving, because {failure}");
+            self.node.events.record_node(self.node.calendar.wall(), EventKind::AlarmBegan, text);
+        }
         let reason = self.hand_over(select(pin!(at_once), pin!(supervisor.failed())).map(drop)).await;
         self.ready.serving.store(false, Ordering::Relaxed);
         self.stop_accepting.cancel();

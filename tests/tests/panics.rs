@@ -59,6 +59,10 @@ fn a_node_that_loses_a_task_says_so_ends_its_connections_and_works_after_a_resta
             assert!(status == 503 && text.replace('\\', "").contains(&cause), "{page}: {status} {text}");
         }
         assert_eq!(node.metric("hermod_ready")?, 0.0);
+        for command in [&["status"][..], &["can-stop", "127.0.0.1"], &["ban", "add", "client", "x"]] {
+            let (is_done, text) = node.run(command)?;
+            assert!(!is_done && text.contains(&cause), "{command:?}: {text}");
+        }
         wait_until("the log names the cause", LIMIT, || Ok(node.log().contains(&cause)))?;
         wait_until("the node ends after a signal", LIMIT, || {
             node.daemon().signal(rustix::process::Signal::TERM)?;
@@ -67,6 +71,8 @@ fn a_node_that_loses_a_task_says_so_ends_its_connections_and_works_after_a_resta
         assert_eq!(node.daemon().exited()?.and_then(|status| status.code()), Some(3), "{task}");
         node.restart()?;
     }
+    let (_, events) = node.run(&["events", "--kind", "alarmBegan"])?;
+    assert!(events.contains("\"wills\" has panicked"), "{events}");
     Ok(())
 }
 
@@ -89,11 +95,17 @@ fn a_node_under_systemd_ends_when_it_loses_a_task() -> io::Result<()> {
 }
 
 #[test]
-fn a_node_without_its_thread_for_the_raft_log_does_not_hang_at_its_start() -> io::Result<()> {
-    let panics = TempDir::new()?;
-    fs::write(panics.path().join("Raft log writer"), "")?;
-    let error = node_with(&panics, &[("NOTIFY_SOCKET", "/dev/null")]).map(drop).unwrap_err().to_string();
-    assert!(error.contains("the process ended") && error.contains("\"Raft log writer\" has panicked"), "{error}");
+fn a_node_ends_if_one_of_its_threads_panics_at_the_start() -> io::Result<()> {
+    for thread in ["Raft log writer", "log messages"] {
+        let panics = TempDir::new()?;
+        fs::write(panics.path().join(thread), "")?;
+        // The node may accept a client before the thread has run.
+        let output = match node_with(&panics, &[("NOTIFY_SOCKET", "/dev/null")]) {
+            Ok(mut node) => node.daemon().wait(LIMIT).map(|_| node.log())?,
+            Err(error) => error.to_string(),
+        };
+        assert!(output.contains(&format!("\"{thread}\" has panicked")), "{output}");
+    }
     Ok(())
 }
 

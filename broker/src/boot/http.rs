@@ -6,9 +6,13 @@ use crate::delivery::node::Node;
 use crate::operators::readiness::Ready;
 use crate::operators::tokens::OwnToken;
 use crate::operators::{Nodes, Parts};
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
 use base_kv::Host;
-use management::Management;
+use base_task::Supervisor;
 use management::model::EventKind;
+use management::{Management, Problem};
 use mqtt_transport::Tls;
 use node_config::Loaded;
 use std::net::SocketAddr;
@@ -73,13 +77,23 @@ pub(super) fn serve(
     });
     let state = ApiState { metrics: Arc::clone(&node.metrics), readiness, logs: Some(logs), gate: Arc::clone(&gate) };
     let management = Management { cluster: nodes, gate };
-    let router = telemetry::router(Arc::new(state)).merge(management::router(Arc::new(management)));
+    let management =
+        management::router(Arc::new(management)).layer(from_fn_with_state(ready.supervisor, unless_failed));
+    let router = telemetry::router(Arc::new(state)).merge(management);
     let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
     base_task::service(
         "HTTP server",
         stop_http,
         telemetry::serve(sockets, tls.map(encrypt), router, stop_http.clone()),
     );
+}
+
+/// Refuses the request of an operator if this node has lost one of its tasks. The node has then left the cluster, so
+/// its answers would be outdated, and its changes would reach no other node.
+async fn unless_failed(State(supervisor): State<&'static Supervisor>, request: Request, next: Next) -> Response {
+    let Some(failure) = supervisor.failure() else { return next.run(request).await };
+    let why = format!("this node has stopped serving, because {failure}; restart it, and ask another node meanwhile");
+    Problem::Unavailable(why).into_response()
 }
 
 /// Returns the tokens that belong to this node: the one in its configuration, and the one in its data directory.

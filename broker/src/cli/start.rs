@@ -35,6 +35,7 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
     check_processor()?;
     // The files of the node contain messages and hashes of tokens, so only its own user may read them.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let supervisor = Supervisor::install();
     let loaded = args.source.load()?;
     let config = &loaded.config;
     let logs = init_logs(&LogConfig { filter: quieter(&config.log.level), format: config.log.format })
@@ -58,7 +59,6 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
         .build()
         .map_err(|error| CliError::Start(StartError::Thread(error).to_string()))?;
     let result = runtime.block_on(async {
-        let supervisor = Supervisor::install();
         let mut running = tokio::select! {
             started = boot::start(&loaded, logs.clone(), supervisor) => started.map_err(|error| error.to_string()),
             failure = supervisor.failed() => Err(failure.to_string()),

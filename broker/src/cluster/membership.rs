@@ -98,7 +98,7 @@ impl Membership {
         });
         let controls: Vec<_> = controls.collect();
         for control in &controls {
-            service("balancers", stop, Arc::clone(control).run(stop.clone()));
+            service("store control", stop, Arc::clone(control).run(stop.clone()));
             if control.store() == SESSIONS {
                 let (control, gossip) = (Arc::clone(control), gossip.clone());
                 let (host, inbox) = (Arc::clone(host), Arc::clone(inbox));

@@ -112,7 +112,10 @@ impl Nodes {
             return Ok(blocks);
         }
         let why = blocks.recv().await.and_then(Result::err).map(|error| error.to_string());
-        Err(AskError::Failed(format!("the backup can't begin: {}", why.unwrap_or_else(|| "the node stops".to_owned()))))
+        Err(AskError::Failed(format!(
+            "the backup can't begin: {}",
+            why.unwrap_or_else(|| "the node stops, or has logged an internal error".to_owned())
+        )))
     }
 
     /// Returns the last backup of the cluster, if there is one.
