@@ -1,5 +1,6 @@
-//! File systems that can lose unsynced writes, to simulate power cuts.
+//! File systems that fill up, stall, or lose unsynced writes as in a power cut.
 
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,6 +51,44 @@ impl Disk {
     /// The file system is in use.
     pub fn unmount(&self) -> io::Result<()> {
         run(Command::new("umount").arg(self.path()))
+    }
+
+    /// Creates a file that takes so much space that `percent` of the file system are in use.
+    ///
+    /// # Errors
+    /// The file can't be created.
+    pub fn fill(&self, percent: u64) -> io::Result<()> {
+        let state = statvfs(self.path())?;
+        let used = state.f_blocks - state.f_bfree;
+        // Root may also use the reserved blocks, so a full disk has none of these left.
+        let blocks = if percent < 100 { (used + state.f_bavail) * percent / 100 } else { state.f_blocks };
+        let bytes = blocks.saturating_sub(used).max(1) * state.f_frsize;
+        match fallocate(File::create(self.ballast())?, FallocateFlags::empty(), 0, bytes) {
+            Ok(()) | Err(rustix::io::Errno::NOSPC) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Deletes the file of [`Self::fill`].
+    ///
+    /// # Errors
+    /// The file does not exist.
+    pub fn free(&self) -> io::Result<()> {
+        std::fs::remove_file(self.ballast())
+    }
+
+    fn ballast(&self) -> PathBuf {
+        self.path().join("ballast")
+    }
+
+    /// Blocks all writes while `meanwhile` runs.
+    ///
+    /// # Errors
+    /// `fsfreeze` is missing, or `meanwhile` fails.
+    pub fn stall(&self, meanwhile: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        run(Command::new("fsfreeze").arg("--freeze").arg(self.path()))?;
+        let result = meanwhile();
+        run(Command::new("fsfreeze").arg("--unfreeze").arg(self.path())).and(result)
     }
 
     /// Makes every further write fail (`EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`). Earlier writes are

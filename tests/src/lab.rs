@@ -3,6 +3,7 @@
 //!
 //! [`Sandbox`] and [`Net`] isolate the nodes, [`Cluster`] starts and stops them, [`Load`] runs the clients, and
 //! [`Checker`] finds violations. A [`Scenario`] combines all of these under a name, and `hermod-lab` runs it.
+//! A [`Week`] draws its actions and faults from a seed instead.
 
 mod checker;
 mod cluster;
@@ -18,6 +19,7 @@ mod spread;
 mod switch;
 mod table;
 mod throughput;
+mod weeks;
 mod wills;
 
 pub use checker::{Checker, Delivery, Event, Message, Sink, SinkKind, Source};
@@ -32,4 +34,5 @@ pub use scenario::{Plan, Run, SCENARIOS, Scenario, ScenarioRunner, scenario};
 pub use spread::{Queueing, Spread, spread};
 pub use table::{print_header, print_row};
 pub use throughput::{Flow, Throughput, throughput};
+pub use weeks::{Week, WeekPlan, shrink};
 pub use wills::{LeaderFate, Wills, wills};

@@ -6,6 +6,8 @@ use std::io;
 /// Protocol level in a CONNECT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
+    /// MQTT 3.1.
+    V3 = 3,
     /// MQTT 3.1.1.
     V4 = 4,
     /// MQTT 5.0.
@@ -128,7 +130,7 @@ pub fn connect(out: &mut Vec<u8>, connect: &Connect<'_>) {
     let v5 = connect.level == Level::V5;
     let mut flags = u8::from(connect.clean) << 1;
     let mut body = Vec::with_capacity(64 + connect.client_id.len());
-    string(&mut body, b"MQTT");
+    string(&mut body, if connect.level == Level::V3 { b"MQIsdp" } else { b"MQTT" });
     body.push(connect.level as u8);
     let flags_at = body.len();
     body.push(0);

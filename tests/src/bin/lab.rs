@@ -1,6 +1,9 @@
 //! Fault laboratory: injects faults into a cluster of real nodes, and checks that its MQTT clients lose nothing and get
 //! nothing twice.
 
+#[path = "lab/weeks.rs"]
+mod weeks;
+
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use hermod_tests::lab::{
@@ -37,6 +40,8 @@ enum Command {
         #[command(flatten)]
         options: Options,
     },
+    /// Plays sequences of operators' actions and faults that follow from seeds.
+    Weeks(weeks::Options),
     /// Kills a node with many clients, measures how fast the other nodes publish their wills, and checks that each will
     /// arrives once.
     Wills {
@@ -156,6 +161,7 @@ fn main() -> ExitCode {
             return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window }));
         }
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
+        Command::Weeks(options) => return end(options.run()),
         Command::List => {
             for Scenario { name, what, .. } in SCENARIOS {
                 println!("{name:<32} {what}");

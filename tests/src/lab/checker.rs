@@ -29,6 +29,8 @@ pub struct Checker {
     isolated: Vec<usize>,
     isolated_at: u64,
     findings: Findings,
+    /// Findings before the rollback that is under way, and the time from which on the cluster may forget.
+    rollback: Option<(Findings, u64)>,
 }
 
 /// Nanoseconds after a network cut during which clients may still receive acknowledgements that the cut-off node sent
@@ -74,6 +76,8 @@ impl Checker {
                 self.streams.fault();
                 self.wills.fault(at);
             }
+            Event::RollbackBegins { since } => self.rollback = Some((findings.clone(), since)),
+            Event::RollbackEnds => self.end_rollback(),
             Event::Isolated(nodes) => (self.isolated, self.isolated_at) = (nodes, at),
             Event::Set { slot, version, clear } => self.retained.set(slot, version, clear),
             Event::SetAcked { slot, version } => self.retained.acked(slot, version),
@@ -102,6 +106,17 @@ impl Checker {
                 }
             }
         }
+    }
+
+    /// Discards the violations since the rollback began, and all expectations that it may have made wrong.
+    fn end_rollback(&mut self) {
+        let Some((before, since)) = self.rollback.take() else { return };
+        let Findings { published, acknowledged, delivered, .. } = self.findings;
+        self.findings = Findings { published, acknowledged, delivered, ..before };
+        self.streams.roll_back(since);
+        self.retained.roll_back();
+        self.subscriptions.roll_back();
+        self.wills = Wills::default();
     }
 
     /// Records a step of the test that did not complete in time, or a request that the broker refused without reason.

@@ -216,6 +216,27 @@ impl<'a> Cluster<'a> {
         self.pid(node).and_then(|pid| Usage::of(pid).ok()).unwrap_or_default()
     }
 
+    /// Returns the directory with the configuration files and logs of the nodes.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Copies the configuration files and logs in the directory of a cluster to another directory.
+    ///
+    /// # Errors
+    /// A file can't be copied.
+    pub fn keep_logs(directory: &Path, to: &Path) -> io::Result<()> {
+        fs::create_dir_all(to)?;
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            if let (true, Some(name)) = (path.is_file(), path.file_name()) {
+                fs::copy(&path, to.join(name))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the path of a node's log, which continues over restarts.
     #[must_use]
     pub fn log(&self, node: usize) -> PathBuf {
@@ -315,9 +336,7 @@ impl<'a> Cluster<'a> {
     /// The nodes have no disks of their own, a tool fails, or `meanwhile` does.
     pub fn power_cut(&mut self, nodes: &[usize], meanwhile: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         for &node in nodes {
-            let disk = self.nodes[node].disk.as_ref();
-            disk.ok_or_else(|| io::Error::other("the node has no disk of its own, which a power cut needs"))?
-                .shut_down()?;
+            self.disk(node)?.shut_down()?;
         }
         meanwhile()?;
         for &node in nodes {
@@ -332,12 +351,20 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
+    /// Returns the file system with the data of a node.
+    ///
+    /// # Errors
+    /// The nodes have no disks of their own.
+    pub fn disk(&self, node: usize) -> io::Result<&Disk> {
+        self.nodes[node].disk.as_ref().ok_or_else(|| io::Error::other("the node has no disk of its own"))
+    }
+
     /// Deletes the data of a stopped node.
     ///
     /// # Errors
     /// The file system refuses to delete the data.
     pub fn wipe(&mut self, node: usize) -> io::Result<()> {
-        fs::remove_dir_all(self.data(node))
+        if self.data(node).exists() { fs::remove_dir_all(self.data(node)) } else { Ok(()) }
     }
 
     /// Copies the data of a stopped node, and returns the folder with the copy.

@@ -56,6 +56,8 @@ pub struct ClientStates {
     /// Whether some publishers with QoS 2 use a packet id again before they get PUBCOMP, as rumqttc does. Release 0.1.0
     /// loses messages of such clients.
     pub hasty: bool,
+    /// Whether new subscribers expect all retained messages also during a fault. That needs a majority of the nodes.
+    pub reads_in_faults: bool,
     /// Milliseconds that a client waits for an acknowledgement before it tries another node. For a CONNACK it waits
     /// twice as long.
     pub patience: u64,
@@ -84,6 +86,7 @@ impl ClientStates {
         duels: 0,
         returning: (0, 0),
         hasty: true,
+        reads_in_faults: true,
         patience: 1_500,
     };
 
@@ -103,6 +106,7 @@ impl ClientStates {
         duels: 0,
         returning: (0, 0),
         hasty: true,
+        reads_in_faults: true,
         patience: 3_000,
     };
 }
@@ -126,6 +130,8 @@ pub struct Load {
     /// Nanoseconds that a client waits for an answer before it tries another node.
     patience: u64,
     leaving: Option<usize>,
+    /// See [`Self::hurry`].
+    is_hurried: bool,
 }
 
 impl Load {
@@ -159,6 +165,7 @@ impl Load {
             last_fault: None,
             patience: millis(cast.patience),
             leaving: None,
+            is_hurried: false,
         };
         for id in 0..cast.publishers {
             let qos = if id % 10 == 9 { 0 } else { 1 + u8::from(id % 4 == 1) };
@@ -166,7 +173,7 @@ impl Load {
             // Some QoS 1 publishers have no session, so the broker takes their repetitions for new messages.
             let persistent = qos == 2 || id % 3 != 2;
             let publisher = publisher::Publisher::new(run, id, qos, persistent, cast, id as u64);
-            load.add(Box::new(publisher), id, level(id));
+            load.add(Box::new(publisher), id, if id % 12 == 2 { Level::V3 } else { level(id) });
         }
         let mut sink = |publishers: Vec<usize>, kind| {
             sinks.push(Sink { publishers, kind });
@@ -207,7 +214,7 @@ impl Load {
         if cast.retained > 0 {
             load.add(Box::new(retained::Setter::new(run, cast)), 0, Level::V5);
             for id in 0..nodes {
-                load.add(Box::new(retained::Reader::new(run, id)), id, Level::V5);
+                load.add(Box::new(retained::Reader::new(run, id, cast)), id, Level::V5);
             }
         }
         if cast.subscriptions > 0 {
@@ -275,6 +282,12 @@ impl Load {
         }
     }
 
+    /// From now on, some clients connect again at once, with an exchange open: they send PUBREC right behind CONNECT,
+    /// leave right after SUBACK, or keep their client id and will when a node sends them away.
+    pub fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
     /// Records that a fault begins or ends.
     pub fn fault(&mut self) {
         (self.restless, self.last_fault) = (true, Some(Instant::now()));
@@ -289,6 +302,43 @@ impl Load {
     /// Records that the cluster is healthy again. From now on clients expect normal service.
     pub fn calm(&mut self) {
         (self.restless, self.last_fault) = (false, Some(Instant::now()));
+    }
+
+    /// Returns the time since the start of the run in nanoseconds, which [`Self::begin_rollback`] takes.
+    #[must_use]
+    pub fn now(&self) -> u64 {
+        self.epoch.elapsed().as_nanos() as u64
+    }
+
+    /// Records that the cluster may forget all that it has acknowledged from the time `since` on.
+    pub fn begin_rollback(&mut self, since: u64) {
+        self.checker.see(self.now(), Seen::RollbackBegins { since });
+    }
+
+    /// Lets all clients connect, so that those without a session subscribe again. Afterwards, the cluster may forget
+    /// nothing any more.
+    ///
+    /// # Errors
+    /// The clients are not all ready within `limit`.
+    pub fn end_rollback(&mut self, limit: Duration) -> io::Result<()> {
+        self.phase = Phase::SetUp;
+        self.actors.iter_mut().for_each(|actor| actor.check_session());
+        let ready = self.until("all clients are connected and subscribed again", limit, Self::all_done);
+        self.play(Duration::from_millis(300))?;
+        self.give_up_rollback();
+        self.phase = Phase::Play;
+        ready
+    }
+
+    /// Ends a rollback without waiting for the clients.
+    pub fn give_up_rollback(&mut self) {
+        self.checker.see(self.now(), Seen::RollbackEnds);
+    }
+
+    /// Returns the violations so far. Missing messages don't count yet.
+    #[must_use]
+    pub fn findings(&self) -> &Findings {
+        self.checker.findings()
     }
 
     /// Records which nodes have no contact to a majority. An empty list ends the isolation.
@@ -418,10 +468,6 @@ impl Load {
             self.turn()?;
         }
         Ok(true)
-    }
-
-    fn now(&self) -> u64 {
-        self.epoch.elapsed().as_nanos() as u64
     }
 }
 

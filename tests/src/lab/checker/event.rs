@@ -43,6 +43,14 @@ pub enum Event {
     },
     /// A fault began or ended. Raft leaders may change, and sessions may move to other nodes.
     Fault,
+    /// An operator begins to restore a backup or to recover from a lost majority. The cluster may forget all that it has
+    /// acknowledged from `since` on, and may repeat messages, until [`Event::RollbackEnds`].
+    RollbackBegins {
+        /// Time in nanoseconds since the start of the run.
+        since: u64,
+    },
+    /// All clients have their sessions and subscriptions again after [`Event::RollbackBegins`].
+    RollbackEnds,
     /// These nodes have no contact to a majority, and must not acknowledge anything from 0.5 s later on. An empty list
     /// means that all nodes are connected again.
     Isolated(Vec<usize>),

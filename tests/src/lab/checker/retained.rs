@@ -44,6 +44,12 @@ impl Retained {
         }
     }
 
+    /// Forgets all acknowledgements, because a rollback may have brought back older versions.
+    pub(super) fn roll_back(&mut self) {
+        self.slots.values_mut().for_each(|slot| slot.acked = None);
+        self.lookups.clear();
+    }
+
     pub(super) fn lookup_begins(&mut self, reader: usize) {
         let floors = self.slots.iter().filter_map(|(slot, state)| Some((*slot, state.acked?))).collect();
         self.lookups.insert(reader, Lookup { floors, found: HashSet::new(), subscribed_at: u64::MAX });

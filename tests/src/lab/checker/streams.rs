@@ -11,6 +11,8 @@ pub(super) struct Streams {
     publishers: Vec<Publisher>,
     subscribers: Vec<Subscriber>,
     faults: u32,
+    /// Number of restores and lossy recoveries so far. Messages from before the last one may come again, in any order.
+    rollbacks: u32,
 }
 
 #[derive(Debug)]
@@ -24,14 +26,21 @@ struct Publisher {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Fate {
-    acked: bool,
+    /// Time of the acknowledgement.
+    acked: Option<u64>,
+    /// Whether a rollback may have removed the message.
+    may_be_lost: bool,
     repeated: bool,
+    /// Number of rollbacks before the message was sent.
+    rollbacks: u32,
 }
 
 #[derive(Debug)]
 struct Subscriber {
     sink: Sink,
     known: bool,
+    /// Number of the rollback, from 1, that ends after the session was last lost; 0 if it was never lost.
+    lost_in: u32,
     connection: u32,
     seen: HashMap<usize, Vec<Option<Seen>>>,
     highest: HashMap<(usize, u64), u64>,
@@ -59,6 +68,7 @@ impl Streams {
         let subscriber = |sink| Subscriber {
             sink,
             known: false,
+            lost_in: 0,
             connection: 0,
             seen: HashMap::new(),
             highest: HashMap::new(),
@@ -68,6 +78,7 @@ impl Streams {
             publishers: sources.into_iter().map(publisher).collect(),
             subscribers: sinks.into_iter().map(subscriber).collect(),
             faults: 0,
+            rollbacks: 0,
         }
     }
 
@@ -76,10 +87,20 @@ impl Streams {
         self.faults += 1;
     }
 
+    /// Records the end of a rollback, which may have removed the messages that were not acknowledged before `since`.
+    pub(super) fn roll_back(&mut self, since: u64) {
+        self.rollbacks += 1;
+        for fate in self.publishers.iter_mut().flat_map(|publisher| &mut publisher.fates) {
+            fate.may_be_lost |= fate.acked.is_none_or(|at| at >= since);
+        }
+        // The broker may have forgotten the open QoS 2 exchanges.
+        self.subscribers.iter_mut().for_each(|subscriber| subscriber.unreleased.clear());
+    }
+
     pub(super) fn sent(&mut self, message: Message, findings: &mut Findings) {
         let fates = &mut self.publishers[message.publisher].fates;
         debug_assert_eq!(fates.len() as u64, message.number, "each publisher numbers its messages without gaps");
-        fates.push(Fate::default());
+        fates.push(Fate { rollbacks: self.rollbacks, ..Fate::default() });
         findings.published += 1;
     }
 
@@ -91,9 +112,10 @@ impl Streams {
 
     pub(super) fn acked(&mut self, at: u64, message: Message, findings: &mut Findings) {
         let Some(fate) = self.fate(message) else { return };
-        if std::mem::replace(&mut fate.acked, true) {
+        if fate.acked.is_some() {
             return;
         }
+        fate.acked = Some(at);
         findings.acknowledged += 1;
         let publisher = &mut self.publishers[message.publisher];
         publisher.acked += 1;
@@ -110,6 +132,7 @@ impl Streams {
             subscriber.unreleased.clear();
         }
         if subscriber.known && !session_present && subscriber.sink.kind != SinkKind::Live {
+            subscriber.lost_in = self.rollbacks + 1;
             findings.sessions_lost += 1;
             findings.example("sessions lost", || format!("the cluster lost the session of subscriber {sink}"));
         }
@@ -141,6 +164,9 @@ impl Streams {
         let now = Seen { connection: subscriber.connection, faults: self.faults, packet_id };
         let before = seen[message.number as usize].replace(now);
         let swallowed = qos == 2 && !subscriber.unreleased.insert(packet_id);
+        if fate.rollbacks < self.rollbacks {
+            return;
+        }
         let Some(before) = before else {
             if swallowed {
                 findings.phantom += 1;
@@ -235,15 +261,19 @@ impl Streams {
         self.publishers[message.publisher].fates.get_mut(message.number as usize)
     }
 
-    fn acked_by(&self, publisher: usize) -> impl Iterator<Item = Message> {
-        let fates = self.publishers[publisher].fates.iter().enumerate().filter(|(_, fate)| fate.acked);
+    /// Returns the messages of a publisher that a session must get, if it was last lost in the rollback `lost_in`.
+    fn due_from(&self, publisher: usize, lost_in: u32) -> impl Iterator<Item = Message> {
+        let since = lost_in.min(self.rollbacks);
+        let is_due = move |fate: &Fate| fate.acked.is_some() && !fate.may_be_lost && fate.rollbacks >= since;
+        let fates = self.publishers[publisher].fates.iter().enumerate().filter(move |(_, fate)| is_due(fate));
         fates.map(move |(number, _)| Message { publisher, number: number as u64 })
     }
 
     fn missing_at(&self, sink: usize) -> impl Iterator<Item = Message> {
         let subscriber = &self.subscribers[sink];
         let publishers = subscriber.sink.publishers.iter().filter(|_| subscriber.sink.kind == SinkKind::Persistent);
-        publishers.flat_map(|publisher| self.acked_by(*publisher)).filter(|message| !subscriber.has(*message))
+        let due = publishers.flat_map(|publisher| self.due_from(*publisher, subscriber.lost_in));
+        due.filter(|message| !subscriber.has(*message))
     }
 
     fn missing_in_groups(&self) -> Vec<(usize, Message)> {
@@ -255,7 +285,8 @@ impl Streams {
         }
         let mut missing = Vec::new();
         for (group, members) in groups {
-            let acked = members[0].sink.publishers.iter().flat_map(|publisher| self.acked_by(*publisher));
+            let lost_in = members.iter().map(|member| member.lost_in).max().unwrap_or(0);
+            let acked = members[0].sink.publishers.iter().flat_map(|publisher| self.due_from(*publisher, lost_in));
             let none_has = |message: &Message| !members.iter().any(|member| member.has(*message));
             missing.extend(acked.filter(none_has).map(|message| (group, message)));
         }

@@ -47,6 +47,11 @@ impl Subscriptions {
         subscription.story.push_str(&format!(", unknown {:.3} s", at as f64 / 1e9));
     }
 
+    /// Forgets which subscriptions exist, because a rollback may have undone their changes.
+    pub(super) fn roll_back(&mut self) {
+        self.0.values_mut().for_each(|subscription| subscription.exists = None);
+    }
+
     pub(super) fn probed(&mut self, slot: usize, reached: bool, findings: &mut Findings) {
         let Some(Subscription { exists: Some(exists), changes_to: None, story }) = self.0.get(&slot) else { return };
         findings.looked_up += 1;

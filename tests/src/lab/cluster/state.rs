@@ -42,6 +42,16 @@ impl Cluster<'_> {
         http_get(self.api(node), path, ASK)
     }
 
+    /// Returns why `/ready` of a node does not answer with 200, or `None` if it does.
+    #[must_use]
+    pub fn unready(&self, node: usize) -> Option<String> {
+        match self.look(node, "/ready") {
+            Ok((200, _)) => None,
+            Ok((status, body)) => Some(format!("node {} is not ready, {status}: {}", node + 1, body.trim())),
+            Err(error) => Some(format!("node {} does not answer: {error}", node + 1)),
+        }
+    }
+
     /// Sends `GET path` to a node and returns the answer as JSON.
     ///
     /// # Errors
@@ -148,10 +158,8 @@ impl Cluster<'_> {
         let (mut leaders, is_spread) = ([0; STORES.len()], self.is_spread());
         for &node in &running {
             let name = node + 1;
-            match self.look(node, "/ready") {
-                Ok((200, _)) => {}
-                Ok((status, body)) => return Some(format!("node {name} is not ready, {status}: {}", body.trim())),
-                Err(error) => return Some(format!("node {name} does not answer: {error}")),
+            if let Some(why) = self.unready(node) {
+                return Some(why);
             }
             let Ok(ranges) = self.ranges(node) else { return Some(format!("node {name} returns no metrics")) };
             for (store, leaders) in STORES.iter().zip(&mut leaders) {

@@ -22,6 +22,8 @@ pub(super) enum Phase {
 pub(super) trait Actor {
     /// Returns the client id, session and will for the next connection.
     fn identity(&mut self) -> Identity;
+    /// Writes the packets that the client sends right behind CONNECT.
+    fn dialed(&mut self, _out: &mut Vec<u8>) {}
     fn connected(&mut self, session_present: bool, receive_maximum: u16, io: &mut Io<'_>);
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>);
     fn disconnected(&mut self, io: &mut Io<'_>);
@@ -29,6 +31,8 @@ pub(super) trait Actor {
     fn tick(&mut self, io: &mut Io<'_>);
     /// Returns whether the client has completed the given phase.
     fn is_done(&self, phase: Phase) -> bool;
+    /// Makes a client that is offline connect once, to find out whether it still has its session.
+    fn check_session(&mut self) {}
     /// Reports the last results to the checker at the end of the run.
     fn finish(&mut self, _io: &mut Io<'_>) {}
 }
@@ -37,6 +41,8 @@ pub(super) trait Actor {
 pub(super) struct Identity {
     pub(super) client_id: String,
     pub(super) persistent: bool,
+    /// Whether a persistent session begins anew. Only MQTT 5.0 allows that.
+    pub(super) starts_clean: bool,
     pub(super) will: Option<(String, String)>,
 }
 
@@ -56,6 +62,8 @@ pub(super) struct Io<'a> {
     pub(super) calm: bool,
     /// Whether the client's node was asked to stop.
     pub(super) leaving: bool,
+    /// Whether some clients connect again at once, with an exchange open.
+    pub(super) is_hurried: bool,
     pub(super) out: &'a mut Vec<u8>,
     pub(super) wish: LinkRequest,
     pub(super) checker: &'a mut Checker,

@@ -39,7 +39,7 @@ impl SubscriptionChanger {
 
 impl Actor for SubscriptionChanger {
     fn identity(&mut self) -> Identity {
-        Identity { client_id: format!("lab-{}-churner", self.run), persistent: true, will: None }
+        Identity { client_id: format!("lab-{}-churner", self.run), persistent: true, ..Identity::default() }
     }
 
     fn connected(&mut self, _: bool, _: u16, _io: &mut Io<'_>) {
@@ -162,7 +162,7 @@ impl Prober {
 
 impl Actor for Prober {
     fn identity(&mut self) -> Identity {
-        Identity { client_id: format!("lab-{}-prober", self.run), persistent: true, will: None }
+        Identity { client_id: format!("lab-{}-prober", self.run), persistent: true, ..Identity::default() }
     }
 
     fn connected(&mut self, _: bool, _: u16, io: &mut Io<'_>) {

@@ -64,6 +64,7 @@ impl Load {
             leaving,
             last_fault,
             addresses,
+            is_hurried,
             ..
         } = self;
         let calm = !*restless && last_fault.is_none_or(|at| at.elapsed() > CALM);
@@ -79,6 +80,7 @@ impl Load {
                 isolated: isolated.contains(&link.node),
                 calm,
                 leaving: *leaving == Some(link.node),
+                is_hurried: *is_hurried,
                 out,
                 wish: LinkRequest::Nothing,
                 checker: &mut *checker,
@@ -93,7 +95,7 @@ impl Load {
                     (link.state, link.attempts, io.online) = (State::Up, 0, true);
                     actor.connected(session_present, receive_maximum, &mut io);
                 }
-                Event::Packet(Incoming::ConnAck { .. } | Incoming::Disconnect(_)) => {}
+                Event::Packet(Incoming::ConnAck { .. }) => {}
                 Event::Packet(incoming) => actor.packet(&incoming, &mut io),
                 Event::Closed => {
                     let connected = matches!(link.state, State::Up | State::Leaving { .. });
@@ -161,6 +163,7 @@ impl Load {
             isolated: self.isolated.contains(&link.node),
             leaving: self.leaving == Some(link.node),
             calm: !self.restless && self.last_fault.is_none_or(|at| at.elapsed() > CALM),
+            is_hurried: self.is_hurried,
             out: if online { self.swarm.out(at) } else { &mut nowhere },
             wish: LinkRequest::Nothing,
             checker: &mut self.checker,
@@ -177,14 +180,17 @@ impl Load {
         let link = &mut self.links[at];
         let will = identity.will.as_ref().map(|(topic, payload)| Will { topic, payload, delay: 0 });
         let connect = Connect {
-            clean: !identity.persistent,
+            clean: !identity.persistent || identity.starts_clean,
             keep_alive: KEEP_ALIVE,
             session_expiry: if identity.persistent { EXPIRY } else { 0 },
             will,
             ..Connect::clean(link.level, &identity.client_id)
         };
         match self.swarm.dial(at, self.addresses[link.node], &connect) {
-            Ok(()) => link.state = State::Connecting { since: now },
+            Ok(()) => {
+                link.state = State::Connecting { since: now };
+                self.actors[at].dialed(self.swarm.out(at));
+            }
             Err(_) => link.lost(now, self.addresses.len()),
         }
         link.heard = now;

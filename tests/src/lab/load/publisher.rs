@@ -86,7 +86,7 @@ impl Publisher {
 impl Actor for Publisher {
     fn identity(&mut self) -> Identity {
         let client_id = format!("lab-{}-publisher-{}", self.run, self.id);
-        Identity { client_id, persistent: self.persistent, will: None }
+        Identity { client_id, persistent: self.persistent, ..Identity::default() }
     }
 
     fn connected(&mut self, session_present: bool, receive_maximum: u16, io: &mut Io<'_>) {
@@ -135,6 +135,9 @@ impl Actor for Publisher {
             // PUBCOMP carries reason code 0x92 if the exchange was complete before (MQTT 5.0 §3.7.2.1).
             AckKind::PubComp => drop(self.in_flight.remove(index)),
             _ if code >= 0x80 => {
+                if code == 0x80 {
+                    io.checker.stuck(format!("publisher {} got the final refusal 0x80 for message {number}", self.id));
+                }
                 io.see(Event::Refused(self.message(number)));
                 self.in_flight.remove(index);
             }

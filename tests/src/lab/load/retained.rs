@@ -44,7 +44,7 @@ impl Setter {
 
 impl Actor for Setter {
     fn identity(&mut self) -> Identity {
-        Identity { client_id: format!("lab-{}-setter", self.run), persistent: true, will: None }
+        Identity { client_id: format!("lab-{}-setter", self.run), persistent: true, ..Identity::default() }
     }
 
     fn connected(&mut self, _: bool, _: u16, io: &mut Io<'_>) {
@@ -101,6 +101,7 @@ impl Actor for Setter {
 
 /// Client that reads all retained messages as a new subscriber, again and again. At the end of a run, the client reads
 /// them once more.
+#[derive(Default)]
 pub(super) struct Reader {
     run: u32,
     id: usize,
@@ -114,7 +115,17 @@ pub(super) struct Reader {
     /// these.
     last: bool,
     done: bool,
+    reads_in_faults: bool,
+    /// Whether the client has a persistent session, and interrupts its connection right after SUBACK.
+    is_brief: bool,
+    /// Whether the client has interrupted its connection, and expects the retained messages on the next one.
+    is_returning: bool,
+    /// Whether there was a fault since the client subscribed.
+    is_disturbed: bool,
 }
+
+/// Nanoseconds after the SUBACK until a brief reader closes its connection.
+const BRIEF: u64 = millis(30);
 
 /// Nanoseconds after the latest retained message until the client assumes that it has received all.
 const QUIET: u64 = millis(1_500);
@@ -123,21 +134,26 @@ const QUIET: u64 = millis(1_500);
 const NOTHING: u64 = millis(7_000);
 
 impl Reader {
-    pub(super) fn new(run: u32, id: usize) -> Self {
-        Self { run, id, visit: 0, subscribed: false, found: false, quiet: 0, next: 0, last: false, done: false }
+    pub(super) fn new(run: u32, id: usize, cast: ClientStates) -> Self {
+        Self { run, id, reads_in_faults: cast.reads_in_faults, ..Self::default() }
     }
 }
 
 impl Actor for Reader {
     fn identity(&mut self) -> Identity {
-        self.visit += 1;
-        Identity { client_id: format!("lab-{}-reader-{}-{}", self.run, self.id, self.visit), ..Identity::default() }
+        self.visit += u64::from(!self.is_brief);
+        let client_id = format!("lab-{}-reader-{}-{}", self.run, self.id, self.visit);
+        Identity { client_id, persistent: self.is_brief, starts_clean: !self.is_returning, will: None }
     }
 
     fn connected(&mut self, _: bool, _: u16, io: &mut Io<'_>) {
-        (self.subscribed, self.found, self.quiet) = (false, false, io.at);
+        (self.subscribed, self.quiet) = (self.is_returning, io.at);
+        if self.is_returning {
+            return;
+        }
+        (self.found, self.is_disturbed) = (false, false);
         self.last = io.phase == Phase::Drain;
-        if !io.isolated {
+        if !io.isolated && (io.calm || self.reads_in_faults) {
             io.see(Event::LookupBegins { reader: self.id });
             wire::subscribe(io.out, io.level, 1, &[(format!("retained/{}/#", self.run), 1)]);
         }
@@ -149,7 +165,10 @@ impl Actor for Reader {
             // A node refuses subscriptions while their routes can't be stored. Then no retained messages follow.
             Incoming::SubAck(_, [0x80..=0xff]) => {}
             Incoming::SubAck(..) => {
-                io.see(Event::LookupSubscribed { reader: self.id });
+                // Messages that are queued while a brief reader is away replace retained ones too.
+                if !self.is_brief {
+                    io.see(Event::LookupSubscribed { reader: self.id });
+                }
                 (self.subscribed, self.quiet) = (true, io.at);
             }
             Incoming::Publish(publish) => {
@@ -175,6 +194,7 @@ impl Actor for Reader {
     }
 
     fn tick(&mut self, io: &mut Io<'_>) {
+        self.is_disturbed |= !io.calm && !self.reads_in_faults;
         if !io.online {
             let last = io.phase == Phase::Drain;
             if io.at > self.next && (io.phase == Phase::Play || (last && !self.done)) {
@@ -183,13 +203,18 @@ impl Actor for Reader {
             }
             return;
         }
+        if self.is_brief && self.subscribed && !self.is_returning && io.at > self.quiet + BRIEF {
+            (self.is_returning, io.wish) = (true, LinkRequest::Hop);
+            return;
+        }
         let over = io.at > self.quiet + if self.found { QUIET } else { NOTHING };
-        if over && self.subscribed {
+        if over && self.subscribed && !self.is_disturbed {
             io.see(Event::LookupEnds { reader: self.id });
-            self.subscribed = false;
             self.done |= self.last;
         }
         if over {
+            (self.subscribed, self.is_returning) = (false, false);
+            self.is_brief = io.is_hurried && self.id % 4 == 1;
             self.quiet = u64::MAX - NOTHING;
             io.wish = LinkRequest::Leave;
         }

@@ -18,6 +18,10 @@ pub(super) struct Subscriber {
     /// Time at which the client moves to another node or comes back.
     moves: u64,
     is_moving: bool,
+    /// Packet id of a QoS 2 message whose PUBREC the client sends behind its next CONNECT.
+    unanswered: Option<u16>,
+    /// Time at which the client repeats a SUBSCRIBE that was refused.
+    subscribes: u64,
     /// Time at which the client came back from a failed node, until its first message arrives.
     came: Option<u64>,
 }
@@ -49,6 +53,8 @@ impl Subscriber {
             online: false,
             moves: 0,
             is_moving: false,
+            unanswered: None,
+            subscribes: u64::MAX,
             came: None,
         }
     }
@@ -57,38 +63,53 @@ impl Subscriber {
 impl Actor for Subscriber {
     fn identity(&mut self) -> Identity {
         let client_id = format!("lab-{}-{:?}-{}", self.run, self.habit, self.sink).to_lowercase();
-        Identity { client_id, persistent: self.habit != Habit::Live, will: None }
+        Identity { client_id, persistent: self.habit != Habit::Live, ..Identity::default() }
+    }
+
+    fn dialed(&mut self, out: &mut Vec<u8>) {
+        if let Some(packet_id) = self.unanswered.take() {
+            wire::ack(out, AckKind::PubRec, packet_id);
+        }
     }
 
     fn connected(&mut self, session_present: bool, _: u16, io: &mut Io<'_>) {
         self.online = true;
         io.see(Event::Connected { sink: self.sink, session_present });
-        if !self.subscribed || self.habit == Habit::Live {
-            wire::subscribe(io.out, io.level, 1, &[(&self.filter, 2)]);
-        }
+        self.subscribed &= session_present;
+        self.subscribes = if self.subscribed { u64::MAX } else { io.at };
         self.moves = io.at + millis(800 + io.random.below(1_500));
         self.came = (self.habit == Habit::Return && self.subscribed).then_some(io.at);
     }
 
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
-        answer(incoming, io.out);
+        // The client is about to close the connection, and its acknowledgements have to stay in order.
+        if self.unanswered.is_some() {
+            return;
+        }
         deliver(self.run, self.sink, self.cast, incoming, io);
         match incoming {
-            Incoming::Publish(_) => {
+            Incoming::Publish(publish) => {
                 let waited = self.came.take().map(|came| io.at - came);
                 io.first_messages.extend(waited);
                 if self.habit == Habit::Move && io.phase == Phase::Play && io.at > self.moves {
                     (self.moves, self.is_moving) = (u64::MAX, true);
+                    if io.is_hurried && publish.qos == 2 {
+                        self.unanswered = Some(publish.packet_id);
+                        return;
+                    }
                 }
             }
             Incoming::SubAck(_, [..0x80]) => self.subscribed = true,
-            // The load may begin while the subscription routes have no leader.
-            Incoming::SubAck(_, [0x80]) if io.phase == Phase::SetUp => {
-                wire::subscribe(io.out, io.level, 1, &[(&self.filter, 2)]);
-            }
+            // The subscription routes may have no leader when the load begins, and no majority or room during a fault.
+            Incoming::SubAck(..) if io.phase == Phase::SetUp || !io.calm => self.subscribes = io.at + millis(200),
             Incoming::SubAck(_, codes) => io.checker.stuck(format!("client {} can't subscribe: {codes:?}", self.sink)),
             _ => {}
         }
+        answer(incoming, io.out);
+    }
+
+    fn check_session(&mut self) {
+        self.subscribed &= self.habit != Habit::Away;
     }
 
     fn disconnected(&mut self, io: &mut Io<'_>) {
@@ -100,6 +121,10 @@ impl Actor for Subscriber {
     }
 
     fn tick(&mut self, io: &mut Io<'_>) {
+        if io.online && io.at >= self.subscribes {
+            self.subscribes = u64::MAX;
+            wire::subscribe(io.out, io.level, 1, &[(&self.filter, 2)]);
+        }
         let away = self.habit == Habit::Away && self.subscribed && io.phase < Phase::Drain;
         if away && io.online {
             io.wish = LinkRequest::Leave;

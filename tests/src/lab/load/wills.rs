@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 /// Client with a will that connects for one to five seconds. It ends the connection with or without DISCONNECT, and
 /// then connects with a new client id and a new will.
+#[derive(Default)]
 pub(super) struct ClientWithWill {
     run: u32,
     will: usize,
@@ -17,13 +18,17 @@ pub(super) struct ClientWithWill {
     ends: (u64, bool),
     leaving: bool,
     reborn: u64,
+    /// Number in the client id.
+    name: usize,
+    /// Whether a node has sent the client away. It then keeps its id, so that its will must not be published.
+    is_sent_away: bool,
 }
 
 impl ClientWithWill {
     /// Creates one of `step` clients with wills. Each client numbers its wills in steps of `step`, so that all numbers
     /// differ.
     pub(super) fn new(run: u32, id: usize, step: usize) -> Self {
-        Self { run, will: id, step, alive: false, ends: (0, false), leaving: false, reborn: 0 }
+        Self { run, will: id, step, ..Self::default() }
     }
 }
 
@@ -31,22 +36,27 @@ impl Actor for ClientWithWill {
     fn identity(&mut self) -> Identity {
         // The broker may have stored the will of a CONNECT that it never answered, so each number is used only once.
         self.will += self.step;
-        let will = (format!("will/{}", self.run), self.will.to_string());
-        Identity { client_id: format!("lab-{}-mortal-{}", self.run, self.will), persistent: false, will: Some(will) }
+        if !self.is_sent_away {
+            self.name = self.will;
+        }
+        let will = Some((format!("will/{}", self.run), self.will.to_string()));
+        Identity { client_id: format!("lab-{}-mortal-{}", self.run, self.name), will, ..Identity::default() }
     }
 
     fn connected(&mut self, _: bool, _: u16, io: &mut Io<'_>) {
-        (self.alive, self.leaving) = (true, false);
+        (self.alive, self.leaving, self.is_sent_away) = (true, false, false);
         self.ends = (io.at + millis(1_000 + io.random.below(4_000)), io.random.below(2) == 0);
         io.see(Event::WillSet { will: self.will });
     }
 
-    fn packet(&mut self, _: &Incoming<'_>, _: &mut Io<'_>) {}
+    fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
+        self.is_sent_away = io.is_hurried && io.phase == Phase::Play && matches!(incoming, Incoming::Disconnect(0x9c));
+    }
 
     fn disconnected(&mut self, io: &mut Io<'_>) {
         self.alive = false;
         self.reborn = io.at + millis(100);
-        let clean = match self.leaving {
+        let clean = match self.leaving || self.is_sent_away {
             // A node that shuts down normally does not publish the wills of its clients.
             false if io.leaving => None,
             // The watcher may not have subscribed yet.
@@ -100,12 +110,13 @@ impl Watcher {
 
 impl Actor for Watcher {
     fn identity(&mut self) -> Identity {
-        Identity { client_id: format!("lab-{}-watcher", self.run), persistent: true, will: None }
+        Identity { client_id: format!("lab-{}-watcher", self.run), persistent: true, ..Identity::default() }
     }
 
-    fn connected(&mut self, _: bool, _: u16, io: &mut Io<'_>) {
+    fn connected(&mut self, session_present: bool, _: u16, io: &mut Io<'_>) {
         self.connection += 1;
         self.online = true;
+        self.subscribed &= session_present;
         if !self.subscribed {
             self.subscribe(io);
         }

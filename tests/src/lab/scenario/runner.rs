@@ -159,13 +159,7 @@ impl<'a> ScenarioRunner<'a> {
     /// Copies the logs and findings of a run to the folder that the plan names.
     fn keep(&self, scenario: &Scenario, number: u64, mut run: Run, directory: &Path) -> io::Result<Run> {
         let to = self.plan.keep.join(format!("{}-{}-{number}", scenario.name, self.plan.seed));
-        fs::create_dir_all(&to)?;
-        for entry in fs::read_dir(directory)? {
-            let path = entry?.path();
-            if let (true, Some(name)) = (path.is_file(), path.file_name()) {
-                fs::copy(&path, to.join(name))?;
-            }
-        }
+        Cluster::keep_logs(directory, &to)?;
         let broken = run.broken.as_deref().unwrap_or("the run finished");
         fs::write(to.join("findings.txt"), format!("{broken}\n{}{}\n", run.findings, run.notes.join("\n")))?;
         run.kept = Some(to);
