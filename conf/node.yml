@@ -406,6 +406,9 @@ stateStoreConfig:
   archiveMaxBytes: 10737418240
   # Time until an archived replica is deleted. (1 to 36500 days)
   archiveMaxDays: 30
+  # Whether the node refuses clients until a whole backup is restored into its cluster, so that no client gets a new
+  # session instead of its old one (docs/backups.md). It has no effect after that restore. (true or false)
+  awaitRestore: false
   # Used space on the disk of dataDir, as `df` counts it, from which log messages, /health, /ready and hermod_disk_alarm
   # warn. 100: never. (1 to 100 %)
   diskAlarmPercent: 90
@@ -507,6 +510,10 @@ clusterConfig:
   secret:
   # Second secret that is accepted too, while you change the secret on one node after the other (docs/cluster.md).
   otherSecret:
+  # Number of nodes of a new cluster. A node without data founds the cluster only when most of them have met, even if
+  # clusterDomainName has no other address yet. So a node that has lost its disk does not start a second, empty cluster
+  # while the other nodes are down. The Helm chart sets it. (1 to 1000)
+  expectedNodes: 1
   # Whether this node moves clients to other nodes by itself when it has had many more than they have for two minutes,
   # for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does (docs/cluster.md).
   # (true or false)

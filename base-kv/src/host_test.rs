@@ -323,3 +323,29 @@ async fn a_new_range_that_does_not_start_names_the_cause_and_starts_later() {
     assert_eq!(host.replicas("inbox").len(), 3);
     soon(host.shutdown()).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_with_a_single_range_gets_only_the_ranges_that_it_has_chosen_last() {
+    let disk = Disk::new();
+    let (host, ids): (_, BTreeSet<u64>) = (disk.host(disk.dir.path()).unwrap(), (8..10).collect());
+    for id in [0, 8, 9] {
+        host.register(RangeSpec { store: "inbox", id }, Box::new(Journal)).unwrap();
+    }
+    host.start().await.unwrap();
+    soon(host.execute("inbox", Command::Bootstrap { id: 0 })).await.unwrap();
+    assert!(host.execute("inbox", Command::CreateRanges { ids: ids.clone() }).await.is_err());
+    let (first, second) = (host.new_creation().await.unwrap(), host.new_creation().await.unwrap());
+    host.keep_only("inbox", first, |_| true).await.unwrap();
+    soon(host.create_chosen("inbox", &ids, first)).await.unwrap();
+
+    soon(host.keep_only("inbox", second, |id| id == 8)).await.unwrap();
+    assert_eq!(host.replicas("inbox").len(), 1);
+    let archived: Vec<u64> = host.archives().await.unwrap().iter().map(|archive| archive.range.id).collect();
+    assert_eq!(archived, [9], "only a replica with data of its own is kept");
+    assert!(host.create_chosen("inbox", &ids, first).await.is_err());
+    soon(host.create_chosen("inbox", &ids, second)).await.unwrap();
+    let range = host.client(RangeSpec { store: "inbox", id: 8 });
+    soon(range.ready()).await;
+    assert_eq!(soon(range.mutate(command(1))).await, Ok(command(1)));
+    soon(host.shutdown()).await.unwrap();
+}

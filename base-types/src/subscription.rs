@@ -18,6 +18,20 @@ pub struct SubscriptionOptions {
     pub identifier: Option<u32>,
 }
 
+impl SubscriptionOptions {
+    /// Returns whether a subscription with these options gets the retained messages (MQTT 5.0 §3.8.3.1). `existed` says
+    /// whether it replaces one with the same filter. Shared subscriptions get none.
+    #[must_use]
+    pub fn gets_retained(&self, filter: &crate::SubscriptionFilter, existed: bool) -> bool {
+        let is_wanted = match self.retain_handling {
+            RetainHandling::Send => true,
+            RetainHandling::SendIfNew => !existed,
+            RetainHandling::DontSend => false,
+        };
+        is_wanted && matches!(filter, crate::SubscriptionFilter::Normal(_))
+    }
+}
+
 /// Retain Handling option: when a subscriber gets the retained messages that match its filter (MQTT 5.0 §3.8.3.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]

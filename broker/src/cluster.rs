@@ -25,9 +25,11 @@ mod names;
 mod network;
 mod no_room;
 mod other_cluster;
+pub(crate) mod room;
 mod shared_settings;
 mod shared_users;
 mod status;
+mod successors;
 
 pub(crate) use access_files::publish as publish_access_files;
 pub(crate) use alarms::report as report_alarms;

@@ -30,6 +30,7 @@ mod users;
 use crate::cluster::{AgreeError, Membership, SharedSettings, SharedUsers, Status};
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use crate::delivery::routes::RouteSearch;
 use crate::machine::http_client::Url;
 use crate::operators::tokens::{LOGINS_MAX, OwnToken, TokenError, Tokens};
 use crate::records::bans;
@@ -56,6 +57,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use telemetry::{LogHandle, Readiness};
 use tokio::sync::{Notify, mpsc};
@@ -97,6 +99,8 @@ pub(crate) struct Nodes {
     tokens: Tokens,
     users: Arc<SharedUsers>,
     backups: Backups,
+    /// Search for missing routes at the end of a restore or an import.
+    route_search: RouteSearch,
 }
 
 /// Components of this node that [`Nodes::start`] needs.
@@ -138,7 +142,14 @@ impl Nodes {
         let bans = agreed("bans", BANS_MAX);
         let tokens = Tokens::new(agreed("tokens", TOKENS_MAX), agreed("logins", LOGINS_MAX), own_tokens);
         let backups = Backups::new(agreed("backups", backup::NOTES_MAX));
-        service("restore guard", stop, backup::keep_clients_away(Arc::clone(node), backups.notes(), stop.clone()));
+        let awaits = loaded.config.state_store.await_restore;
+        // The listeners may open before the task runs.
+        node.restoring.store(awaits, Ordering::Relaxed);
+        service(
+            "restore guard",
+            stop,
+            backup::keep_clients_away(Arc::clone(node), backups.notes(), awaits, stop.clone()),
+        );
         service("bans", stop, follow_bans(Arc::clone(node), Arc::clone(&bans), stop.clone()));
         let history = Arc::new(History::open(loaded.config.data_dir.clone(), me.id.clone()));
         service("history", stop, Arc::clone(&history).run(Arc::clone(node), stop.clone()));
@@ -164,6 +175,7 @@ impl Nodes {
             tokens,
             users,
             backups,
+            route_search: RouteSearch::default(),
         });
         if let Some(membership) = &nodes.membership {
             let names = Arc::clone(&membership.status.names);
@@ -251,7 +263,9 @@ impl Nodes {
             Question::Landscape(named) => value(&self.replicas(&named)?),
             Question::Evict(node) => value(&self.evict(node).await?),
             Question::Surveys(named) => value(&self.surveys(&named).await),
-            Question::Recover(range) => value(&self.recover(range).await?),
+            Question::OwnSurveys(named) => value(&self.own_surveys(&named).await),
+            Question::Recover(range) => self.recover(range).await,
+            Question::RecoverOwn(range) => value(&self.recover_own(range).await?),
             Question::Recoveries => value(&self.recoveries()?),
             Question::Archives => value(&self.archives().await?),
             Question::ArchivedMessages(part) => value(&self.archived_messages(&part).await?),

@@ -6,6 +6,8 @@
 mod division;
 mod spreading;
 
+pub use spreading::execute;
+
 use base_cluster::Cluster;
 use base_kv::{Host, OpenError, RangeSpec};
 use base_kv_api::balance::Landscape;
@@ -38,5 +40,9 @@ pub fn open(host: &Host, config: &InboxConfig, clock: &Arc<dyn Clock>) -> Result
 /// created new ranges for them. `landscape` returns the present state of the store's replicas on all nodes. Never
 /// returns.
 pub async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster, host: &Host, inbox: &InboxStore) {
-    tokio::join!(division::follow(&landscape, cluster, host, inbox), spreading::keep_moving(&landscape, host, inbox));
+    tokio::join!(
+        division::follow(&landscape, cluster, host, inbox),
+        spreading::keep_chosen_ranges(host, inbox),
+        spreading::keep_moving(&landscape, host, inbox)
+    );
 }

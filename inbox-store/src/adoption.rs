@@ -12,7 +12,7 @@ use crate::schema::cursor::EVERY;
 use crate::schema::entry::{EntryBody, EntryHead};
 use crate::schema::inbox::{Holder, InboxRecord, decode_policy, encode_policy, read_u32};
 use crate::schema::will::WillRecord;
-use crate::schema::{KeyKind, all_below, body, cursor, entry, inbound, inbox, released, subscription, will};
+use crate::schema::{KeyKind, all_below, body, cursor, entry, inbox, released, subscription, will};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
@@ -53,6 +53,8 @@ pub(crate) struct Inbox {
     /// PUBRECs.
     pub(crate) released: Vec<u64>,
     pub(crate) inbound: Vec<PacketId>,
+    /// Whether the session comes from a backup, so that its number may be that of a session in this cluster.
+    pub(crate) is_restored: bool,
     /// Will of the last connection.
     pub(crate) will: Option<WillRecord>,
 }
@@ -62,6 +64,10 @@ const INBOX: u8 = 1;
 const SUBSCRIPTIONS: u8 = 2;
 const ENTRIES: u8 = 3;
 const WILL: u8 = 4;
+const RESTORED_INBOX: u8 = 5;
+
+/// First format version of the Raft log with [`RESTORED_INBOX`].
+pub(crate) const RESTORED_FORMAT: u32 = 4;
 
 fn put_will(out: &mut BytesMut, record: &WillRecord) {
     put_prefixed(out, &will::encode(&record.id, &record.will.owner, record.due, &record.will));
@@ -71,7 +77,7 @@ impl Part {
     pub(crate) fn encode_to(&self, out: &mut BytesMut) {
         match self {
             Self::Inbox(inbox) => {
-                out.put_u8(INBOX);
+                out.put_u8(if inbox.is_restored { RESTORED_INBOX } else { INBOX });
                 put_prefixed(out, &inbox::key(&inbox.id));
                 put_prefixed(out, inbox.owner.as_bytes());
                 put_varint(out, u64::from(inbox.expiry_secs));
@@ -116,7 +122,7 @@ impl Part {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
         Ok(match r.u8()? {
-            INBOX => Self::Inbox(Box::new(Inbox {
+            kind @ (INBOX | RESTORED_INBOX) => Self::Inbox(Box::new(Inbox {
                 id: inbox::decode_key(&r.prefixed()?)?,
                 owner: r.text("user name")?,
                 expiry_secs: read_u32(r, "a session expiry")?,
@@ -130,6 +136,7 @@ impl Part {
                 sent_upto: r.varint()?,
                 released: read_list(r, Reader::varint)?,
                 inbound: read_list(r, read_packet_id)?,
+                is_restored: kind == RESTORED_INBOX,
                 will: if r.u8()? == 0 { None } else { Some(will::decode(r.prefixed()?)?) },
             })),
             SUBSCRIPTIONS => Self::Subscriptions(read_list(r, |r| {
@@ -342,15 +349,6 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
     if let Some(error) = failed {
         return Err(corrupt("read a QoS 2 message in the PUBREL phase")(error));
     }
-    let mut inbound = Vec::new();
-    let below = all_below(KeyKind::Inbound, incarnation);
-    keys.scan(&below.start..&below.end, &mut |key, value| {
-        // A message that some receivers may miss is not a repetition when the client sends it again.
-        if inbound::decode(value).is_ok_and(|inbound| inbound.progress.is_none() && inbound.number.is_none()) {
-            inbound.extend(inbound::decode_key(key).map(|(_, id)| id));
-        }
-        Visit::More
-    })?;
     let will = keys.get(&will::key(record.version))?.map(will::decode).transpose().map_err(corrupt("read a will"))?;
     Ok(Inbox {
         id,
@@ -365,7 +363,10 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         next: queue.as_ref().map_or(1, |cursor| cursor.seqs.next()) + EVERY,
         sent_upto: queue.map_or(0, |cursor| cursor.queue.sent_upto),
         released: order.into_values().collect(),
-        inbound,
+        // The client has probably used these packet ids again since, and its new messages must not count as
+        // repetitions.
+        inbound: Vec::new(),
+        is_restored: false,
         will,
     })
 }

@@ -8,7 +8,7 @@ mod copy;
 mod insert;
 mod spread;
 
-pub(crate) use self::attach::attach;
+pub(crate) use self::attach::{after_recovery, attach};
 pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert_during, step};
 pub(crate) use self::insert::{
     CommandOrigin, InboundOrigin, InsertCommand, Receiver, SPAN_FORMAT, Span, client_tag, insert, insert_from,
@@ -21,6 +21,7 @@ use self::insert::read_insert;
 use self::spread::{read_assign, read_forget, read_number};
 use crate::adoption::Part;
 use crate::schema::inbox::{client_id, read_u32, tenant_id};
+use crate::schema::subscription::{self, Due};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -62,6 +63,9 @@ const STEP: u8 = 22;
 const COPY: u8 = 23;
 /// [`INSERT`] that has an effect only during one attempt to spread the sessions.
 const INSERT_DURING: u8 = 24;
+/// [`SUBSCRIBE`] that also stores which subscriptions get retained messages.
+const SUBSCRIBE_RETAINED: u8 = 25;
+const RETAINED_QUEUED: u8 = 26;
 
 /// First format version of the Raft log with [`RESUME`], and with the seconds of [`WillFate::Defer`]. Older versions
 /// deferred each will by [`DEFERRED_SECS_BEFORE`].
@@ -69,6 +73,9 @@ pub(crate) const DEFERRING_FORMAT: u32 = 3;
 const DEFERRED_SECS_BEFORE: u32 = 10;
 /// First format version of the Raft log with [`ADOPT_HANDING`].
 pub(crate) const HANDING_FORMAT: u32 = 3;
+/// First format version of the Raft log with [`SUBSCRIBE_RETAINED`] and [`RETAINED_QUEUED`], and with the time of a
+/// recovery in [`ATTACH`].
+pub(crate) const RESUMING_FORMAT: u32 = 4;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -85,6 +92,8 @@ pub(crate) enum Command {
         range: Option<u8>,
         /// Whether messages of a shared subscription go to other members of its group when the session ends.
         hands_on: bool,
+        /// Time of the last recovery of the range without its majority; 0 if there was none.
+        recovered_at: u64,
     },
     Detach {
         version: SessionVersion,
@@ -94,6 +103,14 @@ pub(crate) enum Command {
     Subscribe {
         version: SessionVersion,
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
+        /// Whether it is stored which subscriptions get retained messages, until [`Command::RetainedQueued`].
+        marks_due: bool,
+    },
+    /// Stores which retained messages a new subscription still gets.
+    RetainedQueued {
+        version: SessionVersion,
+        filter: SubscriptionFilter,
+        due: Due,
     },
     Unsubscribe {
         version: SessionVersion,
@@ -276,8 +293,20 @@ pub(crate) fn detach(detach: &Detach, has_secs: bool) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn subscribe(version: SessionVersion, subscriptions: &[(SubscriptionFilter, SubscriptionOptions)]) -> Bytes {
-    let mut out = begin(SUBSCRIBE, 32 + 32 * subscriptions.len());
+pub(crate) fn retained_queued(version: SessionVersion, filter: &SubscriptionFilter, due: &Due) -> Bytes {
+    let mut out = begin(RETAINED_QUEUED, 64);
+    put_version(&mut out, version);
+    filter.encode_to(&mut out);
+    subscription::put_due(&mut out, due);
+    out.freeze()
+}
+
+pub(crate) fn subscribe(
+    version: SessionVersion,
+    subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
+    marks_due: bool,
+) -> Bytes {
+    let mut out = begin(if marks_due { SUBSCRIBE_RETAINED } else { SUBSCRIBE }, 32 + 32 * subscriptions.len());
     put_version(&mut out, version);
     put_varint(&mut out, subscriptions.len() as u64);
     for (filter, options) in subscriptions {
@@ -401,7 +430,8 @@ impl Command {
             kind @ (ATTACH | ATTACH_COUNTED) => {
                 let token = r.varint()?;
                 let (attach, range, hands_on) = read_attach(&mut r)?;
-                Self::Attach { attach: Box::new(attach), token, timed: kind == ATTACH, range, hands_on }
+                let recovered_at = if r.is_empty() { 0 } else { r.u64()? };
+                Self::Attach { attach: Box::new(attach), token, timed: kind == ATTACH, range, hands_on, recovered_at }
             }
             DETACH => Self::Detach {
                 version: read_version(&mut r)?,
@@ -417,7 +447,13 @@ impl Command {
                     n => Some((n - 1).min(u64::from(u32::MAX)) as u32),
                 },
             },
-            SUBSCRIBE => Self::Subscribe {
+            RETAINED_QUEUED => Self::RetainedQueued {
+                version: read_version(&mut r)?,
+                filter: SubscriptionFilter::decode(&mut r)?,
+                due: subscription::read_due(&mut r)?,
+            },
+            kind @ (SUBSCRIBE | SUBSCRIBE_RETAINED) => Self::Subscribe {
+                marks_due: kind == SUBSCRIBE_RETAINED,
                 version: read_version(&mut r)?,
                 subscriptions: read_list(&mut r, |r| {
                     Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?))

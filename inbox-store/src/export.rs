@@ -103,6 +103,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
                 sent_upto: from.sent_upto,
                 released: from.released,
                 inbound: from.inbound,
+                is_restored: false,
                 will: from.will.map(due),
             };
             ImportedSession { state: Some(state), ..of(from.id) }

@@ -52,7 +52,7 @@ pub use config::InboxConfig;
 pub use coproc::{InboxCoproc, InboxHandle};
 pub use export::{Exported, export_queues};
 pub use range::{DueWill, ImportedSession, ImportedState};
-pub use store::{Division, InboxStore, RANGES, RangeParts, SessionSnapshot};
+pub use store::{Division, InboxStore, MovePhase, RANGES, RangeParts, SessionSnapshot};
 
 use base_kv_api::KvError;
 use base_types::wire::WireError;

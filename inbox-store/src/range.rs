@@ -26,6 +26,7 @@ use self::retry::{attempts, refused, repeat};
 use crate::command::{self, KnownSource};
 use crate::coproc::InboxHandle;
 use crate::reply;
+use crate::schema::subscription::Due;
 use crate::timer::{Abandoned, ExpiredEntries, TimerTask};
 use base_kv_api::{Answerer, MutateError, RangeClient};
 use base_types::{ClientId, ClientKey, Clock, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId};
@@ -170,11 +171,19 @@ impl SessionRange {
                     released: Vec::new(),
                     first_seq: 1,
                     sent_upto: 0,
+                    retained_due: Vec::new(),
+                    is_rolled_back: false,
                 });
             }
         }
         let mut pending = PendingAttach::begin(self, &attach);
-        let reply = self.change(command::attach(&attach, pending.token, self.number)).await;
+        let mut command = command::attach(&attach, pending.token, self.number);
+        if let Some(at) = self.history().and_then(|range| range.recovered_at())
+            && self.range.may_write(command::RESUMING_FORMAT)
+        {
+            command = command::after_recovery(command, at);
+        }
+        let reply = self.change(command).await;
         let result = reply.map_err(AttachError::from).and_then(reply::read_attached);
         // A node without a replica must know the session before its connection can own it.
         let is_known = result.is_err() || !self.is_remote() || self.fresh().await.is_ok();
@@ -191,8 +200,10 @@ impl SessionRange {
         &self,
         version: SessionVersion,
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
+        marks_due: bool,
     ) -> Result<Vec<bool>, InboxError> {
-        let command = command::subscribe(version, &subscriptions);
+        let marks_due = marks_due && self.range.may_write(command::RESUMING_FORMAT);
+        let command = command::subscribe(version, &subscriptions, marks_due);
         let first = match self.range.mutate(command.clone()).await {
             // A new subscription must not use the disk space that is reserved for changes that remove data.
             Err(full @ MutateError::NoSpace { .. }) => return Err(refused(full)),
@@ -202,6 +213,18 @@ impl SessionRange {
         // After a repetition it is unknown whether the subscriptions existed before the first attempt. Report them as
         // new, so that the client gets retained messages twice rather than never.
         Ok(reply::read_flags(reply)?.into_iter().map(|existed| existed && !is_repeated).collect())
+    }
+
+    pub(crate) async fn retained_queued(
+        &self,
+        version: SessionVersion,
+        filter: &SubscriptionFilter,
+        due: Due,
+    ) -> Result<(), InboxError> {
+        if !self.range.may_write(command::RESUMING_FORMAT) {
+            return Ok(());
+        }
+        reply::read_done(self.change(command::retained_queued(version, filter, &due)).await?)
     }
 
     pub(crate) async fn unsubscribe(

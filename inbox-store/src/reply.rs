@@ -3,6 +3,7 @@
 
 use crate::command::{read_list, read_packet_id};
 use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
+use crate::schema::subscription;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes};
@@ -167,6 +168,15 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
         filter.encode_to(&mut out);
         options.encode_to(&mut out);
     }
+    // Nodes of release 0.2.0 can't read the rest, and send no command that leads to it.
+    if attached.is_rolled_back || !attached.retained_due.is_empty() {
+        out.put_u8(u8::from(attached.is_rolled_back));
+        put_varint(&mut out, attached.retained_due.len() as u64);
+        for (index, after) in &attached.retained_due {
+            put_varint(&mut out, *index as u64);
+            subscription::put_due(&mut out, &Some(after.clone()));
+        }
+    }
     out.into()
 }
 
@@ -262,9 +272,25 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
         let released = read_list(&mut r, Reader::varint)?;
         let subscriptions =
             read_list(&mut r, |r| Ok((SubscriptionFilter::decode(r)?.detached(), SubscriptionOptions::decode(r)?)))?;
+        let (mut is_rolled_back, mut retained_due) = (false, Vec::new());
+        if !r.is_empty() {
+            is_rolled_back = r.u8()? != 0;
+            let index = |r: &mut Reader| r.varint().map(|index| usize::try_from(index).unwrap_or(usize::MAX));
+            retained_due = read_list(&mut r, |r| Ok((index(r)?, subscription::read_after(r)?)))?;
+        }
         r.finish()?;
         let version = Some(version).filter(|version| version.attach > 0);
-        Ok(Attached { version, session_present, subscriptions, inbound, released, first_seq, sent_upto })
+        Ok(Attached {
+            version,
+            session_present,
+            subscriptions,
+            inbound,
+            released,
+            first_seq,
+            sent_upto,
+            retained_due,
+            is_rolled_back,
+        })
     }
     read(body(reply)?).map_err(|error| unreadable(error).into())
 }
@@ -298,6 +324,8 @@ mod tests {
             released: vec![5, 4],
             first_seq: 4,
             sent_upto: 6,
+            retained_due: vec![(0, None), (0, Some(base_types::TopicName::new("a/b").unwrap()))],
+            is_rolled_back: true,
         };
         assert_eq!(read_attached(attached(&full)), Ok(full.clone()));
         let none = Attached { version: None, session_present: false, ..full };

@@ -9,6 +9,7 @@ mod order;
 mod ranges;
 
 pub use self::backup::SessionSnapshot;
+pub use self::copy::MovePhase;
 pub use self::ranges::{Division, RANGES};
 
 use self::crossing::{Crossing, Place};
@@ -18,6 +19,7 @@ use crate::archive::ArchivedPart;
 use crate::coproc::InboxHandle;
 use crate::range::{ImportedSession, SessionRange};
 use base_kv_api::{MutateError, RangeClient, RangeId};
+use base_types::TopicName;
 use base_types::{
     ClientId, ClientKey, Clock, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs,
 };
@@ -247,9 +249,44 @@ impl InboxStore {
         version: SessionVersion,
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
     ) -> Result<Vec<bool>, InboxError> {
+        self.subscribe_with_retained(inbox, version, subscriptions, false).await
+    }
+
+    /// Adds subscriptions like [`Self::subscribe`]. With `marks_due`, the session also stores which of them get
+    /// retained messages, until [`Self::retained_queued`]. Its next connection finds them in
+    /// [`Attached::retained_due`].
+    ///
+    /// # Errors
+    /// As [`Self::subscribe`].
+    pub async fn subscribe_with_retained(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
+        marks_due: bool,
+    ) -> Result<Vec<bool>, InboxError> {
+        let subscribe = |subscriptions| self.range_of(inbox).subscribe(version, subscriptions, marks_due);
         match self.moving() {
-            Some(moving) => moving.repeat(|| self.range_of(inbox).subscribe(version, subscriptions.clone())).await,
-            None => self.range_of(inbox).subscribe(version, subscriptions).await,
+            Some(moving) => moving.repeat(|| subscribe(subscriptions.clone())).await,
+            None => subscribe(subscriptions).await,
+        }
+    }
+
+    /// Stores that the retained messages for a new subscription are queued up to the topic `upto`, or all of them.
+    ///
+    /// # Errors
+    /// When another connection owns the session, or the Raft group refuses the change or does not answer.
+    pub async fn retained_queued(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        filter: &SubscriptionFilter,
+        upto: Option<TopicName>,
+    ) -> Result<(), InboxError> {
+        let store = || self.range_of(inbox).retained_queued(version, filter, upto.clone().map(Some));
+        match self.moving() {
+            Some(moving) => moving.repeat(store).await,
+            None => store().await,
         }
     }
 

@@ -18,6 +18,12 @@ pub enum RetainError {
         /// Text that describes why the request failed.
         cause: String,
     },
+    /// Nothing was changed, because a disk is full.
+    #[error("retained messages are unavailable for now: {cause}")]
+    NoSpace {
+        /// Text that says how much room is missing.
+        cause: String,
+    },
     /// It is unknown whether the change was committed.
     #[error(
         "the Raft group did not answer in time, so it is unknown whether the change of the retained message was committed"

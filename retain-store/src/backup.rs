@@ -3,6 +3,7 @@
 use crate::schema::{self, KeyKind};
 use crate::stored::{self, Sent, Stored};
 use base_kv_api::{KvError, KvRead, Visit};
+use base_types::WallMs;
 use base_types::wire::{Reader, WireError};
 use base_types::{Message, TenantId};
 use bytes::Bytes;
@@ -48,6 +49,19 @@ impl RetainedSnapshot<'_> {
         })?;
         let doing = "read a retained message";
         failed.map_or(Ok(()), |error| Err(KvError { doing, cause: error.to_string() }))
+    }
+
+    /// Returns whether a topic has a message that was retained at `time` or before.
+    ///
+    /// # Errors
+    /// When the stored keys can't be read.
+    pub fn has_older(&self, time: WallMs) -> Result<bool, KvError> {
+        let mut is_found = false;
+        self.scan(&mut |_, value| {
+            is_found = Stored::decode(Bytes::copy_from_slice(value))?.sent.is_none_or(|sent| sent.at <= time);
+            Ok(if is_found { Visit::Enough } else { Visit::More })
+        })?;
+        Ok(is_found)
     }
 
     /// Passes all retained messages to `each` with their tenants, until it returns [`Visit::Enough`].

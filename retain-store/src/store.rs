@@ -417,6 +417,7 @@ fn reply(outcome: Result<Bytes, MutateError>) -> Result<Reply, RetainError> {
     match outcome {
         Ok(bytes) => Reply::decode(bytes).map_err(|_| not_understood()),
         Err(MutateError::Unknown) => Err(RetainError::Unknown),
+        Err(full @ MutateError::NoSpace { .. }) => Err(RetainError::NoSpace { cause: full.to_string() }),
         Err(error) => Err(RetainError::Unavailable { cause: error.to_string() }),
     }
 }

@@ -2,10 +2,12 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
-use hermod_tests::wire::{Connect, Level};
+use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
 use hermod_tests::{Client, Message, Node, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::net::SocketAddr;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -98,7 +100,7 @@ struct Facts {
 /// Checks that a cluster has everything from a backup.
 fn check(nodes: &[SocketAddr], facts: &Facts) -> io::Result<()> {
     let at = |number: usize| nodes[number % nodes.len()];
-    for kind in KINDS {
+    for kind in KINDS.iter().filter(|kind| kind.is_restored()) {
         kind.check_at(at(0))?;
     }
     let mut guest = guest(at(1))?;
@@ -322,9 +324,106 @@ fn clients_wait_until_a_backup_is_restored() -> io::Result<()> {
     let run = begun.split('"').find(|text| text.len() == 16).unwrap_or_default().to_owned();
     wait_until("the node refuses clients", LIMIT, || {
         let code = Client::refused(node.mqtt(), &Connect::clean(Level::V5, "early"));
-        Ok(code.is_ok_and(|code| code == 0x88) && node.get("/ready")?.1.contains("a backup is being restored"))
+        Ok(code.is_ok_and(|code| code == 0x88) && node.get("/ready")?.1.contains("until a backup is restored"))
     })?;
     let (status, ended) = post(&format!("/{run}/end"), "null")?;
     assert_eq!(status, 200, "{ended}");
     wait_until("the node accepts clients", LIMIT, || Ok(guest(node.mqtt()).is_ok()))
+}
+
+/// Makes a backup of a node with the session `pump`, for which one message waits. Returns the node and the file.
+fn backed_up_pump() -> io::Result<(Node, String)> {
+    let node = Node::start_default()?;
+    let mut pump = persistent(node.mqtt(), "pump")?;
+    pump.subscribe("orders", 2)?;
+    pump.disconnect()?;
+    guest(node.mqtt())?.publish("orders", "open", 2, false)?;
+    let file = node.scratch().join("backup").display().to_string();
+    run(&node, &["backup", "create", &file])?;
+    Ok((node, file))
+}
+
+/// Returns the payloads that wait for the session `pump`.
+fn orders(node: &Node) -> io::Result<Vec<String>> {
+    guest(node.mqtt())?.publish("orders", "end", 2, false)?;
+    let mut pump = persistent(node.mqtt(), "pump")?;
+    let payloads = std::iter::repeat_with(|| Ok(pump.message()?.payload));
+    payloads.take_while(|payload| !payload.as_ref().is_ok_and(|payload| payload == "end")).collect()
+}
+
+#[test]
+fn a_session_gets_no_message_from_a_backup_that_it_has_or_had() -> io::Result<()> {
+    let (old, file) = backed_up_pump()?;
+    let new = Node::start_default()?;
+    run(&new, &["restore", &file])?;
+    for node in [&old, &new] {
+        guest(node.mqtt())?.publish("orders", "close", 2, false)?;
+        run(node, &["restore", &file, "--only", "sessions:*"])?;
+        assert_eq!(orders(node)?, ["open", "close"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_is_restored_although_a_client_was_back_first_but_only_once() -> io::Result<()> {
+    let (_old, file) = backed_up_pump()?;
+    let new = Node::start_default()?;
+    persistent(new.mqtt(), "pump")?.publish("state", "online", 1, true)?;
+    run(&new, &["restore", &file])?;
+    assert!(refused(&new, &["restore", &file])?.contains("not empty"));
+    assert_eq!(orders(&new)?, ["open"]);
+    Ok(())
+}
+
+#[test]
+fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_restart() -> io::Result<()> {
+    let (_old, file) = backed_up_pump()?;
+    let arguments = vec!["-DstateStoreConfig.awaitRestore=true".to_owned()];
+    let (net, scratch) = (Net::loopback(1), TempDir::new()?);
+    let mut new = Cluster::prepare(&net, ClusterSetup { arguments, ..ClusterSetup::of(1)? }, scratch.path())?;
+    new.launch(0)?;
+    let refusal = || Client::refused(new.mqtt(0), &Connect::persistent(Level::V5, "pump"));
+    wait_until("the node refuses clients", LIMIT, || Ok(refusal().is_ok_and(|code| code == 0x88)))?;
+    assert!(new.unready(0).is_some_and(|why| why.contains("hermod restore")));
+    assert_eq!(new.run(0, &["restore", &file])?.0, Some(0));
+    new.kill(0)?;
+    new.launch_all(LIMIT)?;
+    assert!(persistent(new.mqtt(0), "pump")?.session_present());
+    Ok(())
+}
+
+#[test]
+fn a_new_message_with_the_packet_id_of_an_exchange_that_was_open_in_the_backup_arrives() -> io::Result<()> {
+    let (old, file) = backed_up_pump()?;
+    let send = |node: &Node, payload: &[u8]| {
+        let (mut meter, mut out) = (persistent(node.mqtt(), "meter")?, Vec::new());
+        let publish = wire::Publish { dup: false, qos: 2, retain: false, packet_id: 7, topic: b"orders", payload };
+        wire::publish(&mut out, Level::V5, &publish);
+        meter.be_silent();
+        meter.send(&out)?;
+        meter.wait("a PUBREC", |incoming| matches!(incoming, Incoming::Ack(AckKind::PubRec, 7, 0)).then_some(()))
+    };
+    send(&old, b"before")?;
+    fs::remove_file(&file)?;
+    run(&old, &["backup", "create", &file])?;
+    let new = Node::start_default()?;
+    run(&new, &["restore", &file])?;
+    send(&new, b"after")?;
+    assert_eq!(orders(&new)?, ["open", "before", "after"]);
+    Ok(())
+}
+
+#[test]
+fn a_backup_goes_through_a_pipe_and_a_cut_one_fails_until_it_is_repeated_whole() -> io::Result<()> {
+    let ((old, _), new) = (backed_up_pump()?, Node::start_default()?);
+    let backup = old.command(&["backup", "create", "-"])?.output()?.stdout;
+    for (bytes, is_whole) in [(&backup[..backup.len() - 1], false), (&backup[..], true)] {
+        for arguments in [&["backup", "check", "-"][..], &["restore", "-"]] {
+            let mut command = new.command(arguments)?.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+            command.stdin.take().map_or(Ok(()), |mut input| input.write_all(bytes))?;
+            assert_eq!(command.wait()?.success(), is_whole, "{arguments:?}");
+        }
+    }
+    assert_eq!(orders(&new)?, ["open"]);
+    Ok(())
 }

@@ -208,9 +208,10 @@ fn a_node_with_an_old_number_of_voters_takes_no_votes_away() -> io::Result<()> {
     let nodes = json(&cluster, 2, "/cluster")?["nodes"].as_array().cloned().unwrap_or_default();
     let others = nodes.iter().filter(|node| node["me"] != true).filter_map(|node| node["id"].as_str());
     let others: Vec<&str> = others.collect();
-    for id in &others {
+    // The second drain succeeds too, but that node must not be stopped.
+    for (id, expected) in others.iter().zip([0, 2]) {
         let (code, said) = cluster.run(2, &["drain", id])?;
-        assert_eq!(code, Some(0), "{said}");
+        assert_eq!(code, Some(expected), "{said}");
     }
     wait_until("the node leads all stores", LIMIT, || Ok(STORES.iter().all(|store| cluster.leader(store) == Some(2))))?;
     for id in &others {

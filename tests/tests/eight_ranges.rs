@@ -4,6 +4,7 @@
 use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, released, wait_until};
+use inbox_store::Division;
 use std::io;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -43,27 +44,47 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
     let has_range = |node: &usize| cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with("8@")));
     let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(has_range);
+    // The ids of these clients belong to all eight ranges.
+    let names: Vec<String> = (0..8).map(|number| format!("meter-{number}")).collect();
+    for name in &names {
+        let subscribe =
+            || Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, name))?.subscribe("orders", 1);
+        wait_until("the client has a session", LIMIT, || Ok(subscribe().is_ok_and(|code| code == 1)))?;
+    }
+    let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
+    assert_eq!(control.publish("orders", "waiting", 1, false)?, 0);
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
 
     wait_until("the command asks before it gives up sessions", LIMIT, || {
         let (code, text) = cluster.run(left[0], &["recover", "--yes"])?;
         Ok(code == Some(1) && text.contains("in inbox range 8@") && text.contains("--force"))
     })?;
-    wait_until("nothing is left to recover", LIMIT, || {
-        let recover = |node: &usize| Ok(cluster.run(*node, &["recover", "--force"])?.0 == Some(0));
-        Ok(left.iter().map(recover).collect::<io::Result<Vec<_>>>()? == [true, true])
+    wait_until("one node has recovered all ranges with a replica", LIMIT, || {
+        cluster.run(left[0], &["recover", "--yes"])?;
+        Ok(!cluster.run(left[1], &["recover", "--dry-run"])?.1.contains("can continue with the most advanced"))
     })?;
-    // The ids of these clients belong to all eight ranges.
-    for name in (0..8).map(|number| format!("meter-{number}")) {
-        let connect = || Client::connect(cluster.mqtt(left[1]), &Connect::persistent(Level::V5, &name));
+    wait_until(
+        "nothing is left to recover",
+        LIMIT,
+        || Ok(cluster.run(left[0], &["recover", "--force"])?.0 == Some(0)),
+    )?;
+    for name in &names {
+        let connect = || Client::connect(cluster.mqtt(left[1]), &Connect::persistent(Level::V5, name));
         wait_until("the client gets a session", LIMIT, || Ok(connect().is_ok()))?;
     }
 
     lost.iter().try_for_each(|node| cluster.launch(*node))?;
     cluster.wait_whole(LIMIT)?;
-    wait_until("a returned node has the old range in an archive", LIMIT, || {
-        Ok(cluster.run(lost[0], &["archive", "list"])?.1.contains(" 8@"))
-    })
+    wait_until("the archive of the old range is imported", LIMIT, || {
+        let (_, archives) = cluster.run(lost[0], &["archive", "list"])?;
+        let archive =
+            archives.lines().find(|line| line.contains(" 8@")).and_then(|line| line.split_whitespace().next());
+        archive.map_or(Ok(false), |archive| Ok(cluster.run(lost[0], &["archive", "import", archive])?.0 == Some(0)))
+    })?;
+    let name = names.iter().find(|name| Division::Spread.range_of(name) == 8).ok_or(io::ErrorKind::NotFound)?;
+    let mut meter = Client::connect(cluster.mqtt(left[0]), &Connect::persistent(Level::V5, name))?;
+    assert_eq!(meter.message()?.payload, "waiting");
+    Ok(())
 }
 
 #[test]

@@ -437,8 +437,9 @@ fn of_three_nodes_that_are_drained_at_once_one_keeps_its_clients() -> io::Result
             drains.push(cluster.command(node, &["drain", &cluster.api(node).ip().to_string()])?);
         }
         let codes = drains.iter_mut().map(|drain| Ok(drain.wait(LIMIT)?.code())).collect::<io::Result<Vec<_>>>()?;
-        let refused: Vec<usize> = (0..3).filter(|node| codes[*node] != Some(0)).collect();
+        let refused: Vec<usize> = (0..3).filter(|node| codes[*node] == Some(1)).collect();
         let [serving] = refused[..] else { panic!("one drain must be refused, not {refused:?}") };
+        assert!(codes.contains(&Some(2)), "two of three voters must not both stop: {codes:?}");
         assert!(drains[serving].log().contains("no other node accepts clients"), "{}", drains[serving].log());
         drop(clean(cluster.mqtt(serving), "still here")?);
 

@@ -57,7 +57,11 @@ fn restore(path: &Path, list: &BTreeSet<String>) -> io::Result<()> {
     let node = Node::start_default()?;
     let (is_done, text) = node.run(&["restore", &path.display().to_string()])?;
     assert!(is_done, "{}: {text}", path.display());
-    check_items(&node, list, path)
+    let mut list = list.clone();
+    for kind in KINDS.iter().filter(|kind| !kind.is_restored()) {
+        list.remove(&format!("stored {}", kind.name));
+    }
+    check_items(&node, &list, path)
 }
 
 /// Items in `format-1.backup`, the first backup in format 1.

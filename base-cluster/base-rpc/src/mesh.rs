@@ -196,6 +196,11 @@ pub trait Mesh: Send + Sync + 'static {
         false
     }
 
+    /// Returns the other nodes whose addresses this node knows.
+    fn others(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     /// Registers the handler of a service. Call this once per service, before the node joins the cluster.
     fn serve(&self, service: Service, handler: Arc<dyn Handler>);
 }

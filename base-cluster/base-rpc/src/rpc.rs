@@ -231,6 +231,10 @@ impl Mesh for Rpc {
         self.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)) && peer.relay.is_none())
     }
 
+    fn others(&self) -> Vec<NodeId> {
+        self.peers().into_iter().map(|peer| peer.run.node).collect()
+    }
+
     fn serve(&self, service: Service, handler: Arc<dyn Handler>) {
         self.shared.services.serve(service, &handler);
     }

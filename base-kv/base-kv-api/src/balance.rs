@@ -72,6 +72,8 @@ pub struct NodeView {
     pub draining: bool,
     /// The node runs a release that can't read the Raft logs of this cluster. It gets no replica until it is upgraded.
     pub outdated: bool,
+    /// Disk space of the node for replicas of this store. Only the store `inbox` reports it.
+    pub room: Room,
     /// The node has reported its replicas, so `replicas` is valid. Until then its replicas are unknown.
     pub known: bool,
     /// The node's replicas of this store.
@@ -93,9 +95,33 @@ impl NodeView {
             liveness: Liveness::Dead(Duration::ZERO),
             draining: false,
             outdated: false,
+            room: Room::Enough,
             known: false,
             replicas: Vec::new(),
             settings: BTreeMap::new(),
+        }
+    }
+}
+
+/// Disk space of a node, compared with the size of a replica. The best comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Room {
+    /// The node can take another replica, or has not reported its space.
+    Enough,
+    /// The node can keep its replicas, but should get no more.
+    Little,
+    /// The node should give replicas away.
+    Short,
+}
+
+impl Room {
+    /// Returns the name of the room for balancer programs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Enough => "enough",
+            Self::Little => "little",
+            Self::Short => "short",
         }
     }
 }

@@ -27,7 +27,13 @@ impl RangeId {
     /// of these is left.
     #[must_use]
     pub fn sibling(self, id: u64) -> Self {
-        Self { id, lineage: self.lineage & !0xff | id & 0xff, epoch: 1 }
+        Self { id, lineage: self.creation() | id & 0xff, epoch: 1 }
+    }
+
+    /// Returns the random number that all ranges share which were created together with this one.
+    #[must_use]
+    pub fn creation(self) -> u64 {
+        self.lineage & !0xff
     }
 
     /// Returns the id that this range has after a recovery from a lost majority at time `at`. The recovery creates a

@@ -75,6 +75,7 @@ pub(crate) fn question(now: Duration, landscape: &Landscape, last: Option<&Last>
             "forMillis": since.map(millis),
             "draining": node.draining,
             "outdated": node.outdated,
+            "room": node.room.name(),
             "known": node.known,
             "replicas": node.replicas.iter().map(replica_json).collect::<Vec<_>>(),
         })

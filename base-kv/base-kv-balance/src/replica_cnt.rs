@@ -39,9 +39,9 @@ use std::time::Duration;
 ///
 /// A voter on a node that is shutting down is replaced at once if a learner can take over. If the store has several
 /// ranges, each replacement has to copy data first. So a node that is shutting down keeps its replicas for
-/// `replaceLeftAfterSec`, and one that was shut down for `replaceDeadAfterSec`. A lost voter without a
-/// replacement stays a member, because it may return. It is removed only if the remaining voters then tolerate more
-/// failures: five voters of which two are lost become three.
+/// `replaceLeftAfterSec`, unless the range would lose its majority with all such nodes. One that was shut down keeps
+/// them for `replaceDeadAfterSec`. A lost voter without a replacement stays a member, because it may return. It is
+/// removed only if the remaining voters then tolerate more failures: five voters of which two are lost become three.
 ///
 /// A replica whose node was shut down normally stays a voter until another replica has taken over its vote. So when all
 /// nodes are stopped one after the other, all voters keep their votes, and the next start does not need the node that
@@ -273,7 +273,9 @@ impl ReplicaCnt {
                 Some(_) if node.draining => {
                     let leaves_after = self.policy.left_after + shares.wait_to_leave(leader, home);
                     let stays = self.policy.copies && !lasts(self.draining.lasting(now, &home), leaves_after);
-                    if stays { Standing::Here } else { Standing::Leaving }
+                    let is_draining = |home: &&NodeId| landscape.nodes.get(*home).is_some_and(|node| node.draining);
+                    let is_urgent = leader.voters.values().filter(is_draining).count() * 2 >= leader.voters.len();
+                    if stays && !is_urgent { Standing::Here } else { Standing::Leaving }
                 }
                 Some(_) => Standing::Here,
             },
@@ -341,7 +343,8 @@ impl ReplicaCnt {
             chosen.truncate(wanted);
         }
         let mut kept = chosen.len();
-        chosen.extend(group.in_turn(label, &chosen, group.promotable()).into_iter().take(wanted - kept));
+        let newcomers = (wanted - kept).min(group.newcomers_max(wanted));
+        chosen.extend(group.in_turn(label, &chosen, group.promotable()).into_iter().take(newcomers));
         let stopped = group.stopped(&chosen, wanted - chosen.len());
         kept += stopped.len();
         chosen.extend(stopped);

@@ -2,8 +2,8 @@
 
 use crate::bootstrap::RangeBootstrap;
 use crate::registry::{BalancerKind, StoreSetup};
-use crate::view::{SOON, led, replicas, takes};
-use base_kv_api::balance::{Balancer, Command, Decision, Landscape, ReplicaView};
+use crate::view::{SOON, is_alive, leaders, led, replicas, takes};
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape, NodeView, ReplicaView, Room};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use std::time::Duration;
 /// under the same conditions as a single range ([`RangeBootstrap`]).
 ///
 /// **Store with a single range.** Live nodes count. The leader of the range creates the others when the cluster has had
-/// enough nodes for ten seconds, and the range has all its voters. Then the store moves its data.
+/// enough nodes for ten seconds, all voters of the range run, and three nodes have room for a second copy of the data.
+/// Then the store moves its data.
 ///
 /// One node creates all ranges in one write. So they exist all or not at all, and no node ever adds a missing one: its
 /// replicas may be on nodes that are down, and an empty range would hide their data.
@@ -81,6 +82,12 @@ impl RangeSplit {
             self.why = format!("the store has a single range: its data is divided when {least} nodes share it");
             return if has_voters { Decision::Idle } else { Decision::WakeAfter(SOON) };
         }
+        let is_down = |home| landscape.nodes.get(home).is_none_or(|node| !is_alive(node));
+        let down = single.voters.values().find(|home| is_down(home)).map(|home| format!("waits for node {home}"));
+        if let Some(why) = down.or_else(|| lacks_room(landscape)) {
+            (self.enough_since, self.why) = (None, why);
+            return Decision::WakeAfter(SOON);
+        }
         let left = STABLE.saturating_sub(now.saturating_sub(*self.enough_since.get_or_insert(now)));
         if !left.is_zero() {
             self.why = format!("waits until {nodes} nodes have been alive for ten seconds");
@@ -89,6 +96,26 @@ impl RangeSplit {
         self.why = format!("{nodes} nodes share the data, which has a single range so far");
         Decision::Now(Command::CreateRanges { ids: self.parts.clone() })
     }
+}
+
+/// Returns why the data of a store stays in its single range although the cluster has more nodes than voters: too few
+/// nodes have room for a second copy. Returns `None` if that is no obstacle.
+#[must_use]
+pub fn lacks_room(landscape: &Landscape) -> Option<String> {
+    let [(_, single)] = leaders(landscape)[..] else { return None };
+    let nodes = || landscape.nodes.iter().filter(|(_, node)| takes(node));
+    let has_room = |node: &NodeView| node.room == Room::Enough;
+    let missing = VOTERS.saturating_sub(nodes().filter(|(_, node)| has_room(node)).count());
+    if single.range.id != 0 || missing == 0 || nodes().count() <= single.voters.len() {
+        return None;
+    }
+    let full: Vec<String> = nodes().filter(|(_, node)| !has_room(node)).map(|(id, _)| id.to_string()).collect();
+    Some(format!(
+        "the data stays in a single range, because these nodes lack free disk space for twice its size: {}. Free \
+         space there, or add {missing} more node{} with that much space",
+        full.join(", "),
+        if missing == 1 { "" } else { "s" }
+    ))
 }
 
 impl Balancer for RangeSplit {

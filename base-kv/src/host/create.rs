@@ -88,8 +88,14 @@ impl Inner {
     /// Creates the first replicas of these ranges on this node. All their records are written at once, so after a crash
     /// either all ranges exist or none. Does nothing if this node has created them before.
     ///
-    /// From then on, the ranges exist. If one of them does not start, this node tries again in the background.
-    pub(super) async fn create_ranges(self: &Arc<Self>, store: &str, ids: &BTreeSet<u64>) -> Result<(), ExecuteError> {
+    /// From then on, the ranges exist. If one of them does not start, this node tries again in the background. A store
+    /// that has a single range gets only the ranges that it has `chosen`.
+    pub(super) async fn create_ranges(
+        self: &Arc<Self>,
+        store: &str,
+        ids: &BTreeSet<u64>,
+        chosen: Option<u64>,
+    ) -> Result<(), ExecuteError> {
         if ids.iter().any(|id| self.registered(store, *id).is_none()) {
             return Err(ExecuteError::Unsupported("ranges without registered coprocessors"));
         }
@@ -106,7 +112,12 @@ impl Inner {
         if known.iter().any(|id| *id != 0) {
             return Err(refused("this node already has some of several ranges"));
         }
-        let first = RangeId { id: 0, lineage: self.new_lineage(&slots)?, epoch: 1 };
+        let lineage = match chosen {
+            None if known.is_empty() => self.new_lineage(&slots)?,
+            Some(creation) if self.chosen.lock().get(store) == Some(&creation) => creation,
+            _ => return Err(refused("the single range of the store has not chosen them")),
+        };
+        let first = RangeId { id: 0, lineage, epoch: 1 };
         let ranges: Vec<RangeId> = ids.iter().map(|id| first.sibling(*id)).collect();
         let records = self.write_down_all(&mut slots, store, &ranges, State::Founded).await?;
         if !self.start_created(&records).await {

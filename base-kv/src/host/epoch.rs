@@ -3,7 +3,9 @@
 //!
 //! A voter that starts, or has had no leader for a while, asks all members before it campaigns, because a recovery may
 //! have continued the range without this voter. If enough old voters return at the same time, they could elect a leader
-//! for the old group. But a voter that reaches a member of the new group takes no further part in the old one.
+//! for the old group. But a voter that reaches a member of the new group takes no further part in the old one. A voter
+//! that has just started also asks all other nodes, because a range that has lost all its members continues on one of
+//! them.
 
 use super::Inner;
 use super::notes::{Note, put_standing, read_standing};
@@ -102,6 +104,22 @@ pub(super) async fn ask_members(
     let heard = answers.iter().filter(|it| !matches!(it.member.answer, Answer::Unreachable | Answer::Silent(_)));
     replica.majority_clock.heard_from(heard.map(|answer| answer.member.replica));
     answers
+}
+
+/// Asks the nodes without a member of a replica's range whether they have the range in another Raft group, if the
+/// replica has not met a working majority since its start. They answer like learners.
+async fn ask_other_nodes(network: &SharedNetwork, replica: &Replica) -> Vec<MemberAnswer> {
+    let membership = replica.membership();
+    let mut others = if replica.majority_clock.missed().is_none() { network.mesh.others() } else { Vec::new() };
+    others.retain(|node| membership.membership().nodes().all(|(_, host)| host.0 != *node));
+    let nobody = ReplicaId::default();
+    let body = Address { range: replica.range, from: replica.id, to: nobody }.head(kind::STANDING, 0).freeze();
+    let ask = async |node| {
+        let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), replica.stretch(ANSWER_DEADLINE));
+        let (answer, last, would_know) = answer(asked.await);
+        MemberAnswer { member: Member { replica: nobody, node, votes: false, answer }, last, would_know }
+    };
+    futures_util::future::join_all(others.into_iter().map(ask)).await
 }
 
 /// The conclusion of a replica from the other members' answers: whether a recovery has replaced its Raft group.
@@ -224,7 +242,9 @@ impl Inner {
         base_task::critical("inquiry about recoveries").spawn(async move {
             // Read the promise before asking, because the answers refer to the promise that was given by then.
             let (promise, asked) = (replica.fence.promise(), Instant::now());
-            let answers = ask_members(&inner.shared.network, &replica, None).await;
+            let network = &inner.shared.network;
+            let answers = tokio::join!(ask_members(network, &replica, None), ask_other_nodes(network, &replica));
+            let answers = [answers.0, answers.1].concat();
             let answers_enough = (there(&answers) + 1) * 2 > replica.membership().voter_ids().count();
             let majority = replica.inquired(answers_enough);
             let working =

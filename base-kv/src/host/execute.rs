@@ -138,7 +138,7 @@ impl Host {
         let inner = &self.inner;
         match command {
             Command::Bootstrap { id } => inner.found(store, id).await,
-            Command::CreateRanges { ids } => inner.create_ranges(store, &ids).await,
+            Command::CreateRanges { ids } => inner.create_ranges(store, &ids, None).await,
             Command::AddLearner { range, config, node } => inner.add_learner(store, range, config, node).await,
             Command::ChangeVoters { range, config, voters } => {
                 inner.change_voters(&inner.led(store, range)?, config, voters).await

@@ -2,6 +2,7 @@
 //! requests of other nodes.
 
 mod archive;
+mod chosen;
 mod create;
 mod databases;
 mod epoch;
@@ -26,7 +27,8 @@ use crate::data_dir::{DataDir, Marks, OpenError};
 use crate::engine::{Engine, Sync};
 use crate::log_format::LogFormat;
 use crate::raft::{
-    CatchUpRate, Change, Heartbeats, LogWriter, Outgoing, Promise, RECORD, SharedNetwork, Slot, global_key, slot_key,
+    CatchUpRate, Change, Heartbeats, LogWriter, Outgoing, Promise, RECORD, SharedNetwork, Slot, data_slot_span,
+    global_key, slot_key,
 };
 use crate::random::random;
 use crate::range::{Client, Range, RangeSpec, Replica, Shared, Start};
@@ -63,6 +65,8 @@ pub(crate) struct Inner {
     clients: Mutex<BTreeMap<RangeSpec, Arc<Client>>>,
     /// The replicas that could not be started, each with the reason. The key is the `counter` of their [`ReplicaId`].
     broken: Mutex<BTreeMap<u64, (Record, String)>>,
+    /// Number of the ranges that the single range of each store has chosen, see [`Host::keep_only`].
+    chosen: Mutex<BTreeMap<String, u64>>,
     ticker: Mutex<Option<AbortHandle>>,
     /// The disk takes long to write, or did so a short time ago.
     slow_disk: AtomicBool,
@@ -208,6 +212,7 @@ impl Host {
             replicas: RwLock::default(),
             clients: Mutex::default(),
             broken: Mutex::default(),
+            chosen: Mutex::default(),
             ticker: Mutex::default(),
             slow_disk: AtomicBool::new(false),
             closing: Arc::default(),
@@ -268,6 +273,24 @@ impl Host {
         let broken = self.inner.broken.lock();
         let broken = broken.values().filter(|(record, _)| record.store == store);
         running.chain(broken.map(|(record, fault)| record.broken(self.inner.shared.store, fault))).collect()
+    }
+
+    /// Returns the number and the approximate size on disk of each replica of a store. The newest data is missing.
+    #[must_use]
+    pub fn sizes(&self, store: &str) -> Vec<(u64, u64)> {
+        let replicas: Vec<_> = self.inner.replicas.read().values().filter(|it| it.store == store).cloned().collect();
+        let size = |replica: Arc<Replica>| {
+            let span = data_slot_span(Slot(replica.id.counter));
+            (replica.range.id, self.inner.shared.data.size(&span.start..&span.end))
+        };
+        replicas.into_iter().map(size).collect()
+    }
+
+    /// Returns the free disk space above the reserve. Without any, the host refuses new data.
+    #[must_use]
+    pub fn bytes_left(&self) -> u64 {
+        let Shared { space, clock, .. } = &self.inner.shared;
+        if space.full(clock.now()) { 0 } else { space.free().saturating_sub(space.needed()) }
     }
 
     /// Returns the versions of the Raft log format: which one this node may write, and which one a release must know to

@@ -331,6 +331,9 @@ impl Inner {
         if slots.closed {
             return Err(failed("the node is shutting down"));
         }
+        if self.is_discarded(store, address.range) {
+            return Err(failed("as far as this node knows, the store has not chosen this range"));
+        }
         if self.left_lately(&slots, store, address.range).map_err(failed)? {
             return Err(failed("this node has just left this cluster and joins another one"));
         }

@@ -4,9 +4,7 @@
 use super::Inner;
 use super::archive::TRIM_EVERY;
 use crate::range::Replica;
-use base_kv_api::ReplicaId;
 use base_task::critical;
-use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,9 +12,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Pause between two attempts to hand over leadership while this node can't write to its disk.
 const HAND_OVER_AGAIN: Duration = Duration::from_secs(2);
-/// Pause between two attempts to hand over the leadership of a range because of bad connections. The pause is long,
-/// because another leader does not help if the connections of all nodes are bad.
-const BAD_LINKS_AGAIN: Duration = Duration::from_secs(10);
+/// Pause between two handovers of this node's leaderships because of bad connections. The pause is long, because
+/// another leader does not help if the connections of all nodes are bad.
+const BAD_LINKS_AGAIN: Duration = Duration::from_secs(30);
+/// Time for which late answers count as the fault of this node's load, and not of its connections, after the ticker
+/// itself was late by [`LATE`].
+const STAYS_BUSY: Duration = Duration::from_secs(10);
+const LATE: Duration = Duration::from_millis(200);
 /// Time without a finished write after which the disk counts as stalled. This node then hands leadership to other
 /// nodes, so that their clients need not wait for this disk. Clients of this node may still have to wait.
 const STANDS_STILL: Duration = Duration::from_secs(2);
@@ -45,7 +47,7 @@ async fn run(inner: Weak<Inner>, half: Duration) {
     let mut odd = false;
     let (mut trimmed, mut tidied) = (None, Instant::now());
     let mut handed_over = None;
-    let mut handed_over_for_links: BTreeMap<ReplicaId, Instant> = BTreeMap::new();
+    let mut may_blame_links = Instant::now();
     let mut disk = Disk { syncs: 0, since: Instant::now(), stalled: None };
     let mut before = Instant::now();
     loop {
@@ -55,6 +57,9 @@ async fn run(inner: Weak<Inner>, half: Duration) {
         let replicas = inner.replicas.read();
         let since = std::mem::replace(&mut before, Instant::now());
         let pause = since.elapsed();
+        if pause > half + LATE {
+            may_blame_links = may_blame_links.max(before + STAYS_BUSY);
+        }
         if pause > PAUSE {
             disk.leave_out(pause);
             let ended = inner.shared.clock.wall();
@@ -103,11 +108,10 @@ async fn run(inner: Weak<Inner>, half: Duration) {
         }
         if odd {
             let late = inner.shared.network.heartbeats.late();
-            handed_over_for_links.retain(|_, at| now.duration_since(*at) <= BAD_LINKS_AGAIN);
             // With only two nodes, the other one has no better connection.
-            for replica in replicas.values().filter(|replica| late.len() > 1 && replica.leads_over(&late)) {
-                if let Entry::Vacant(last) = handed_over_for_links.entry(replica.id) {
-                    last.insert(now);
+            if late.len() > 1 && now >= may_blame_links {
+                for replica in replicas.values().filter(|replica| replica.leads_over(&late)) {
+                    may_blame_links = now + BAD_LINKS_AGAIN;
                     step_back(replica, "most voters are hard to reach from here");
                 }
             }

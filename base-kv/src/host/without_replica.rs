@@ -18,7 +18,7 @@ impl Host {
     /// leader change. The node ignores a recovery if the Raft group from before it has never stopped working.
     pub fn use_remotely(&self, spec: RangeSpec, members: RangeMembers) {
         let (client, range) = (self.inner.client(spec), members.range);
-        if client.remote.tell(members) {
+        if !self.inner.is_discarded(spec.store, range) && client.remote.tell(members) {
             let inner = Arc::clone(&self.inner);
             base_task::critical("range without replica").long_lived().spawn(async move {
                 let is_mistake = inner.outlasting(&client, range).await.is_some();

@@ -106,6 +106,13 @@ impl Remote {
         self.told.notify_one();
     }
 
+    /// Forgets the replicas on other nodes if their range is discarded.
+    pub(crate) fn forget_if(&self, is_discarded: impl Fn(RangeId) -> bool) {
+        if self.members.lock().take_if(|members| is_discarded(members.range)).is_some() {
+            self.leader.send_replace(None);
+        }
+    }
+
     /// Returns whether [`Remote::tell`] has named the replicas on other nodes.
     pub(crate) fn knows_members(&self) -> bool {
         self.members.lock().is_some()

@@ -142,12 +142,16 @@ pub enum Question {
     /// Evicts a node: all nodes treat it as dead until it is restarted. The answer is an
     /// [`EvictedNode`](crate::model::EvictedNode).
     Evict(ToEvict),
-    /// Requests the state of the members of all ranges that have a replica on the node. The answer is a
-    /// [`Surveys`](crate::model::Surveys).
+    /// Requests the state of the members of all ranges that have a replica on the node, or have lost their majority.
+    /// The answer is a [`Surveys`](crate::model::Surveys).
     Surveys(Named),
-    /// Recovers a range that has lost its majority, with the replica on the node. The answer is a
+    /// Like [`Self::Surveys`], but only for the ranges that have a replica on the node.
+    OwnSurveys(Named),
+    /// Recovers a range that has lost its majority, on the node with the most advanced replica. The answer is a
     /// [`Recovered`](crate::model::Recovered).
     Recover(ToRecover),
+    /// Like [`Self::Recover`], but only if the asked node has that replica.
+    RecoverOwn(ToRecover),
     /// Requests the recoveries that the node has carried out. The answer is a
     /// [`Recoveries`](crate::model::Recoveries).
     Recoveries,
@@ -309,6 +313,8 @@ impl Question {
             | Self::ChangeSubscription { .. }
             | Self::Import(_)
             | Self::EndRestore { .. }
+            | Self::OwnSurveys(_)
+            | Self::RecoverOwn(_)
             | Self::Drain { .. } => CHANGES_WITHIN,
             _ => ANSWERS_WITHIN,
         }

@@ -40,6 +40,8 @@ fn session(now: Instant) -> Session {
         released: Vec::new(),
         first_seq: 1,
         sent_upto: 1,
+        retained_due: Vec::new(),
+        is_rolled_back: false,
     };
     session.handle(now, WALL, Event::Packet(Packet::Connect(Box::new(connect))), &mut out);
     session.handle(now, WALL, Event::Authenticated(accept), &mut out);

@@ -348,6 +348,11 @@ impl Session {
                 ),
                 unanswered: attached.inbound.iter().copied().collect(),
                 delayed: Delayed::default(),
+                frees_ids_below: if attached.is_rolled_back {
+                    attached.first_seq.max(attached.sent_upto) + 65_535
+                } else {
+                    0
+                },
             }));
             for seq in &attached.released {
                 if !self.window.restore_released(*seq) {

@@ -111,6 +111,9 @@ pub(crate) struct InboxLink {
     pub(crate) unanswered: IdSet,
     /// Messages from the client that wait until their packet identifiers are free.
     pub(crate) delayed: Delayed,
+    /// Sequence number below which a new QoS 2 message follows a PUBREL with its packet identifier. After a restore or
+    /// a recovery, the client may still hold the identifier for a lost message, and would discard the new one.
+    pub(crate) frees_ids_below: u64,
 }
 
 impl InboxLink {

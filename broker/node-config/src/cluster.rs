@@ -50,6 +50,10 @@ section! {
         /// Second secret that is accepted too, while you change the secret on one node after the other
         /// (docs/cluster.md).
         other_secret: Option<SecretText> = None, "otherSecret";
+        /// Number of nodes of a new cluster. A node without data founds the cluster only when most of them have met,
+        /// even if clusterDomainName has no other address yet. So a node that has lost its disk does not start a
+        /// second, empty cluster while the other nodes are down. The Helm chart sets it.
+        expected_nodes: u16 = 1, "expectedNodes" in 1..=1000;
         /// Whether this node moves clients to other nodes by itself when it has had many more than they have for two
         /// minutes, for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does
         /// (docs/cluster.md).

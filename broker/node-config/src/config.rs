@@ -243,6 +243,9 @@ section! {
         archive_max_bytes: u64 = 10 << 30, "archiveMaxBytes" in 0..=u64::MAX, "B";
         /// Time until an archived replica is deleted.
         archive_max_days: u32 = 30, "archiveMaxDays" in 1..=36_500, "days";
+        /// Whether the node refuses clients until a whole backup is restored into its cluster, so that no client gets a
+        /// new session instead of its old one (docs/backups.md). It has no effect after that restore.
+        await_restore: bool = false, "awaitRestore";
         /// Used space on the disk of dataDir, as `df` counts it, from which log messages, /health, /ready and
         /// hermod_disk_alarm warn. 100: never.
         disk_alarm_percent: u16 = 90, "diskAlarmPercent" in 1..=100, "%";

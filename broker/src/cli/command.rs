@@ -168,7 +168,10 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
             Ok(false) => return ExitCode::from(2),
             result => result.map(|_| ()),
         },
-        Command::Drain(args) => args.run(),
+        Command::Drain(args) => match args.run() {
+            Ok(false) => return ExitCode::from(2),
+            result => result.map(|_| ()),
+        },
         Command::Rebalance(args) => args.run(),
         Command::UpgradeCheck(args) => match args.run() {
             Ok(false) => return ExitCode::from(2),

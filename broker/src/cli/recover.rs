@@ -1,10 +1,11 @@
 //! `hermod recover`: makes stores work again that have lost the majority of their Raft voters.
 
 use super::ask::confirmed;
-use super::node::{NodeArgs, read, show};
+use super::node::{Node, NodeArgs, read, show};
 use super::{CliError, manage, output};
 use clap::Args;
 use management::model::{RangeMember, RangeSurvey, Recovered, Recoveries, Surveys};
+use management::words::count;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,16 +13,17 @@ use std::fmt::Write as _;
 /// Make stores work again that have lost the majority of their Raft voters
 ///
 /// The most advanced remaining replica of such a store becomes its only voter. Acknowledged messages that were stored
-/// only on the lost nodes are lost.
+/// only on the lost nodes are lost. Run the command once, for any surviving node.
 ///
 /// If a missing node was shut down normally and its disk is intact, start that node instead: it still has its data. A
 /// recovery without that node asks for a confirmation even with --yes. Only --force skips this question.
 ///
 /// If the sessions are spread over eight ranges, all replicas of one of them may be lost. That range can continue only
-/// without its sessions. This needs a confirmation too, or --force.
+/// without its sessions. The command first recovers all other ranges, and then asks for this. --force skips the
+/// question.
 ///
-/// Recover only if the missing nodes are off. Afterwards, start them only while this node runs, or with empty data
-/// directories: otherwise they could go on with their old data.
+/// Recover only if the missing nodes are off. Afterwards, start them only while the surviving nodes run, or with empty
+/// data directories: otherwise they could go on with their old data.
 ///
 /// The exit code is 0 if nothing is left to recover, 2 if a store still has no majority, and 1 if the node can't be
 /// reached or a confirmation is missing.
@@ -82,38 +84,62 @@ pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
         return Ok(lost.is_empty() && stuck == 0);
     }
     manage::name_last_backup(&node);
-    let ranges = if lost.len() == 1 { "1 range".to_owned() } else { format!("{} ranges", lost.len()) };
-    let warning = question_about_empty(&lost).or_else(|| question_about_stopped(&lost));
-    let goes_on = match &warning {
-        _ if args.force => true,
-        Some(question) => confirmed(question, "--force")?,
-        None => {
-            let question = format!("Are the lost nodes off, and should {ranges} continue without them?");
-            args.yes || confirmed(&question, "--yes")?
+    // The ranges with a replica don't wait for the answer about those that would lose all their data.
+    let (empty, surviving): (Vec<_>, Vec<_>) = lost.into_iter().partition(|range| range.has_no_replica);
+    let (mut done, mut is_whole) = (Recoveries::default(), Ok(stuck == 0));
+    for ranges in [surviving, empty].into_iter().filter(|ranges| !ranges.is_empty()) {
+        let Some(force) = args.confirm(&ranges).unwrap_or_else(|error| {
+            is_whole = Err(error);
+            None
+        }) else {
+            is_whole = is_whole.map(|_| false);
+            break;
+        };
+        let recoveries = recover(&node, &ranges, force)?;
+        is_whole = is_whole.map(|is_whole| is_whole && recoveries.len() == ranges.len());
+        if !args.json {
+            output::print(recoveries.iter().map(render_report).collect::<String>())?;
         }
-    };
-    if !goes_on {
-        output::line("nothing was changed")?;
-        return Ok(false);
+        done.recoveries.extend(recoveries);
     }
-    let mut done = Recoveries::default();
-    let mut whole = stuck == 0;
-    for RangeSurvey { store, range, config, .. } in lost {
-        let path = format!("/recovery/run?store={store}&range={range}&config={config}&force={}", warning.is_some());
-        match node.post(&path, &Value::Null) {
-            Ok(report) => done.recoveries.push(read(report)?),
-            Err(error) => {
-                output::warn(format_args!("{store} range {range} was not recovered: {error}"));
-                whole = false;
+    match (args.json, done.recoveries.is_empty()) {
+        (_, true) if is_whole.is_err() => {}
+        (true, _) => output::line(format_args!("{:#}", json!(done)))?,
+        (false, true) => output::line("nothing was changed")?,
+        (false, false) => output::print(START_FIRST)?,
+    }
+    is_whole
+}
+
+impl RecoverArgs {
+    /// Asks whether to recover these ranges, unless an option answers that. Returns `None` if not, and otherwise
+    /// whether the operator has accepted to give up data that may still exist.
+    fn confirm(&self, lost: &[&RangeSurvey]) -> Result<Option<bool>, CliError> {
+        let warning = question_about_empty(lost).or_else(|| question_about_stopped(lost));
+        let goes_on = match &warning {
+            _ if self.force => true,
+            Some(question) => confirmed(question, "--force")?,
+            None => {
+                let ranges = count(lost.len() as u64, "range");
+                let question = format!("Are the lost nodes off, and should {ranges} continue without them?");
+                self.yes || confirmed(&question, "--yes")?
             }
+        };
+        Ok(goes_on.then_some(warning.is_some()))
+    }
+}
+
+/// Recovers ranges, and returns the reports of those that were recovered.
+fn recover(node: &Node, lost: &[&RangeSurvey], force: bool) -> Result<Vec<Recovered>, CliError> {
+    let mut reports = Vec::new();
+    for RangeSurvey { store, range, config, .. } in lost {
+        let path = format!("/recovery/run?store={store}&range={range}&config={config}&force={force}");
+        match node.post(&path, &Value::Null) {
+            Ok(report) => reports.push(read(report)?),
+            Err(error) => output::warn(format_args!("{store} range {range} was not recovered: {error}")),
         }
     }
-    if args.json {
-        output::line(format_args!("{:#}", json!(done)))?;
-    } else if !done.recoveries.is_empty() {
-        output::print(render_reports(&done))?;
-    }
-    Ok(whole)
+    Ok(reports)
 }
 
 fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
@@ -228,53 +254,44 @@ fn render_surveys(surveys: &Surveys) -> String {
         if let Some(risk) = &range.risk {
             line(&mut out, format_args!("  {risk}"));
         }
-        if range.survivor_here == Some(false) {
-            line(&mut out, format_args!("  this replica is on another node: run `hermod recover` there"));
-        }
     }
     out
 }
 
 fn render_reports(Recoveries { recoveries }: &Recoveries) -> String {
-    let mut out = String::new();
-    for report in recoveries {
-        let Recovered { store, before, range, survivor, last_index, committed, .. } = report;
-        let lost = lost(report.lost_at_most, report.lost_probably);
-        line(&mut out, format_args!("{store} range {before} goes on as {range}"));
-        if *last_index == 0 {
-            line(&mut out, format_args!("  no replica was left, so the range begins without data"));
-        } else {
-            line(
-                &mut out,
-                format_args!("  survivor {survivor}: last entry {last_index}, committed {committed}; {lost}"),
-            );
-        }
-        for member in &report.others {
-            line(&mut out, format_args!("  without   {}: {}", columns(member), member.state));
-        }
-        if let Some(sessions) = report.sessions.as_ref().filter(|sessions| !sessions.is_empty()) {
-            let more = if report.more_sessions == Some(true) { " and more" } else { "" };
-            line(&mut out, format_args!("  sessions that may miss messages: {}{more}", sessions.join(", ")));
-        }
-        if report.sessions_need_token {
-            line(
-                &mut out,
-                format_args!("  sessions may miss messages; the node names them only to requests with a token"),
-            );
-        }
+    if recoveries.is_empty() {
+        return "this node has not recovered any range\n".to_owned();
     }
-    if out.is_empty() {
-        out.push_str("this node has not recovered any range\n");
+    recoveries.iter().map(render_report).collect::<String>() + START_FIRST
+}
+
+fn render_report(report: &Recovered) -> String {
+    let mut out = String::new();
+    let Recovered { store, before, range, survivor, last_index, committed, .. } = report;
+    let lost = lost(report.lost_at_most, report.lost_probably);
+    line(&mut out, format_args!("{store} range {before} goes on as {range}"));
+    if *last_index == 0 {
+        line(&mut out, format_args!("  no replica was left, so the range begins without data"));
     } else {
-        out.push_str(START_FIRST);
+        line(&mut out, format_args!("  survivor {survivor}: last entry {last_index}, committed {committed}; {lost}"));
+    }
+    for member in &report.others {
+        line(&mut out, format_args!("  without   {}: {}", columns(member), member.state));
+    }
+    if let Some(sessions) = report.sessions.as_ref().filter(|sessions| !sessions.is_empty()) {
+        let more = if report.more_sessions == Some(true) { " and more" } else { "" };
+        line(&mut out, format_args!("  sessions that may miss messages: {}{more}", sessions.join(", ")));
+    }
+    if report.sessions_need_token {
+        line(&mut out, format_args!("  sessions may miss messages; the node names them only to requests with a token"));
     }
     out
 }
 
 /// Warning after a recovery. Raft can't tell the return of lost nodes from a normal start, so the operator has to know.
-const START_FIRST: &str = "Start the other nodes only while this node runs, or with empty data directories. Without \
-                           this node, they could go on with their old data, and what they acknowledge would be lost \
-                           when this node returns.\n";
+const START_FIRST: &str = "Start the lost nodes only while the surviving nodes run, or with empty data directories. \
+                           Otherwise they could go on with their old data, and what they acknowledge would be lost \
+                           when the surviving nodes return.\n";
 
 #[cfg(test)]
 mod tests {
@@ -326,17 +343,14 @@ mod tests {
     #[test]
     fn after_a_recovery_a_person_learns_how_to_start_the_other_nodes() {
         let report = Recoveries { recoveries: vec![Recovered::default()] };
-        assert!(render_reports(&report).contains("Start the other nodes only while this node runs"));
-        assert!(!render_reports(&Recoveries::default()).contains("Start the other nodes"));
+        assert!(render_reports(&report).contains("Start the lost nodes only while the surviving nodes run"));
+        assert!(!render_reports(&Recoveries::default()).contains("Start the lost nodes"));
     }
 
     #[test]
-    fn a_person_sees_whether_a_majority_is_lost_and_where_to_recover() {
+    fn a_person_sees_whether_a_majority_is_lost_and_which_node_to_start() {
         let shown = |range| render_surveys(&Surveys { ranges: vec![range] });
         assert!(shown(range(&[], &["2", "3"])).contains("its majority is lost"));
-        let mut elsewhere = range(&[], &["2", "3"]);
-        elsewhere.survivor_here = Some(false);
-        assert!(shown(elsewhere).contains("run `hermod recover` there"));
         let mut risky = range(&[], &["2"]);
         risky.risk = Some("node 2 may have continued the range alone. Start that node".to_owned());
         assert!(shown(risky).contains("Start that node"));

@@ -38,6 +38,7 @@ pub(crate) async fn report(status: Arc<Status>, readiness: Arc<dyn Readiness>, s
     let (cluster, mut reported, mut unreached) = (&status.cluster, Vec::new(), Vec::new());
     while tokio::time::timeout(LOOK_EVERY, stop.cancelled()).await.is_err() {
         status.share_unreached(&mut unreached);
+        status.give_up_predecessors();
         let alarms = own_alarms(&*readiness);
         if alarms == reported {
             continue;

@@ -8,6 +8,7 @@ use super::balancer_settings::BalancerSettings;
 use super::known_nodes::KnownNodesList;
 use super::names::{Names, names};
 use super::{history_events, log_format};
+use crate::sessions::{self, SESSIONS};
 use base_cluster::Cluster;
 use base_kv::Host;
 use base_kv_api::balance::{Command, Decision};
@@ -15,6 +16,7 @@ use base_kv_api::recovery::Survey;
 use base_kv_balance::Controller;
 use base_rpc::Rpc;
 use base_types::NodeId;
+use inbox_store::InboxStore;
 use management::model::EventKind;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,6 +45,7 @@ pub(crate) struct Control {
     host: Arc<Host>,
     cluster: Cluster,
     rpc: Arc<Rpc>,
+    inbox: Arc<InboxStore>,
     settings: BalancerSettings,
     controller: Mutex<Controller>,
     /// Sequence number of the balancers' latest decision for which a log message was written.
@@ -52,6 +55,7 @@ pub(crate) struct Control {
     draining: Arc<AtomicBool>,
     known_nodes: KnownNodesList,
     names: Arc<Names>,
+    expected_nodes: usize,
     /// Latest answers of the members of Raft groups (ranges) that have no majority. The answers of one group are a
     /// survey, which is stored with its time.
     surveys: Mutex<Vec<(Survey, Instant)>>,
@@ -67,10 +71,13 @@ pub(crate) struct Surroundings {
     pub(crate) host: Arc<Host>,
     pub(crate) cluster: Cluster,
     pub(crate) rpc: Arc<Rpc>,
+    pub(crate) inbox: Arc<InboxStore>,
     /// This node is about to stop, or was taken out for maintenance.
     pub(crate) draining: Arc<AtomicBool>,
     pub(crate) known_nodes: KnownNodesList,
     pub(crate) names: Arc<Names>,
+    /// Value of `clusterConfig.expectedNodes`.
+    pub(crate) expected_nodes: usize,
 }
 
 impl Control {
@@ -80,12 +87,13 @@ impl Control {
         controller: Controller,
         surroundings: Surroundings,
     ) -> Self {
-        let Surroundings { host, cluster, rpc, draining, known_nodes, names } = surroundings;
+        let Surroundings { host, cluster, rpc, inbox, draining, known_nodes, names, expected_nodes } = surroundings;
         Self {
             store,
             host,
             cluster,
             rpc,
+            inbox,
             settings,
             controller: Mutex::new(controller),
             logged: AtomicU64::new(0),
@@ -93,6 +101,7 @@ impl Control {
             draining,
             known_nodes,
             names,
+            expected_nodes,
             surveys: Mutex::default(),
             listener: OnceLock::new(),
         }
@@ -192,6 +201,7 @@ impl Control {
                     self.report(EventKind::RangeRecovered, history_events::log_recovery(&report));
                     Ok(())
                 }
+                command if self.store == SESSIONS => sessions::execute(&self.host, &self.inbox, command).await,
                 command => self.host.execute(self.store, command).await,
             }
         };
@@ -207,12 +217,8 @@ impl Control {
         AFTER_COMMAND
     }
 
-    /// Returns a live node with a release that can't use a store with several ranges. Returns this node if it does not
-    /// know yet that all nodes can read the commands that move existing data.
+    /// Returns a live node with a release that can't use a store with several ranges.
     fn knows_one_range(&self) -> Option<NodeId> {
-        if !self.host.replicas(self.store).is_empty() && self.host.log_format().writes() < SPREAD_FORMAT {
-            return Some(self.cluster.me().node);
-        }
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let mut others = members.live_peers().map(|member| member.run.node);
         others.find(|node| log_format::published(&facts, *node).reads < SPREAD_FORMAT)

@@ -88,13 +88,14 @@ fn remedy(because: RefusedBecause) -> &'static str {
     }
 }
 
-/// Returns the number of the range if it stores nothing now because of this problem.
-fn silent_number(problem: &base_kv_balance::Problem) -> Option<u64> {
-    match problem.kind {
-        ProblemKind::NoMajority { .. } | ProblemKind::NoLeader => problem.range.map(|range| range.id),
-        ProblemKind::NotFound { id } => Some(id),
-        _ => None,
-    }
+/// Returns the number of one of several ranges if it stores nothing now because of this problem.
+fn silent_part(problem: &base_kv_balance::Problem) -> Option<u64> {
+    let number = match problem.kind {
+        ProblemKind::NoMajority { .. } | ProblemKind::NoLeader => problem.range?.id,
+        ProblemKind::NotFound { id } => id,
+        _ => return None,
+    };
+    (number != 0).then_some(number)
 }
 
 impl Status {
@@ -145,7 +146,7 @@ impl Status {
             let silent = self.silent_ranges(control, diagnosis);
             found.extend(silent.iter().map(|finding| finding.clone().named(names)));
             for problem in &diagnosis.problems {
-                if !silent.is_empty() && silent_number(problem).is_some() {
+                if !silent.is_empty() && silent_part(problem).is_some() {
                     continue;
                 }
                 let is_consequence = match &problem.kind {
@@ -170,9 +171,10 @@ impl Status {
     /// Describes the ranges that store nothing now, if the store is spread over several ranges and others still work.
     /// Ranges with the same cause are one finding.
     fn silent_ranges(&self, control: &Control, diagnosis: &Diagnosis) -> Vec<Finding> {
-        let silent = || diagnosis.problems.iter().filter_map(|problem| Some((silent_number(problem)?, problem)));
+        let silent = || diagnosis.problems.iter().filter_map(|problem| Some((silent_part(problem)?, problem)));
         let numbers: BTreeSet<u64> = silent().map(|(number, _)| number).collect();
-        let serving = diagnosis.ranges.iter().filter(|range| !numbers.contains(&range.range.id)).count();
+        let parts = diagnosis.ranges.iter().map(|range| range.range.id).filter(|id| *id != 0);
+        let serving = parts.filter(|id| !numbers.contains(id)).count();
         if serving == 0 || numbers.is_empty() {
             return Vec::new();
         }
@@ -191,13 +193,7 @@ impl Status {
             let named = list(&ranges);
             let silent = if ranges.len() == 1 { format!("range {named} is") } else { format!("ranges {named} are") };
             let cause = format!("{serving} of {all} ranges serve: {silent} {}", finding.cause);
-            let mut to_do = finding.to_do;
-            if to_do.iter().any(|step| step.contains("`hermod recover`")) {
-                let step = "A node recovers only the ranges that it stores, so run `hermod recover` on each node that \
-                            `hermod status` still lists for them";
-                to_do.push(step.to_owned());
-            }
-            Finding { cause, to_do, ..finding }
+            Finding { cause, ..finding }
         };
         causes.into_iter().map(describe).collect()
     }

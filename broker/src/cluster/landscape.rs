@@ -132,6 +132,7 @@ impl Picture<'_> {
                 liveness,
                 draining,
                 outdated: !is_me && log_format::published(self.facts, *id).sealed < self.writes,
+                room: balance::Room::Enough,
                 known: replicas.is_some(),
                 replicas: replicas.unwrap_or_default(),
                 settings: self.settings(*id, store),

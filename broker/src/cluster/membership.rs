@@ -74,6 +74,7 @@ impl Membership {
 
         let known_nodes_file = KnownNodesFile::open(&config.data_dir);
         let known_nodes = known_nodes_file.nodes().clone();
+        let is_new = known_nodes.all().is_empty();
         for node in known_nodes.all().values().filter(|node| node.addr.port() != 0) {
             rpc.set_peer(node.run, node.addr);
         }
@@ -89,9 +90,11 @@ impl Membership {
             host: Arc::clone(host),
             cluster: gossip.clone(),
             rpc: Arc::clone(rpc),
+            inbox: Arc::clone(inbox),
             draining: Arc::clone(&draining),
             known_nodes: known_nodes.clone(),
             names: Arc::clone(&names),
+            expected_nodes: config.cluster.expected_nodes.into(),
         };
         let controls = balancers.into_iter().map(|(store, settings, controller)| {
             Arc::new(Control::new(store, settings, controller, surroundings.clone()))
@@ -114,6 +117,7 @@ impl Membership {
             host: Arc::clone(host),
             known_nodes,
             names,
+            is_new,
         });
         service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
         let about = parking_lot::Mutex::default();
@@ -151,7 +155,7 @@ impl Membership {
         let mut warned = false;
         let waited = async {
             // If all nodes are stopped together, they don't wait for each other.
-            while self.others_stay() && !self.would_break().is_empty() {
+            while self.others_stay() && !self.status.worth_waiting_for().is_empty() {
                 if !std::mem::replace(&mut warned, true) {
                     let for_good = match self.cluster.members().borrow().live_peers().count() {
                         1 => {
@@ -160,7 +164,7 @@ impl Membership {
                         _ => "",
                     };
                     warn!(
-                        broken = self.would_break().join("; "),
+                        broken = self.status.worth_waiting_for().join("; "),
                         "this node waits up to {} s until enough other nodes run, because stores would lose their \
                          Raft majority without it; a second signal stops it at once{for_good}",
                         WAIT_FOR_OTHERS.as_secs()

@@ -69,6 +69,11 @@ impl Names {
         known.get(&node).cloned().unwrap_or_default()
     }
 
+    /// Returns whether a node has shared its description with this process, even an empty one.
+    pub(crate) fn knows(&self, node: NodeId) -> bool {
+        self.0.lock().contains_key(&node)
+    }
+
     /// Makes the log messages of this node show the names of the nodes, until `stop` is cancelled.
     pub(crate) async fn follow(self: Arc<Self>, cluster: Cluster, logs: LogHandle, stop: CancellationToken) {
         let mut facts = cluster.facts();

@@ -36,6 +36,28 @@ pub(crate) struct Status {
     pub(crate) host: Arc<Host>,
     pub(crate) known_nodes: KnownNodesList,
     pub(crate) names: Arc<Names>,
+    /// Whether this node had never met another one when its process started.
+    pub(crate) is_new: bool,
+}
+
+/// Voters of a range, when one of their nodes is about to stop.
+#[derive(Clone, Copy)]
+struct Votes {
+    all: usize,
+    /// Size of a majority.
+    needed: usize,
+    live: usize,
+    /// Live voters on other nodes that are neither drained nor being stopped.
+    staying: usize,
+    /// Such nodes, with or without a vote.
+    staying_nodes: usize,
+}
+
+impl Votes {
+    /// Returns whether the range has several voters, and needs each live one.
+    fn hang_on_one(&self) -> bool {
+        self.all > 1 && self.live == self.needed
+    }
 }
 
 impl Status {
@@ -68,6 +90,7 @@ impl Status {
             let notes = diagnosis.problems.iter().filter_map(|problem| control.grows_later(&diagnosis, problem));
             notes
                 .chain(control.other_settings())
+                .chain(control.waits_for_room())
                 .map(|why| Reason { what: format!("store {}", control.store()), why })
                 .collect::<Vec<_>>()
         };
@@ -188,16 +211,27 @@ impl Status {
     /// node if all other nodes were started after its death. Such a node can be evicted nevertheless if a Raft group
     /// (range) still has a replica on it.
     pub(crate) async fn evict(&self, node: NodeId) -> Result<(), EvictError> {
-        let last = Incarnation(u64::MAX);
-        let known = self.cluster.members().borrow().get(node).map_or(last, |member| member.run.incarnation);
+        let run = self.last_run(node);
         match self.cluster.evict(node).await {
             Err(EvictError::Unknown(_)) if self.has_replicas(node) => {}
             result => result?,
         }
+        self.declare_gone(run);
+        Ok(())
+    }
+
+    fn last_run(&self, node: NodeId) -> NodeRun {
+        let unknown = NodeRun { node, incarnation: Incarnation(u64::MAX) };
+        self.cluster.members().borrow().get(node).map_or(unknown, |member| member.run)
+    }
+
+    /// Reports by gossip that a node won't return, unless it is started again.
+    pub(super) fn declare_gone(&self, run: NodeRun) {
+        let node = run.node;
         let before = self.cluster.facts().borrow().get(self.cluster.me().node, facts::EVICTED).cloned();
         let mut evicted = before.and_then(|bytes| facts::decode_nodes(bytes).ok()).unwrap_or_default();
         evicted.retain(|other| other.node != node);
-        evicted.push(NodeRun { node, incarnation: known });
+        evicted.push(run);
         if let Err(error) = self.cluster.publish(facts::EVICTED, facts::encode_nodes(&evicted)) {
             let name = self.name_of(node);
             warn!(
@@ -207,7 +241,6 @@ impl Status {
                  only after `replaceDeadAfterSec`; evict it again"
             );
         }
-        Ok(())
     }
 
     /// Returns the nodes that operators have evicted. Each entry has the number of a node's start (incarnation): the
@@ -251,38 +284,56 @@ impl Status {
         self.controls.iter().find_map(|control| other_history(&control.landscape()))
     }
 
-    /// Lists the ranges (Raft groups of the stores) that need `node` for their majority. This includes ranges that have
-    /// already lost it: they need each voter that is left.
+    /// Lists the ranges (Raft groups of the stores) that need `node` for their majority, if all drained nodes stop too.
+    /// This includes ranges that have already lost it: they need each voter that is left.
     pub(crate) fn would_break_without(&self, node: NodeId) -> Vec<String> {
-        self.breaking_without(node, |_, live, needed| live <= needed)
+        self.breaking_without(node, |votes| votes.staying < votes.needed)
     }
 
     /// Lists the ranges that have a majority now, would lose it without `node`, and can get further voters in sync. A
     /// range with a single voter gets no others.
     pub(super) fn would_break_until_repaired(&self, node: NodeId) -> Vec<String> {
-        self.breaking_without(node, |voters, live, needed| voters > 1 && live == needed)
+        self.breaking_without(node, Votes::hang_on_one)
     }
 
-    /// Lists the ranges of which `node` has a working voter, if `breaks` returns true for their numbers of voters, of
-    /// working voters, and of voters that a majority needs.
-    fn breaking_without(&self, node: NodeId, breaks: fn(usize, usize, usize) -> bool) -> Vec<String> {
+    /// Lists the ranges for which this node delays its stop: another voter has to return, or nodes that stay have to
+    /// take over votes.
+    pub(super) fn worth_waiting_for(&self) -> Vec<String> {
+        self.breaking_without(self.cluster.me().node, |votes| {
+            let can_move = votes.all > 1 && votes.live >= votes.needed && votes.staying_nodes >= votes.needed;
+            votes.hang_on_one() || can_move && votes.staying < votes.needed
+        })
+    }
+
+    /// Lists the ranges of which `node` has a working voter, if `breaks` returns true for their votes.
+    fn breaking_without(&self, node: NodeId, breaks: fn(&Votes) -> bool) -> Vec<String> {
         let mut broken = Vec::new();
         for control in &self.controls {
             let landscape = control.landscape();
             // A node that has just started opens its stores first, and reports its replicas by gossip later.
             let is_live = |node: &NodeId| {
-                landscape.nodes.get(node).is_some_and(|node| node.liveness == Liveness::Alive && node.known)
+                let is_alive = landscape.nodes.get(node).is_some_and(|it| it.liveness == Liveness::Alive && it.known);
+                is_alive && !self.rpc.is_unreachable(*node)
             };
-            for range in control.diagnosis().ranges {
-                let (voters, needed) = (range.voters.len(), range.voters.len() / 2 + 1);
-                let live = range.voters.values().filter(|home| is_live(home)).count();
-                let votes = range.voters.values().any(|home| *home == node) && is_live(&node);
-                if votes && breaks(voters, live, needed) {
-                    broken.push(format!(
-                        "{} range {}: {live} of {voters} voters are alive",
-                        control.store(),
-                        range.range
-                    ));
+            let stays = |other: &&NodeId| {
+                **other != node && is_live(other) && landscape.nodes.get(*other).is_some_and(|it| !it.draining)
+            };
+            for range in control.diagnosis_of(&landscape).ranges {
+                let homes = || range.voters.values();
+                let votes @ Votes { all, live, staying, .. } = Votes {
+                    all: range.voters.len(),
+                    needed: range.voters.len() / 2 + 1,
+                    live: homes().filter(|home| is_live(home)).count(),
+                    staying: homes().filter(stays).count(),
+                    staying_nodes: landscape.nodes.keys().filter(stays).count(),
+                };
+                if homes().any(|home| *home == node) && is_live(&node) && breaks(&votes) {
+                    let drained = match live - staying - 1 {
+                        0 => String::new(),
+                        others => format!(", and {others} of the others may stop too"),
+                    };
+                    let (store, range) = (control.store(), range.range);
+                    broken.push(format!("{store} range {range}: {live} of {all} voters are alive{drained}"));
                 }
             }
         }

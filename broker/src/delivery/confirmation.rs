@@ -31,10 +31,12 @@
 mod repairs;
 
 use self::repairs::{Histories, Repairs};
+use super::wills::FRESH_WAIT;
 use crate::delivery::node::Node;
 use base_kv_api::RangeClient;
 use base_types::{ClientKey, Clock};
 use dist_worker::Resets;
+use inbox_api::InboxError;
 use inbox_store::InboxStore;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -263,6 +265,13 @@ async fn request(
 }
 
 impl Node {
+    /// Waits until this node knows all subscription routes that were committed [`BOUND`] before the call.
+    pub(crate) async fn confirm_routes(&self) -> Result<(), InboxError> {
+        let confirmed = tokio::time::timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, self.clock.now())).await;
+        let cause = || "no leader confirmed that this node knows all subscription routes".to_owned();
+        confirmed.map_err(|_| InboxError::Unavailable { cause: cause() })
+    }
+
     /// Waits until this node knows to whom a persistent session belonged when the function was called. If all sessions
     /// are in one range, a confirmation proves this already, and the function returns at once.
     pub(crate) async fn learn_owner(&self, inbox: &ClientKey) {

@@ -79,6 +79,9 @@ pub(crate) struct Node {
     pub(crate) sys: parking_lot::RwLock<BTreeMap<String, Arc<Message>>>,
     pub(crate) rights: StoredRights,
     pub(crate) open: OpenPublishes,
+    /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
+    /// clients.
+    pub(crate) unrouted: OpenPublishes,
     pub(crate) disk: Arc<Disk>,
     /// Number of new sessions that are not counted among the stored ones yet, see `admission.rs`.
     pub(crate) admitted: Arc<AtomicU64>,
@@ -156,6 +159,7 @@ impl Node {
             sys: parking_lot::RwLock::default(),
             rights: StoredRights::default(),
             open: OpenPublishes::default(),
+            unrouted: OpenPublishes::default(),
             disk,
             admitted: Arc::default(),
         });
@@ -217,7 +221,7 @@ impl OpenPublishes {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn is_high(&self) -> bool {
+    pub(crate) fn is_high(&self) -> bool {
         self.messages.load(Ordering::Relaxed) > Self::MESSAGES_HIGH
             || self.bytes.load(Ordering::Relaxed) > Self::BYTES_HIGH
     }

@@ -14,8 +14,8 @@ use crate::delivery::node::Node;
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
 use base_types::{Chain, ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
-use inbox_api::{InboxFuture, Insert, InsertOutcome, Origin};
-use retain_store::api::RetainFuture;
+use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
+use retain_store::api::{RetainError, RetainFuture};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -120,6 +120,13 @@ impl Courier for AtOnce<'_> {
     }
 }
 
+/// Returns a copy of a retained message without the RETAIN flag, for the stored queue of a session that has subscribed.
+/// The queue entry has the flag instead. So the session can tell a retained message that answers its SUBSCRIBE from a
+/// new message that a client published with the flag.
+pub(crate) fn as_answer(message: &Message) -> Arc<Message> {
+    Arc::new(Message { retain: false, ..message.clone() })
+}
+
 impl Node {
     /// Publishes a message. `receivers` is memory for the list of its receivers, which callers reuse.
     ///
@@ -145,7 +152,7 @@ impl Node {
         // Retain the message, and deliver it in the order of the retained messages. This comes before the search for
         // persistent sessions: a session subscribes first and reads the retained messages later, so it misses nothing.
         let is_ordered = path.ordered && matches!(reach, Reach::All | Reach::Rest(_));
-        let retained = is_ordered.then(|| self.retain.publish(tenant, Arc::clone(message), source.connection));
+        let mut retained = is_ordered.then(|| self.retain.publish(tenant, Arc::clone(message), source.connection));
 
         // Find the other receivers.
         let count = self.find_receivers(&publication, receivers);
@@ -160,6 +167,9 @@ impl Node {
             }
             self.metrics.node().dropped.inc(counters::DISK_ALARM);
             receivers.inboxes.clear();
+        }
+        if message.retain && !message.payload.is_empty() && self.other_nodes.is_in_cluster() {
+            retained = retained.map(|retained| self.then_queue_for_late(retained, &publication, receivers));
         }
         let has_other_receivers = message.retain || count > receivers.inboxes.len();
 
@@ -181,6 +191,40 @@ impl Node {
         Ok(Publishing { receivers: count, has_other_receivers, retained, queued })
     }
 
+    /// Extends the commit of a retained message: afterwards, queues it for the persistent sessions that have subscribed
+    /// too late for its routes, and may have read the retained messages too early for its commit.
+    fn then_queue_for_late(
+        self: &Arc<Self>,
+        retained: RetainFuture,
+        publication: &Publication<'_>,
+        receivers: &mut Receivers,
+    ) -> RetainFuture {
+        let mut known = vec![Arc::new(std::mem::take(&mut receivers.known))];
+        if let Reach::Rest(earlier) = publication.reach {
+            known.extend_from_slice(earlier);
+        }
+        let (node, tenant, message) = (Arc::clone(self), publication.tenant.clone(), Arc::clone(publication.message));
+        Box::pin(async move {
+            retained.await?;
+            let queued = async {
+                node.confirm_routes().await?;
+                let receivers = node.late_subscribers(&tenant, &message, &known);
+                if receivers.is_empty() {
+                    return Ok(());
+                }
+                let message = as_answer(&message);
+                node.inbox
+                    .insert(Insert { tenant, message, receivers, origin: Origin::None, chain: None })
+                    .await
+                    .map(drop)
+            };
+            queued.await.map_err(|error| match error {
+                InboxError::NoSpace { cause } => RetainError::NoSpace { cause },
+                error => RetainError::Unavailable { cause: error.to_string() },
+            })
+        })
+    }
+
     /// Writes the receivers of a message into `receivers`, except for those that get it with the retained messages.
     /// Returns the number of all receivers.
     fn find_receivers(&self, publication: &Publication<'_>, receivers: &mut Receivers) -> usize {
@@ -196,7 +240,7 @@ impl Node {
             Reach::Rest(_) => {}
             _ => self.find(tenant, message, *publisher, *path, &live, receivers),
         }
-        if *reach == Reach::Queues && path.ordered {
+        if path.ordered && (*reach == Reach::Queues || message.retain) {
             receivers.remember_found();
         }
         self.address(tenant, message, *path, receivers);

@@ -4,5 +4,5 @@
 mod inboxes;
 mod own;
 
-pub(crate) use inboxes::{Ended, ensure_routes, repair_routes, run_adopted, run_ended};
+pub(crate) use inboxes::{Ended, RouteSearch, ensure_routes, repair_routes, run_adopted, run_ended};
 pub(crate) use own::{OwnRoutes, RouteKeeper, run_own_routes};

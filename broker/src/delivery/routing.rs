@@ -12,6 +12,7 @@ use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Matching, SessionRef, Target, merge_overlapping};
 use crate::delivery::node::Node;
 use crate::records::counters;
+use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
 use dist_worker::api::{InboxMatch, Matches};
 use inbox_api::{ChosenMembers, InboxReceiver};
@@ -244,11 +245,38 @@ impl Node {
         known: &[Arc<BTreeSet<ClientId>>],
         into: &mut Receivers,
     ) {
-        into.matches.clear();
-        self.dist.matches(tenant, &message.topic, &mut into.matches);
-        let is_known = |client: &ClientId| known.iter().any(|sessions| sessions.contains(client));
-        let found = into.matches.inboxes.drain(..).filter(|m| !is_known(&m.client) && self.may_get(tenant, m, message));
+        let found = self.unknown_matches(tenant, message, known, &mut into.matches);
         into.found.extend(found.map(|found| to_target(found, message, QoS::ExactlyOnce)));
+    }
+
+    /// Returns the subscriptions of persistent sessions that match a message, except those of the `known` sessions.
+    fn unknown_matches(
+        &self,
+        tenant: &TenantId,
+        message: &Message,
+        known: &[Arc<BTreeSet<ClientId>>],
+        matches: &mut Matches,
+    ) -> impl Iterator<Item = InboxMatch> {
+        matches.clear();
+        self.dist.matches(tenant, &message.topic, matches);
+        let is_known = move |client: &ClientId| known.iter().any(|sessions| sessions.contains(client));
+        matches.inboxes.drain(..).filter(move |m| !is_known(&m.client) && self.may_get(tenant, m, message))
+    }
+
+    /// Returns the persistent sessions that subscribe to a retained message and are not `known`, as receivers that get
+    /// it in answer to their subscriptions.
+    pub(crate) fn late_subscribers(
+        &self,
+        tenant: &TenantId,
+        message: &Message,
+        known: &[Arc<BTreeSet<ClientId>>],
+    ) -> Vec<InboxReceiver> {
+        let mut matches = Matches::default();
+        let late = self.unknown_matches(tenant, message, known, &mut matches);
+        let late = late.filter(|found| found.options.retain_handling != RetainHandling::DontSend);
+        let mut late = late.map(|found| Target { retain: true, ..to_target(found, message, message.qos) }).collect();
+        merge_overlapping(&mut late, 0);
+        late.into_iter().map(to_receiver).collect()
     }
 
     /// Chooses the path of a message to each matching persistent session: through its stored queue, or directly with

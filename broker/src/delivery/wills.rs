@@ -18,6 +18,10 @@ use tracing::{debug, info, warn};
 /// Maximum number of wills that are published at the same time. Each waits for commits, and many wills share one
 /// commit.
 const AT_ONCE: usize = 512;
+/// Time without a published will after which [`AT_ONCE`] more may begin, up to [`STALLED_MAX`]. Wills for a range
+/// without a majority wait for long, and must not hold back the others.
+const STALLED: Duration = Duration::from_millis(500);
+const STALLED_MAX: usize = 128 * AT_ONCE;
 
 /// Time for which a published will is remembered, because its store may report it again.
 const REMEMBERED: Duration = Duration::from_secs(60);
@@ -69,7 +73,9 @@ pub(crate) async fn run_wills(node: Arc<Node>, mut due: mpsc::Receiver<Due>, sto
     // Clients whose will is being published, each with its next wills.
     let mut clients: HashMap<ClientKey, VecDeque<Due>> = HashMap::new();
     let mut publishing: JoinSet<(ClientKey, SessionVersion, Result<Outcome, InboxError>)> = JoinSet::new();
+    let mut places = AT_ONCE;
     loop {
+        places = places.min(publishing.len() + AT_ONCE);
         let next = tokio::select! {
             () = stop.cancelled() => return,
             Some(done) = publishing.join_next() => {
@@ -87,7 +93,11 @@ pub(crate) async fn run_wills(node: Arc<Node>, mut due: mpsc::Receiver<Due>, sto
                 }
                 next
             }
-            reported = due.recv(), if publishing.len() < AT_ONCE => {
+            () = tokio::time::sleep(STALLED), if publishing.len() >= places && places < STALLED_MAX => {
+                places += AT_ONCE;
+                None
+            }
+            reported = due.recv(), if publishing.len() < places => {
                 let Some(reported) = reported else { return };
                 match clients.get_mut(&reported.0) {
                     // An earlier will of this client is being published, or the store reports the same will again.
@@ -137,11 +147,7 @@ async fn publish_will(
     let expires_at = will.expiry_secs.map(|secs| node.clock.wall().plus_secs(u64::from(secs)));
     let message = Arc::new(Message { expires_at, ..(*will.message).clone() });
     // Like each message with QoS 1 or 2, the will must reach all subscriptions that are committed.
-    if tokio::time::timeout(FRESH_WAIT, node.confirmation.wait(&*node.clock, node.clock.now())).await.is_err() {
-        return Err(InboxError::Unavailable {
-            cause: "no leader confirmed that this node knows all subscription routes".to_owned(),
-        });
-    }
+    node.confirm_routes().await?;
     let will = Will { node, inbox, version, message };
     if node.other_nodes.is_in_cluster() {
         will.publish_in_cluster().await?;
@@ -178,6 +184,11 @@ impl Will<'_> {
             // The store of the persistent sessions reports the will again, because it is still stored.
             Err(error) => return Err(InboxError::Unavailable { cause: error.to_string() }),
         };
+        if message.retain {
+            // A session that has subscribed meanwhile may have read the retained messages before the will was among
+            // them.
+            drop(node.confirm_routes().await);
+        }
         let mut receivers = Receivers::default();
         let queued = match reach {
             Some(reach) => self.publish(reach, &mut receivers)?.queued,
@@ -194,7 +205,8 @@ impl Will<'_> {
         // The command that queues the will also deletes it from its stored session. If the power failed after that, the
         // will could not be retained any more. So it is retained before, while nobody gets it yet.
         if self.message.retain
-            && let Err(error @ (RetainError::Unavailable { .. } | RetainError::Unknown)) = self.retain().await
+            && let Err(error @ (RetainError::Unavailable { .. } | RetainError::NoSpace { .. } | RetainError::Unknown)) =
+                self.retain().await
         {
             return Err(InboxError::Unavailable { cause: error.to_string() });
         }
@@ -207,7 +219,7 @@ impl Will<'_> {
             match error {
                 RetainError::Outdated | RetainError::Repeated => {}
                 RetainError::TooMany { .. } => self.report_not_retained(&error),
-                RetainError::Unavailable { .. } | RetainError::Unknown => {
+                RetainError::Unavailable { .. } | RetainError::NoSpace { .. } | RetainError::Unknown => {
                     debug!(client = %self.inbox.client, %error, "the will of this client could not be stored as a retained message yet; tries again");
                     tokio::time::sleep(RETRY_AFTER).await;
                     retained = self.message.retain.then(|| self.retain());

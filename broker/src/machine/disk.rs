@@ -26,6 +26,8 @@ pub(crate) struct Disk {
     stage: AtomicU8,
     used_percent: AtomicU8,
     total_bytes: AtomicU64,
+    /// Bytes until the node refuses messages.
+    left_bytes: AtomicU64,
 }
 
 /// Alarm level of the disk. Its number is the value of the metric `hermod_disk_alarm`.
@@ -41,8 +43,8 @@ impl Disk {
     /// Creates a watch for the disk with `directory`. An alarm begins at `alarm_percent` used space, and from
     /// `refuse_percent` on the node stores no new messages. 100 turns a threshold off.
     pub(crate) fn new(directory: PathBuf, alarm_percent: u8, refuse_percent: u8) -> Self {
-        let (stage, used_percent, total_bytes) = Default::default();
-        Self { directory, alarm_percent, refuse_percent, stage, used_percent, total_bytes }
+        let (stage, used_percent, total_bytes, left_bytes) = Default::default();
+        Self { directory, alarm_percent, refuse_percent, stage, used_percent, total_bytes, left_bytes }
     }
 
     /// Returns whether the node refuses to store new messages.
@@ -61,6 +63,12 @@ impl Disk {
     /// Returns how much of the disk space is used, in percent.
     pub(crate) fn used_percent(&self) -> u8 {
         self.used_percent.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many more bytes the disk takes until the node refuses messages; `None` before the first measurement.
+    pub(crate) fn bytes_left(&self) -> Option<u64> {
+        let is_measured = self.total_bytes.load(Ordering::Acquire) > 0;
+        is_measured.then(|| if self.refuses() { 0 } else { self.left_bytes.load(Ordering::Acquire) })
     }
 
     /// Returns the alarm about the disk usage for operators, if there is one.
@@ -118,9 +126,11 @@ impl Disk {
                 return;
             }
         };
-        self.total_bytes.store(stat.f_blocks.saturating_mul(stat.f_frsize), Ordering::Relaxed);
         // Space that is reserved for root counts neither as used nor as free, as in `df`.
         let used = stat.f_blocks.saturating_sub(stat.f_bfree);
+        let allowed = used.saturating_add(stat.f_bavail).saturating_mul(self.refuse_percent.into()) / 100;
+        self.left_bytes.store(allowed.saturating_sub(used).saturating_mul(stat.f_frsize), Ordering::Release);
+        self.total_bytes.store(stat.f_blocks.saturating_mul(stat.f_frsize), Ordering::Release);
         let percent = (used.saturating_mul(100)).div_ceil((used.saturating_add(stat.f_bavail)).max(1));
         match self.update(u8::try_from(percent).unwrap_or(100)) {
             None => {}

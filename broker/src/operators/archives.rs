@@ -114,7 +114,10 @@ impl Nodes {
     /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, and the
     /// position after them.
     async fn import_sessions(&self, archive: &Archive, after: Vec<u8>) -> Result<(usize, Option<Vec<u8>>), AskError> {
-        if self.node.inbox.histories().iter().any(|range| range.lineage == archive.range.lineage) {
+        // A range that began anew without a replica has no log entry in common with the archive.
+        let began_anew =
+            archive.fork.is_none() && archive.successor.is_some_and(|later| later.succeeds(&archive.range));
+        if !began_anew && self.node.inbox.histories().iter().any(|range| range.lineage == archive.range.lineage) {
             let why = "the archive has its first log entries in common with the present data, so an import would duplicate \
                        most of them: use `hermod archive export`";
             return Err(AskError::conflict(why));

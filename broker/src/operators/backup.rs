@@ -42,6 +42,7 @@ use retain_store::RetainedSnapshot;
 use serde_json::{Value, json};
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tracing::warn;
@@ -52,8 +53,9 @@ pub(super) const NOTES_MAX: usize = 10;
 const LAST: &str = "last";
 /// Number of blocks that may wait until the receiver takes them.
 const BLOCKS_WAITING: usize = 4;
-/// Attempts to find a moment with few changes of retained messages, at which each range of the sessions has a leader.
-const TRIES: usize = 3;
+/// Time for which a backup waits for a moment at which each range has a leader and few retained messages change.
+const BEGINS_WITHIN: Duration = Duration::from_secs(8);
+const TRY_AGAIN: Duration = Duration::from_millis(250);
 
 /// Shared settings about backups, and the backups for which this node reads data.
 pub(super) struct Backups {
@@ -113,7 +115,7 @@ impl Nodes {
         }
         let why = blocks.recv().await.and_then(Result::err).map(|error| error.to_string());
         Err(AskError::Failed(format!(
-            "the backup can't begin: {}",
+            "the backup can't begin: {}. A backup needs all ranges; `hermod status` names those that don't serve",
             why.unwrap_or_else(|| "the node stops, or has logged an internal error".to_owned())
         )))
     }
@@ -178,12 +180,11 @@ impl Source {
     /// Writes a backup to `parts`, and reports to `begin` when its moment has come. Blocks.
     fn run(&self, begin: oneshot::Sender<()>, parts: &mpsc::Sender<io::Result<Bytes>>) {
         let mut begin = Some(begin);
-        let mut written = Ok(false);
-        for _ in 0..TRIES {
+        let until = Instant::now() + BEGINS_WITHIN;
+        let mut written = self.try_run(&mut begin, parts);
+        while begin.is_some() && Instant::now() < until {
+            std::thread::sleep(TRY_AGAIN);
             written = self.try_run(&mut begin, parts);
-            if !matches!(written, Ok(false)) {
-                break;
-            }
         }
         let why = match written {
             Ok(true) => return,
@@ -199,7 +200,7 @@ impl Source {
         }
     }
 
-    /// Returns false if this was no moment for a backup, see [`TRIES`].
+    /// Returns false if this was no moment for a backup, see [`BEGINS_WITHIN`].
     fn try_run(
         &self,
         begin: &mut Option<oneshot::Sender<()>>,

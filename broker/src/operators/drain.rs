@@ -183,6 +183,7 @@ async fn send_clients_away(node: &Node) {
 mod tests {
     use super::*;
     use crate::testing::{Cluster, Device, Fate, persistent, until};
+    use futures_util::FutureExt;
     use mqtt_codec::{Packet, Version};
 
     #[test]
@@ -196,6 +197,21 @@ mod tests {
         assert!(!may_drain(2, 1, 0), "both must not begin at once");
         assert!(!may_drain(2, 1, 1));
         assert!(may_drain(2, 1, 0));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_client_is_sent_away_only_when_its_session_is_released() {
+        let cluster = Cluster::start(2).await;
+        let member = &cluster.members[0];
+        let mut device = cluster.connect(0, persistent(Version::V5, "meter-8")).await;
+        // This text is in every command, and the next one releases the session.
+        member.to_inboxes.doom("\u{1}", Fate::Late);
+        member.node.drained.store(true, Ordering::Relaxed);
+        send_clients_away(&member.node).await;
+        until("the session is being released", || member.to_inboxes.has_come()).await;
+        assert_eq!(device.answer().now_or_never(), None);
+        member.to_inboxes.release().await;
+        assert!(matches!(device.answer().await, Some(Packet::Disconnect(_))));
     }
 
     #[tokio::test]

@@ -2,7 +2,6 @@
 
 use super::Nodes;
 use super::messages::{not_retained, publish_message};
-use crate::delivery::routes;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
 use bytes::BytesMut;
@@ -59,7 +58,7 @@ impl Nodes {
         let sessions: Result<(), _> = sessions.await.into_iter().collect();
         sessions.map_err(|error| AskError::Failed(error.to_string()))?;
         if data.is_last || !published.is_empty() {
-            let Ok(added) = tokio::time::timeout(ROUTES_WITHIN, routes::ensure_routes(&self.node)).await else {
+            let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {
                 return Ok(ImportResult { left_out, is_unfinished: true });
             };
             added.map_err(|error| {
@@ -139,6 +138,7 @@ impl Nodes {
         let user = state.user.filter(|_| has_users && !(state.is_user_doubtful && may_be_anonymous));
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
         Ok(ImportedState {
+            is_restored: false,
             owner: self.node.owners.owner(user.as_deref().and_then(UserName::new).as_ref()),
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),

@@ -182,7 +182,7 @@ fn newest(node: &Node) -> ConnectionOrder {
 pub(super) fn not_retained(error: RetainError) -> AskError {
     let why = error.to_string();
     match error {
-        RetainError::Unavailable { .. } | RetainError::Unknown => AskError::Failed(why),
+        RetainError::Unavailable { .. } | RetainError::NoSpace { .. } | RetainError::Unknown => AskError::Failed(why),
         RetainError::TooMany { .. } | RetainError::Outdated | RetainError::Repeated => AskError::Refused(why),
     }
 }

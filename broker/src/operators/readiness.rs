@@ -109,8 +109,8 @@ impl Readiness for Ready {
             reasons.push(Reason { what: MAINTENANCE.to_owned(), why: why.to_owned() });
         }
         if self.node.restoring.load(Ordering::Relaxed) {
-            let why = "a backup is being restored, so this node accepts no clients until it is complete. If the restore \
-                       was interrupted, repeat it";
+            let why = "this node accepts no clients until a backup is restored. Run `hermod restore FILE`, or repeat it if \
+                       it was interrupted. For a cluster without a backup, remove stateStoreConfig.awaitRestore";
             reasons.push(Reason { what: "restore".to_owned(), why: why.to_owned() });
         }
         if stats.disk_full {
@@ -133,6 +133,7 @@ impl Readiness for Ready {
         // A slow disk is the cause of the other symptoms.
         if let Some(status) = self.status.as_ref().filter(|_| !is_slow) {
             reasons.extend(status.keeps_from_serving());
+            reasons.extend(status.waits_for_votes());
         }
         for store in STORES.into_iter().filter(|_| !is_slow) {
             // While the sessions move to new ranges, only the single one serves them.

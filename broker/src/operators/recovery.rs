@@ -3,6 +3,7 @@
 
 use super::Nodes;
 use super::lost_ranges::{LostRange, Remains, lost_ranges};
+use super::{call, node_id, value};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
 use axum::http::StatusCode;
 use base_kv::ExecuteError;
@@ -13,8 +14,11 @@ use base_kv_balance::{doubt, known};
 use base_types::{NodeId, WallMs};
 use inbox_api::InboxSummary;
 use management::AskError;
+use management::Question;
 use management::model::{EventKind, Named, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover};
+use serde_json::Value;
 use std::collections::BTreeSet;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -32,6 +36,40 @@ impl Nodes {
     /// Returns the state of each member of the ranges that have a replica on this node, and of other ranges that have
     /// lost their majority.
     pub(super) async fn surveys(&self, named: &Named) -> Surveys {
+        let mut ranges = self.own_surveys(named).await.ranges;
+        for store in STORES.into_iter().filter(|store| named.selects(store)) {
+            let landscape = self.landscape(store);
+            let mut answers = BTreeMap::new();
+            for lost in lost_ranges(&landscape) {
+                let mut elsewhere = None;
+                if let Remains::On(node) = lost.remains {
+                    if let Entry::Vacant(unasked) = answers.entry(node) {
+                        unasked.insert(self.surveys_of(node, store).await);
+                    }
+                    let name = lost.range.to_string();
+                    elsewhere = answers.get(&node).and_then(|all| all.iter().find(|it| it.range == name)).cloned();
+                }
+                let here = elsewhere.map(|it| RangeSurvey { survivor_here: it.survivor_here.map(|_| false), ..it });
+                ranges.push(here.unwrap_or_else(|| self.describe_lost(&landscape, &lost)));
+            }
+        }
+        Surveys { ranges }
+    }
+
+    /// Returns the surveys of the ranges of a store that have a replica on another node; none if it does not answer.
+    async fn surveys_of(&self, node: NodeId, store: &str) -> Vec<RangeSurvey> {
+        let question = Question::OwnSurveys(Named { store_name: store.to_owned(), ..Named::default() });
+        let answer = self.ask_other(node, &question).await.ok();
+        answer.and_then(|answer| serde_json::from_value::<Surveys>(answer).ok()).unwrap_or_default().ranges
+    }
+
+    async fn ask_other(&self, node: NodeId, question: &Question) -> Result<Value, AskError> {
+        let membership = self.membership.as_ref().ok_or_else(|| AskError::conflict("this node runs alone"))?;
+        call(&*membership.rpc, node, question).await
+    }
+
+    /// Returns the state of each member of the ranges that have a replica on this node.
+    pub(super) async fn own_surveys(&self, named: &Named) -> Surveys {
         let mut ranges = Vec::new();
         for store in STORES.into_iter().filter(|store| named.selects(store)) {
             for range in self.own_ranges(store) {
@@ -45,15 +83,43 @@ impl Nodes {
                     },
                 });
             }
-            let landscape = self.landscape(store);
-            ranges.extend(lost_ranges(&landscape).iter().map(|lost| self.describe_lost(&landscape, lost)));
         }
         Surveys { ranges }
     }
 
+    /// Recovers a range that has lost its majority, on the node with its most advanced replica.
+    pub(super) async fn recover(&self, chosen: ToRecover) -> Result<Value, AskError> {
+        let store = self.store_of(&Named { store_name: chosen.store.clone(), ..Named::default() })?;
+        let best = match self.own_ranges(store).into_iter().find(|range| range.to_string() == chosen.range) {
+            Some(range) => {
+                let survey = self.survey(store, range).await.map_err(AskError::conflict)?;
+                survey.members.iter().find(|member| Some(member.replica) == survey.best).map(|best| best.node)
+            }
+            None => self.best_elsewhere(store, &chosen.range).await,
+        };
+        let Some(node) = best.filter(|node| *node != self.node.run.node) else {
+            return value(&self.recover_own(chosen).await?);
+        };
+        self.ask_other(node, &Question::RecoverOwn(chosen)).await.map_err(|error| match error {
+            AskError::Away(why) => AskError::Failed(format!(
+                "its most advanced replica is on node {}, but {why}; run `hermod recover` there",
+                self.name_of(node)
+            )),
+            error => error,
+        })
+    }
+
+    /// Returns the node with the most advanced replica of a range of which this node has none.
+    async fn best_elsewhere(&self, store: &str, name: &str) -> Option<NodeId> {
+        let lost = lost_ranges(&self.landscape(store)).into_iter().find(|lost| lost.range.to_string() == name)?;
+        let Remains::On(node) = lost.remains else { return None };
+        let survey = self.surveys_of(node, store).await.into_iter().find(|survey| survey.range == name)?;
+        node_id(&survey.survivor_node?).ok()
+    }
+
     /// Recovers a range that has lost its majority: the most advanced replica, which must be on this node, becomes its
     /// only voter. Refuses to give up voters whose nodes were stopped normally, unless `force` is true.
-    pub(super) async fn recover(&self, chosen: ToRecover) -> Result<Recovered, AskError> {
+    pub(super) async fn recover_own(&self, chosen: ToRecover) -> Result<Recovered, AskError> {
         let ToRecover { store, range: name, config, force } = chosen;
         let store = self.store_of(&Named { store_name: store, ..Named::default() })?;
         let range = self.own_ranges(store).into_iter().find(|range| range.to_string() == name);

@@ -1,12 +1,15 @@
-//! Moves the persistent sessions of an existing cluster from their single range to several new ones, as soon as each
-//! new range has enough replicas. `RangeSplitBalancer` creates these ranges. The node that leads the single range does
-//! this for the whole cluster.
+//! Moves the persistent sessions of an existing cluster from their single range to several new ones.
+//!
+//! The single range commits each decision first: which ranges to create, and whether to give them up. Each node follows
+//! these decisions. The leader of the single range makes them, and copies the sessions.
 
 use super::SESSIONS;
 use super::division::moves;
-use base_kv::Host;
-use base_kv_api::balance::{Landscape, Role};
-use inbox_store::{Division, InboxStore};
+use base_kv::{ExecuteError, Host};
+use base_kv_api::KvError;
+use base_kv_api::balance::{Command, Landscape, Liveness, NodeView, ReplicaView, Role, Room};
+use inbox_api::InboxError;
+use inbox_store::{Division, InboxStore, MovePhase};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -18,60 +21,136 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const VOTERS: usize = 3;
 /// Time for which the new ranges must have their voters. Their leaders and replicas first spread over the nodes.
 const STABLE: Duration = Duration::from_secs(5);
-/// Pause after a failed attempt.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+/// Time after which the new ranges are given up if one of them has no leader.
+const LEADERLESS_MAX: Duration = Duration::from_secs(15);
+/// Time after which the new ranges are given up if they lack voters on nodes with room.
+const UNREADY_MAX: Duration = Duration::from_secs(300);
+/// Pause after a failure.
+const TRY_AGAIN: Duration = Duration::from_secs(1);
 
-/// Moves the sessions if the cluster has new ranges for them. Never returns.
+/// Carries out a command of a balancer of the sessions. If the command creates ranges besides the single one, commits
+/// that in the single range first.
+///
+/// # Errors
+/// Fails for the reasons of [`Host::execute`], or if the single range has no majority or has decided otherwise.
+pub async fn execute(host: &Host, inbox: &InboxStore, command: Command) -> Result<(), ExecuteError> {
+    let ids = match command {
+        Command::CreateRanges { ids } if !host.replicas(SESSIONS).is_empty() => ids,
+        command => return host.execute(SESSIONS, command).await,
+    };
+    let failed = |error: InboxError| KvError { doing: "create ranges for the sessions", cause: error.to_string() };
+    let creation = host.new_creation().await?;
+    let attempt = inbox.choose_ranges(creation).await.map_err(failed)?;
+    // The caller ends this wait if a later decision has replaced this one.
+    while host.chosen(SESSIONS) != Some(creation) {
+        sleep(LOOK_EVERY / 4).await;
+    }
+    host.create_chosen(SESSIONS, &ids, creation).await?;
+    Ok(inbox.close_new_ranges(attempt, creation).await.map_err(failed)?)
+}
+
+/// Discards the replicas of all new ranges except those that the single range has chosen. Never returns.
+pub(super) async fn keep_chosen_ranges(host: &Host, inbox: &InboxStore) {
+    loop {
+        if let Some(creation) = inbox.newly_chosen_ranges().await {
+            match host.keep_only(SESSIONS, creation, |id| inbox.has_only_copies(id)).await {
+                Ok(()) => inbox.use_chosen_ranges(creation),
+                Err(error) => {
+                    warn!(%error, "this node can't discard the copies of a failed move of the sessions: {error}");
+                    sleep(TRY_AGAIN).await;
+                }
+            }
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Moves the sessions when their new ranges are ready, and gives up a move that can't succeed. Never returns.
 pub(super) async fn keep_moving(landscape: impl Fn() -> Landscape, host: &Host, inbox: &InboxStore) {
-    // `has_begun` means that this node has prepared the new ranges, and has not begun to copy yet.
-    let (mut ready_since, mut has_begun) = (None, false);
+    let mut seen: Option<(Readiness, Instant)> = None;
     loop {
         sleep(LOOK_EVERY).await;
+        let before = seen.take();
         // The landscape takes some work, so look first whether there is anything to do.
         let has_others = || host.replicas(SESSIONS).iter().any(|replica| replica.range.id != 0);
-        if !inbox.leads_single() || inbox.spreading_percent().is_none() && !has_others() {
-            ready_since = None;
-            continue;
-        }
-        let landscape = landscape();
-        if !moves(&landscape) {
-            continue;
-        }
-        match inbox.prepare_spreading().await {
-            Ok(is_new) => has_begun |= is_new,
-            Err(error) => {
-                warn!(%error, "the new ranges of the persistent sessions can't be prepared yet: {error}; tries again");
-                sleep(TRY_AGAIN).await;
-                continue;
+        let cause = match inbox.phase_to_lead() {
+            Some(MovePhase::Undecided) if has_others() && moves(&landscape()) => "an earlier release has begun it",
+            Some(MovePhase::Stalled) => "the node that copied them has failed",
+            Some(MovePhase::Chosen) => {
+                let now = readiness(&landscape());
+                let (_, since) = *seen.insert(before.filter(|(it, _)| *it == now).unwrap_or((now, Instant::now())));
+                match now {
+                    Readiness::Ready if since.elapsed() >= STABLE => {
+                        copy(&landscape, host, inbox).await;
+                        seen = None;
+                        continue;
+                    }
+                    Readiness::Leaderless if since.elapsed() >= LEADERLESS_MAX => "a new range has no leader",
+                    Readiness::LacksVoters if since.elapsed() >= UNREADY_MAX => "too few nodes run and have room",
+                    _ => continue,
+                }
             }
-        }
-        if !are_ready(&landscape) {
-            ready_since = None;
-            continue;
-        }
-        // The node that led the single range before may still copy its sessions.
-        let is_stable = ready_since.get_or_insert_with(Instant::now).elapsed() >= STABLE;
-        if !is_stable || !has_begun && inbox.is_copying() {
-            continue;
-        }
-        has_begun = false;
-        info!("this node now copies the persistent sessions of the cluster to eight new ranges");
-        let began = Instant::now();
-        match inbox.spread_sessions().await {
-            Ok(()) => info!("all persistent sessions are copied to their new ranges, after {:.1?}", began.elapsed()),
-            Err(error) => {
-                warn!(%error, "the persistent sessions stay in their single range for now: {error}; tries again");
-                sleep(TRY_AGAIN).await;
-            }
+            _ => continue,
+        };
+        let Ok(unused) = host.new_creation().await else { continue };
+        match inbox.give_up_move(unused).await {
+            Ok(true) => warn!("gave up the move of the persistent sessions to eight ranges, because {cause}; {STAY}"),
+            Ok(false) | Err(_) => sleep(TRY_AGAIN).await,
         }
     }
 }
 
-/// Returns whether each new range has enough voters, and none of them is changing.
-fn are_ready(landscape: &Landscape) -> bool {
-    let replicas = || landscape.nodes.values().flat_map(|node| &node.replicas);
-    Division::Spread.ranges().all(|id| {
-        let mut leaders = replicas().filter(|replica| replica.range.id == id && replica.role == Role::Leader);
-        leaders.any(|leader| leader.voters.len() >= VOTERS && !leader.changing)
-    })
+const STAY: &str = "they stay in their single range, and the cluster tries again by itself";
+
+async fn copy(landscape: &impl Fn() -> Landscape, host: &Host, inbox: &InboxStore) {
+    let Ok(unused) = host.new_creation().await else { return };
+    let no_room = async {
+        loop {
+            sleep(LOOK_EVERY).await;
+            let landscape = landscape();
+            let is_full = |node: &NodeView| node.room == Room::Short && is_alive(node) && parts(node).next().is_some();
+            if let Some(id) = landscape.nodes.iter().find_map(|(id, node)| is_full(node).then_some(id)) {
+                return format!("node {id} has too little disk space for the copies");
+            }
+        }
+    };
+    info!("this node now copies the persistent sessions of the cluster to eight new ranges");
+    let began = Instant::now();
+    match inbox.spread_sessions(unused, no_room).await {
+        Ok(()) => info!("all persistent sessions are copied to their new ranges, after {:.1?}", began.elapsed()),
+        Err(error) => warn!(%error, "the move of the persistent sessions to eight ranges has failed: {error}; {STAY}"),
+    }
+}
+
+/// State of the new ranges before they get sessions, the best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    /// Each range has enough voters, and all its members are on live nodes with room.
+    Ready,
+    LacksVoters,
+    Leaderless,
+}
+
+fn is_alive(node: &NodeView) -> bool {
+    node.liveness == Liveness::Alive
+}
+
+fn parts(node: &NodeView) -> impl Iterator<Item = &ReplicaView> {
+    node.replicas.iter().filter(|replica| replica.range.id != 0)
+}
+
+fn readiness(landscape: &Landscape) -> Readiness {
+    let is_fit = |home| landscape.nodes.get(home).is_some_and(|node| is_alive(node) && node.room != Room::Short);
+    let of_range = |id| {
+        let replicas = landscape.nodes.values().filter(|node| is_alive(node)).flat_map(parts);
+        let leaders = replicas.filter(|replica| replica.range.id == id && replica.role == Role::Leader);
+        let Some(leader) = leaders.max_by_key(|leader| leader.term) else { return Readiness::Leaderless };
+        let are_fit = leader.voters.values().chain(leader.learners.values()).all(is_fit);
+        if leader.voters.len() >= VOTERS && !leader.changing && are_fit {
+            Readiness::Ready
+        } else {
+            Readiness::LacksVoters
+        }
+    };
+    Division::Spread.ranges().map(of_range).max().unwrap_or(Readiness::Leaderless)
 }

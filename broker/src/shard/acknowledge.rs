@@ -130,6 +130,7 @@ async fn committed(conn: &RefCell<Conn>, count: u64, retained: RetainFuture) -> 
     match retained.await {
         Ok(()) => PublishOutcome::Accepted { receivers: count },
         Err(RetainError::TooMany { .. }) => PublishOutcome::Refused(ReasonCode::QuotaExceeded),
+        Err(RetainError::NoSpace { .. }) => PublishOutcome::Failed(ReasonCode::QuotaExceeded),
         Err(error) => {
             let client = conn.borrow().session.client_id().cloned();
             debug!(?client, %error, "a retained message of this client could not be stored");

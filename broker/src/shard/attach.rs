@@ -221,7 +221,7 @@ impl Shard {
 
     /// Records that a connection has its session. Returns the events for the MQTT session.
     fn attached(
-        &self,
+        self: &Rc<Self>,
         conn: &mut Conn,
         id: ClientKey,
         ends_with_connection: bool,
@@ -242,6 +242,7 @@ impl Shard {
                     is_fenced = !self.node.inbox.owns(&id, version);
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
+                    self.resume_retained(conn, &mut attached);
                 }
                 // If only a will is stored, no messages are queued, and the session ends with its connection.
                 if ends_with_connection && !attached.session_present {

@@ -9,6 +9,11 @@ use bytestring::ByteString;
 use inbox_api::{Detach, WillFate};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Maximum time for which a client that has to leave waits until its will is deferred.
+const HOLD_MAX: Duration = Duration::from_secs(2);
 
 impl Shard {
     /// Releases the session of a connection that ends: removes subscriptions that end with it, marks a persistent
@@ -22,6 +27,10 @@ impl Shard {
             routing::leave(&self.node, &conn.identity.tenant, &filters, unfinished);
         }
         let (me, node) = (conn.me, Arc::clone(&self.node));
+        if conn.attachment.inbox.is_some() && matches!(will, WillFate::Defer { .. }) && node.other_nodes.is_in_cluster()
+        {
+            self.hold_until_detached(conn);
+        }
         let waiting = conn.rare.as_mut().map(|rare| std::mem::take(&mut rare.waiting_for_end));
         let (claimed, inbox) = (conn.identity.claimed(), conn.inbox());
         conn.identity.is_claimed = false;
@@ -45,6 +54,22 @@ impl Shard {
                 drop(waiting);
             };
             detach::detach(&node, detach, after_first).await;
+        });
+    }
+
+    /// Tells a client to leave only when its will is deferred. Otherwise its connection to another node could come
+    /// first, count as a takeover, and publish the will.
+    fn hold_until_detached(self: &Rc<Self>, conn: &mut Conn) {
+        let (me, shard, (done, detached)) = (conn.me, Rc::clone(self), oneshot::channel());
+        conn.rare().waiting_for_end.push(done);
+        conn.output.is_held = true;
+        self.spawn_for(me, async move {
+            drop(tokio::time::timeout(HOLD_MAX, detached).await);
+            if let Some(conn) = shard.find(me) {
+                let mut conn_ref = conn.borrow_mut();
+                conn_ref.output.is_held = false;
+                shard.mark_dirty(&conn, &mut conn_ref);
+            }
         });
     }
 

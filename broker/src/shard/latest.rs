@@ -15,6 +15,7 @@
 use super::Shard;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
+use crate::delivery::publish::as_answer;
 use base_types::{ClientKey, Message, QoS, TopicFilter, TopicName};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -157,13 +158,6 @@ impl Latest {
             None => None,
         }
     }
-}
-
-/// Returns a copy of a retained message without the RETAIN flag, for the stored queue of a session that has subscribed.
-/// The queue entry has the flag instead. So the session can tell a retained message that answers its SUBSCRIBE from a
-/// new message that a client published with the flag.
-pub(super) fn as_answer(message: &Message) -> Arc<Message> {
-    Arc::new(Message { retain: false, ..message.clone() })
 }
 
 impl Shard {

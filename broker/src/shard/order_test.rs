@@ -34,14 +34,10 @@ async fn a_message_is_not_queued_ahead_of_an_earlier_one_that_the_client_has_to_
         cluster.members[0].to_inboxes.doom("first", Fate::Lost);
         publisher.send_together(both().map(Packet::Publish)).await;
         if version == Version::V5 {
-            for _ in both() {
-                let answer = publisher.answer().await;
-                assert!(matches!(&answer, Some(Packet::PubAck(ack)) if ack.reason_code.is_error()), "{answer:?}");
-            }
-        } else {
-            publisher.closed().await;
-            publisher = cluster.connect(0, clean(version, "publisher")).await;
+            assert!(matches!(publisher.answer().await, Some(Packet::Disconnect(_))));
         }
+        publisher.closed().await;
+        publisher = cluster.connect(0, clean(version, "publisher")).await;
         publisher.send_together(both().map(Packet::Publish)).await;
         assert_eq!([subscriber.payload().await, subscriber.payload().await], ["first", "second"]);
     }

@@ -2,14 +2,16 @@
 
 use super::connection::Conn;
 use super::deliver::Frames;
-use super::latest::as_answer;
 use super::{Moment, Shard};
 use crate::delivery::confirmation::BOUND;
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::publish::as_answer;
+use base_types::ClientKey;
 use base_types::{
     Message, QoS, RetainHandling, SubscriptionFilter, SubscriptionOptions, TenantId, TopicFilter, TopicName,
 };
+use inbox_api::SessionVersion;
 use inbox_api::{InboxReceiver, Insert, Origin};
 use mqtt_session::Delivery;
 use retain_store::api::{PAGE_BYTES, Page, Position};
@@ -56,17 +58,14 @@ pub(super) struct Cursor {
     upto: Position,
     /// First page of retained messages, if it was read at the moment at which the subscription began.
     first: Option<Page>,
+    /// Whether the persistent session has stored that these retained messages are due.
+    is_stored: bool,
 }
 
 impl Cursor {
     /// Returns the cursor for a new subscription, or `None` if it gets no retained messages (MQTT 5.0 §3.8.3.1).
     pub(super) fn new(filter: &SubscriptionFilter, options: SubscriptionOptions, existed: bool) -> Option<Self> {
-        let is_wanted = match options.retain_handling {
-            RetainHandling::Send => true,
-            RetainHandling::SendIfNew => !existed,
-            RetainHandling::DontSend => false,
-        };
-        // Shared subscriptions get no retained messages.
+        let is_wanted = options.gets_retained(filter, existed);
         let SubscriptionFilter::Normal(filter) = filter else { return None };
         is_wanted.then(|| Self {
             filter: filter.clone(),
@@ -78,7 +77,25 @@ impl Cursor {
             sent: 0,
             upto: Position::LAST,
             first: None,
+            is_stored: false,
         })
+    }
+
+    /// Returns the cursor for a subscription of an earlier connection, whose retained messages are queued up to
+    /// `after`.
+    pub(super) fn resumed(
+        filter: &SubscriptionFilter,
+        options: SubscriptionOptions,
+        after: Option<TopicName>,
+    ) -> Option<Self> {
+        let cursor =
+            Self::new(filter, SubscriptionOptions { retain_handling: RetainHandling::Send, ..options }, false)?;
+        Some(Self { after, ..cursor }.stored(true))
+    }
+
+    /// Sets whether the persistent session has stored that these retained messages are due.
+    pub(super) fn stored(self, is_stored: bool) -> Self {
+        Self { is_stored, ..self }
     }
 
     /// Leaves out retained messages that were published after the message with the sequence number `upto`.
@@ -195,7 +212,11 @@ impl Shard {
                 return;
             }
             let Some(page) = self.next_page(conn, room) else {
-                conn.retained.pop_front();
+                let done = conn.retained.pop_front().filter(|cursor| cursor.is_stored);
+                if let Some((Cursor { filter, .. }, inbox)) = done.zip(conn.inbox()) {
+                    let shard = Rc::clone(self);
+                    self.spawn_for(conn.me, async move { shard.store_progress(&inbox, filter, None).await });
+                }
                 continue;
             };
             let Some(cursor) = conn.retained.front() else { return };
@@ -294,9 +315,11 @@ impl Shard {
     /// topic, `latest.rs` leaves it out.
     fn queue_page(self: &Rc<Self>, conn: &mut Conn, options: SubscriptionOptions, page: Vec<Arc<Message>>) {
         let Some((id, version)) = conn.inbox() else { return };
-        if let Some(cursor) = conn.retained.front_mut() {
-            cursor.is_queueing = true;
-        }
+        let Some(cursor) = conn.retained.front_mut() else { return };
+        let progress = cursor.is_stored.then(|| (cursor.filter.clone(), cursor.after.clone()));
+        // The first page of a filter with `$` has the values in memory, and no last topic.
+        let progress = progress.filter(|(_, after)| after.is_some() || cursor.is_finished);
+        (cursor.is_queueing, cursor.is_stored) = (true, cursor.is_stored && !cursor.is_finished);
         let insert = |message: Arc<Message>| {
             let receiver = InboxReceiver {
                 client: id.client.clone(),
@@ -332,7 +355,24 @@ impl Shard {
                 }
                 shard.mark_dirty(&conn, &mut conn_ref);
             }
+            if let Some((filter, upto)) = progress {
+                shard.store_progress(&(id, version), filter, upto).await;
+            }
         });
+    }
+
+    /// Stores in a persistent session that the retained messages of a filter are queued up to a topic, or all of them.
+    async fn store_progress(
+        &self,
+        (id, version): &(ClientKey, SessionVersion),
+        filter: TopicFilter,
+        upto: Option<TopicName>,
+    ) {
+        if let Err(error) =
+            self.node.inbox.retained_queued(id, *version, &SubscriptionFilter::Normal(filter), upto).await
+        {
+            debug!(client = %id.client, %error, "the next connection of this client may get some retained messages again");
+        }
     }
 }
 
@@ -354,6 +394,37 @@ mod tests {
         subscriber.subscribe("t", QoS::AtLeastOnce).await;
         assert_eq!(subscriber.payload().await, "kept");
         assert!(inboxes.has_come());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn retained_messages_that_are_due_when_a_connection_ends_come_on_the_next_one() {
+        let cluster = Cluster::start(2).await;
+        let mut publisher = cluster.connect(1, clean(Version::V5, "publisher")).await;
+        publisher.publish(Publish { retain: true, ..publish("t", "kept", QoS::AtLeastOnce, 1) }).await;
+        cluster.members[0].to_inboxes.doom("kept", Fate::Late);
+        let mut first = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+        first.subscribe("t", QoS::AtLeastOnce).await;
+        drop(first);
+        let mut second = cluster.connect(1, persistent(Version::V5, "subscriber")).await;
+        assert_eq!(second.payload().await, "kept");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_retained_message_reaches_a_session_that_subscribes_between_its_routing_and_its_commit() {
+        let cluster = Cluster::start(2).await;
+        let mut publisher = cluster.connect(1, clean(Version::V5, "publisher")).await;
+        publisher.publish(Publish { retain: true, ..publish("t/2", "older", QoS::AtLeastOnce, 1) }).await;
+        let retained = &cluster.members[1].to_retained;
+        retained.doom("stalled", Fate::Late);
+        publisher
+            .send(Packet::Publish(Publish { retain: true, ..publish("t/1", "stalled", QoS::AtLeastOnce, 2) }))
+            .await;
+        until("the message is routed", || retained.has_come()).await;
+        let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+        subscriber.subscribe("t/#", QoS::AtLeastOnce).await;
+        assert_eq!(subscriber.payload().await, "older");
+        retained.release().await;
+        assert_eq!(subscriber.payload().await, "stalled");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -98,7 +98,7 @@ impl Shard {
     fn poll_close(&self, conn: &mut Conn, now: Instant, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
         match conn.phase {
             Phase::Open => {}
-            Phase::Closing if !conn.output.outbox.is_empty() => return Poll::Pending,
+            Phase::Closing if conn.output.is_held || !conn.output.outbox.is_empty() => return Poll::Pending,
             // A client sends nothing after DISCONNECT [MQTT-3.14.4-1], but TLS and WebSocket still close themselves.
             Phase::Closing if conn.has_sent_disconnect() && matches!(conn.transport, Transport::Tcp(_)) => {
                 return Poll::Ready(ControlFlow::Break(()));
@@ -132,7 +132,7 @@ impl Shard {
         if conn.input.throttle.next_start(now).is_some() {
             return false;
         }
-        if self.node.is_congested() {
+        if self.node.is_congested() || conn.has_unrouted() && self.node.unrouted.is_high() {
             conn.input.packet_due = None;
             self.stall(cx.waker());
             return false;

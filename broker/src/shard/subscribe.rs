@@ -12,6 +12,7 @@ use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
+use inbox_api::Attached;
 use inbox_api::{InboxError, SessionVersion};
 use mqtt_auth::Subscribing;
 use mqtt_codec::ReasonCode;
@@ -246,7 +247,9 @@ impl Shard {
             };
             let routes = list.iter().map(route).collect();
             turn.may_commit().await;
-            let existed = match shard.node.inbox.subscribe(&id, version, list).await {
+            // Without a cluster, a message that is retained from now on reaches the session when it is published.
+            let marks_due = shard.node.other_nodes.is_in_cluster() || shard.node.retain.topic_count() > 0;
+            let existed = match shard.node.inbox.subscribe_with_retained(&id, version, list, marks_due).await {
                 Ok(existed) => shard.add_routes(&id, version, routes, began).await.map(|()| existed),
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());
@@ -263,7 +266,8 @@ impl Shard {
             match existed {
                 Ok(existed) => {
                     for ((_, entry), existed) in granted.into_iter().zip(existed) {
-                        cursors.extend(Cursor::new(&entry.filter, entry.options, existed));
+                        cursors
+                            .extend(Cursor::new(&entry.filter, entry.options, existed).map(|it| it.stored(marks_due)));
                     }
                 }
                 Err(error) => {
@@ -276,18 +280,42 @@ impl Shard {
             turn.wait().await;
             shard.subscribed(me, op, outcomes, Vec::new());
             drop(turn);
-            if !cursors.is_empty() {
-                // Other nodes may publish without the new route for up to `BOUND`. Messages that they retain meanwhile
-                // are among the retained ones that are read here.
-                if shard.node.other_nodes.is_in_cluster() {
-                    tokio::time::sleep(BOUND).await;
-                }
-                shard.update_retained().await;
-                let upto = shard.position_of_earlier().await;
-                cursors = cursors.into_iter().map(|cursor| cursor.up_to(upto)).collect();
-            }
-            shard.start_retained(me, cursors);
+            shard.answer_with_retained(me, cursors).await;
         });
+    }
+
+    /// Continues to send the retained messages for the subscriptions of an earlier connection.
+    pub(super) fn resume_retained(self: &Rc<Self>, conn: &mut Conn, attached: &mut Attached) {
+        let resumed = |(index, after): (usize, _)| {
+            let (filter, options) = attached.subscriptions.get(index)?;
+            Cursor::resumed(filter, *options, after)
+        };
+        let cursors: Vec<_> = std::mem::take(&mut attached.retained_due).into_iter().filter_map(resumed).collect();
+        if !cursors.is_empty() {
+            conn.rare().latest.begin_subscribe();
+            let (me, shard) = (conn.me, Rc::clone(self));
+            self.spawn_for(me, async move { shard.answer_with_retained(me, cursors).await });
+        }
+    }
+
+    /// Begins to send retained messages to the new subscriptions of a persistent session.
+    async fn answer_with_retained(&self, me: SessionRef, mut cursors: Vec<Cursor>) {
+        if !cursors.is_empty() {
+            // Other nodes may publish without the new route for up to `BOUND`. Messages that they retain meanwhile are
+            // among the retained ones that are read here.
+            if self.node.other_nodes.is_in_cluster() {
+                tokio::time::sleep(BOUND).await;
+            }
+            self.update_retained().await;
+            let upto = self.position_of_earlier().await;
+            cursors = cursors.into_iter().map(|cursor| cursor.up_to(upto)).collect();
+        }
+        if let Some(conn) = self.find(me) {
+            let mut conn_ref = conn.borrow_mut();
+            conn_ref.retained.extend(cursors);
+            conn_ref.rare().latest.begin_answers();
+            self.mark_dirty(&conn, &mut conn_ref);
+        }
     }
 
     /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. `began` is
@@ -369,16 +397,6 @@ impl Shard {
         });
         self.answer_operator(me, op, refusal);
         self.dispatch(me, Event::SubscribeDone(op, outcomes));
-    }
-
-    /// Begins to send retained messages to the new subscriptions of a persistent session.
-    fn start_retained(&self, me: SessionRef, cursors: Vec<Cursor>) {
-        if let Some(conn) = self.find(me) {
-            let mut conn_ref = conn.borrow_mut();
-            conn_ref.retained.extend(cursors);
-            conn_ref.rare().latest.begin_answers();
-            self.mark_dirty(&conn, &mut conn_ref);
-        }
     }
 
     /// Removes a subscription of a client without a persistent session, because its route could not be committed.

@@ -22,7 +22,7 @@ const UNROUTED_MAX: usize = 256;
 pub(super) const FRESH_WAIT: Duration = Duration::from_secs(8);
 
 impl Conn {
-    fn has_unrouted(&self) -> bool {
+    pub(super) fn has_unrouted(&self) -> bool {
         self.publishing().is_some_and(|publishing| !publishing.unrouted.is_empty())
     }
 }
@@ -62,6 +62,7 @@ impl Shard {
                 published.push(next);
             } else if next.op.is_some() || unrouted.len() < UNROUTED_MAX {
                 // QoS 1 and 2 are limited by what the client may have unacknowledged. QoS 0 has no such limit.
+                self.node.unrouted.enter(message.cost());
                 unrouted.push_back((now, next));
             } else {
                 self.count_dropped(counters::UNAVAILABLE, 1);
@@ -89,7 +90,8 @@ impl Shard {
                 let covered =
                     |(since, _): &(Instant, Published)| !fresh || self.node.confirmation.covers(at.now, *since);
                 let count = unrouted.iter().take_while(|waiting| covered(waiting)).count();
-                let waited = unrouted.drain(..count).map(|(_, published)| published).collect();
+                let waited: Vec<_> = unrouted.drain(..count).map(|(_, published)| published).collect();
+                waited.iter().for_each(|next| self.node.unrouted.leave(next.message.cost()));
                 if unrouted.is_empty() {
                     // An empty queue keeps no memory.
                     *unrouted = VecDeque::new();
@@ -192,5 +194,40 @@ impl Shard {
             self.dispatch_to(conn, Event::Disconnect { reason, will: WillFate::Discard });
         }
         owns
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Cluster, clean, publish, until};
+    use base_types::QoS;
+    use bytes::Bytes;
+    use mqtt_codec::{Packet, Publish, Version};
+    use std::sync::atomic::Ordering;
+    use std::time::Duration;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_without_a_confirmation_stops_reading_only_from_clients_whose_messages_wait() {
+        let cluster = Cluster::start(2).await;
+        let member = &cluster.members[0];
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        let large = |id| Publish { payload: Bytes::from(vec![0; 200_000]), ..publish("t", "", QoS::AtLeastOnce, id) };
+        let sending = tokio::spawn(async move {
+            for id in 1..=180 {
+                publisher.send(Packet::Publish(large(id))).await;
+            }
+            publisher
+        });
+        until("the waiting messages fill their memory", || member.node.unrouted.is_high()).await;
+        for _ in 0..50 {
+            other.send(Packet::PingReq).await;
+            assert_eq!(other.answer().await, Some(Packet::PingResp));
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(!sending.is_finished(), "the node has read 36 MB");
+        member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        assert!(matches!(sending.await.unwrap().answer().await, Some(Packet::PubAck(_))));
     }
 }

@@ -41,6 +41,8 @@ pub(super) struct Output {
     pub(super) blocked_since: Option<Instant>,
     /// Time of the next WebSocket ping.
     pub(super) ping_due: Option<Instant>,
+    /// Whether the last output and the end of the connection wait until the client's will is deferred.
+    pub(super) is_held: bool,
 }
 
 impl Output {
@@ -51,6 +53,7 @@ impl Output {
             memory,
             throttle: Throttle::default(),
             blocked_since: None,
+            is_held: false,
             // The client has just received the answer to its upgrade request, so the first ping can wait.
             ping_due: transport.ping_interval().and_then(|interval| now.checked_add(interval)),
         }
@@ -86,7 +89,7 @@ impl Conn {
         bytes_per_sec: u64,
         now: Instant,
     ) {
-        if self.output.outbox.is_empty() || matches!(self.phase, Phase::Gone) {
+        if self.output.outbox.is_empty() || self.output.is_held || matches!(self.phase, Phase::Gone) {
             return;
         }
         if self.is_open() && self.output.throttle.next_start(now).is_some() {

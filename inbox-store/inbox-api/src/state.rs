@@ -1,6 +1,7 @@
 //! Data types of persistent sessions: identity, ownership, queue, and the arguments and results of operations.
 
 use crate::{PendingWill, WillFate};
+use base_types::TopicName;
 use base_types::{
     Chain, ClientId, ClientKey, ConnectionOrder, MatchKind, Message, NodeRun, PacketId, QoS, SubscriptionFilter,
     SubscriptionOptions, TenantId, WallMs,
@@ -144,6 +145,12 @@ pub struct Attached {
     /// Number below which queued messages may have been sent on an earlier connection. They are sent again with the DUP
     /// flag.
     pub sent_upto: u64,
+    /// Subscriptions whose retained messages are not all queued yet, because their connection ended too soon. Each has
+    /// its index in `subscriptions`, and the last topic that is queued.
+    pub retained_due: Vec<(usize, Option<TopicName>)>,
+    /// Whether this is the first connection after the session was restored, or recovered without its majority. The
+    /// client may then know messages that the session has lost.
+    pub is_rolled_back: bool,
 }
 
 /// Request to end a connection's ownership of its persistent session.

@@ -3,6 +3,7 @@
 use super::{ATTACH, begin, put_inbox, put_run, put_version, read_inbox, read_run, read_version};
 use crate::schema::inbox::{decode_policy, encode_policy, read_u32};
 use crate::schema::will::{decode_will, encode_will};
+use base_types::WallMs;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
 use inbox_api::{Adopts, Attach, QueueLimits};
@@ -40,6 +41,11 @@ pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>) -> Bytes {
     }
     range.into_iter().for_each(|range| out.put_u8(range));
     out.freeze()
+}
+
+/// Adds the time of the range's last recovery to an encoded command that connects a client.
+pub(crate) fn after_recovery(attach: Bytes, at: WallMs) -> Bytes {
+    [&attach[..], &at.0.to_be_bytes()].concat().into()
 }
 
 /// Flag: the command contains the field `since`, a number that orders the connections of the client

@@ -6,15 +6,16 @@ use crate::schema::body::BodyId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
 
-/// First format version of the Raft log with these commands.
-pub(crate) const SPREADING_FORMAT: u32 = 3;
+/// First format version of the Raft log in which the steps name the new ranges.
+pub(crate) const SPREADING_FORMAT: u32 = 4;
 
 /// Step of the move, after which a range is in another [`Stage`](crate::schema::spreading::Stage). The numbers are in
 /// the persisted log: never change or reuse one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Step {
-    /// Begins a new attempt in the single range. If an earlier one has frozen the range, the range serves again.
+    /// Begins to copy to the chosen ranges. Without their number, as release 0.2.0 sends it, the step also ends an
+    /// earlier attempt and its freeze.
     Begin = 1,
     /// Stores which percentage of the keys is copied.
     Progress = 2,
@@ -31,6 +32,15 @@ pub(crate) enum Step {
     /// Makes a new range load each session into memory of which it gets a key from now on. It then gets a key of each
     /// session, a few at a time, because loading all at once would stop the other Raft groups of its nodes.
     Load = 8,
+    /// Chooses the new ranges, before they are created.
+    Choose = 9,
+    /// Gives the new ranges up. If the attempt has frozen the single range, the range serves again.
+    GiveUp = 10,
+    /// Confirms that a new range has all its copies.
+    Seal = 11,
+    /// Tells the single range that new ranges serve its sessions. A recovery may have lost that, and release 0.2.0 did
+    /// not store which ranges these are.
+    Confirm = 12,
 }
 
 /// Change of a new range that repeats one of the single range.
@@ -55,7 +65,7 @@ const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
 /// Encodes a step of the move. `value` is the percentage for [`Step::Progress`], the number of copies so far for
-/// [`Step::Load`], and otherwise 0.
+/// [`Step::Load`] and [`Step::Seal`], and otherwise the number of the new ranges, or 0 if the step does not need it.
 pub(crate) fn step(attempt: u64, step: Step, value: u64) -> Bytes {
     let mut out = begin(STEP, 20);
     out.put_u8(step as u8);
@@ -65,8 +75,20 @@ pub(crate) fn step(attempt: u64, step: Step, value: u64) -> Bytes {
 }
 
 pub(super) fn read_step(r: &mut Reader) -> Result<(u64, Step, u64), WireError> {
-    let steps =
-        [Step::Begin, Step::Progress, Step::Freeze, Step::Give, Step::Empty, Step::Fill, Step::Serve, Step::Load];
+    let steps = [
+        Step::Begin,
+        Step::Progress,
+        Step::Freeze,
+        Step::Give,
+        Step::Empty,
+        Step::Fill,
+        Step::Serve,
+        Step::Load,
+        Step::Choose,
+        Step::GiveUp,
+        Step::Seal,
+        Step::Confirm,
+    ];
     let code = r.u8()?;
     let invalid = WireError::Invalid { what: "a step of the spreading of the sessions", value: u64::from(code) };
     let step = steps.into_iter().find(|step| *step as u8 == code).ok_or(invalid)?;

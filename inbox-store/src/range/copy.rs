@@ -11,7 +11,7 @@ use crate::schema::KeyKind;
 use crate::schema::body::{self, BodyId};
 use crate::schema::spreading::{Spreading, Stage};
 use crate::state::{ChangedKeys, Home, shared_body};
-use base_kv_api::{KvError, KvRead, Visit};
+use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::{ClientKey, NodeRun};
 use bytes::Bytes;
 use inbox_api::{InboxError, SessionVersion};
@@ -185,29 +185,45 @@ impl SessionRange {
         2 * stats.inboxes + stats.subscriptions.all + stats.queued_messages
     }
 
-    async fn change_in_order(&self, command: Bytes) -> Result<Bytes, InboxError> {
-        let until = Instant::now() + COPY_WAIT;
-        Ok(repeat(until, true, || self.range.mutate(command.clone())).await?.0)
+    /// Sends a step of the move. It may use the reserve of the disk, so that a move can end when a disk is full.
+    async fn send_step(&self, attempt: u64, step: Step, value: u64) -> Result<Bytes, InboxError> {
+        let (command, until) = (command::step(attempt, step, value), Instant::now() + COPY_WAIT);
+        Ok(repeat(until, true, || self.range.mutate_from_reserve(command.clone())).await?.0)
     }
 
     /// Takes a step of the move.
     pub(crate) async fn step(&self, attempt: u64, step: Step, value: u64) -> Result<(), InboxError> {
-        reply::read_done(self.change_in_order(command::step(attempt, step, value)).await?)
+        reply::read_done(self.send_step(attempt, step, value).await?)
     }
 
-    /// Begins an attempt to give the sessions of this range to new ones, and returns its number. If an earlier attempt
-    /// has frozen the range, the range serves its sessions again.
-    pub(crate) async fn begin_spreading(&self) -> Result<u64, InboxError> {
-        let numbered = reply::read_numbered(self.change_in_order(command::step(0, Step::Begin, 0)).await?)?;
+    /// Takes a step that ends the attempt `latest` of this single range, and returns the number of the next one.
+    pub(crate) async fn next_attempt(&self, latest: u64, step: Step, creation: u64) -> Result<u64, InboxError> {
+        let numbered = reply::read_numbered(self.send_step(latest, step, creation).await?)?;
         numbered.map(|attempt| attempt.number).ok_or(InboxError::Unknown)
     }
 
-    /// Gives the sessions of this range to the new ones again, because a recovery without a majority has lost that this
-    /// was done.
-    pub(crate) async fn give_again(&self) -> Result<(), InboxError> {
-        let attempt = self.begin_spreading().await?;
-        self.step(attempt, Step::Freeze, 0).await?;
-        self.step(attempt, Step::Give, 0).await
+    /// Returns the progress of the replica on this node in the move of the sessions.
+    pub(crate) fn spreading(&self) -> Option<Spreading> {
+        *self.handle.shared.spreading.borrow()
+    }
+
+    /// Returns the progress of this range in the move of the sessions, with all steps that were committed before.
+    pub(crate) async fn committed_spreading(&self) -> Result<Option<Spreading>, InboxError> {
+        self.linearize().await.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+        if self.has_replica() { Ok(self.handle.shared.state.lock().spreading()) } else { self.ask_spreading().await }
+    }
+
+    /// Returns the progress of this new range if its replica on this node serves sessions that it has got in a move.
+    pub(crate) fn serving(&self) -> Option<Spreading> {
+        let spreading = self.spreading().filter(|it| it.stage == Stage::Serving && self.has_replica())?;
+        let creation = self.range.history().map_or(spreading.creation, RangeId::creation);
+        Some(Spreading { creation, ..spreading })
+    }
+
+    /// Returns whether the replica on this node has no sessions that clients have used there.
+    pub(crate) fn has_only_copies(&self) -> bool {
+        let state = self.handle.shared.state.lock();
+        state.is_closed() || state.stats().inboxes == 0
     }
 
     /// Returns whether this range has given its sessions to new ones.
@@ -220,19 +236,20 @@ impl SessionRange {
     }
 
     /// Prepares this new range for the copies of an attempt. Returns whether the range has its sessions already.
-    pub(crate) async fn fill(&self, attempt: u64) -> Result<bool, InboxError> {
-        let flags = reply::read_flags(self.change_in_order(command::step(attempt, Step::Fill, 0)).await?)?;
+    pub(crate) async fn fill(&self, attempt: u64, creation: u64) -> Result<bool, InboxError> {
+        let flags = reply::read_flags(self.send_step(attempt, Step::Fill, creation).await?)?;
         Ok(flags.first() == Some(&true))
     }
 
     /// Sends copies to this new range. `number` counts them.
     pub(crate) async fn copy(&self, attempt: u64, number: u64, copies: &Copies) -> Result<(), InboxError> {
-        reply::read_done(self.change_in_order(command::copy(attempt, number, copies)).await?)
+        let (command, until) = (command::copy(attempt, number, copies), Instant::now() + COPY_WAIT);
+        reply::read_done(repeat(until, true, || self.range.mutate(command.clone())).await?.0)
     }
 
     /// Makes this new range serve the sessions that it has got. Waits until this node knows them.
-    pub(crate) async fn serve(&self, attempt: u64) {
-        while let Err(error) = self.step(attempt, Step::Serve, 0).await {
+    pub(crate) async fn serve(&self, given: Spreading) {
+        while let Err(error) = self.step(given.attempt, Step::Serve, given.creation).await {
             tracing::debug!(%error, range = self.number, "a new range of the sessions does not serve yet: {error}");
             sleep(AGAIN).await;
         }
@@ -241,22 +258,14 @@ impl SessionRange {
         }
     }
 
-    /// Returns in which stage the move is, and for how long nobody has taken a step.
-    pub(crate) fn silence(&self) -> Option<(Stage, Duration)> {
-        let spreading = (*self.handle.shared.spreading.borrow())?;
-        Some((spreading.stage, Duration::from_millis(self.clock.wall().since(spreading.told_at))))
+    /// Returns for how long nobody has taken a step of the move.
+    pub(crate) fn silence(&self, spreading: Spreading) -> Duration {
+        Duration::from_millis(self.clock.wall().since(spreading.told_at))
     }
 
     /// Returns whether all nodes can read the commands of the move.
     pub(crate) fn may_spread(&self) -> bool {
         self.range.may_write(command::SPREADING_FORMAT)
-    }
-
-    /// Deletes the sessions that this range has given away.
-    pub(crate) async fn empty(&self, attempt: u64) {
-        if let Err(error) = self.step(attempt, Step::Empty, 0).await {
-            tracing::debug!(%error, "the sessions that have moved to new ranges can't be deleted in their old one yet: {error}");
-        }
     }
 
     /// Sets whether the sessions of this range belong to other ranges. Then this one reports no events.

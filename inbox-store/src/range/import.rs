@@ -52,6 +52,8 @@ pub struct ImportedState {
     pub released: Vec<u64>,
     /// Packet ids of the client's own QoS 2 messages that it has not released by PUBREL yet.
     pub inbound: Vec<PacketId>,
+    /// Whether the session comes from a backup. If it still exists, or was restored before, it gets no message again.
+    pub is_restored: bool,
     /// Will of the last connection. It is cancelled if the client connects before the will is due.
     pub will: Option<DueWill>,
 }
@@ -81,6 +83,7 @@ impl SessionRange {
                 sent_upto: state.sent_upto,
                 released: state.released,
                 inbound: state.inbound,
+                is_restored: state.is_restored && self.range.may_write(adoption::RESTORED_FORMAT),
                 will,
             }))
         });

@@ -13,6 +13,9 @@ use bytes::{BufMut, Bytes};
 
 const FORMAT: u8 = 1;
 
+/// History id of the record that covers all restores of a session from backups.
+pub(crate) const ANY_RESTORE: u64 = 0;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Adopted {
     /// Number of the session in this cluster to which the imported data was added; 0 if there is none.

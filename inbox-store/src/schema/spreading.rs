@@ -2,14 +2,15 @@
 //! serves its sessions, and takes part in no such move.
 //!
 //! Key: kind (1 byte). Value: format version and stage (1 byte each), then the other fields of [`Spreading`] as
-//! varints.
+//! varints. Version 1 lacks `creation`.
 
 use super::KeyKind;
 use base_types::WallMs;
 use base_types::wire::{Reader, WireError, put_varint};
 use bytes::{BufMut, Bytes};
 
-const FORMAT: u8 = 1;
+const FIRST_FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 pub(crate) const KEY: [u8; 1] = [KeyKind::Spreading as u8];
 
@@ -24,6 +25,8 @@ pub(crate) struct Spreading {
     pub(crate) progress: u64,
     /// Time of the last step. A node that copies the sessions takes one every second.
     pub(crate) told_at: WallMs,
+    /// Number of the new ranges ([`base_kv_api::RangeId::creation`]); 0 in a move of release 0.2.0.
+    pub(crate) creation: u64,
 }
 
 /// Stage of a range in the move of the sessions. The numbers are on disk: never change or reuse one.
@@ -42,12 +45,18 @@ pub(crate) enum Stage {
     Filling = 5,
     /// A new range serves the sessions that it has got.
     Serving = 6,
+    /// The single range serves its sessions, and has chosen the new ranges. These get their replicas.
+    Chosen = 7,
+    /// The single range serves its sessions, and has given the new ranges up. No range has its `creation`.
+    GivenUp = 8,
+    /// A new range has all its copies.
+    Filled = 9,
 }
 
 impl Stage {
     /// Returns whether a range in this stage refuses all changes of its sessions.
     pub(crate) fn is_closed(self) -> bool {
-        !matches!(self, Self::Copying | Self::Serving)
+        !matches!(self, Self::Chosen | Self::Copying | Self::GivenUp | Self::Serving)
     }
 
     /// Returns whether the sessions of the single range belong to the new ranges.
@@ -56,7 +65,17 @@ impl Stage {
     }
 
     fn decode(value: u8) -> Result<Self, WireError> {
-        let stages = [Self::Copying, Self::Frozen, Self::Given, Self::Emptied, Self::Filling, Self::Serving];
+        let stages = [
+            Self::Copying,
+            Self::Frozen,
+            Self::Given,
+            Self::Emptied,
+            Self::Filling,
+            Self::Serving,
+            Self::Chosen,
+            Self::GivenUp,
+            Self::Filled,
+        ];
         let invalid = WireError::Invalid { what: "a stage of the spreading of the sessions", value: u64::from(value) };
         stages.into_iter().find(|stage| *stage as u8 == value).ok_or(invalid)
     }
@@ -64,24 +83,29 @@ impl Stage {
 
 pub(crate) fn encode(spreading: &Spreading) -> Vec<u8> {
     let mut out = Vec::with_capacity(16);
-    out.put_slice(&[FORMAT, spreading.stage as u8]);
+    // Nodes of release 0.2.0 have to read the moves in which they take part.
+    out.put_slice(&[if spreading.creation == 0 { FIRST_FORMAT } else { FORMAT }, spreading.stage as u8]);
     put_varint(&mut out, spreading.attempt);
     put_varint(&mut out, spreading.progress);
     put_varint(&mut out, spreading.told_at.0);
+    if spreading.creation != 0 {
+        put_varint(&mut out, spreading.creation);
+    }
     out
 }
 
 pub(crate) fn decode(value: Bytes) -> Result<Spreading, WireError> {
     let mut r = Reader::new(value);
-    match r.u8()? {
-        FORMAT => {}
-        other => return Err(WireError::UnknownFormat(other)),
+    let format = r.u8()?;
+    if !(FIRST_FORMAT..=FORMAT).contains(&format) {
+        return Err(WireError::UnknownFormat(format));
     }
     let spreading = Spreading {
         stage: Stage::decode(r.u8()?)?,
         attempt: r.varint()?,
         progress: r.varint()?,
         told_at: WallMs(r.varint()?),
+        creation: if format == FIRST_FORMAT { 0 } else { r.varint()? },
     };
     r.finish().map(|()| spreading)
 }
@@ -92,13 +116,13 @@ mod tests {
 
     #[test]
     fn each_stage_is_read_as_it_was_and_every_cut_is_refused() {
-        for stage in 1..=6 {
+        for (stage, creation) in (1..=9).zip([0, 1 << 60].into_iter().cycle()) {
             let stage = Stage::decode(stage).unwrap();
-            let spreading = Spreading { attempt: 1 << 40, stage, progress: 300, told_at: WallMs(1 << 50) };
+            let spreading = Spreading { attempt: 1 << 40, stage, progress: 300, told_at: WallMs(1 << 50), creation };
             let value = Bytes::from(encode(&spreading));
             assert!((0..value.len()).all(|cut| decode(value.slice(..cut)).is_err()));
             assert_eq!(decode(value), Ok(spreading));
         }
-        assert!(Stage::decode(0).is_err() && Stage::decode(7).is_err());
+        assert!(Stage::decode(0).is_err() && Stage::decode(10).is_err());
     }
 }

@@ -1,9 +1,10 @@
 //! Subscription of a persistent session. Key: kind (1 byte), session number (8 bytes) and topic filter. Value:
-//! subscription options. `base_types::wire` encodes filter and options.
+//! subscription options. `base_types::wire` encodes filter and options. While retained messages are due, the last topic
+//! that is queued follows with its length, or an empty one.
 
 use super::{KeyKind, below};
-use base_types::wire::{Reader, WireError};
-use base_types::{SubscriptionFilter, SubscriptionOptions};
+use base_types::wire::{Reader, WireError, put_prefixed};
+use base_types::{SubscriptionFilter, SubscriptionOptions, TopicName};
 use bytes::Bytes;
 
 pub(crate) fn key(incarnation: u64, filter: &SubscriptionFilter) -> Vec<u8> {
@@ -25,8 +26,39 @@ pub(crate) fn encode(options: &SubscriptionOptions) -> Vec<u8> {
     out
 }
 
+/// Retained messages that a subscription still gets: those after a topic, or all. `None` if it gets no more.
+pub(crate) type Due = Option<Option<TopicName>>;
+
+pub(crate) fn put_due(out: &mut impl bytes::BufMut, due: &Due) {
+    if let Some(after) = due {
+        put_prefixed(out, after.as_ref().map_or("", TopicName::as_str).as_bytes());
+    }
+}
+
+/// Reads the last topic that is queued, as [`put_due`] writes it.
+pub(crate) fn read_after(r: &mut Reader) -> Result<Option<TopicName>, WireError> {
+    let text = Some(r.text("topic")?).filter(|text| !text.is_empty());
+    text.map(|text| TopicName::new(text.to_string()).map_err(|_| WireError::Text("topic"))).transpose()
+}
+
+/// Reads the end of a value or a command, as [`put_due`] writes it.
+pub(crate) fn read_due(r: &mut Reader) -> Result<Due, WireError> {
+    (!r.is_empty()).then(|| read_after(r)).transpose()
+}
+
+pub(crate) fn encode_with_due(options: &SubscriptionOptions, due: &Due) -> Vec<u8> {
+    let mut out = encode(options);
+    put_due(&mut out, due);
+    out
+}
+
 pub(crate) fn decode(value: &[u8]) -> Result<SubscriptionOptions, WireError> {
-    SubscriptionOptions::decode(&mut Reader::new(Bytes::copy_from_slice(value)))
+    Ok(decode_with_due(value)?.0)
+}
+
+pub(crate) fn decode_with_due(value: &[u8]) -> Result<(SubscriptionOptions, Due), WireError> {
+    let mut r = Reader::new(Bytes::copy_from_slice(value));
+    Ok((SubscriptionOptions::decode(&mut r)?, read_due(&mut r)?))
 }
 
 #[cfg(test)]

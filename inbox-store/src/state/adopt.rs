@@ -22,6 +22,23 @@ use std::time::Duration;
 /// and need routes first.
 const WILL_WAIT: Duration = Duration::from_secs(5);
 
+fn read_adopted(key: &[u8], space: &dyn KvSpace) -> Result<Option<Adopted>, KvError> {
+    space.get(key)?.map(adopted::decode).transpose().map_err(corrupt("read the record of an imported session"))
+}
+
+/// Makes a restore skip the messages that a session has or had: all if it is the session `number` of the backup itself,
+/// and else those that an earlier restore has covered. `next` is higher than the numbers of the messages in the backup.
+fn without_known(adopted: Adopted, number: u64, next: u64, space: &mut dyn KvSpace) -> Result<Adopted, KvError> {
+    if adopted.target == number {
+        return Ok(Adopted { next_seq: u64::MAX, ..adopted });
+    }
+    let key = adopted::key(adopted::ANY_RESTORE, number, 0);
+    let earlier = read_adopted(&key, space)?.filter(|earlier| earlier.target == adopted.target);
+    let next_seq = earlier.map_or(0, |earlier| earlier.next_seq);
+    space.put(&key, &adopted::encode(&Adopted { next_seq: next_seq.max(next), ..adopted }));
+    Ok(Adopted { next_seq, ..adopted })
+}
+
 impl State {
     /// Imports a part of the sessions of another cluster that was joined to this one, unless it was imported before.
     ///
@@ -41,13 +58,12 @@ impl State {
             Part::Inbox(_) | Part::Subscriptions(_) | Part::Entries(_) => 0,
         };
         let key = adopted::key(lineage, incarnation, attach);
-        let known = space
-            .get(&key)?
-            .map(adopted::decode)
-            .transpose()
-            .map_err(corrupt("read the record of an imported session"))?;
+        let known = read_adopted(&key, space)?;
         let adopted = match (part, known) {
-            (Part::Inbox(inbox), None) => self.adopt_inbox(cx, inbox, (range, hands_on), space)?,
+            (Part::Inbox(inbox), None) => {
+                let adopted = self.adopt_inbox(cx, inbox, (range, hands_on), space)?;
+                if inbox.is_restored { without_known(adopted, incarnation, inbox.next, space)? } else { adopted }
+            }
             (Part::Will { will, .. }, None) => {
                 self.adopt_will(cx, will, range, space)?;
                 Adopted::default()
@@ -93,7 +109,7 @@ impl State {
             limits: from.limits,
             holder: Holder::DetachedAt(from.detached_at.unwrap_or(cx.stamped)),
             will_delay: from.will.as_ref().map(|will| will.will.delay_secs),
-            since: 0,
+            since: if from.is_restored { super::attach::RESTORED } else { 0 },
             hands_on,
         };
         if let Some(at) = record.expires_at() {

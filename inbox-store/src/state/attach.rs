@@ -12,7 +12,7 @@ use crate::schema::{
 };
 use crate::tail::Tail;
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace, Visit};
-use base_types::{ClientKey, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, WallMs};
+use base_types::{ClientKey, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TopicName, WallMs};
 use bytes::Bytes;
 use inbox_api::{Attach, Attached, INCARNATION_EPOCH, INCARNATIONS_PER_MS, SessionVersion, WillFate};
 use std::sync::Arc;
@@ -26,13 +26,16 @@ fn may_take(attach: &Attach, owner: &str) -> bool {
 /// further commands, or as a key range.
 pub(super) const REMOVED_AT_ONCE: u64 = if cfg!(test) { 2 } else { 256 };
 
+/// Value of [`InboxRecord::since`] for a restored session whose client has not connected yet.
+pub(super) const RESTORED: u64 = 1;
+
 impl State {
     pub(super) fn attach(
         &mut self,
         cx: &ApplyCx,
         attach: &Attach,
         token: u64,
-        (timed, range, hands_on): (bool, Option<u8>, bool),
+        (timed, range, hands_on, recovered_at): (bool, Option<u8>, bool, u64),
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         if self.is_superseded(attach) || self.has_changed(cx, attach) {
@@ -50,6 +53,8 @@ impl State {
                 released: Vec::new(),
                 first_seq: 1,
                 sent_upto: 0,
+                retained_due: Vec::new(),
+                is_rolled_back: false,
             }));
         }
         let version = match kept {
@@ -68,7 +73,10 @@ impl State {
             since: attach.since,
             hands_on,
         };
-        let holder = self.inboxes.get(&version.incarnation).map(|inbox| inbox.record.holder);
+        let before = self.inboxes.get(&version.incarnation).map(|inbox| &inbox.record);
+        let is_rolled_back =
+            before.is_some_and(|before| (RESTORED..=recovered_at.max(RESTORED)).contains(&before.since));
+        let holder = before.map(|before| before.holder);
         holder.into_iter().for_each(|holder| self.let_go(holder));
         self.hold(attach.node);
         if let Some(pending) = &attach.will {
@@ -98,14 +106,17 @@ impl State {
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
         }
         inbox.save_record(space);
+        let (subscriptions, retained_due) = if inbox.subscriptions.all == 0 {
+            Default::default()
+        } else {
+            subscriptions_with_due(version.incarnation, space)?
+        };
         let attached = Attached {
             version: Some(version),
             session_present: kept.is_some(),
-            subscriptions: if inbox.subscriptions.all == 0 {
-                Vec::new()
-            } else {
-                subscriptions(version.incarnation, space)?
-            },
+            subscriptions,
+            retained_due,
+            is_rolled_back,
             inbound: inbox.inbound.keys().copied().collect(),
             released: inbox.released.iter().map(|released| released.seq).collect(),
             first_seq: inbox
@@ -488,17 +499,27 @@ pub(crate) fn subscriptions(
     incarnation: u64,
     space: &dyn KvRead,
 ) -> Result<Vec<(SubscriptionFilter, SubscriptionOptions)>, KvError> {
-    let (mut found, mut failed) = (Vec::new(), None);
+    Ok(subscriptions_with_due(incarnation, space)?.0)
+}
+
+/// Subscriptions of a session, and [`Attached::retained_due`].
+type WithDue = (Vec<(SubscriptionFilter, SubscriptionOptions)>, Vec<(usize, Option<TopicName>)>);
+
+fn subscriptions_with_due(incarnation: u64, space: &dyn KvRead) -> Result<WithDue, KvError> {
+    let (mut found, mut due, mut failed) = (Vec::new(), Vec::new(), None);
     let keys = all_below(KeyKind::Subscription, incarnation);
     space.scan(&keys.start..&keys.end, &mut |key, value| {
-        match subscription::decode_key(key).and_then(|filter| Ok((filter, subscription::decode(value)?))) {
-            Ok(subscription) => found.push(subscription),
+        match subscription::decode_key(key).and_then(|filter| Ok((filter, subscription::decode_with_due(value)?))) {
+            Ok((filter, (options, after))) => {
+                due.extend(after.map(|after| (found.len(), after)));
+                found.push((filter, options));
+            }
             Err(error) => failed = Some(error),
         }
         if failed.is_some() { Visit::Enough } else { Visit::More }
     })?;
     match failed {
         Some(error) => Err(corrupt("read a subscription")(error)),
-        None => Ok(found),
+        None => Ok((found, due)),
     }
 }

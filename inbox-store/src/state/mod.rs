@@ -201,11 +201,14 @@ impl State {
         match command {
             Command::Insert(insert) | Command::InsertDuring { insert, .. } => self.insert(cx, &insert, space),
             Command::Commit { version, mark, commit } => self.commit(version, mark, &commit, space),
-            Command::Attach { attach, token, timed, range, hands_on } => {
-                self.attach(cx, &attach, token, (timed, range, hands_on), space)
+            Command::Attach { attach, token, timed, range, hands_on, recovered_at } => {
+                self.attach(cx, &attach, token, (timed, range, hands_on, recovered_at), space)
             }
             Command::Detach { version, expiry_secs, will } => self.detach(cx, version, expiry_secs, will, space),
-            Command::Subscribe { version, subscriptions } => self.subscribe(version, &subscriptions, space),
+            Command::Subscribe { version, subscriptions, marks_due } => {
+                self.subscribe(version, &subscriptions, marks_due, space)
+            }
+            Command::RetainedQueued { version, filter, due } => self.retained_queued(version, &filter, &due, space),
             Command::Unsubscribe { version, filters } => self.unsubscribe(version, &filters, space),
             Command::DetachRuns { current, from, max } => self.detach_runs(cx, current, from, max, space),
             Command::Resume { current, secs, from, max } => self.resume(cx, current, secs, (from, max), space),

@@ -14,7 +14,7 @@ impl State {
         let spreading = value.map_err(corrupt("read how far the sessions are spread"))?;
         let mut fresh = Self::new(config);
         // Copies that are not complete belong to no client yet.
-        if !spreading.is_some_and(|it| matches!(it.stage, Stage::Filling | Stage::Emptied)) {
+        if !spreading.is_some_and(|it| matches!(it.stage, Stage::Filling | Stage::Filled | Stage::Emptied)) {
             fresh.load(keys)?;
         }
         Ok(Self { spreading, ..fresh })

@@ -42,58 +42,119 @@ impl State {
         value: u64,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        let (latest, stage) = self.spreading.map_or((0, None), |it| (it.attempt, Some(it.stage)));
-        let is_latest = attempt == latest;
-        let (stage, progress) = match (step, stage) {
-            (Step::Begin, None | Some(Stage::Copying | Stage::Frozen)) => {
-                let attempt = cx.stamped.0.max(latest + 1);
-                self.enter(Spreading { attempt, stage: Stage::Copying, progress: 0, told_at: cx.stamped }, space);
-                return Ok(reply::numbered(Some(&Numbered { number: attempt, ..Numbered::default() })));
+        match step {
+            Step::Fill | Step::Load | Step::Seal | Step::Serve => self.step_of_new(cx, attempt, step, value, space),
+            _ => self.step_of_single(cx, attempt, step, value, space),
+        }
+    }
+
+    /// Returns the latest attempt, the number of its new ranges, and the stage of this range.
+    fn latest(&self) -> (u64, u64, Option<Stage>) {
+        self.spreading.map_or((0, 0, None), |it| (it.attempt, it.creation, Some(it.stage)))
+    }
+
+    fn step_of_single(
+        &mut self,
+        cx: &ApplyCx,
+        attempt: u64,
+        step: Step,
+        value: u64,
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        use Stage::{Chosen, Copying, Emptied, Frozen, Given, GivenUp};
+        let (latest, creation, stage) = self.latest();
+        let (is_latest, next) = (attempt == latest, cx.stamped.0.max(latest + 1));
+        let (attempt, stage, creation) = match (step, stage) {
+            (Step::Choose, Some(Chosen)) | (Step::GiveUp, Some(GivenUp)) if value == creation => {
+                return Ok(numbered(latest));
             }
-            (Step::Progress, Some(Stage::Copying)) if is_latest => (Stage::Copying, value),
-            (Step::Freeze, Some(Stage::Copying)) if is_latest => (Stage::Frozen, 0),
-            (Step::Give, Some(Stage::Frozen)) if is_latest => (Stage::Given, 0),
-            (Step::Empty, Some(Stage::Given)) if is_latest => {
-                space.delete_range(&[0]..&[u8::MAX]);
-                (Stage::Emptied, 0)
-            }
-            (Step::Fill, Some(Stage::Serving)) => return Ok(reply::flags(&[true])),
-            (Step::Fill, Some(Stage::Filling)) if attempt <= latest => {
-                return Ok(if is_latest { reply::flags(&[false]) } else { reply::fenced() });
-            }
-            (Step::Fill, Some(Stage::Filling)) => (Stage::Filling, 0),
-            (Step::Fill, None) if self.inboxes.is_empty() && self.ended.is_empty() => (Stage::Filling, 0),
-            (Step::Load, Some(Stage::Filling)) if is_latest => {
-                // A late repetition must not forget the sessions that copies have loaded since.
-                if self.spreading.is_some_and(|filling| filling.progress == value) {
-                    self.arriving = Some(Box::new(Self::new(self.config.clone())));
-                }
-                return Ok(reply::done());
-            }
-            (Step::Serve, Some(Stage::Filling)) if is_latest => (Stage::Serving, 0),
-            // An operator has created the range anew, because all its replicas were lost.
-            (Step::Serve, None) => return Ok(reply::done()),
-            (Step::Serve, Some(Stage::Serving))
-            | (Step::Empty, Some(Stage::Emptied))
-            | (Step::Give, Some(Stage::Given | Stage::Emptied))
-            | (Step::Freeze, Some(Stage::Frozen))
-                if is_latest || step == Step::Serve =>
+            // `attempt` is the one that the sender has seen last, so a deposed leader decides nothing.
+            (Step::Choose, None | Some(Chosen | GivenUp)) if is_latest => (next, Chosen, value),
+            (Step::GiveUp, None | Some(Chosen | Copying | Frozen)) if is_latest => (next, GivenUp, value),
+            (Step::Begin, Some(Chosen)) if value == creation => (next, Copying, creation),
+            (Step::Begin, None | Some(Copying | Frozen)) if value == 0 && creation == 0 => (next, Copying, 0),
+            (Step::Progress, Some(Copying)) if is_latest => (latest, Copying, creation),
+            (Step::Freeze, Some(Copying)) if is_latest => (latest, Frozen, creation),
+            (Step::Give, Some(Frozen)) if is_latest => (latest, Given, creation),
+            (Step::Empty, Some(Given)) if is_latest => (latest, Emptied, creation),
+            (Step::Confirm, _) if creation != 0 && creation != value => return Ok(reply::fenced()),
+            (Step::Confirm, Some(stage @ (Given | Emptied))) => (latest, stage, value),
+            (Step::Confirm, _) => (attempt, Given, value),
+            (Step::Empty, Some(Emptied)) | (Step::Give, Some(Given | Emptied)) | (Step::Freeze, Some(Frozen))
+                if is_latest =>
             {
                 return Ok(reply::done());
             }
             _ => return Ok(reply::fenced()),
         };
-        if step == Step::Fill {
+        if step == Step::Empty {
             space.delete_range(&[0]..&[u8::MAX]);
         }
-        self.enter(Spreading { attempt, stage, progress, told_at: cx.stamped }, space);
-        match (stage, self.arriving.take()) {
-            (Stage::Serving, Some(mut arriving)) => {
-                arriving.load_common(space)?;
-                self.replace(Self { spreading: self.spreading, ..*arriving });
+        let progress = if step == Step::Progress { value } else { 0 };
+        self.enter(Spreading { attempt, stage, progress, told_at: cx.stamped, creation }, space);
+        if step == Step::Empty {
+            self.reset(space)?;
+        }
+        Ok(if matches!(step, Step::Choose | Step::GiveUp | Step::Begin) { numbered(attempt) } else { reply::done() })
+    }
+
+    fn step_of_new(
+        &mut self,
+        cx: &ApplyCx,
+        attempt: u64,
+        step: Step,
+        value: u64,
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        use Stage::{Filled, Filling, Serving};
+        let (latest, creation, stage) = self.latest();
+        let is_latest = attempt == latest;
+        let has_all = is_latest && self.spreading.is_some_and(|filling| filling.progress == value);
+        let (stage, creation, is_emptied) = match (step, stage) {
+            (Step::Fill, Some(Serving)) => return Ok(reply::flags(&[true])),
+            (Step::Fill, Some(Filling | Filled)) if attempt <= latest => {
+                return Ok(if is_latest { reply::flags(&[false]) } else { reply::fenced() });
             }
-            (Stage::Filling | Stage::Serving | Stage::Emptied, _) => self.reset(space)?,
-            _ => {}
+            (Step::Fill, Some(Filling | Filled)) => (Filling, value, true),
+            (Step::Fill, None) if self.inboxes.is_empty() && self.ended.is_empty() => (Filling, value, true),
+            (Step::Load, Some(Filling)) if is_latest => {
+                // A late repetition must not forget the sessions that copies have loaded since.
+                if has_all {
+                    self.arriving = Some(Box::new(Self::new(self.config.clone())));
+                }
+                return Ok(reply::done());
+            }
+            (Step::Seal, Some(Filling)) if has_all => (Filled, creation, false),
+            (Step::Seal, Some(Filled)) if is_latest => return Ok(reply::done()),
+            // Without a stage, an operator has created the range anew, because all its replicas were lost.
+            (Step::Serve, None | Some(Serving)) => return Ok(reply::done()),
+            (Step::Serve, _) if creation != 0 && creation != value => return Ok(reply::fenced()),
+            (Step::Serve, Some(Filled)) => (Serving, creation, false),
+            // Release 0.2.0 did not seal its ranges.
+            (Step::Serve, Some(Filling)) if creation == 0 && is_latest => (Serving, 0, false),
+            // The sessions are given away only after all ranges are sealed, so a recovery has lost some copies.
+            (Step::Serve, Some(Filling)) if value != 0 => {
+                tracing::warn!(
+                    "a range of the persistent sessions begins without sessions, because it was recovered from a \
+                     replica that had not got all of them; `hermod restore --only` adds them from a backup"
+                );
+                (Serving, value, true)
+            }
+            _ => return Ok(reply::fenced()),
+        };
+        if is_emptied {
+            self.arriving = None;
+            space.delete_range(&[0]..&[u8::MAX]);
+        }
+        self.enter(Spreading { attempt, stage, progress: 0, told_at: cx.stamped, creation }, space);
+        if stage != Filled {
+            match self.arriving.take() {
+                Some(mut arriving) => {
+                    arriving.load_common(space)?;
+                    self.replace(Self { spreading: self.spreading, ..*arriving });
+                }
+                None => self.reset(space)?,
+            }
         }
         Ok(if step == Step::Fill { reply::flags(&[false]) } else { reply::done() })
     }
@@ -104,4 +165,8 @@ impl State {
         // The timer task rests while the range is closed.
         self.woken = true;
     }
+}
+
+fn numbered(attempt: u64) -> Bytes {
+    reply::numbered(Some(&Numbered { number: attempt, ..Numbered::default() }))
 }

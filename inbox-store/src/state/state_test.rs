@@ -435,8 +435,11 @@ impl World {
             Op::Subscribe { client, filter: n } => {
                 let version = self.model.version(*client, false);
                 let want = self.model.owned(version).map(|inbox| !inbox.subscriptions.insert(*n));
-                let got =
-                    reply::read_flags(self.apply(command::subscribe(version, &[(filter(*n), Default::default())])));
+                let got = reply::read_flags(self.apply(command::subscribe(
+                    version,
+                    &[(filter(*n), Default::default())],
+                    true,
+                )));
                 assert_eq!(got, want.map(|existed| vec![existed]).ok_or(InboxError::Fenced));
             }
             Op::Unsubscribe { client, filter: n } => {
@@ -753,7 +756,7 @@ proptest! {
                 let got = &state.inboxes[&incarnation];
                 let seqs: Vec<_> = (0..theirs.next + 5).filter(|&seq| got.seqs.contains(seq)).collect();
                 prop_assert_eq!(seqs, theirs.queue.keys().copied().collect::<Vec<_>>());
-                prop_assert_eq!(got.inbound.keys().copied().collect::<BTreeSet<_>>(), theirs.inbound.clone());
+                prop_assert!(got.inbound.is_empty(), "the client may have used these packet ids again");
                 prop_assert_eq!(got.released.iter().map(|r| r.seq).collect::<Vec<_>>(), theirs.released.clone());
                 prop_assert!(got.queue.sent_upto >= theirs.sent_upto.min(theirs.next));
             }

@@ -1,18 +1,27 @@
 //! Subscriptions of persistent sessions in the replicated state.
 
 use super::State;
-use crate::reply;
-use crate::schema::subscription;
+use crate::schema::subscription::{self, Due};
+use crate::{corrupt, reply};
 use base_kv_api::{KvError, KvSpace};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::Bytes;
 use inbox_api::SessionVersion;
+
+fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<(SubscriptionOptions, Due)>, KvError> {
+    space
+        .get(key)?
+        .map(|value| subscription::decode_with_due(&value))
+        .transpose()
+        .map_err(corrupt("read a subscription"))
+}
 
 impl State {
     pub(super) fn subscribe(
         &mut self,
         version: SessionVersion,
         subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
+        marks_due: bool,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
@@ -20,8 +29,11 @@ impl State {
         let mut existed = Vec::with_capacity(subscriptions.len());
         for (filter, options) in subscriptions {
             let key = subscription::key(version.incarnation, filter);
-            let there = space.get(&key)?.is_some();
-            space.put(&key, &subscription::encode(options));
+            let stored = read(&key, space)?;
+            let there = stored.is_some();
+            let is_due = marks_due && options.gets_retained(filter, there);
+            let due = if is_due { Some(None) } else { stored.and_then(|(_, due)| due) };
+            space.put(&key, &subscription::encode_with_due(options, &due));
             if !there {
                 inbox.subscriptions.add(filter);
             }
@@ -31,6 +43,25 @@ impl State {
         self.ledger.stats.subscriptions -= before;
         self.ledger.stats.subscriptions += now;
         Ok(reply::flags(&existed))
+    }
+
+    /// Stores which retained messages a subscription still gets, unless it has got all of them or was removed.
+    pub(super) fn retained_queued(
+        &mut self,
+        version: SessionVersion,
+        filter: &SubscriptionFilter,
+        due: &Due,
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        // The connection may have ended, but no other one may own the session.
+        if self.inboxes.get(&version.incarnation).is_none_or(|inbox| inbox.version() != version) {
+            return Ok(reply::fenced());
+        }
+        let key = subscription::key(version.incarnation, filter);
+        if let Some((options, Some(_))) = read(&key, space)? {
+            space.put(&key, &subscription::encode_with_due(&options, due));
+        }
+        Ok(reply::done())
     }
 
     pub(super) fn unsubscribe(

@@ -2,14 +2,14 @@
 //!
 //! The single range serves all clients until almost everything is copied. Then it is frozen for a moment, while the
 //! last changes are copied, and gives its sessions away with one command. Until that command, a failure costs nothing
-//! but the work: the next attempt begins from the start.
+//! but the work: the new ranges are given up, and the next attempt creates others.
 
 use super::InboxStore;
-use super::ranges::Ranges;
+use super::ranges::{Division, Ranges};
 use crate::command::{Change, Copies, Step};
 use crate::range::{Copied, Pass, RecordedChanges, SessionRange};
 use crate::schema::body::BodyId;
-use crate::schema::spreading::Stage;
+use crate::schema::spreading::{Spreading, Stage};
 use crate::state::Home;
 use base_kv_api::KvError;
 use bytes::Bytes;
@@ -41,6 +41,25 @@ const TELL_EVERY: Duration = Duration::from_secs(1);
 /// Time without a step after which the node has failed that copies the sessions.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
+/// Phase of the move before the sessions are given away, as the leader of the single range sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MovePhase {
+    /// The single range has never chosen new ranges.
+    Undecided,
+    /// The new ranges are chosen, and get their replicas.
+    Chosen,
+    /// Some node copies the sessions. It goes on even if it no longer leads the single range.
+    Copying,
+    /// The node that copied the sessions has failed.
+    Stalled,
+    /// The last attempt was given up.
+    GivenUp,
+}
+
+fn unavailable(cause: &str) -> InboxError {
+    InboxError::Unavailable { cause: cause.to_owned() }
+}
+
 impl InboxStore {
     /// Records that the cluster has the ranges of [`super::Division::Spread`] besides its single one, because its
     /// sessions move there, or have moved.
@@ -56,75 +75,121 @@ impl InboxStore {
     /// Returns which percentage of the sessions is copied while they move to new ranges. `None` if they don't.
     pub fn spreading_percent(&self) -> Option<u64> {
         let single = self.whole.only().filter(|_| !self.is_spread())?;
-        let spreading = (*single.follow_spreading().borrow())?;
+        let spreading = single.spreading()?;
         match spreading.stage {
-            Stage::Copying => Some(spreading.progress),
+            Stage::Chosen | Stage::Copying => Some(spreading.progress),
             Stage::Frozen | Stage::Given | Stage::Emptied => Some(99),
-            Stage::Filling | Stage::Serving => None,
+            Stage::GivenUp | Stage::Filling | Stage::Filled | Stage::Serving => None,
         }
     }
 
-    /// Returns whether this node has to move the sessions to new ranges if the cluster has these, because it leads the
-    /// single range that still has the sessions.
-    pub fn leads_single(&self) -> bool {
-        let is_given = |single: &SessionRange| single.follow_spreading().borrow().is_some_and(|it| it.stage.is_given());
-        let leads = self.whole.only().is_some_and(|single| single.leads() && !is_given(single));
-        leads && self.spread.is_some() && !self.is_spread()
+    /// Returns the phase of the move if this node has to lead it, because it leads the single range that still has the
+    /// sessions.
+    pub fn phase_to_lead(&self) -> Option<MovePhase> {
+        let single = self.whole.only().filter(|single| single.leads() && !self.is_spread())?;
+        self.crossing.as_ref().filter(|crossing| !crossing.is_given())?;
+        let Some(spreading) = single.spreading() else { return Some(MovePhase::Undecided) };
+        match (spreading.stage, single.silence(spreading)) {
+            (Stage::Chosen, _) => Some(MovePhase::Chosen),
+            (Stage::GivenUp, _) => Some(MovePhase::GivenUp),
+            (Stage::Frozen, silence) if silence > FROZEN_MAX => Some(MovePhase::Stalled),
+            (Stage::Copying, silence) if silence > SILENCE_MAX => Some(MovePhase::Stalled),
+            (Stage::Copying | Stage::Frozen, _) => Some(MovePhase::Copying),
+            _ => None,
+        }
     }
 
-    /// Prepares the new ranges, so that no node uses one before it has its sessions. If an earlier attempt to move the
-    /// sessions has frozen the single range, the range serves its clients again. Returns whether that was necessary.
+    /// Returns the single range and the new ones, if all nodes can read the steps of the move.
+    fn ranges_of_move(&self) -> Result<(&Arc<SessionRange>, &Ranges), InboxError> {
+        match (self.whole.only(), &self.spread) {
+            (Some(single), Some(spread)) if single.may_spread() => Ok((single, &spread.ranges)),
+            _ => Err(unavailable("a node of the cluster runs an earlier release")),
+        }
+    }
+
+    /// Commits that the sessions will move to the ranges with the number `creation`, which don't exist yet. Returns the
+    /// number of the attempt.
+    ///
+    /// # Errors
+    /// When the single range does not answer, or has taken a step that this node does not know.
+    pub async fn choose_ranges(&self, creation: u64) -> Result<u64, InboxError> {
+        let (single, _) = self.ranges_of_move()?;
+        let latest = single.spreading().map_or(0, |it| it.attempt);
+        single.next_attempt(latest, Step::Choose, creation).await.map_err(of_move)
+    }
+
+    /// Makes the new ranges refuse all sessions until they have their copies.
     ///
     /// # Errors
     /// When a Raft group refuses the change or does not answer.
-    pub async fn prepare_spreading(&self) -> Result<bool, InboxError> {
-        let (Some(single), Some(spread)) = (self.whole.only(), &self.spread) else { return Ok(false) };
-        let is_needed = match single.silence() {
-            None => true,
-            Some((Stage::Frozen, silence)) => silence > FROZEN_MAX,
-            Some(_) => false,
-        };
-        if !is_needed || !single.may_spread() {
-            return Ok(false);
+    pub async fn close_new_ranges(&self, attempt: u64, creation: u64) -> Result<(), InboxError> {
+        let (_, ranges) = self.ranges_of_move()?;
+        try_join_all(ranges.all().iter().map(|range| range.fill(attempt, creation))).await.map(drop).map_err(of_move)
+    }
+
+    /// Gives up the latest attempt to move the sessions, so that all nodes delete their copies. `unused` is a number
+    /// that no ranges have. Returns false if that has to wait until all nodes are upgraded.
+    ///
+    /// # Errors
+    /// When the single range does not answer, or has taken a step that this node does not know.
+    pub async fn give_up_move(&self, unused: u64) -> Result<bool, InboxError> {
+        let Some(single) = self.whole.only() else { return Ok(false) };
+        let (latest, stage) = single.spreading().map_or((0, None), |it| (it.attempt, Some(it.stage)));
+        if single.may_spread() {
+            single.next_attempt(latest, Step::GiveUp, unused).await?;
+        } else if stage == Some(Stage::Frozen) {
+            // The clients can't wait for the upgrade.
+            single.next_attempt(latest, Step::Begin, 0).await?;
         }
-        let attempt = single.begin_spreading().await?;
-        try_join_all(spread.ranges.all().iter().map(|range| range.fill(attempt))).await.map(|_| true)
+        Ok(single.may_spread())
     }
 
-    /// Returns whether some node copies the sessions to new ranges at this moment, as far as this node knows. It goes
-    /// on even if it no longer leads the single range.
-    pub fn is_copying(&self) -> bool {
-        let silence = self.whole.only().and_then(|single| single.silence());
-        silence.is_some_and(|(_, silence)| silence < SILENCE_MAX)
+    /// Returns the number of the new ranges if the single range has chosen others than those that this node uses. The
+    /// caller discards the replicas of all other ranges, and then calls [`Self::use_chosen_ranges`].
+    pub async fn newly_chosen_ranges(&self) -> Option<u64> {
+        self.crossing.as_ref()?.newly_chosen().await
     }
 
-    /// Moves the sessions from the single range to the new ones. Call this on the node that leads the single range,
+    /// Records that this node has no other new ranges than those with the number `creation`.
+    pub fn use_chosen_ranges(&self, creation: u64) {
+        self.crossing.iter().for_each(|crossing| crossing.use_chosen(creation));
+    }
+
+    /// Returns whether the replica of the new range `id` on this node has no sessions that clients have used there.
+    pub fn has_only_copies(&self, id: u64) -> bool {
+        let ranges = self.spread.iter().flat_map(|spread| Division::Spread.ranges().zip(spread.ranges.all()));
+        ranges.filter(|(other, _)| *other == id).all(|(_, range)| range.has_only_copies())
+    }
+
+    /// Moves the sessions from the single range to the chosen ones. Call this on the node that leads the single range,
     /// when all new ranges have enough replicas. The clients notice a pause of less than a second.
     ///
     /// # Errors
-    /// When a Raft group refuses a change or does not answer. The single range then keeps the sessions, and the call
-    /// can be repeated.
-    pub async fn spread_sessions(&self) -> Result<(), InboxError> {
-        let (Some(single), Some(spread)) = (self.whole.only(), &self.spread) else { return Ok(()) };
-        if !single.may_spread() {
-            let cause = "a node of the cluster runs an earlier release".to_owned();
-            return Err(InboxError::Unavailable { cause });
-        }
-        let attempt = single.begin_spreading().await?;
-        let sent = vec![0; spread.ranges.all().len()];
-        let copied = Copier { single, ranges: &spread.ranges, attempt, sent, told: Instant::now() }.run().await;
+    /// When a Raft group refuses a change or does not answer, or when `obstacle` returns a reason first. The attempt is
+    /// then given up as by [`Self::give_up_move`].
+    pub async fn spread_sessions(&self, unused: u64, obstacle: impl Future<Output = String>) -> Result<(), InboxError> {
+        let (single, ranges) = self.ranges_of_move()?;
+        let is_used = |chosen: &Spreading| self.crossing.as_ref().is_some_and(|it| it.uses(chosen.creation));
+        let chosen = single.spreading().filter(|it| it.stage == Stage::Chosen).filter(is_used);
+        let creation = chosen.ok_or_else(|| of_move(InboxError::Fenced))?.creation;
+        let attempt = single.next_attempt(0, Step::Begin, creation).await.map_err(of_move)?;
+        let copier = Copier { single, ranges, attempt, sent: vec![0; ranges.all().len()], told: Instant::now() };
+        let copied = tokio::select! {
+            biased;
+            copied = copier.run(creation) => copied,
+            cause = obstacle => Err(InboxError::Unavailable { cause }),
+        };
         if copied.is_err() {
-            // The range may be frozen. If this fails too, the next leader does it.
-            let _ = single.begin_spreading().await;
+            // If this fails too, the leader of the single range does it later.
+            let _ = single.next_attempt(attempt, Step::GiveUp, unused).await;
         }
-        copied.map_err(|error| match error {
-            InboxError::Fenced => {
-                let cause = "another node has begun to move the sessions".to_owned();
-                InboxError::Unavailable { cause }
-            }
-            other => other,
-        })
+        copied.map_err(of_move)
     }
+}
+
+/// Explains why a step of the move was refused.
+fn of_move(error: InboxError) -> InboxError {
+    if error == InboxError::Fenced { unavailable("another node has taken over the move") } else { error }
 }
 
 /// One attempt to move the sessions.
@@ -143,9 +208,9 @@ fn unreadable(error: KvError) -> InboxError {
 }
 
 impl Copier<'_> {
-    async fn run(mut self) -> Result<(), InboxError> {
+    async fn run(mut self, creation: u64) -> Result<(), InboxError> {
         let (single, attempt) = (self.single, self.attempt);
-        let have_sessions = try_join_all(self.ranges.all().iter().map(|range| range.fill(attempt))).await?;
+        let have_sessions = try_join_all(self.ranges.all().iter().map(|range| range.fill(attempt, creation))).await?;
         if have_sessions.contains(&true) {
             // The single range has given them away before. Its recovery without a majority has lost this.
             single.step(attempt, Step::Freeze, 0).await?;
@@ -155,22 +220,28 @@ impl Copier<'_> {
         // All changes before the record began can be read after this.
         single.settled().await?;
         self.send_all(Pass::Store, &changes).await?;
-        let loading = self.ranges.all().iter().zip(&self.sent);
-        try_join_all(loading.map(|(range, sent)| range.step(attempt, Step::Load, *sent))).await?;
+        self.step_all(Step::Load).await?;
         self.send_all(Pass::Load, &changes).await?;
         self.catch_up(&changes).await?;
         let last = async {
             single.step(attempt, Step::Freeze, 0).await?;
             // `unfinished` is complete, because nothing changes any more.
             self.send_changes(Vec::new(), &changes, None, single.unfinished()).await?;
+            self.step_all(Step::Seal).await?;
             single.step(attempt, Step::Give, 0).await
         };
-        let cause = || "the new ranges did not get the last changes in time".to_owned();
-        timeout(FROZEN_MAX, last).await.unwrap_or_else(|_| Err(InboxError::Unavailable { cause: cause() }))?;
+        let is_late = |_| Err(unavailable("the new ranges did not get the last changes in time"));
+        timeout(FROZEN_MAX, last).await.unwrap_or_else(is_late)?;
         // The other replicas learn with the next log entry that this one is committed. If it fails, they learn it
         // later.
         let _ = single.settled().await;
         Ok(())
+    }
+
+    /// Takes a step in all new ranges that names the number of their copies.
+    async fn step_all(&self, step: Step) -> Result<(), InboxError> {
+        let ranges = self.ranges.all().iter().zip(&self.sent);
+        try_join_all(ranges.map(|(range, sent)| range.step(self.attempt, step, *sent))).await.map(drop)
     }
 
     /// Sends the changes of the single range until there are so few new ones that the clients can wait for these.
@@ -186,7 +257,7 @@ impl Copier<'_> {
             before = took;
             self.tell(99).await?;
         }
-        Err(InboxError::Unavailable { cause: "the sessions change faster than they can be copied".to_owned() })
+        Err(unavailable("the sessions change faster than they can be copied"))
     }
 
     /// Sends the keys of the single range, and changes of those that were sent before.

@@ -3,7 +3,8 @@
 
 use super::store_test::{eventually, filter, payloads, settle, with_will};
 use super::{Division, InboxStore, RANGES, RangeParts};
-use crate::command::{Step, client_tag};
+use crate::command::{Copies, Step, client_tag};
+use crate::range::{Pass, SessionRange};
 use crate::schema::KeyKind;
 use crate::testing::{START, attach, client, inbox, insert, message, to};
 use crate::{InboxConfig, InboxCoproc, InboxHandle};
@@ -12,12 +13,17 @@ use base_kv_api::testing::{MemGroup, MemReplica};
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, Visit};
 use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId};
 use bytes::Bytes;
-use inbox_api::{Attach, Commit, Detach, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion, WillFate};
+use inbox_api::{
+    Attach, Commit, Detach, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion, WillFate,
+};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const NODES: usize = 2;
+/// Number of the new ranges, and one that no ranges have.
+const CREATION: u64 = 0x100;
+const UNUSED: u64 = 0x200;
 
 /// Cluster of two nodes with a single range that has the sessions, and eight new ones. The first node leads all of
 /// them.
@@ -112,6 +118,21 @@ impl Cluster {
         }
     }
 
+    /// Lets a node choose the new ranges, and all nodes use them.
+    async fn choose(&self, node: usize) -> Result<(), InboxError> {
+        self.stores.iter().for_each(|store| store.use_chosen_ranges(CREATION));
+        let attempt = self.stores[node].choose_ranges(CREATION).await?;
+        self.stores[node].close_new_ranges(attempt, CREATION).await
+    }
+
+    async fn spread(&self, node: usize) -> Result<(), InboxError> {
+        self.stores[node].spread_sessions(UNUSED, std::future::pending()).await
+    }
+
+    fn new_ranges(&self) -> &[Arc<SessionRange>] {
+        self.stores[0].spread.as_ref().unwrap().ranges.all()
+    }
+
     async fn until_spread(&self, node: usize) {
         let spread = async {
             while !self.stores[node].has_moved() {
@@ -191,14 +212,14 @@ async fn move_all(life: i64) -> i64 {
     store.detach(detach).await.unwrap();
 
     cluster.life.store(life, Ordering::Relaxed);
-    let moved = cluster.stores[0].spread_sessions().await;
+    let moved = async { cluster.choose(0).await.and(cluster.spread(0).await) }.await;
     let left = cluster.life.swap(i64::MAX, Ordering::Relaxed);
     assert!(moved.is_ok() || left < 0, "{life}: {moved:?}");
     cluster.groups.iter().for_each(|group| group.lead(Some(1)));
     if moved.is_err() {
-        store.prepare_spreading().await.unwrap();
         // The sessions may have been given away with the last command of the first node.
-        drop(store.spread_sessions().await);
+        drop(store.give_up_move(UNUSED).await);
+        drop(cluster.choose(1).await.and(cluster.spread(1).await));
     }
     cluster.until_spread(1).await;
 
@@ -291,9 +312,8 @@ async fn all_messages_arrive_once_and_in_order_while_the_sessions_move() {
         (publisher.clone(), tokio::spawn(publish(Arc::clone(&cluster.stores[number % NODES]), publisher, receivers)))
     };
     let publishers: Vec<_> = (0..6).map(publishing).collect();
-    // An attempt that fails in between changes nothing.
-    cluster.stores[0].prepare_spreading().await.unwrap();
-    cluster.stores[0].spread_sessions().await.unwrap();
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
     let mut counts = Vec::new();
     for (publisher, publishing) in publishers {
         counts.push((publisher, publishing.await.unwrap()));
@@ -316,10 +336,10 @@ async fn messages_keep_their_order_although_the_sessions_stay_after_all() {
     let version = cluster.attach(1, attach("c", 100)).await;
     let receivers = [to("c", version.incarnation)];
     let (store, leader) = (&cluster.stores[1], &cluster.stores[0]);
-    leader.prepare_spreading().await.unwrap();
-    settle().await;
+    cluster.choose(0).await.unwrap();
     let single = leader.whole.only().unwrap();
-    let attempt = single.follow_spreading().borrow().unwrap().attempt;
+    let attempt = single.next_attempt(0, Step::Begin, CREATION).await.unwrap();
+    settle().await;
     let first = store.insert(from("p", b"1", &receivers));
     single.step(attempt, Step::Freeze, 0).await.unwrap();
     // This node has not heard of the next attempt when it sends these messages.
@@ -327,7 +347,7 @@ async fn messages_keep_their_order_although_the_sessions_stay_after_all() {
     let late: Vec<_> = [b"2", b"3"].map(|payload| store.insert(from("p", payload, &receivers))).into();
     let progress = Commit { sent_upto: Some(2), ..Commit::default() };
     let committed = store.commit(&inbox("c"), version, progress);
-    single.begin_spreading().await.unwrap();
+    assert_eq!(leader.give_up_move(UNUSED).await, Ok(true));
     let later = store.insert(from("p", b"4", &receivers));
     cluster.groups[0].release(1);
     for answer in [first].into_iter().chain(late).chain([later]) {
@@ -341,9 +361,9 @@ async fn messages_keep_their_order_although_the_sessions_stay_after_all() {
 #[tokio::test]
 async fn a_node_serves_the_clients_of_a_new_range_whose_replica_it_lost_before_the_sessions_arrived() {
     let cluster = Cluster::new();
-    cluster.stores[0].prepare_spreading().await.unwrap();
+    cluster.choose(0).await.unwrap();
     cluster.groups[1].set_remote(1, true);
-    cluster.stores[0].spread_sessions().await.unwrap();
+    cluster.spread(0).await.unwrap();
     cluster.until_spread(1).await;
     let without_session = Attach { node: run(1), ..attach(&name_in(0), 0) };
     assert_eq!(cluster.stores[1].attach(without_session).await.map(|attached| attached.version), Ok(None));
@@ -354,10 +374,15 @@ async fn a_recovered_single_range_learns_again_that_its_sessions_have_moved() {
     let cluster = Cluster::new();
     let leader = &cluster.stores[0];
     // The new ranges serve, but the single range knows nothing of that any more.
-    for range in leader.spread.as_ref().unwrap().ranges.all() {
-        assert_eq!(range.fill(7).await, Ok(false));
-        range.step(7, Step::Serve, 0).await.unwrap();
+    for range in cluster.new_ranges() {
+        assert_eq!(range.fill(7, CREATION).await, Ok(false));
+        range.step(7, Step::Seal, 0).await.unwrap();
+        range.step(7, Step::Serve, CREATION).await.unwrap();
     }
+    while leader.newly_chosen_ranges().await != Some(CREATION) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    leader.use_chosen_ranges(CREATION);
     cluster.until_spread(0).await;
     let single = leader.whole.only().unwrap();
     let is_given = || single.follow_spreading().borrow().is_some_and(|spreading| spreading.stage.is_given());
@@ -377,10 +402,52 @@ async fn a_will_that_was_queued_before_the_move_is_not_queued_again() {
     let origin = Origin::Will { inbox: inbox(&dead), version };
     let will = Insert { origin, ..from(&dead, b"will", &[to(&watcher, watching.incarnation)]) };
     assert_eq!(store.insert(will.clone()).await, Ok(vec![InsertOutcome::Stored]));
-    cluster.stores[0].prepare_spreading().await.unwrap();
-    cluster.stores[0].spread_sessions().await.unwrap();
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
     cluster.until_spread(1).await;
     // The node did not get the first answer.
     assert_eq!(store.insert(will).await, Ok(vec![InsertOutcome::Repeated]));
     assert_eq!(cluster.queue(1, &watcher, watching).await, [b"will"]);
+}
+
+#[tokio::test]
+async fn a_deposed_leader_can_neither_choose_other_ranges_nor_give_the_chosen_ones_up() {
+    let cluster = Cluster::new();
+    cluster.choose(0).await.unwrap();
+    let single = cluster.stores[0].whole.only().unwrap();
+    for step in [Step::Choose, Step::GiveUp, Step::Begin] {
+        assert_eq!(single.next_attempt(0, step, UNUSED).await, Err(InboxError::Fenced), "{step:?}");
+    }
+    assert_eq!(single.step(0, Step::Confirm, UNUSED).await, Err(InboxError::Fenced));
+    assert_eq!(cluster.new_ranges()[0].step(1, Step::Serve, UNUSED).await, Err(InboxError::Fenced));
+}
+
+#[tokio::test]
+async fn a_node_sends_nothing_to_new_ranges_until_it_has_discarded_those_of_other_attempts() {
+    let cluster = Cluster::new();
+    cluster.choose(0).await.unwrap();
+    cluster.stores[1].use_chosen_ranges(UNUSED);
+    cluster.spread(0).await.unwrap();
+    cluster.until_spread(0).await;
+    settle().await;
+    assert!(!cluster.stores[1].is_spread());
+    assert_eq!(cluster.stores[1].newly_chosen_ranges().await, Some(CREATION));
+    cluster.stores[1].use_chosen_ranges(CREATION);
+    cluster.until_spread(1).await;
+}
+
+#[tokio::test]
+async fn a_range_that_was_recovered_with_half_of_its_copies_serves_and_has_no_sessions() {
+    let cluster = Cluster::new();
+    let (name, range) = (name_in(0), &cluster.new_ranges()[0]);
+    cluster.attach(1, attach(&name, 100)).await;
+    let (copied, _) = cluster.stores[0].whole.only().unwrap().read_keys(Pass::Store, &[]).unwrap();
+    let copies = Copies { changes: copied.into_iter().map(|it| it.change).collect(), ..Copies::default() };
+    range.fill(7, CREATION).await.unwrap();
+    range.copy(7, 0, &copies).await.unwrap();
+    assert_eq!(cluster.count_keys(KeyKind::Inbox), 1);
+    range.step(7, Step::Serve, CREATION).await.unwrap();
+    assert!(!range.is_closed());
+    assert_eq!(cluster.count_keys(KeyKind::Inbox), 0);
+    cluster.check();
 }

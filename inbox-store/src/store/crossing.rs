@@ -7,11 +7,13 @@
 use super::copy::PATIENCE;
 use super::insert::{Outcomes, Spreader, joined};
 use super::ranges::{Division, Ranges};
+use crate::command::Step;
 use crate::range::{SessionRange, USUAL_RECEIVERS};
 use crate::schema::spreading::{Spreading, Stage};
 use crate::state::Notice;
 use base_types::{Chain, ClientKey};
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::{Commit, InboxError, InboxFuture, Insert, Origin, SessionVersion};
 use parking_lot::Mutex;
@@ -134,6 +136,10 @@ pub(super) struct Crossing {
     is_given: AtomicBool,
     /// Whether the cluster has new ranges besides the single one.
     is_expected: watch::Sender<bool>,
+    /// Progress of the single range as far as this node knows, or that of a new range which proves the end of the move.
+    known: Mutex<Option<Spreading>>,
+    /// Number of the new ranges that this node uses; 0 while it knows none.
+    chosen: watch::Sender<u64>,
     queue: Mutex<Queue>,
     /// Notified when the single range has answered all messages.
     answered: Notify,
@@ -157,6 +163,8 @@ impl Crossing {
             is_on: AtomicBool::new(false),
             is_given: AtomicBool::new(false),
             is_expected: watch::Sender::new(false),
+            known: Mutex::default(),
+            chosen: watch::Sender::new(0),
             queue: Mutex::default(),
             answered: Notify::new(),
             settled: Notify::new(),
@@ -177,6 +185,24 @@ impl Crossing {
     /// Records that the cluster has new ranges besides the single one.
     pub(super) fn expect(&self) {
         self.is_expected.send_if_modified(|is_expected| !std::mem::replace(is_expected, true));
+    }
+
+    /// Returns the number of the new ranges if the single range has chosen others than those that this node uses.
+    pub(super) async fn newly_chosen(&self) -> Option<u64> {
+        let known = self.known.lock().filter(|known| !self.uses(known.creation))?;
+        // After a restart, the replica on this node may still have an earlier choice.
+        let is_final = known.stage.is_given() || known.stage == Stage::Serving;
+        let committed = if is_final { known } else { self.single.committed_spreading().await.ok()?? };
+        Some(committed.creation).filter(|creation| !self.uses(*creation))
+    }
+
+    pub(super) fn use_chosen(&self, creation: u64) {
+        self.chosen.send_replace(creation);
+    }
+
+    /// Returns whether this node uses the new ranges with this number. Release 0.2.0 has chosen none, which is 0.
+    pub(super) fn uses(&self, creation: u64) -> bool {
+        creation == 0 || creation == *self.chosen.borrow()
     }
 
     /// Forgets the move, because this node has joined another cluster.
@@ -306,60 +332,75 @@ impl Crossing {
     /// Follows the move of the sessions. Never returns.
     pub(super) async fn run(self: Arc<Self>) {
         let (mut known, mut divisions) = (self.single.follow_spreading(), self.place.divisions());
-        let (mut expected, mut given_since, mut last) = (self.is_expected.subscribe(), None, None);
+        let (mut expected, mut chosen) = (self.is_expected.subscribe(), self.chosen.subscribe());
+        let (mut given_since, mut last) = (None, None);
         loop {
             let is_expected = *expected.borrow_and_update();
             let division = *divisions.borrow_and_update();
             let has_replica = self.single.has_replica();
             let local = *known.borrow_and_update();
-            let serving = self.serving();
+            chosen.mark_unchanged();
+            let serving = self.ranges.all().iter().find_map(|range| range.serving());
             let spreading = match has_replica || !is_expected || serving.is_some() {
-                true => local,
+                true => local.filter(|_| has_replica),
                 false => self.single.ask_spreading().await.unwrap_or(last),
             };
             last = spreading;
-            let given = spreading.filter(|spreading| spreading.stage.is_given()).or(serving);
+            // A new range that serves proves that the single range has given its sessions away, even if a recovery of
+            // that range has lost this.
+            let proof = serving.filter(|new| spreading.is_none_or(|it| [0, new.creation].contains(&it.creation)));
+            // Nodes of release 0.2.0 can't read steps that name the new ranges.
+            let proof =
+                proof.map(|new| Spreading { creation: if self.single.may_spread() { new.creation } else { 0 }, ..new });
+            let given = spreading.filter(|spreading| spreading.stage.is_given()).or(proof);
+            *self.known.lock() = given.or(spreading);
             // The sessions never return to the single range.
             self.is_given.fetch_or(given.is_some(), Ordering::AcqRel);
-            let stage = spreading.map(|spreading| spreading.stage);
-            match (division, given) {
-                (Some(Division::Whole), Some(Spreading { attempt, .. })) => self.cross(attempt).await,
+            match (division, given.filter(|given| self.uses(given.creation))) {
+                (Some(Division::Whole), Some(given)) => self.cross(given).await,
                 (Some(Division::Whole), None) => {
-                    let copying = spreading.filter(|spreading| spreading.stage == Stage::Copying);
-                    if let Some(Spreading { attempt, .. }) = copying {
+                    let serves = |it: &Spreading| it.stage == Stage::Copying || self.is_on() && !it.stage.is_closed();
+                    if let Some(Spreading { attempt, .. }) = spreading.filter(serves) {
                         self.follow_attempt(attempt).await;
                     }
                 }
-                (Some(Division::Spread), Some(Spreading { attempt, .. })) if self.single.leads() => match stage {
-                    Some(Stage::Given) => {
-                        let since = *given_since.get_or_insert_with(Instant::now);
-                        if since.elapsed() >= EMPTY_AFTER {
-                            self.single.empty(attempt).await;
-                        }
-                    }
-                    Some(Stage::Emptied) => {}
-                    _ => {
-                        if let Err(error) = self.single.give_again().await {
-                            tracing::debug!(%error, "range 0 does not know again yet that its sessions have moved: {error}");
-                        }
-                    }
-                },
+                (Some(Division::Spread), Some(given)) => {
+                    let since = *given_since.get_or_insert_with(Instant::now);
+                    let proof = proof.filter(|new| has_replica && is_expected && new.creation != 0);
+                    // A range without a majority must not keep this node from the others.
+                    let _ = timeout(ARRIVAL_WAIT, self.finish(given, proof, since.elapsed() >= EMPTY_AFTER)).await;
+                }
                 _ => {}
             }
             tokio::select! {
                 _ = known.changed() => {}
                 _ = divisions.changed() => {}
                 _ = expected.changed() => {}
+                _ = chosen.changed() => {}
                 () = sleep(if has_replica { LOOK_EVERY } else { ASK_EVERY }), if is_expected => {}
             }
         }
     }
 
-    /// Returns the progress of a new range that serves its sessions already, if this node has a replica of one. This
-    /// proves that the single range has given them away, even if a recovery of that range has lost this.
-    fn serving(&self) -> Option<Spreading> {
-        let mut new = self.ranges.all().iter().filter_map(|range| *range.follow_spreading().borrow());
-        new.find(|spreading| spreading.stage == Stage::Serving)
+    /// Takes the steps that are left after the sessions were `given` away, or that a recovery has undone. `proof` is
+    /// the progress of a new range that serves.
+    async fn finish(&self, given: Spreading, proof: Option<Spreading>, may_empty: bool) {
+        let is_unserved = |range: &&Arc<SessionRange>| range.leads() && range.is_closed();
+        let serve = self.ranges.all().iter().filter(is_unserved).map(|range| range.serve(given));
+        let in_single = async {
+            let is_complete = given.stage.is_given() && given.creation != 0;
+            let step = match proof.filter(|_| !is_complete) {
+                Some(proof) => self.single.step(proof.attempt, Step::Confirm, proof.creation),
+                None if given.stage == Stage::Given && may_empty && self.single.leads() => {
+                    self.single.step(given.attempt, Step::Empty, 0)
+                }
+                None => return,
+            };
+            if let Err(error) = step.await {
+                tracing::debug!(%error, "range 0 can't end the move of its sessions yet: {error}");
+            }
+        };
+        tokio::join!(join_all(serve), in_single);
     }
 
     /// Sends the messages of this node for a new attempt to move the sessions. The single range refuses those for an
@@ -385,14 +426,14 @@ impl Crossing {
     }
 
     /// Brings the calls of this node to the new ranges.
-    async fn cross(self: &Arc<Self>, attempt: u64) {
+    async fn cross(self: &Arc<Self>, given: Spreading) {
         self.queue.lock().way = Way::Waits;
         self.is_on.store(true, Ordering::Release);
         self.all_answered().await;
         let serve = |(index, range): (usize, &Arc<SessionRange>)| {
             let range = Arc::clone(range);
             async move {
-                range.serve(attempt).await;
+                range.serve(given).await;
                 index
             }
         };

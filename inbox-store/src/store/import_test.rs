@@ -23,6 +23,7 @@ fn session() -> ImportedSession {
         source: 99,
         number: 1,
         state: Some(ImportedState {
+            is_restored: false,
             owner: "ann".into(),
             expiry_secs: 100,
             limits: LIMITS,
@@ -129,7 +130,7 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
     assert_eq!((wills, new.store.stats().wills), (vec![due, None], 2));
     let attached = new.store.attach(attach("c", 100)).await.unwrap();
     assert_eq!((attached.subscriptions, attached.released), (session().subscriptions, vec![7]));
-    assert_eq!((attached.inbound, attached.sent_upto), (vec![PacketId::new(77).unwrap()], 9));
+    assert_eq!((attached.inbound, attached.sent_upto), (vec![], 9), "the client may have used its packet ids again");
     let queue = new.store.fetch(&inbox("c"), attached.version.unwrap(), 1, 100, 1 << 20).await.unwrap();
     assert_eq!(queue, session().messages);
     new.store.attach(attach("live", 0)).await.unwrap();

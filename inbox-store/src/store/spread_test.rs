@@ -515,6 +515,7 @@ async fn the_messages_of_an_ended_session_are_forgotten() {
 async fn an_imported_session_gets_the_number_of_its_range() {
     let cluster = Cluster::new();
     let state = ImportedState {
+        is_restored: false,
         owner: "ann".into(),
         expiry_secs: 100,
         limits: LIMITS,

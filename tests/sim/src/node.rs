@@ -107,6 +107,7 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
         store,
         host: Arc::clone(&host),
         cluster: cluster.clone(),
+        inbox: Arc::clone(&inbox),
         world: Rc::clone(&world),
         index,
         surveys: Rc::default(),

@@ -12,7 +12,8 @@ use base_kv_balance::{
     BalancerError, BalancerSpec, Controller, ProblemKind, Registry, StoreSetup, diagnose, other_history,
 };
 use base_types::NodeId;
-use inbox_store::Division;
+use hermod::sim::execute_for_sessions;
+use inbox_store::{Division, InboxStore};
 use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -41,6 +42,7 @@ pub(crate) struct Policy {
     pub(crate) store: &'static str,
     pub(crate) host: Arc<Host>,
     pub(crate) cluster: Cluster,
+    pub(crate) inbox: Arc<InboxStore>,
     pub(crate) world: Rc<World>,
     /// Index of the node.
     pub(crate) index: usize,
@@ -142,6 +144,7 @@ impl Policy {
         let executed = async {
             match command {
                 Command::Recover(order) => self.recover(order).await,
+                command if self.store == SESSIONS => execute_for_sessions(&self.host, &self.inbox, command).await,
                 command => self.host.execute(self.store, command).await,
             }
         };
@@ -220,7 +223,7 @@ impl Policy {
             Joined::Looking { since } => balance::Joined::Looking { since: since.saturating_duration_since(start) },
         };
         let other_leaders = BTreeMap::new();
-        Landscape {
+        let mut landscape = Landscape {
             me: members.me,
             store: self.store.to_owned(),
             nodes,
@@ -228,6 +231,8 @@ impl Policy {
             missing_seeds: 0,
             other_leaders,
             surveys,
-        }
+        };
+        self.host.hide_discarded(&mut landscape);
+        landscape
     }
 }

@@ -1,5 +1,5 @@
-//! Weeks of operation in minutes: a seed draws a sequence of operators' actions and faults, and real nodes go through it
-//! under load. A fault begins some seconds after its step, so that it falls into the actions that follow.
+//! Weeks of operation in minutes: a seed draws a sequence of operators' actions and faults, and real nodes go through
+//! it under load. A fault begins some seconds after its step, so that it falls into the actions that follow.
 //!
 //! `weeks/actions.rs` lists the actions, and `weeks/faults.rs` the faults. A new feature adds its action there.
 

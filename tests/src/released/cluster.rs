@@ -2,7 +2,7 @@
 //! incremental. Besides the items of [`KINDS`], the cluster has users, a token, bans, a second tenant and a history.
 
 use super::stored::{equal, guest, kept_session, session};
-use super::{KINDS, NO_EXPIRY, fill, pack};
+use super::{KINDS, Kind, NO_EXPIRY, fill, pack};
 use crate::lab::{Cluster, ClusterSetup, Net};
 use crate::wire::{Connect, Level};
 use crate::{Client, Node, NodeSetup, http, login_service, wait_until};
@@ -70,7 +70,7 @@ pub fn check_data(folder: &Path) -> io::Result<()> {
     let cluster = start(&net, crate::hermod()?, folder)?;
     let events = run(&cluster, &["events", "--client", VISITOR])?;
     equal(&format!("the history has the connection of {VISITOR}: {events}"), &events.contains("connected"), &true)?;
-    check_items(cluster.mqtt(3), cluster.api(3), folder)
+    check_items(cluster.mqtt(3), cluster.api(3), folder, |_| true)
 }
 
 /// Checks that a new node has all items after it has restored the incremental backup of an unpacked archive.
@@ -80,7 +80,7 @@ pub fn check_data(folder: &Path) -> io::Result<()> {
 pub fn check_backup(folder: &Path) -> io::Result<()> {
     let node = Node::start(NodeSetup { arguments: arguments()?, ..NodeSetup::default() })?;
     match node.run(&["restore", &folder.join(INCREMENTAL_BACKUP).display().to_string()])? {
-        (true, _) => check_items(node.mqtt(), node.http(), folder),
+        (true, _) => check_items(node.mqtt(), node.http(), folder, Kind::is_restored),
         (false, text) => Err(io::Error::other(text)),
     }
 }
@@ -109,7 +109,7 @@ fn run(cluster: &Cluster<'_>, arguments: &[&str]) -> io::Result<String> {
     }
 }
 
-fn check_items(to: SocketAddr, api: SocketAddr, folder: &Path) -> io::Result<()> {
+fn check_items(to: SocketAddr, api: SocketAddr, folder: &Path, is_expected: fn(&Kind) -> bool) -> io::Result<()> {
     check_tenant(to)?;
     check_ranges(to)?;
     check_user(to, fs::read_to_string(folder.join(PASSWORD))?.split_whitespace().last().unwrap_or_default())?;
@@ -119,7 +119,7 @@ fn check_items(to: SocketAddr, api: SocketAddr, folder: &Path) -> io::Result<()>
     reader.subscribe("keep/deleted", 1)?;
     guest_of(to, None, "writer")?.publish("keep/deleted", "new", 1, false)?;
     equal("the message after a deleted retained one", &reader.message()?.payload, &"new".to_owned())?;
-    KINDS.iter().try_for_each(|kind| kind.check_at(to))
+    KINDS.iter().filter(|kind| is_expected(kind)).try_for_each(|kind| kind.check_at(to))
 }
 
 /// Returns eight client ids whose sessions belong to eight different ranges.

@@ -17,6 +17,12 @@ pub struct Kind {
 }
 
 impl Kind {
+    /// Returns whether a restore brings back items of this kind. It leaves out the packet ids of QoS 2 messages that
+    /// wait for PUBREL, because their clients may have used them for new messages since.
+    pub fn is_restored(&self) -> bool {
+        self.name != "received QoS 2 message"
+    }
+
     /// Checks that the node at `to` still has the items of this kind.
     ///
     /// # Errors

@@ -139,6 +139,13 @@ impl<'a> Group<'a> {
         ready.into_iter().filter(|member| homes.insert(member.home)).map(|member| member.replica).collect()
     }
 
+    /// Returns how many learners can become voters in one change. Voters on nodes that are shutting down still work, so
+    /// only a minority of them can be replaced at once ([`Self::is_no_worse`]).
+    pub(super) fn newcomers_max(&self, wanted: usize) -> usize {
+        let leaving = self.voters().filter(|member| member.standing == Standing::Leaving).count();
+        if leaving >= quorum(wanted) { (wanted - quorum(wanted)).max(1) } else { wanted }
+    }
+
     /// Returns up to `places` voters on nodes that were shut down normally, or are shutting down. They stay voters
     /// until other replicas have replaced them. Leaves out nodes that already have a voter in `chosen`.
     pub(super) fn stopped(&self, chosen: &[ReplicaId], places: usize) -> Vec<ReplicaId> {
@@ -171,7 +178,7 @@ impl<'a> Group<'a> {
         self.landscape.nodes.iter().filter(|(id, node)| takes(node) && !homes.contains(id)).count()
     }
 
-    /// Returns the nodes that can get a learner, first those with the fewest voters.
+    /// Returns the nodes that can get a learner, first those with room and with the fewest voters.
     pub(super) fn homes_without_replica(&self) -> Vec<NodeId> {
         let range = self.leader.range;
         let taken = |node: NodeId| {
@@ -190,7 +197,7 @@ impl<'a> Group<'a> {
         };
         let mut nodes: Vec<NodeId> =
             self.landscape.nodes.iter().filter(|(id, node)| takes(node) && !taken(**id)).map(|(id, _)| *id).collect();
-        nodes.sort_by_key(|node| self.rank(*node));
+        nodes.sort_by_key(|node| (self.shares.room(*node), self.rank(*node)));
         nodes
     }
 

@@ -3,6 +3,9 @@
 //! A range moves a replica from node A to node B if A has more replicas of the other ranges than B. This comparison
 //! leaves out the range itself, so its result is the same before, during and after the move, and no replica moves back.
 //!
+//! A node that is short of disk space counts as fuller than all others, and only a node with enough space takes a
+//! replica.
+//!
 //! The leaders of the ranges decide for themselves, but compute the same order of all useful moves. The first range in
 //! this order begins. The others wait until it has finished, or for some seconds each if it does not begin.
 
@@ -10,7 +13,7 @@ use super::ReplicaCnt;
 use super::group::{Group, Standing};
 use crate::view::{is_alive, is_spread, leaders, members_of_ranges, takes};
 use base_kv_api::ReplicaId;
-use base_kv_api::balance::{Landscape, ReplicaView, Role};
+use base_kv_api::balance::{Landscape, ReplicaView, Role, Room};
 use base_types::NodeId;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +21,8 @@ use std::time::Duration;
 
 /// Time for which a range waits for each range before it in the order of moves.
 const TURN: Duration = Duration::from_secs(10);
+/// Number of additional replicas that a node counts with if it is short of disk space.
+const SHORT: usize = 1_000;
 
 /// Number of replicas on each node.
 pub(super) struct Shares<'a> {
@@ -61,7 +66,13 @@ impl<'a> Shares<'a> {
     pub(super) fn beside(&self, range: &ReplicaView, node: NodeId) -> usize {
         let count = self.counts.get(&node).copied().unwrap_or(0);
         let is_home = || range.voters.values().chain(range.learners.values()).any(|home| *home == node);
-        count - usize::from(!self.ranges.is_empty() && count > 0 && is_home())
+        let short = if self.room(node) == Room::Short { SHORT } else { 0 };
+        short + count - usize::from(!self.ranges.is_empty() && count > 0 && is_home())
+    }
+
+    /// Returns the disk space of a node for one of several ranges.
+    pub(super) fn room(&self, node: NodeId) -> Room {
+        self.landscape.nodes.get(&node).filter(|_| !self.ranges.is_empty()).map_or(Room::Enough, |node| node.room)
     }
 
     /// Returns how much longer the replica of a range stays on a node that is being drained, because other ranges leave
@@ -78,7 +89,8 @@ impl<'a> Shares<'a> {
             return None;
         }
         let votes = |node: &NodeId| range.voters.values().any(|home| home == node);
-        let free = self.landscape.nodes.iter().filter(|(id, node)| takes(node) && !votes(id)).map(|(id, _)| *id);
+        let free = self.landscape.nodes.iter().filter(|(_, node)| takes(node) && node.room == Room::Enough);
+        let free = free.map(|(id, _)| *id).filter(|id| !votes(id));
         let free: Vec<(NodeId, usize)> = free.map(|node| (node, self.beside(range, node))).collect();
         let leads =
             |voter: ReplicaId| range.leader == Some(voter) || range.role == Role::Leader && range.replica == voter;

@@ -1,12 +1,14 @@
 //! Tests the registry, the controller, the diagnosis, and single decisions of the balancers.
 
+use base_kv_api::balance::Room;
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Recovery, Survey};
 use base_kv_api::{OtherHistory, RangeId, ReplicaId};
 use base_kv_balance::{
     BalancerError, BalancerKind, BalancerSpec, Controller, OtherSetting, Outcome, ProblemKind, RangeBootstrap,
     RangeBootstrapOptions, RangeLeader, RangeSplit, RedundantRangeRemoval, Registry, ReplicaCnt, ReplicaCntOptions,
-    StoreSetup, UnreachableReplicaRemoval, diagnose, leader_elsewhere, objection, other_history, other_settings,
+    StoreSetup, UnreachableReplicaRemoval, diagnose, lacks_room, leader_elsewhere, objection, other_history,
+    other_settings,
 };
 use base_types::{Incarnation, NodeId, NodeRun};
 use serde_json::json;
@@ -35,6 +37,7 @@ fn nodes(count: u64) -> Landscape {
         liveness: Liveness::Alive,
         draining: false,
         outdated: false,
+        room: Room::Enough,
         known: true,
         replicas: Vec::new(),
         settings: BTreeMap::new(),
@@ -276,6 +279,47 @@ fn the_leader_of_a_single_range_creates_others_when_enough_nodes_have_lasted() {
     });
     // The new ranges are spread over all nodes, although one range always has a learner.
     assert!(matches!(first, Some(Command::AddLearner { range, node: NodeId(4), .. }) if range.id != 0), "{first:?}");
+}
+
+#[test]
+fn a_single_range_is_divided_only_if_its_voters_run_and_three_nodes_have_room() {
+    let divides = |landscape: &Landscape| {
+        let mut split = RangeSplit::new((8..16).collect(), 4);
+        (0..100).any(|second| !is_quiet(&split.balance(seconds(second), landscape)))
+    };
+    let mut grown = range(6, &[1, 2, 3], &[4, 5, 6]);
+    (1..=3).for_each(|full| node(&mut grown, full).room = Room::Short);
+    assert!(divides(&grown) && lacks_room(&grown).is_none());
+    node(&mut grown, 4).room = Room::Little;
+    assert!(!divides(&grown) && lacks_room(&grown).is_some_and(|why| why.contains("add 1 more node ")));
+    let mut one_is_dead = range(6, &[1, 2, 3], &[4, 5, 6]);
+    node(&mut one_is_dead, 3).liveness = Liveness::Dead(seconds(1));
+    assert!(!divides(&one_is_dead));
+}
+
+#[test]
+fn replicas_move_away_from_a_full_node_and_only_to_nodes_with_room() {
+    let moves = |rooms: [Room; 4]| {
+        let voters = [[1, 2, 3], [1, 2, 4], [1, 3, 4], [2, 3, 4]];
+        let mut even = (8..16).fold(nodes(4), |it, id| with_range(it, leads(id), &voters[id as usize % 4], &[]));
+        (1..).zip(rooms).for_each(|(id, room)| node(&mut even, id).room = room);
+        let mut balancer = replica_cnt(3, -1);
+        (0..100).any(|second| !is_quiet(&balancer.balance(seconds(second), &even)))
+    };
+    assert!(!moves([Room::Enough; 4]));
+    assert!(moves([Room::Enough, Room::Short, Room::Enough, Room::Enough]));
+    assert!(!moves([Room::Little, Room::Short, Room::Little, Room::Little]));
+}
+
+#[test]
+fn two_drained_voters_of_three_are_replaced_at_once() {
+    let mut five = (8..16).fold(nodes(5), |landscape, id| with_range(landscape, leads(id), &[1, 4, 5], &[]));
+    (4..=5).for_each(|id| node(&mut five, id).draining = true);
+    let mut balancer = replica_cnt(3, -1);
+    assert!(matches!(balancer.balance(seconds(0), &five), Decision::Now(Command::AddLearner { .. })));
+    let learning = (8..16).fold(nodes(5), |landscape, id| with_range(landscape, leads(id), &[1, 4, 5], &[2, 3]));
+    five.nodes.iter_mut().for_each(|(id, node)| node.replicas.clone_from(&learning.nodes[id].replicas));
+    assert!(matches!(balancer.balance(seconds(1), &five), Decision::Now(Command::ChangeVoters { .. })));
 }
 
 /// Returns the view of node 1 of eight ranges, which are on the first three of four nodes.

@@ -24,7 +24,7 @@ pub struct RangeSurvey {
     pub survivor: Option<String>,
     /// Id of the node that has this replica.
     pub survivor_node: Option<String>,
-    /// Whether this node has this replica. Only its node can recover the range.
+    /// Whether this node has this replica. If not, this node passes a recovery on to the other one.
     pub survivor_here: Option<bool>,
     /// Reason why the range can't be recovered; `null` if it can.
     pub refusal: Option<String>,

@@ -178,14 +178,12 @@ impl Session {
             _ => reason::published(is_v5, outcome),
         };
         if let PublishOutcome::Failed(reason) = outcome {
-            // It is unknown whether the message was stored, and a client repeats an unacknowledged message only on its
-            // next connection. After an error in PUBREC it could send the same content as a new message, which might
-            // duplicate this one.
+            // A client repeats an unacknowledged message only on its next connection, and takes an error in PUBACK as
+            // final.
             //
-            // Before 5.0 acknowledgements have no errors. There a full disk does not end the connection, because it
-            // would still be full on the next one.
-            let ends =
-                if is_v5 { answer.exactly_once && self.inbox.is_some() } else { reason != ReasonCode::QuotaExceeded };
+            // A full disk does not end the connection, because it would still be full on the next one. But after an
+            // error in PUBREC, the client could send the same content as a new message, which might duplicate this one.
+            let ends = reason != ReasonCode::QuotaExceeded || is_v5 && answer.exactly_once && self.inbox.is_some();
             if ends {
                 return Err(Fault::new(reason, "the broker could not store a message: connect and send it again"));
             }

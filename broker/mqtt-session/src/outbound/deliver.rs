@@ -1,5 +1,6 @@
 //! Sends messages to the client and handles its acknowledgements (5.0 §3.3 to §3.7, §4.3).
 
+use super::puller::EarlyAnswer;
 use super::{DeliveryState, first_flight};
 use crate::reason::Fault;
 use crate::session::{InboxLink, Phase, Session};
@@ -103,7 +104,7 @@ impl Session {
     }
 
     fn pump_inbox(&mut self, inbox: &mut InboxLink, wall: WallMs, out: &mut Vec<Action>) {
-        let InboxLink { commits, puller, .. } = inbox;
+        let InboxLink { commits, puller, frees_ids_below, .. } = inbox;
         while let Some(entry) = puller.ready.front() {
             let seq = entry.seq;
             if seq >= puller.reserved || (entry.qos > QoS::AtMostOnce && !self.admits(seq)) {
@@ -111,6 +112,19 @@ impl Session {
             }
             let Some(entry) = puller.ready.pop_front() else { break };
             let dup = seq < puller.dup_below;
+            match puller.take_answer(seq).filter(|_| entry.qos == QoS::ExactlyOnce) {
+                Some(EarlyAnswer::Received) => {
+                    self.window.sent(seq, DeliveryState::Releasing);
+                    commits.gathered.received.push(seq);
+                    continue;
+                }
+                Some(EarlyAnswer::Refused) => {
+                    self.window.pass(seq + 1);
+                    commits.gathered.done.push(seq);
+                    continue;
+                }
+                None => {}
+            }
             let Entry { message, qos, retain, subscription_identifiers, .. } = entry;
             let delivery = Delivery { message, qos, retain, subscription_identifiers };
             match self.sender.judge(&delivery, wall) {
@@ -136,7 +150,13 @@ impl Session {
                 continue;
             }
             let id = self.window.sent(seq, first_flight(qos));
+            if qos == QoS::ExactlyOnce && !dup && seq < *frees_ids_below {
+                out.push(Action::Send(Packet::PubRel(Ack::new(id, ReasonCode::Success))));
+            }
             self.sender.send(delivery, Some(id), dup, out);
+        }
+        for seq in puller.take_needless_answers(self.window.next()) {
+            out.push(Action::Send(Packet::PubRel(Ack::new(packet_id_of(seq), ReasonCode::PacketIdentifierNotFound))));
         }
     }
 
@@ -170,6 +190,7 @@ impl Session {
                 return Err(Fault::protocol("the client sent PUBREC for a message with QoS 1"));
             }
             Some((_, DeliveryState::Releasing | DeliveryState::Absent | DeliveryState::Done)) => {}
+            None if self.inbox.as_mut().is_some_and(|inbox| inbox.puller.keep_answer(self.window.next(), ack)) => {}
             None if ack.reason_code.is_error() => {}
             None => out.push(release(ReasonCode::PacketIdentifierNotFound)),
         }
@@ -179,6 +200,8 @@ impl Session {
     pub(crate) fn pub_comp(&mut self, wall: WallMs, ack: &Ack, out: &mut Vec<Action>) -> Result<(), Fault> {
         match self.window.find(ack.packet_id) {
             Some((seq, DeliveryState::AwaitsPubComp)) => self.done(seq, wall, out),
+            // This answers the PUBREL that has freed the packet identifier before its use.
+            Some((seq, _)) if self.inbox.as_ref().is_some_and(|inbox| seq < inbox.frees_ids_below) => {}
             Some(_) => return Err(Fault::protocol("the client sent PUBCOMP for a message before it received PUBREL")),
             None => {}
         }

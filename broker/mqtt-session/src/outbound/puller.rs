@@ -2,13 +2,22 @@
 
 use super::window::Window;
 use crate::Action;
-use inbox_api::Entry;
-use std::collections::VecDeque;
+use inbox_api::{Entry, packet_id_of};
+use mqtt_codec::Ack;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Minimum number of messages in one request to the stored queue.
 const FETCH_MIN: usize = 16;
 /// Maximum number of messages in one request to the stored queue.
 const FETCH_MAX: usize = 256;
+
+/// PUBREC for a message of an earlier connection that arrives before this connection has repeated the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlyAnswer {
+    Received,
+    /// The PUBREC has an error, which completes the exchange.
+    Refused,
+}
 
 /// Reader for the message queue of a client's stored session. It also decides which messages may be sent.
 ///
@@ -39,6 +48,8 @@ pub(crate) struct InboxReader {
     /// Minimum distance between the sequence number of the next message to send and the limit `requested`. If the
     /// distance is shorter, the session commits a new limit at twice this minimum.
     ahead: u64,
+    /// Answers that wait until their messages are read, by the sequence numbers of these.
+    answers: BTreeMap<u64, EarlyAnswer>,
 }
 
 impl InboxReader {
@@ -60,7 +71,38 @@ impl InboxReader {
             reserved: sent_upto,
             requested: sent_upto,
             ahead: u64::from(u32::from(window).min(queue / 8).max(1)),
+            answers: BTreeMap::new(),
         }
+    }
+
+    /// Keeps a PUBREC if it may answer a message that an earlier connection has sent, and returns whether it does.
+    /// `next` is the sequence number of the next message to send.
+    pub(crate) fn keep_answer(&mut self, next: u64, pub_rec: &Ack) -> bool {
+        let distance = (u64::from(pub_rec.packet_id.get()) + 65_535 - u64::from(packet_id_of(next).get())) % 65_535;
+        let is_kept = next + distance < self.dup_below && !self.has_read_all();
+        if is_kept {
+            let answer = if pub_rec.reason_code.is_error() { EarlyAnswer::Refused } else { EarlyAnswer::Received };
+            self.answers.insert(next + distance, answer);
+        }
+        is_kept
+    }
+
+    pub(crate) fn take_answer(&mut self, seq: u64) -> Option<EarlyAnswer> {
+        self.answers.remove(&seq)
+    }
+
+    /// Removes the answers whose messages are no longer in the queue. Returns those for which the client waits for
+    /// PUBREL.
+    pub(crate) fn take_needless_answers(&mut self, next: u64) -> impl Iterator<Item = u64> + use<> {
+        let mut needless = std::mem::take(&mut self.answers);
+        if !needless.is_empty() && !self.has_read_all() {
+            self.answers = needless.split_off(&next);
+        }
+        needless.into_iter().filter_map(|(seq, answer)| (answer == EarlyAnswer::Received).then_some(seq))
+    }
+
+    fn has_read_all(&self) -> bool {
+        !self.more && !self.fetching && self.ready.is_empty()
     }
 
     pub(crate) fn queued(&mut self) {
@@ -120,7 +162,6 @@ impl InboxReader {
     /// disconnects, the session store lowers `sent_upto` to the end of the queue.
     pub(crate) fn give_back(&self, next: u64) -> Option<u64> {
         let exact = next.max(self.dup_below);
-        let unsent = self.more || self.fetching || !self.ready.is_empty();
-        (unsent && exact < self.requested).then_some(exact)
+        (!self.has_read_all() && exact < self.requested).then_some(exact)
     }
 }

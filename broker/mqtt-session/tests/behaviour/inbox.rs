@@ -382,3 +382,50 @@ fn a_stored_session_that_contradicts_itself_is_not_served() {
     let out = rig.connect_with(connect(Version::V5), attached);
     assert_eq!(closed(&out).0, Some(ReasonCode::ImplementationSpecificError));
 }
+
+/// Creates a stored session whose messages 1 and 2 were sent on an earlier connection.
+fn resumed() -> Rig {
+    Rig::persistent(Version::V5, Attached { session_present: true, sent_upto: 3, ..fresh_inbox() })
+}
+
+#[test]
+fn a_pubrec_behind_connect_gets_one_pubrel_and_the_message_is_not_sent_again() {
+    let mut rig = resumed();
+    assert_eq!(sent(&rig.packet(Packet::PubRec(ack(1)))), []);
+    let out = rig.event(Event::Fetched(vec![entry(1, QoS::ExactlyOnce), entry(2, QoS::ExactlyOnce)]));
+    assert_eq!(delivered(&out), [text(2, true)]);
+    let (op, saved) = commit(&out);
+    assert_eq!(saved.received, [1]);
+    assert_eq!(sent(&rig.event(Event::Committed(op.unwrap(), Ok(())))), [Packet::PubRel(ack(1))]);
+}
+
+#[test]
+fn a_pubrec_behind_connect_is_answered_if_its_message_has_left_the_queue() {
+    let mut rig = resumed();
+    rig.packet(Packet::PubRec(ack(1)));
+    let out = sent(&rig.event(Event::Fetched(Vec::new())));
+    assert!(
+        matches!(&out[..], [Packet::PubRel(it)] if it.reason_code == ReasonCode::PacketIdentifierNotFound),
+        "{out:?}"
+    );
+}
+
+#[test]
+fn other_acknowledgements_behind_connect_lose_no_message_and_end_no_connection() {
+    for (early, qos) in [(Packet::PubAck(ack(1)), QoS::AtLeastOnce), (Packet::PubComp(ack(1)), QoS::ExactlyOnce)] {
+        let mut rig = resumed();
+        assert_eq!(sent(&rig.packet(early)), []);
+        assert_eq!(delivered(&rig.event(Event::Fetched(vec![entry(1, qos)]))), [text(1, true)]);
+    }
+}
+
+#[test]
+fn after_a_restore_a_pubrel_frees_each_packet_id_before_its_first_use() {
+    let mut rig = Rig::persistent(Version::V5, Attached { is_rolled_back: true, ..fresh_inbox() });
+    let (op, _) = commit(&rig.event(Event::Fetched(vec![entry(1, QoS::ExactlyOnce)])));
+    let out = rig.event(Event::Committed(op.unwrap(), Ok(())));
+    assert!(matches!(out.first(), Some(Action::Send(Packet::PubRel(it))) if *it == ack(1)), "{out:?}");
+    assert_eq!(delivered(&out), [text(1, false)]);
+    assert!(rig.packet(Packet::PubComp(ack(1))).is_empty());
+    assert_eq!(commit(&rig.packet(Packet::PubRec(ack(1)))).1.received, [1]);
+}

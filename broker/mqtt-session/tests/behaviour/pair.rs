@@ -54,6 +54,8 @@ impl Inbox {
             released,
             first_seq,
             sent_upto: self.sent_upto,
+            retained_due: Vec::new(),
+            is_rolled_back: false,
         }
     }
 

@@ -56,13 +56,12 @@ fn acknowledgements_leave_in_the_order_of_the_publishes() {
 #[test]
 fn a_refused_or_failed_publish_is_told_as_the_version_lets_it() {
     let refused = PublishOutcome::Refused(ReasonCode::NotAuthorized);
-    let failed = PublishOutcome::Failed(ReasonCode::ImplementationSpecificError);
     let no_space = PublishOutcome::Failed(ReasonCode::QuotaExceeded);
     let nobody = PublishOutcome::Accepted { receivers: 0 };
     let error = |code| Some(Packet::PubAck(Ack::new(id(1), code)));
     for (version, outcome, want) in [
         (Version::V5, refused, error(ReasonCode::NotAuthorized)),
-        (Version::V5, failed, error(ReasonCode::ImplementationSpecificError)),
+        (Version::V5, no_space, error(ReasonCode::QuotaExceeded)),
         (Version::V5, nobody, error(ReasonCode::NoMatchingSubscribers)),
         // A 3.1.1 client gets a normal acknowledgement for a refused message (3.1.1 §3.3.5.2).
         (Version::V4, refused, error(ReasonCode::Success)),
@@ -75,17 +74,17 @@ fn a_refused_or_failed_publish_is_told_as_the_version_lets_it() {
     }
 }
 
-/// A client sends unacknowledged messages again only when it connects again (3.1.1 §4.4).
+/// A client sends unacknowledged messages again only when it connects again (§4.4), and takes an error in PUBACK as
+/// final.
 #[test]
-fn before_5_0_a_failed_publish_ends_the_connection() {
-    for (version, qos) in
-        [(Version::V3, QoS::AtLeastOnce), (Version::V4, QoS::AtLeastOnce), (Version::V4, QoS::ExactlyOnce)]
-    {
+fn a_failed_publish_ends_the_connection() {
+    let versions = [Version::V3, Version::V4, Version::V5];
+    for (version, qos) in versions.into_iter().flat_map(|it| [(it, QoS::AtLeastOnce), (it, QoS::ExactlyOnce)]) {
         let mut rig = Rig::transient(version);
         let first = op_of(&rig.packet(Packet::Publish(publish(qos, 1))));
         let second = op_of(&rig.packet(Packet::Publish(publish(qos, 2))));
         let out = rig.event(Event::PublishDone(first, PublishOutcome::Failed(ReasonCode::ServerBusy)));
-        assert_eq!(closed(&out), (None, CloseReason::ByServer(ReasonCode::ServerBusy)), "{version:?} {qos:?}");
+        assert_eq!(closed(&out).1, CloseReason::ByServer(ReasonCode::ServerBusy), "{version:?} {qos:?}");
         assert_eq!(done(&mut rig, second, ACCEPTED), [], "this acknowledgement would precede the first one");
     }
 }

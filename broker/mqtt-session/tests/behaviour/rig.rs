@@ -144,6 +144,8 @@ pub fn nothing_attached() -> Attached {
         released: Vec::new(),
         first_seq: 1,
         sent_upto: 1,
+        retained_due: Vec::new(),
+        is_rolled_back: false,
     }
 }
 

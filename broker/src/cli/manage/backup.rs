@@ -59,7 +59,7 @@ enum BackupCommand {
     },
     /// Check that a backup is complete and undamaged
     Check {
-        /// File with the backup
+        /// File with the backup; `-` reads it from standard input
         file: PathBuf,
     },
 }

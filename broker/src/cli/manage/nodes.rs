@@ -69,8 +69,11 @@ impl CanStopArgs {
 
 /// Move the clients and Raft leaderships of a node to other nodes, for maintenance
 ///
-/// Waits until the node has no clients and is not the Raft leader of any store. The node refuses clients until `hermod
-/// drain --undo`, or until it is restarted. The command fails if nothing changes for 30 s.
+/// Waits until the node has no clients, is not the Raft leader of any store, and can stop together with all other
+/// drained nodes. The node refuses clients until `hermod drain --undo`, or until it is restarted.
+///
+/// The exit code is 0 if the node can be stopped, 2 if it is drained but too few nodes are left to take its votes, and
+/// 1 after an error, for example if no client moves for 30 s.
 #[derive(Args, Debug)]
 pub struct DrainArgs {
     /// Name or address of the node, or the first digits of its id
@@ -83,19 +86,19 @@ pub struct DrainArgs {
 }
 
 impl DrainArgs {
-    /// Runs `hermod drain`.
+    /// Runs `hermod drain`. Returns false if the node is drained, but can't be stopped.
     ///
     /// # Errors
     /// Fails if the asked node can't be reached or refuses the request, for example because a store would lose its Raft
     /// majority without the drained node.
-    pub fn run(&self) -> Result<(), CliError> {
+    pub fn run(&self) -> Result<bool, CliError> {
         let api = self.access.node()?;
         let health: Health = read(api.get("/api/v1/cluster")?)?;
         let node = find(&health.nodes, &self.node)?;
         let path = format!("/api/v1/nodes/{}/drain", escape(&node.id));
         if self.undo {
             api.delete(&path)?;
-            return output::line(format_args!("node {} accepts clients again", node.name));
+            return output::line(format_args!("node {} accepts clients again", node.name)).map(|()| true);
         }
         api.post(&path, &Value::Null)?;
         let mut reported: Option<Instant> = None;
@@ -103,10 +106,7 @@ impl DrainArgs {
         loop {
             let (clients, leads) = left(&api, &node)?;
             if clients == 0 && leads.is_empty() {
-                return output::line(format_args!(
-                    "node {} has no clients and is no Raft leader, so it can be stopped",
-                    node.name
-                ));
+                return self.wait_for_votes(&api, &node);
             }
             if !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
                 let leads = if leads.is_empty() {
@@ -127,6 +127,34 @@ impl DrainArgs {
                     node.name,
                     PROGRESS_WITHIN.as_secs()
                 )));
+            }
+            std::thread::sleep(ASK_EVERY);
+        }
+    }
+
+    /// Waits until no store needs a drained node for its majority. Returns false if too few nodes are left for that.
+    fn wait_for_votes(&self, api: &Node, Member { id, name, .. }: &Member) -> Result<bool, CliError> {
+        let mut reported: Option<Instant> = None;
+        loop {
+            let health: Health = read(api.get("/api/v1/cluster")?)?;
+            let breaks = find(&health.nodes, id)?.stop_breaks;
+            if breaks.is_empty() {
+                output::line(format_args!("node {name} has no clients and is no Raft leader, so it can be stopped"))?;
+                return Ok(true);
+            }
+            let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining).count();
+            if health.ranges.iter().any(|range| staying <= range.voters().0 / 2 || !range.is_available) {
+                output::line(format_args!(
+                    "node {name} is drained, but don't stop it: {}. Start more nodes, end the maintenance of another \
+                     one, or lower the number of voters with `hermod balancer set ReplicaCntBalancer votersPerRange=N`",
+                    breaks.join("; ")
+                ))?;
+                return Ok(false);
+            }
+            if !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+                let ranges = count(breaks.len() as u64, "range");
+                output::line(format_args!("other nodes still have to take over votes of node {name}, in {ranges}"))?;
+                reported = Some(Instant::now());
             }
             std::thread::sleep(ASK_EVERY);
         }

@@ -2,13 +2,14 @@
 //! decisions that operators see.
 
 use super::Control;
-use crate::cluster::facts;
 use crate::cluster::landscape::Picture;
 use crate::cluster::names::names;
+use crate::cluster::{facts, room};
+use crate::sessions::SESSIONS;
 use base_cluster::Member;
-use base_kv_api::balance::{Landscape, Liveness};
+use base_kv_api::balance::{Joined, Landscape, Liveness};
+use base_kv_balance::{BalancerKind, RangeSplit, diagnose, lacks_room, other_settings, unlabelled};
 use base_kv_balance::{Diagnosis, OtherSetting, Outcome, Problem, ProblemKind, Record};
-use base_kv_balance::{diagnose, other_settings, unlabelled};
 use base_types::NodeId;
 use management::model::{Balancer, Decision};
 use std::net::SocketAddr;
@@ -38,11 +39,22 @@ impl Control {
         };
         let surveys = self.surveys.lock();
         let recent = surveys.iter().filter(|(_, at)| at.elapsed() < SURVEY_HOLDS).map(|(survey, _)| survey.clone());
-        Landscape {
+        let mut landscape = Landscape {
             missing_seeds: self.cluster.missing_seeds().len(),
             surveys: recent.collect(),
             ..picture.landscape(self.store, self.host.replicas(self.store))
+        };
+        // The expected nodes count like seeds.
+        let met = landscape.nodes.values().filter(|node| node.liveness == Liveness::Alive && node.known).count();
+        landscape.missing_seeds = landscape.missing_seeds.max(self.expected_nodes.saturating_sub(met));
+        if met * 2 <= self.expected_nodes && !matches!(landscape.joined, Joined::Looking { .. }) {
+            landscape.joined = Joined::Looking { since: Duration::ZERO };
         }
+        if self.store == SESSIONS {
+            self.host.hide_discarded(&mut landscape);
+            room::fill_in(&mut landscape, &facts);
+        }
+        landscape
     }
 
     /// Returns the Raft groups (ranges) of the store, and their problems.
@@ -51,12 +63,27 @@ impl Control {
     }
 
     /// Returns the Raft groups (ranges) of the store, and the problems that they would have if the nodes for which
-    /// `is_gone` returns true were declared dead.
+    /// `is_gone` returns true were declared dead. Leaves out new ranges that have no sessions yet.
     pub(crate) fn diagnosis_without(&self, is_gone: impl Fn(NodeId) -> bool) -> Diagnosis {
         let mut landscape = self.landscape();
         let gone = landscape.nodes.iter_mut().filter(|(id, node)| node.liveness == Liveness::Alive && is_gone(**id));
         gone.for_each(|(_, node)| node.liveness = Liveness::Dead(Duration::ZERO));
-        diagnose(&landscape, self.settings.voters())
+        if self.store == SESSIONS && self.inbox.spreading_percent().is_some() {
+            landscape.nodes.values_mut().for_each(|node| node.replicas.retain(|replica| replica.range.id == 0));
+        }
+        self.diagnosis_of(&landscape)
+    }
+
+    /// Returns all ranges in a landscape of the store, and their problems.
+    pub(crate) fn diagnosis_of(&self, landscape: &Landscape) -> Diagnosis {
+        diagnose(landscape, self.settings.voters())
+    }
+
+    /// Returns a note if the sessions would move to eight ranges, but too few nodes have room for that.
+    pub(crate) fn waits_for_room(&self) -> Option<String> {
+        self.controller.lock().whys().find(|(name, _)| *name == RangeSplit::NAME)?;
+        let landscape = self.landscape();
+        Some(names(&landscape).fill(&lacks_room(&landscape)?))
     }
 
     /// Returns a note if a Raft group (range) has too few voters only because its leader runs an earlier release and

@@ -5,6 +5,8 @@ use crate::delivery::node::Node;
 use crate::delivery::routing::{Filters, Member};
 use base_types::{ClientId, ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOptions, TenantId};
 use dist_worker::api::{Receiver, Route};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,6 +83,30 @@ pub(crate) async fn run_adopted(node: Arc<Node>, adopted: Arc<Notify>, stop: Can
 /// Adds each missing subscription route that leads to a persistent session, and returns the number of added routes.
 pub(crate) async fn ensure_routes(node: &Node) -> Result<u64, String> {
     add_missing(node, None).await
+}
+
+/// Search like [`ensure_routes`] that may take several requests of an operator. Each continues the one before.
+#[derive(Default)]
+pub(crate) struct RouteSearch(Mutex<Option<(String, Search)>>);
+
+type Search = BoxFuture<'static, Result<u64, String>>;
+
+impl RouteSearch {
+    /// Begins or continues the search of the import or restore `run`. Returns `None` if it is not done within `limit`.
+    pub(crate) async fn go_on(&self, node: &Arc<Node>, run: &str, limit: Duration) -> Option<Result<u64, String>> {
+        let (node, begun) = (Arc::clone(node), self.0.lock().take().filter(|(of, _)| of == run));
+        let mut search = begun.map_or_else(|| async move { ensure_routes(&node).await }.boxed(), |(_, search)| search);
+        let done = tokio::time::timeout(limit, &mut search).await.ok();
+        if done.is_none() {
+            *self.0.lock() = Some((run.to_owned(), search));
+        }
+        done
+    }
+
+    /// Ends the search, because more sessions arrive.
+    pub(crate) fn forget(&self) {
+        self.0.lock().take();
+    }
 }
 
 /// Adds the missing routes to all persistent sessions, or only to those in the range with the number `range`.

@@ -44,7 +44,9 @@ pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
         next_seq: state.next_seq,
         sent_upto: state.sent_upto,
         released: state.released,
-        inbound: state.inbound,
+        // Backups of release 0.2.0 have these. The client has probably used the packet ids again since.
+        inbound: Vec::new(),
+        is_restored: true,
         will: state.will.map(|StoredWill { will, due }| DueWill { will, due }),
     });
     ImportedSession { inbox: client, source, number, state, subscriptions, messages }

@@ -1,7 +1,7 @@
 //! Reads sessions on other nodes for a backup. If the sessions are spread over several ranges, or if the node that
 //! makes the backup has no replica of them, the nodes that lead the ranges read them.
 //!
-//! Each of these nodes makes a snapshot, and keeps it until all of it was read or nobody reads on.
+//! Each of these nodes makes a snapshot, and keeps it until the node that makes the backup falls silent.
 
 use super::convert::record;
 use super::pace::Pace;
@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Length at which a block of records is complete.
 const BLOCK: usize = 128 << 10;
@@ -117,6 +118,16 @@ async fn drop_when_idle(exports: Arc<Exports>, backup: String) {
     }
 }
 
+/// Keeps the snapshots on other nodes while they wait for their turn. Never returns.
+async fn keep(membership: Arc<Membership>, nodes: Vec<NodeId>, backup: String) {
+    // No block has the number 0, so the request only counts as a use.
+    let question = Question::ReadSessions { backup, number: 0 };
+    loop {
+        tokio::time::sleep(IDLE_MAX / 3).await;
+        join_all(nodes.iter().map(|node| call(&*membership.rpc, *node, &question))).await;
+    }
+}
+
 /// Snapshots on other nodes, for a backup that this node makes.
 #[derive(Default)]
 pub(super) struct Elsewhere {
@@ -124,6 +135,8 @@ pub(super) struct Elsewhere {
     membership: Option<Arc<Membership>>,
     /// Nodes with snapshots, and the indices of their ranges.
     nodes: Vec<(NodeId, Vec<usize>)>,
+    /// Ends the task that keeps the snapshots.
+    _keeper: Option<DropGuard>,
 }
 
 impl Elsewhere {
@@ -137,8 +150,12 @@ impl Elsewhere {
             let ranges: Vec<usize> = serde_json::from_value(answer).ok()?;
             (!ranges.is_empty()).then_some((member.run.node, ranges))
         });
-        let nodes = join_all(opened).await.into_iter().flatten().collect();
-        Self { backup: backup.to_owned(), membership: Some(Arc::clone(membership)), nodes }
+        let nodes: Vec<_> = join_all(opened).await.into_iter().flatten().collect();
+        let keeper = CancellationToken::new();
+        let keeping = keep(Arc::clone(membership), nodes.iter().map(|(node, _)| *node).collect(), backup.to_owned());
+        base_task::isolated("backup").spawn(keeper.clone().run_until_cancelled_owned(keeping));
+        let (backup, membership) = (backup.to_owned(), Some(Arc::clone(membership)));
+        Self { backup, membership, nodes, _keeper: Some(keeper.drop_guard()) }
     }
 
     /// Returns whether the ranges here and on the other nodes are all of `count` ranges, and none is there twice.

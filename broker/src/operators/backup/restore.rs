@@ -7,7 +7,6 @@ use super::convert::session;
 use super::{Nodes, commit_everywhere, not_agreed, random_number};
 use crate::cluster::SharedSettings;
 use crate::delivery::node::Node;
-use crate::delivery::routes;
 use crate::operators::messages::not_retained;
 use backup_file::{Record, SettingKind, StoredWill, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
@@ -21,6 +20,7 @@ use management::words::{count, list};
 use mqtt_auth::Account;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::iter::successors;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,6 +28,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Name of the shared setting with the restore in progress.
 const RESTORE: &str = "restore";
+/// Name of the shared setting with the number of the backup from which the whole cluster was restored.
+const RESTORED: &str = "restored";
 /// Number of records that are sent to a store at the same time.
 const AT_ONCE: usize = 512;
 /// Time after a restore within which clients can connect before their wills are published, in seconds. Many of them
@@ -62,10 +64,12 @@ impl Progress {
     }
 }
 
-/// Refuses clients on this node while a whole backup is restored, until `stop`.
+/// Refuses clients on this node while a whole backup is restored, until `stop`. With `awaits`, also refuses them
+/// before.
 pub(in crate::operators) async fn keep_clients_away(
     node: Arc<Node>,
     notes: Arc<SharedSettings>,
+    awaits: bool,
     stop: CancellationToken,
 ) {
     let mut changes = notes.entries();
@@ -75,7 +79,8 @@ pub(in crate::operators) async fn keep_clients_away(
             .filter(Progress::is_whole)
             .map(|it| node.clock.wall().since(WallMs(it.active_millis)));
         let left = since.and_then(|since| SILENCE_MAX.checked_sub(Duration::from_millis(since)));
-        node.restoring.store(left.is_some(), Ordering::Relaxed);
+        let is_awaited = awaits && notes.get(RESTORED).value.is_null();
+        node.restoring.store(left.is_some() || is_awaited, Ordering::Relaxed);
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(left.unwrap_or(SILENCE_MAX)) => {}
@@ -147,15 +152,36 @@ impl Nodes {
             return Ok(Restore { run, goes_on: true });
         }
         if wanted.only.is_empty() {
-            self.refuse_data().await?;
+            self.refuse_data(WallMs(wanted.at_millis)).await?;
         }
         let run = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
         self.note_restore(Progress { run: run.clone(), wanted, active_millis: 0 }).await?;
         Ok(Restore { run, goes_on: false })
     }
 
-    /// Refuses to restore a whole backup into a cluster with data.
-    async fn refuse_data(&self) -> Result<(), AskError> {
+    /// Returns whether the cluster has only what clients have stored after the moment `backup`, because they were back
+    /// before the operator.
+    fn has_only_newer_data(&self, backup: WallMs) -> bool {
+        let is_untouched = self.users.users.names().is_empty() && self.restoring().is_none();
+        let mut has_older = self.oldest_session().is_some_and(|oldest| oldest <= backup);
+        let read = self.node.retain.snapshot(&mut |retained| retained.has_older(backup).map(|it| has_older |= it));
+        is_untouched && self.backups.notes.get(RESTORED).value.is_null() && read.is_ok() && !has_older
+    }
+
+    /// Returns the time at which the oldest persistent session began.
+    fn oldest_session(&self) -> Option<WallMs> {
+        let inbox = &self.node.inbox;
+        let of_tenant = |tenant: TenantId| {
+            let first = inbox.list(&tenant, None, AT_ONCE);
+            let pages =
+                successors(Some(first), |page| Some(inbox.list(&tenant, Some(&page.last()?.inbox.client), AT_ONCE)));
+            pages.flatten().map(|session| session.version.began()).min()
+        };
+        inbox.tenants().into_iter().filter_map(of_tenant).min()
+    }
+
+    /// Refuses to restore a whole backup into a cluster with data of its own. `backup` is the moment of the backup.
+    async fn refuse_data(&self, backup: WallMs) -> Result<(), AskError> {
         let node = &self.node;
         node.inbox.linearize().await.map_err(|error| AskError::Failed(error.to_string()))?;
         node.retain.fresh().await.map_err(not_retained)?;
@@ -170,7 +196,7 @@ impl Nodes {
             count(self.users.users.names().len() as u64, "user"),
         ];
         let found: Vec<String> = found.into_iter().filter(|found| !found.starts_with("0 ")).collect();
-        if found.is_empty() {
+        if found.is_empty() || self.has_only_newer_data(backup) {
             return Ok(());
         }
         let begun = self.restoring().filter(Progress::is_whole);
@@ -178,22 +204,29 @@ impl Nodes {
             format!(". The restore of backup {} was interrupted: repeat it with the same file", progress.wanted.backup)
         });
         Err(AskError::conflict(format!(
-            "the cluster is not empty: it has {}. A whole backup can only fill an empty cluster; `--only` adds a part of \
+            "the cluster is not empty: it has {}. A whole backup can only fill a new cluster; `--only` adds a part of \
              it to this one{begun}",
             list(&found)
         )))
     }
 
-    /// Adds records of a backup to the stores.
-    pub(in crate::operators) async fn restore_records(&self, run: &str, block: Bytes) -> Result<(), AskError> {
+    /// Returns the restore `run` and its number. From time to time, lets all nodes know that it goes on.
+    async fn restore_goes_on(&self, run: &str) -> Result<(Progress, u64), AskError> {
         let progress = self.restoring().filter(|progress| progress.run == run);
         let Some((progress, source)) = progress.zip(run_number(run)) else {
             return Err(AskError::absent(format!("there is no restore with the number {run:?}")));
         };
-        let (is_whole, now) = (progress.is_whole(), self.node.clock.wall());
-        if u128::from(now.since(WallMs(progress.active_millis))) >= NOTED_EVERY.as_millis() {
+        if u128::from(self.node.clock.wall().since(WallMs(progress.active_millis))) >= NOTED_EVERY.as_millis() {
             self.note_restore(progress.clone()).await?;
         }
+        Ok((progress, source))
+    }
+
+    /// Adds records of a backup to the stores.
+    pub(in crate::operators) async fn restore_records(&self, run: &str, block: Bytes) -> Result<(), AskError> {
+        let (progress, source) = self.restore_goes_on(run).await?;
+        let (is_whole, now) = (progress.is_whole(), self.node.clock.wall());
+        self.route_search.forget();
         let Sorted { mut sessions, wills, retained, settings } = Sorted::read(block, source)?;
         self.restore_settings(settings).await?;
         for some in retained.chunks(AT_ONCE) {
@@ -253,16 +286,17 @@ impl Nodes {
 
     /// Ends a restore: connects the restored sessions with their topics.
     pub(in crate::operators) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
-        if self.restoring().is_none_or(|progress| progress.run != run) {
-            return Err(AskError::absent(format!("there is no restore with the number {run:?}")));
-        }
-        let Ok(added) = tokio::time::timeout(ROUTES_WITHIN, routes::ensure_routes(&self.node)).await else {
+        let (progress, _) = self.restore_goes_on(run).await?;
+        let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
             return Ok(RestoreEnd { is_unfinished: true });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
+        if progress.is_whole() {
+            self.backups.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
+        }
         self.backups.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
-        self.node.restoring.store(false, Ordering::Relaxed);
+        self.node.restoring.fetch_and(!progress.is_whole(), Ordering::Relaxed);
         Ok(RestoreEnd { is_unfinished: false })
     }
 }

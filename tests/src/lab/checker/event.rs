@@ -43,8 +43,8 @@ pub enum Event {
     },
     /// A fault began or ended. Raft leaders may change, and sessions may move to other nodes.
     Fault,
-    /// An operator begins to restore a backup or to recover from a lost majority. The cluster may forget all that it has
-    /// acknowledged from `since` on, and may repeat messages, until [`Event::RollbackEnds`].
+    /// An operator begins to restore a backup or to recover from a lost majority. The cluster may forget all that it
+    /// has acknowledged from `since` on, and may repeat messages, until [`Event::RollbackEnds`].
     RollbackBegins {
         /// Time in nanoseconds since the start of the run.
         since: u64,

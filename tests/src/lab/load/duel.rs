@@ -71,7 +71,11 @@ pub(super) fn pair(run: u32, id: usize, sink: usize, cast: ClientStates) -> [Com
 impl Actor for CompetingClient {
     fn identity(&mut self) -> Identity {
         let shared = self.shared.borrow();
-        Identity { client_id: format!("lab-{}-duel-{}", shared.run, shared.id), persistent: true, ..Identity::default() }
+        Identity {
+            client_id: format!("lab-{}-duel-{}", shared.run, shared.id),
+            persistent: true,
+            ..Identity::default()
+        }
     }
 
     fn connected(&mut self, session_present: bool, _: u16, io: &mut Io<'_>) {

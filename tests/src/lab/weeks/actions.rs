@@ -156,7 +156,8 @@ fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
     end_rollback(site, "the backup is restored")
 }
 
-/// Loses most nodes, and recovers with one command on any survivor. Then the lost nodes return, or new ones replace them.
+/// Loses most nodes, and recovers with one command on any survivor. Then the lost nodes return, or new ones replace
+/// them.
 fn recover(site: &mut Site<'_>) -> io::Result<()> {
     site.end_fault()?;
     site.holds_fault = true;
@@ -176,7 +177,8 @@ fn recover(site: &mut Site<'_>) -> io::Result<()> {
         let survey: Value = serde_json::from_str(&site.run(&["recover", "--dry-run", "--json"])?.1).unwrap_or_default();
         let is_done = |range: &Value| range["works"] == true || range["hasNoReplica"] == true;
         let is_done = survey["ranges"].as_array().is_some_and(|ranges| ranges.iter().all(is_done));
-        Ok((!is_done).then(|| format!("one `hermod recover --yes` has left ranges with a replica unrecovered: {output}")))
+        Ok((!is_done)
+            .then(|| format!("one `hermod recover --yes` has left ranges with a replica unrecovered: {output}")))
     })?;
     site.insist(&["recover", "--force"])?;
     end_rollback(site, "`hermod recover` has succeeded")?;

@@ -76,8 +76,8 @@ impl Site<'_> {
         self.until_served("`hermod status` names no problem")
     }
 
-    /// Checks that all publishers get acknowledgements, at the latest when the fault is over. `promise` is the answer of
-    /// the cluster that lets the operator expect it.
+    /// Checks that all publishers get acknowledgements, at the latest when the fault is over. `promise` is the answer
+    /// of the cluster that lets the operator expect it.
     pub(super) fn until_served(&mut self, promise: &str) -> io::Result<()> {
         self.until(SERVED, |site| {
             let is_served = site.load.play_until_served(Duration::from_secs(2))?.is_some();

@@ -1,5 +1,5 @@
-//! Cluster of a week, with its clients and the fault that is due or under way. One thread runs all of them: each wait of
-//! the operator also runs the clients, and begins and ends the fault.
+//! Cluster of a week, with its clients and the fault that is due or under way. One thread runs all of them: each wait
+//! of the operator also runs the clients, and begins and ends the fault.
 
 use super::WeekPlan;
 use super::faults::Fault;
@@ -57,7 +57,8 @@ impl<'n> Site<'n> {
         released: Option<&Path>,
     ) -> io::Result<Self> {
         let program = released.unwrap_or(&plan.program).to_owned();
-        let setup = ClusterSetup { voters: 3, disks: true, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
+        let setup =
+            ClusterSetup { voters: 3, disks: true, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
         let mut cluster = Cluster::prepare(net, setup, directory)?;
         let names: Vec<String> = (1..=net.hosts()).map(|host| format!("node{host}")).collect();
         for (node, name) in names.iter().enumerate().take(nodes) {

@@ -17,6 +17,7 @@ impl World {
             liveness: Liveness::Alive,
             draining: node.draining,
             outdated: false,
+            room: base_kv_api::balance::Room::Enough,
             known: true,
             replicas: node.disk.iter().map(|replica| replica.view.clone()).collect(),
             settings: node.controller.settings(),

@@ -9,7 +9,9 @@ use management::model::Backup;
 use management::words::{list, size};
 use serde_json::json;
 use std::fs::{self, File, OpenOptions};
+use std::io::IsTerminal;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -37,6 +39,11 @@ enum Place {
 impl Target {
     fn open(path: &Path) -> io::Result<Self> {
         if path == Path::new("-") {
+            if io::stdout().is_terminal() {
+                let why = "standard output is a terminal, which would change the bytes. Redirect it to a file or a pipe, \
+                           and run `kubectl exec` or `docker exec` without -t";
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            }
             return Ok(Self { place: Place::Output, bytes: 0 });
         }
         if path.exists() {
@@ -57,7 +64,11 @@ impl Target {
 
     /// Makes the backup survive a power cut, and gives the file its name.
     fn complete(&self, path: &Path) -> io::Result<()> {
-        let Place::File { part, file, .. } = &self.place else { return io::stdout().lock().flush() };
+        let Place::File { part, file, .. } = &self.place else {
+            io::stdout().lock().flush()?;
+            let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            return if output.metadata()?.is_file() { output.sync_all() } else { Ok(()) };
+        };
         file.sync_all()?;
         fs::rename(part, path)?;
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());

@@ -4,6 +4,8 @@ use crate::cli::{CliError, output};
 use backup_file::{Block, FileError, Head, Reader, Totals, records};
 use management::words::size;
 use std::fs::File;
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -49,10 +51,21 @@ pub(super) fn unusable(path: &Path, error: &FileError) -> CliError {
     CliError::Backup(format!("{}: {error}", path.display()))
 }
 
-/// Opens a backup. Returns its reader and its length.
-pub(super) fn open(path: &Path) -> Result<(Reader<File>, u64), CliError> {
-    let opened = Reader::open(path).and_then(|reader| Ok((reader, path.metadata()?.len())));
-    opened.map_err(|error| unusable(path, &error))
+/// Returns whether a backup can be read only once, because it comes from standard input (`-`) or a pipe.
+pub(super) fn is_stream(path: &Path) -> bool {
+    path == Path::new("-") || path.metadata().is_ok_and(|it| !it.is_file())
+}
+
+/// Opens a backup. Returns its reader and its length, which is 0 for a pipe.
+fn open(path: &Path) -> Result<(Reader<File>, u64), FileError> {
+    if path != Path::new("-") {
+        return Ok((Reader::open(path)?, path.metadata()?.len()));
+    }
+    if io::stdin().is_terminal() {
+        let why = "standard input is a terminal. Redirect a file to it, and run `kubectl exec` with -i and without -t";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why).into());
+    }
+    Ok((Reader::new(File::from(io::stdin().as_fd().try_clone_to_owned()?)), 0))
 }
 
 /// Reads a backup whole, and returns its origin and the number of its records.
@@ -60,22 +73,32 @@ pub(super) fn open(path: &Path) -> Result<(Reader<File>, u64), CliError> {
 /// # Errors
 /// Fails if the file is no complete and undamaged backup that this release can read.
 pub(super) fn check(path: &Path) -> Result<(Head, Totals), CliError> {
-    let (mut reader, length) = open(path)?;
+    read_all(path, "checked", |_| Ok(()))
+}
+
+/// Reads a backup like [`check`], and passes each undamaged block to `take`. The progress lines begin with `doing`.
+pub(super) fn read_all(
+    path: &Path,
+    doing: &'static str,
+    mut take: impl FnMut(Block) -> Result<(), CliError>,
+) -> Result<(Head, Totals), CliError> {
+    let (mut reader, length) = open(path).map_err(|error| unusable(path, &error))?;
     let (mut head, mut found, mut totals) = (Head::default(), Totals::default(), Totals::default());
-    let mut progress = Progress::new("checked", length);
+    let mut progress = Progress::new(doing, length);
     let failed = |error| unusable(path, &error);
     while let Some(block) = reader.read().map_err(failed)? {
-        match block {
-            Block::Head(first) => head = first,
+        match &block {
+            Block::Head(first) => head.clone_from(first),
             Block::Records(block) => {
-                for record in records(block) {
+                for record in records(block.clone()) {
                     found.add(&record.map_err(|error| failed(FileError::record(reader.position(), &error)))?);
                 }
             }
             // The reader returns the records themselves.
             Block::Same(_) => {}
-            Block::Totals(last) => totals = last,
+            Block::Totals(last) => totals = *last,
         }
+        take(block)?;
         progress.report(reader.position());
     }
     if found != totals {

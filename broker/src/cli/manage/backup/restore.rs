@@ -2,11 +2,11 @@
 
 use super::super::{Access, read};
 use super::content;
-use super::file::{Progress, check, open, unusable};
+use super::file::{check, is_stream, read_all};
 use super::only::Only;
 use crate::cli::node::Node;
 use crate::cli::{CliError, output};
-use backup_file::{Block, Totals, records};
+use backup_file::{Block, Head, Totals, records};
 use bytes::Bytes;
 use clap::Args;
 use management::model::{Restore, RestoreEnd, ToRestore};
@@ -22,20 +22,22 @@ const PART_BYTES: usize = 1 << 20;
 const REPEAT_WITHIN: Duration = Duration::from_secs(60);
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
-/// Restore a backup into an empty cluster, or a part of it into a running one
+/// Restore a backup into a new cluster, or a part of it into a running one
 ///
 /// The cluster may have another number of nodes than the one of the backup. The file is checked before anything is
-/// stored. If the command is interrupted, repeat it: it continues.
+/// stored; a pipe is checked while it is restored. If the command is interrupted, repeat it: it continues.
 ///
 /// Users, bans, tokens and retained messages that the cluster has already are not replaced. If a client has a session
-/// already, that one gets the subscriptions and waiting messages of the backup in addition.
+/// already, that one gets the subscriptions and waiting messages of the backup in addition, except for
+/// messages that it has or had.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod restore monday.backup
+  zstdcat monday.backup.zst | hermod restore -
   hermod restore monday.backup --only 'retained:site/#'
   hermod restore monday.backup --only 'sessions:pump-*' --only users")]
 pub struct RestoreArgs {
-    /// File with the backup
+    /// File with the backup; `-` reads it from standard input
     file: PathBuf,
     /// Add only a part of the backup, also to a cluster with data: `retained:FILTER`, `sessions:PATTERN`,
     /// `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` stands for any text. Can be repeated
@@ -52,15 +54,22 @@ impl RestoreArgs {
     /// Fails if the file is no complete backup, or if the cluster is not empty; then nothing is changed. Also fails if
     /// the node can't be reached or can't store the data.
     pub fn run(&self) -> Result<(), CliError> {
-        let (head, all) = check(&self.file)?;
-        let node = self.access.node()?;
-        let only = self.only.iter().map(|part| part.text().to_owned()).collect();
-        let wanted = ToRestore { backup: head.id, at_millis: head.at_millis, only };
-        let Restore { run, goes_on } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
-        if goes_on {
-            output::note("this restore was interrupted before; it continues");
+        if !is_stream(&self.file) {
+            check(&self.file)?;
         }
-        let sent = self.send(&node, &run)?;
+        let node = self.access.node()?;
+        let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
+        let (_, all) = read_all(&self.file, "restored", |block| {
+            match block {
+                Block::Head(head) => run = self.begin(&node, head)?,
+                Block::Records(block) => self.select(block, &mut part, &mut sent),
+                Block::Same(_) | Block::Totals(_) => {}
+            }
+            if part.len() < PART_BYTES { Ok(()) } else { put(&node, &run, std::mem::take(&mut part)) }
+        })?;
+        if !part.is_empty() {
+            put(&node, &run, part)?;
+        }
         loop {
             let end: RestoreEnd = read(node.post(&format!("/api/v1/restore/{run}/end"), &Value::Null)?)?;
             if !end.is_unfinished {
@@ -72,39 +81,36 @@ impl RestoreArgs {
         output::line(format_args!("restored {}", content(&restored)))
     }
 
-    /// Sends the wanted records to the node. Returns their number if they are a part of the backup.
-    fn send(&self, node: &Node, run: &str) -> Result<Totals, CliError> {
-        let (mut reader, length) = open(&self.file)?;
-        let (mut totals, mut progress) = (Totals::default(), Progress::new("restored", length));
-        let (path, mut part) = (format!("/api/v1/restore/{run}"), Vec::new());
-        while let Some(block) = reader.read().map_err(|error| unusable(&self.file, &error))? {
-            let Block::Records(block) = block else { continue };
-            if self.only.is_empty() {
-                part.extend_from_slice(&block);
-            } else {
-                // The records were decoded before, when the file was checked.
-                for record in records(block).flatten().filter(|it| self.only.iter().any(|only| only.selects(it))) {
-                    totals.add(&record);
-                    record.encode_to(&mut part);
-                }
-            }
-            if part.len() >= PART_BYTES {
-                put(node, &path, std::mem::take(&mut part).into())?;
-                progress.report(reader.position());
-            }
+    /// Begins the restore of a backup, and returns its number.
+    fn begin(&self, node: &Node, head: Head) -> Result<String, CliError> {
+        let only = self.only.iter().map(|part| part.text().to_owned()).collect();
+        let wanted = ToRestore { backup: head.id, at_millis: head.at_millis, only };
+        let Restore { run, goes_on } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
+        if goes_on {
+            output::note("this restore was interrupted before; it continues");
         }
-        if !part.is_empty() {
-            put(node, &path, part.into())?;
+        Ok(run)
+    }
+
+    /// Adds the wanted records of a block to `part`. Counts them if they are only a part of the backup.
+    fn select(&self, block: Bytes, part: &mut Vec<u8>, totals: &mut Totals) {
+        if self.only.is_empty() {
+            return part.extend_from_slice(&block);
         }
-        Ok(totals)
+        // The records were decoded before, when the block was checked.
+        for record in records(block).flatten().filter(|it| self.only.iter().any(|only| only.selects(it))) {
+            totals.add(&record);
+            record.encode_to(part);
+        }
     }
 }
 
 /// Sends records. Repeats the request for a while if the node can't store them at the moment.
-fn put(node: &Node, path: &str, records: Bytes) -> Result<(), CliError> {
+fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<(), CliError> {
+    let (path, records) = (format!("/api/v1/restore/{run}"), Bytes::from(records));
     let begin = Instant::now();
     loop {
-        match node.put_bytes(path, &records) {
+        match node.put_bytes(&path, &records) {
             Err(CliError::Answered { status: 503, why, .. }) if begin.elapsed() < REPEAT_WITHIN => {
                 output::note(format_args!("tries again: {why}"));
                 thread::sleep(REPEAT_AFTER);
