@@ -4,4 +4,6 @@ metadata:
   name: {{ include "hermod.name" . }}
   labels: {{- include "hermod.labels" . | nindent 4 }}
 data:
-  node.yml: | {{- include "hermod.config" . | nindent 4 }}
+  {{- /* The number of nodes is no part of the checksum, so that a change of it restarts no node. */}}
+  {{- $expected := dict "clusterConfig" (dict "expectedNodes" (max 1 .Values.replicas)) }}
+  node.yml: | {{- mustMergeOverwrite $expected (include "hermod.config" . | fromYaml) | toYaml | nindent 4 }}
