@@ -2,7 +2,7 @@
 
 use crate::bootstrap::RangeBootstrap;
 use crate::registry::{BalancerKind, StoreSetup};
-use crate::view::{SOON, is_alive, leaders, led, replicas, takes};
+use crate::view::{SOON, leaders, led, replicas, takes};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape, NodeView, ReplicaView, Room};
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -15,8 +15,8 @@ use std::time::Duration;
 /// under the same conditions as a single range ([`RangeBootstrap`]).
 ///
 /// **Store with a single range.** Live nodes count. The leader of the range creates the others when the cluster has had
-/// enough nodes for ten seconds, all voters of the range run, and three nodes have room for a second copy of the data.
-/// Then the store moves its data.
+/// enough nodes for ten seconds, and three of them have room for a second copy of the data. Then the store moves its
+/// data.
 ///
 /// One node creates all ranges in one write. So they exist all or not at all, and no node ever adds a missing one: its
 /// replicas may be on nodes that are down, and an empty range would hide their data.
@@ -82,9 +82,7 @@ impl RangeSplit {
             self.why = format!("the store has a single range: its data is divided when {least} nodes share it");
             return if has_voters { Decision::Idle } else { Decision::WakeAfter(SOON) };
         }
-        let is_down = |home| landscape.nodes.get(home).is_none_or(|node| !is_alive(node));
-        let down = single.voters.values().find(|home| is_down(home)).map(|home| format!("waits for node {home}"));
-        if let Some(why) = down.or_else(|| lacks_room(landscape)) {
+        if let Some(why) = lacks_room(landscape) {
             (self.enough_since, self.why) = (None, why);
             return Decision::WakeAfter(SOON);
         }

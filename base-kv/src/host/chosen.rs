@@ -1,9 +1,8 @@
 //! Keeps only those new ranges of a store that its single range has chosen.
 //!
-//! A store with a single range commits a number in that range before it gets several ranges
-//! ([`RangeId::creation`]). A node may create the ranges and then hang, while the others give that attempt up and create
-//! them again. So each node learns the committed number, discards its replicas of all other attempts, and ignores those
-//! of other nodes.
+//! A store with a single range commits a number in that range before it gets several ranges ([`RangeId::creation`]). A
+//! node may create the ranges and then hang, while the others give that attempt up and create them again. So each node
+//! learns the committed number, discards its replicas of all other attempts, and ignores those of other nodes.
 
 use super::execute::ExecuteError;
 use super::record::{Record, State};
@@ -29,8 +28,8 @@ impl Host {
     }
 
     /// Records that the single range of a store has chosen the ranges of `creation`, and discards the replicas of all
-    /// others. `is_copy` gets the number of a range, and returns whether the replica on this node has nothing but copies.
-    /// Such a replica is deleted, and any other one is archived.
+    /// others. `is_copy` gets the number of a range, and returns whether the replica on this node has nothing but
+    /// copies. Such a replica is deleted, and any other one is archived.
     ///
     /// # Errors
     /// Fails if the storage engine fails. Repeat the call then.

@@ -7,7 +7,8 @@ use telemetry::Reason;
 use tracing::info;
 
 impl Status {
-    /// Declares each node as gone that is down and whose name a live node has, so that its replicas are replaced at once.
+    /// Declares each node as gone that is down and whose name a live node has, so that its replicas are replaced at
+    /// once.
     pub(super) fn give_up_predecessors(&self) {
         let members = self.cluster.members().borrow().clone();
         let (live, down): (Vec<_>, Vec<_>) = members.nodes.values().partition(|member| member.state.is_live());

@@ -125,7 +125,7 @@ async fn copy(landscape: &impl Fn() -> Landscape, host: &Host, inbox: &InboxStor
 /// State of the new ranges before they get sessions, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Readiness {
-    /// Each range has enough voters, and all its members are on live nodes with room.
+    /// Each range has enough voters, as many of them run as in the single range, and its live members have room.
     Ready,
     LacksVoters,
     Leaderless,
@@ -140,13 +140,17 @@ fn parts(node: &NodeView) -> impl Iterator<Item = &ReplicaView> {
 }
 
 fn readiness(landscape: &Landscape) -> Readiness {
-    let is_fit = |home| landscape.nodes.get(home).is_some_and(|node| is_alive(node) && node.room != Room::Short);
+    let live = |home| landscape.nodes.get(home).filter(|node| is_alive(node));
+    let leader_of = |id| {
+        let replicas = landscape.nodes.values().filter(|node| is_alive(node)).flat_map(|node| &node.replicas);
+        replicas.filter(|replica| replica.range.id == id && replica.role == Role::Leader).max_by_key(|it| it.term)
+    };
+    let copies = leader_of(0).map_or(VOTERS, |single| single.voters.values().filter_map(live).count().min(VOTERS));
     let of_range = |id| {
-        let replicas = landscape.nodes.values().filter(|node| is_alive(node)).flat_map(parts);
-        let leaders = replicas.filter(|replica| replica.range.id == id && replica.role == Role::Leader);
-        let Some(leader) = leaders.max_by_key(|leader| leader.term) else { return Readiness::Leaderless };
-        let are_fit = leader.voters.values().chain(leader.learners.values()).all(is_fit);
-        if leader.voters.len() >= VOTERS && !leader.changing && are_fit {
+        let Some(leader) = leader_of(id) else { return Readiness::Leaderless };
+        let mut members = leader.voters.values().chain(leader.learners.values()).filter_map(live);
+        let has_voters = leader.voters.len() >= VOTERS && leader.voters.values().filter_map(live).count() >= copies;
+        if has_voters && !leader.changing && members.all(|node| node.room != Room::Short) {
             Readiness::Ready
         } else {
             Readiness::LacksVoters

@@ -282,7 +282,7 @@ fn the_leader_of_a_single_range_creates_others_when_enough_nodes_have_lasted() {
 }
 
 #[test]
-fn a_single_range_is_divided_only_if_its_voters_run_and_three_nodes_have_room() {
+fn a_single_range_is_divided_only_if_four_nodes_run_and_three_have_room() {
     let divides = |landscape: &Landscape| {
         let mut split = RangeSplit::new((8..16).collect(), 4);
         (0..100).any(|second| !is_quiet(&split.balance(seconds(second), landscape)))
@@ -292,7 +292,7 @@ fn a_single_range_is_divided_only_if_its_voters_run_and_three_nodes_have_room() 
     assert!(divides(&grown) && lacks_room(&grown).is_none());
     node(&mut grown, 4).room = Room::Little;
     assert!(!divides(&grown) && lacks_room(&grown).is_some_and(|why| why.contains("add 1 more node ")));
-    let mut one_is_dead = range(6, &[1, 2, 3], &[4, 5, 6]);
+    let mut one_is_dead = range(4, &[1, 2, 3], &[4]);
     node(&mut one_is_dead, 3).liveness = Liveness::Dead(seconds(1));
     assert!(!divides(&one_is_dead));
 }
