@@ -22,16 +22,27 @@ pub(crate) enum Onset {
     Copying(Duration),
     /// When the single range refuses all changes, just before it gives its sessions away.
     Frozen,
+    /// The leader of the single range hangs for longer than the other nodes need to move the sessions without it. It
+    /// may be about to create the new ranges, have just created them, or copy. The other faults follow.
+    LeaderHangs {
+        /// Time since the start of the new nodes.
+        after: Duration,
+        lasts: Duration,
+    },
 }
 
 impl Growth {
     pub(crate) fn new(seed: u64) -> Self {
         let mut chance = Chance::new(seed, "growth");
         let delay = Duration::from_millis(chance.within(0..8_000));
-        let (founders, onset) = match chance.within(0..3) {
+        let (founders, onset) = match chance.within(0..4) {
             0 => (chance.within(4..6) as usize, Onset::Joining(delay)),
             1 => (3, Onset::Copying(delay)),
-            _ => (3, Onset::Frozen),
+            2 => (3, Onset::Frozen),
+            _ => {
+                let (after, lasts) = (chance.within(3_000..20_000), chance.within(15..60));
+                (3, Onset::LeaderHangs { after: Duration::from_millis(after), lasts: Duration::from_secs(lasts) })
+            }
         };
         Self { founders, nodes: founders + chance.within(1..3) as usize, onset }
     }

@@ -12,6 +12,7 @@ use crate::plant::Plant;
 use crate::play::play;
 use crate::world::{Phase, World};
 use base_kv::{AckPolicy, RangeSpec};
+use base_kv_api::balance::Role;
 use base_types::QoS;
 use hermod::sim::BOUND;
 use inbox_store::Division;
@@ -206,10 +207,7 @@ fn drive(world: &Rc<World>, plan: Plan, chance: &mut Chance, count: &mut u64) ->
     world.history.borrow_mut().healed = healed.clone().map(|()| took);
     if healed.is_ok() {
         world.set_well();
-        let calm = world.now() + CALM;
-        while world.now() < calm {
-            step(world, &mut sim)?;
-        }
+        pass(world, &mut sim, CALM)?;
     }
     world.enter(Phase::Drain);
     // A message that is still missing is no error here; the invariants report it.
@@ -233,6 +231,7 @@ fn grow(world: &Rc<World>, sim: &mut Sim, growth: Growth) -> Outcome {
         Onset::Joining(delay) => (None, delay),
         Onset::Copying(delay) => (Some(0), delay),
         Onset::Frozen => (Some(99), Duration::ZERO),
+        Onset::LeaderHangs { after, lasts } => return hang_leader(world, sim, after, lasts),
     };
     let deadline = world.now() + JOINS;
     while world.copied() < copied {
@@ -241,8 +240,26 @@ fn grow(world: &Rc<World>, sim: &mut Sim, growth: Growth) -> Outcome {
         }
         step(world, sim)?;
     }
-    let begin = world.now() + delay;
-    while world.now() < begin {
+    pass(world, sim, delay)
+}
+
+/// Suspends the leader of the single range of the sessions after a while, and resumes it later.
+fn hang_leader(world: &Rc<World>, sim: &mut Sim, after: Duration, lasts: Duration) -> Outcome {
+    pass(world, sim, after)?;
+    let leads = |node: Rc<node::Node>| async move {
+        Ok(node.host.replicas(SESSIONS).iter().any(|replica| replica.range.id == 0 && replica.role == Role::Leader))
+    };
+    let leader = name(ask_all(world, sim, leads)??.iter().position(|leads| *leads).unwrap_or(0));
+    world.trace(format_args!("!! node {leader} hangs for {lasts:?}"));
+    sim.suspend(&leader);
+    pass(world, sim, lasts)?;
+    sim.resume(&leader);
+    pass(world, sim, CALM)
+}
+
+fn pass(world: &Rc<World>, sim: &mut Sim, time: Duration) -> Outcome {
+    let until = world.now() + time;
+    while world.now() < until {
         step(world, sim)?;
     }
     Ok(())
@@ -272,10 +289,7 @@ fn storm(world: &Rc<World>, sim: &mut Sim, chance: &mut Chance, count: &mut u64)
 /// Lets both halves of the cluster work for a while. Then one node restarts with the addresses of all nodes, so that
 /// the halves find each other.
 fn meet(world: &Rc<World>, sim: &mut Sim, chance: &mut Chance, faults: &mut Faults) -> Outcome {
-    let until = world.now() + Duration::from_millis(chance.within(500..4_000));
-    while world.now() < until {
-        step(world, sim)?;
-    }
+    pass(world, sim, Duration::from_millis(chance.within(500..4_000)))?;
     world.meet();
     let node = chance.within(0..world.size as u64) as usize;
     faults.crash(sim, node, world.now() + Duration::from_millis(200));

@@ -75,8 +75,9 @@ fn clusters_that_become_one_under_faults_lose_nothing() {
 
 #[test]
 fn clusters_that_spread_their_sessions_under_faults_lose_nothing() {
-    // The faults begin while nodes join, while the sessions are copied, and while the single range is frozen.
-    let onsets = [1, 2, 4].into_iter();
+    // The faults begin while nodes join, while the sessions are copied, while the single range is frozen, and
+    // after its leader has hung.
+    let onsets = [2, 1, 9, 8].into_iter();
     let found = simulate(onsets, Plan { kind: Kind::Ranges, ..PLAIN }, findings);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }

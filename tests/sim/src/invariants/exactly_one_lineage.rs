@@ -1,6 +1,7 @@
 //! Each range has exactly one Raft group at the end of a simulation, in whatever order the nodes start (promise P5). No
-//! other group of the range ever had a leader. There is one exception: if two halves of the cluster began separately,
-//! each half may have had its own group with a leader until the halves met.
+//! other group of the range ever had a leader. There are two exceptions. If two halves of the cluster began separately,
+//! each half may have had its own group with a leader until the halves met. And a cluster that gives up a move of its
+//! sessions discards the new ranges, and creates others for the next attempt.
 
 use crate::history::History;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ pub(crate) fn check(history: &History) -> Vec<String> {
         })
         .collect();
     let mut led: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for (store, group, ..) in &history.led {
+    for (store, group, ..) in history.led.iter().filter(|(_, group, ..)| group.id == 0) {
         // A recovery from a lost majority keeps the lineage.
         led.entry((store, group.id)).or_default().insert(group.lineage);
     }
