@@ -101,6 +101,15 @@ fn what_is_acknowledged_and_never_comes_is_lost() {
 }
 
 #[test]
+fn a_rollback_excuses_only_the_loss_of_messages_that_it_may_have_removed() {
+    let lossy = || without(clean(), &Event::Delivered(delivery(1, 0, 3)));
+    let rollback = |since| [Event::RollbackBegins { since }, Event::RollbackEnds];
+    assert_eq!(judge(lossy().into_iter().chain(rollback(0))).violations(), 0);
+    assert_only("lost", lossy().into_iter().chain(rollback(SECOND)));
+    assert_only("lost", rollback(0).into_iter().chain(lossy()));
+}
+
+#[test]
 fn a_group_loses_what_none_of_it_gets() {
     assert_only("lost", without(clean(), &Event::Delivered(delivery(2, 0, 0))));
 }

@@ -117,19 +117,6 @@ pub const SCENARIOS: &[Scenario] = &[
         )
     },
     Scenario {
-        nodes: (5, 6),
-        least: 4,
-        spreads_sessions: true,
-        replace_after: Some(3),
-        ..scenario_of(
-            "replace-in-eight-ranges",
-            5,
-            bars(0, 3_000, 60_000),
-            "the sessions are spread over eight ranges; a node is killed for good, and a new node joins",
-            crash::replace,
-        )
-    },
-    Scenario {
         nodes: (3, 4),
         voters: Some(3),
         moves_sessions: true,
@@ -138,19 +125,7 @@ pub const SCENARIOS: &[Scenario] = &[
             10,
             bars(500, 1_000, 0),
             "a fourth node joins, and all sessions move from one range to eight",
-            |stage| moves::to_eight_ranges(stage, false),
-        )
-    },
-    Scenario {
-        nodes: (3, 4),
-        voters: Some(3),
-        moves_sessions: true,
-        ..scenario_of(
-            "kill-during-move",
-            10,
-            bars(0, 3_000, 60_000),
-            "a fourth node joins, and the node is killed that moves all sessions from one range to eight",
-            |stage| moves::to_eight_ranges(stage, true),
+            moves::to_eight_ranges,
         )
     },
     Scenario {

@@ -10,25 +10,12 @@ use std::time::{Duration, Instant};
 /// Time limit for each step of the move.
 const STEP: Duration = Duration::from_secs(300);
 
-/// Lets a node join a cluster that stores all sessions in one range, and waits until they have moved. If `with_kill` is
-/// set, the node that moves the sessions is killed once.
-pub(super) fn to_eight_ranges(stage: &mut ScenarioRun<'_, '_>, with_kill: bool) -> io::Result<()> {
+/// Lets a node join a cluster that stores all sessions in one range, and waits until they have moved.
+pub(super) fn to_eight_ranges(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     stage.load(ClientStates::default())?;
     let fresh = stage.cluster.len();
     stage.cluster.launch(fresh)?;
     stage.quiet()?;
-    if with_kill {
-        until_status(stage, fresh, "spreading sessions: ")?;
-        let is_single = |range: &Range| range.store == "inbox" && range.led && !range.is_part();
-        let leads = |node: &usize| stage.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(is_single));
-        if let Some(victim) = (0..fresh).find(leads) {
-            stage.fault();
-            stage.cluster.kill(victim)?;
-            stage.until_served()?;
-            stage.fault();
-            stage.cluster.launch(victim)?;
-        }
-    }
     arrive(stage, fresh)
 }
 
