@@ -77,7 +77,7 @@ fn clusters_that_become_one_under_faults_lose_nothing() {
 fn clusters_that_spread_their_sessions_under_faults_lose_nothing() {
     // The faults begin while nodes join, while the sessions are copied, while the single range is frozen, and
     // after its leader has hung.
-    let onsets = [2, 1, 9, 8].into_iter();
+    let onsets = [2, 1, 9, 18].into_iter();
     let found = simulate(onsets, Plan { kind: Kind::Ranges, ..PLAIN }, findings);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
