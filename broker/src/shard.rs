@@ -66,6 +66,7 @@ mod takeover;
 mod throttle;
 mod timers;
 mod topic_order;
+mod unanswered;
 mod unrouted;
 mod unsubscribe;
 mod write;

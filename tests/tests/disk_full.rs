@@ -177,6 +177,8 @@ fn a_full_disk_stops_acknowledgements_says_so_and_resumes_with_space() -> io::Re
     assert_eq!(node.metric("hermod_disk_writable")?, 1.0);
     // The alarm that lets the node refuse new messages is measured once a second.
     wait_until("the disk alarm ends", LIMIT, || Ok(node.metric("hermod_disk_alarm")? == 0.0))?;
+    v4.closed()?;
+    let mut v4 = Client::connect(node.mqtt(), &Connect::clean(Level::V4, "four"))?;
     v4.send(&publish(Level::V4, 8, "queue/4", "heard"))?;
     v4.wait("a PUBACK", |incoming| matches!(incoming, Incoming::Ack(AckKind::PubAck, 8, 0)).then_some(()))?;
     for number in 0..50 {
@@ -270,6 +272,9 @@ fn before_the_disk_is_full_it_is_told_and_then_nothing_new_is_stored_while_consu
 
     disk.free()?;
     stage(0.0)?;
+    // The client repeats its unanswered message on the next connection, so this one must not overtake it.
+    drop(v4.send(&publish(Level::V4, 8, "queue/x", "too early")));
+    v4.closed()?;
     assert_eq!(publisher.publish("queue/x", "room", 1, false)?, 0);
     assert_eq!(queue.message()?.payload, "room");
     Ok(())

@@ -3,6 +3,7 @@
 use super::connection::Conn;
 use super::deferred::Deferred;
 use super::queue::{Known, Queued, inserted};
+use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
 use crate::delivery::publish::Publishing;
 use crate::records::counters;
@@ -112,6 +113,9 @@ impl Shard {
             self.node.open.leave(bytes);
             match op {
                 Some(op) => {
+                    if outcome == NO_SPACE {
+                        self.lacks_space_for(&conn);
+                    }
                     let me = conn.borrow().me;
                     self.dispatch(me, Event::PublishDone(op, outcome));
                 }
@@ -130,7 +134,7 @@ async fn committed(conn: &RefCell<Conn>, count: u64, retained: RetainFuture) -> 
     match retained.await {
         Ok(()) => PublishOutcome::Accepted { receivers: count },
         Err(RetainError::TooMany { .. }) => PublishOutcome::Refused(ReasonCode::QuotaExceeded),
-        Err(RetainError::NoSpace { .. }) => PublishOutcome::Failed(ReasonCode::QuotaExceeded),
+        Err(RetainError::NoSpace { .. }) => NO_SPACE,
         Err(error) => {
             let client = conn.borrow().session.client_id().cloned();
             debug!(?client, %error, "a retained message of this client could not be stored");

@@ -5,6 +5,7 @@ use super::acknowledge::Committing;
 use super::connection::Conn;
 use super::queue::origin;
 use super::topic_order::TopicOrder;
+use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::latest_connections::PublisherConnection;
@@ -47,6 +48,8 @@ pub(super) struct Publishing {
     pub(super) is_committing: bool,
     /// Links the messages in `committing`, so that none is queued behind one that has failed.
     chain: Option<Chain>,
+    /// Whether a message got no answer because the disk was full; see [`super::unanswered`].
+    pub(super) has_unanswered: bool,
     /// Number of messages in `committing` that have not been delivered to connected clients yet.
     pub(super) deferred: usize,
     /// Topics on which later messages must go through the same stores as earlier ones, so that no message overtakes an
@@ -175,6 +178,11 @@ impl Shard {
     #[inline]
     fn publish(self: &Rc<Self>, batch: &mut Batch<'_>, published: Published) {
         let Published { op, message, inbound, .. } = published;
+        if let Some(op) = op
+            && batch.conn.borrow().publishing().is_some_and(|publishing| publishing.has_unanswered)
+        {
+            return batch.done.push((op, NO_SPACE));
+        }
         let path = self.choose_path(batch, &message);
         let is_deferred = Self::must_defer(batch, inbound);
         let bytes = message.cost();
@@ -193,7 +201,8 @@ impl Shard {
         let publishing = match self.node.publish(publication, &mut batch.receivers, &mut courier) {
             Ok(publishing) => publishing,
             Err(DiskFull) => {
-                batch.done.extend(op.map(|op| (op, PublishOutcome::Failed(ReasonCode::QuotaExceeded))));
+                self.lacks_space_for(batch.conn);
+                batch.done.extend(op.map(|op| (op, NO_SPACE)));
                 return;
             }
         };

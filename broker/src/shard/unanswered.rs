@@ -1,0 +1,40 @@
+//! Keeps the messages of an MQTT 3.1 or 3.1.1 client in order across a full disk.
+//!
+//! These versions can't refuse a message. It stays unanswered, and the client repeats it on its next connection. So no
+//! later message of the connection may be published, and the connection has to end when there is space again.
+
+use super::Shard;
+use super::connection::Conn;
+use inbox_api::{DEFERRED_SECS, WillFate};
+use mqtt_codec::{ReasonCode, Version};
+use mqtt_session::{Event, PublishOutcome};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Outcome of a message for which the disk has no space.
+pub(super) const NO_SPACE: PublishOutcome = PublishOutcome::Failed(ReasonCode::QuotaExceeded);
+/// Time between two checks whether the disk has space again.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+impl Shard {
+    /// Records that the disk had no space for a message with QoS 1 or 2 of this connection.
+    #[cold]
+    pub(super) fn lacks_space_for(self: &Rc<Self>, conn: &RefCell<Conn>) {
+        let mut conn = conn.borrow_mut();
+        if conn.session.version() == Some(Version::V5)
+            || std::mem::replace(&mut conn.rare().publishing.has_unanswered, true)
+        {
+            return;
+        }
+        let (shard, me) = (Rc::clone(self), conn.me);
+        self.spawn_for(me, async move {
+            tokio::time::sleep(LOOK_EVERY).await;
+            while shard.node.disk.refuses() && shard.find(me).is_some() {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+            let will = WillFate::Defer { secs: DEFERRED_SECS };
+            shard.dispatch(me, Event::Disconnect { reason: ReasonCode::ServerBusy, will });
+        });
+    }
+}
