@@ -8,6 +8,7 @@ use crate::records::refusals::EarlyRefusal;
 use futures_util::FutureExt;
 use mqtt_transport::Setup;
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{SocketFlags, acceptfrom_with};
 use std::io;
@@ -85,6 +86,7 @@ pub(crate) fn start(listener: TcpListener, acceptor: Acceptor, stop: Cancellatio
 
 async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
     let (mut next, mut warned) = (0, None);
+    let mut has_backlog = is_ready(listener.as_fd(), PollFlags::IN);
     loop {
         let accepted = listener.async_io(Interest::READABLE, || accept_nonblocking(listener.as_fd())).await;
         let (stream, peer) = match accepted {
@@ -99,6 +101,14 @@ async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
                 continue;
             }
         };
+        if has_backlog {
+            has_backlog = is_ready(listener.as_fd(), PollFlags::IN);
+            // This client has given up while the node started. Its CONNECT would create a session without its
+            // knowledge, so that it would get Session Present next time, and might not subscribe.
+            if is_ready(stream.as_fd(), PollFlags::RDHUP) {
+                continue;
+            }
+        }
         let permit = match acceptor.limit.admit(&acceptor.connections) {
             Ok(permit) => permit,
             Err(full) => {
@@ -116,6 +126,11 @@ async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
             sleep(wait).await;
         }
     }
+}
+
+/// Returns whether a socket has one of these events now.
+fn is_ready(socket: BorrowedFd<'_>, events: PollFlags) -> bool {
+    poll(&mut [PollFd::new(&socket, events)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
 /// Accepts the next connection. Its socket is nonblocking, without a further system call.
@@ -155,6 +170,20 @@ fn advice(error: &io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::until;
+    use std::io::Write;
+
+    #[tokio::test]
+    async fn a_connection_that_its_client_has_closed_is_recognized_before_it_is_read() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(!is_ready(listener.as_fd(), PollFlags::IN));
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        client.write_all(b"CONNECT").unwrap();
+        let (stream, _) = accept_nonblocking(listener.as_fd()).unwrap();
+        assert!(!is_ready(stream.as_fd(), PollFlags::RDHUP));
+        drop(client);
+        until("the end of the connection arrives", || is_ready(stream.as_fd(), PollFlags::RDHUP)).await;
+    }
 
     #[test]
     fn a_lasting_lack_of_file_descriptors_is_logged_once_a_minute_with_its_remedy() {
