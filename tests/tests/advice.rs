@@ -91,6 +91,24 @@ fn a_node_with_another_secret_names_the_difference_and_recovers_nothing() -> io:
     Ok(())
 }
 
+/// The new node starts before gossip has noticed that the old one is dead.
+#[test]
+fn a_node_with_a_new_disk_is_ready_only_when_the_killed_one_has_no_votes() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let killed = id(&cluster, 2)?;
+    cluster.kill(2)?;
+    cluster.wipe(2)?;
+    cluster.launch(2)?;
+    wait_until("the new node is ready", LIMIT, || Ok(cluster.unready(2).is_none()))?;
+    let status: Value = serde_json::from_str(&cluster.run(2, &["status", "--json"])?.1)?;
+    let all = |list: &Value| list.as_array().cloned().unwrap_or_default();
+    let ranges = all(&status["stores"]).into_iter().flat_map(|store| all(&store["ranges"]));
+    let voters: Vec<_> = ranges.flat_map(|range| all(&range["voters"])).collect();
+    assert!(!voters.is_empty() && voters.iter().all(|voter| voter["node"] != *killed), "{status}");
+    Ok(())
+}
+
 #[test]
 fn a_replaced_machine_and_an_evicted_node_disappear_for_good() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);

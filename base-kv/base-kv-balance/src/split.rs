@@ -104,10 +104,10 @@ pub fn lacks_room(landscape: &Landscape) -> Option<String> {
     let nodes = || landscape.nodes.iter().filter(|(_, node)| takes(node));
     let has_room = |node: &NodeView| node.room == Room::Enough;
     let missing = VOTERS.saturating_sub(nodes().filter(|(_, node)| has_room(node)).count());
-    if single.range.id != 0 || missing == 0 || nodes().count() <= single.voters.len() {
+    let full: Vec<String> = nodes().filter(|(_, node)| !has_room(node)).map(|(id, _)| id.to_string()).collect();
+    if single.range.id != 0 || missing == 0 || full.is_empty() || nodes().count() <= single.voters.len() {
         return None;
     }
-    let full: Vec<String> = nodes().filter(|(_, node)| !has_room(node)).map(|(id, _)| id.to_string()).collect();
     Some(format!(
         "the data stays in a single range, because these nodes lack free disk space for twice its size: {}. Free \
          space there, or add {missing} more node{} with that much space",

@@ -120,7 +120,10 @@ fn render(status: &ClusterStatus) -> String {
 /// Adds a store that is spread over several ranges: how many of them serve, and one line for each.
 fn render_spread(out: &mut String, store: &StoreStatus, nodes: &[&NodeStatus]) {
     let serving = store.ranges.iter().filter(|range| range.available).count();
-    line(out, format_args!("{}: {serving} of {} ranges serve", store.name, store.ranges.len()));
+    line(
+        out,
+        format_args!("{}: {serving} of {} ranges serve", store.name, store.ranges.len().max(inbox_store::RANGES)),
+    );
     for range in &store.ranges {
         let at = |replica: &ReplicaStatus| {
             let met = nodes.iter().find(|node| node.member.id == replica.node).map(|node| name(&node.member));
@@ -223,7 +226,7 @@ mod tests {
         (silent.id, silent.available) = (9, false);
         shown.stores[0].ranges.push(silent);
         let shown = render(&shown);
-        let ranges = "inbox: 1 of 2 ranges serve\n  range 0   10.0.0.1:5 (leader), 10.0.0.2:5 (7 behind), 10.0.0.3:5; \
+        let ranges = "inbox: 1 of 8 ranges serve\n  range 0   10.0.0.1:5 (leader), 10.0.0.2:5 (7 behind), 10.0.0.3:5; \
                       learners: 04\n  range 9   10.0.0.1:5, ";
         assert!(shown.contains(ranges), "{shown}");
         assert!(shown.contains("  (unavailable)\n"), "{shown}");

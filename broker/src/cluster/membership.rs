@@ -118,6 +118,7 @@ impl Membership {
             known_nodes,
             names,
             is_new,
+            started: tokio::time::Instant::now(),
         });
         service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
         let about = parking_lot::Mutex::default();

@@ -38,6 +38,7 @@ pub(crate) struct Status {
     pub(crate) names: Arc<Names>,
     /// Whether this node had never met another one when its process started.
     pub(crate) is_new: bool,
+    pub(crate) started: Instant,
 }
 
 /// Voters of a range, when one of their nodes is about to stop.
@@ -290,10 +291,10 @@ impl Status {
         self.breaking_without(node, |votes| votes.staying < votes.needed)
     }
 
-    /// Lists the ranges that have a majority now, would lose it without `node`, and can get further voters in sync. A
-    /// range with a single voter gets no others.
+    /// Lists the ranges that have a majority now, would lose it without `node`, and wait for a voter to return or to be
+    /// replaced.
     pub(super) fn would_break_until_repaired(&self, node: NodeId) -> Vec<String> {
-        self.breaking_without(node, Votes::hang_on_one)
+        self.breaking_without(node, |votes| votes.hang_on_one() && votes.live < votes.all)
     }
 
     /// Lists the ranges for which this node delays its stop: another voter has to return, or nodes that stay have to

@@ -1,10 +1,15 @@
 //! Follows nodes that replace others: a machine or pod that starts with an empty data directory under an old name.
 
 use super::status::Status;
+use base_cluster::MemberState;
 use base_types::{NodeId, NodeRun};
 use std::collections::BTreeSet;
+use std::time::Duration;
 use telemetry::Reason;
 use tracing::info;
+
+/// Time within which gossip suspects a node that was killed. Its successor may start sooner.
+const NOTICED_WITHIN: Duration = Duration::from_secs(15);
 
 impl Status {
     /// Declares each node as gone that is down and whose name a live node has, so that its replicas are replaced at
@@ -34,8 +39,11 @@ impl Status {
         };
         let ranges = self.controls.iter().flat_map(|control| control.diagnosis().ranges);
         let voters: BTreeSet<NodeId> = ranges.flat_map(|range| range.voters.into_values()).collect();
-        let mut down = voters.into_iter().filter(|node| members.get(*node).is_none_or(|it| !it.state.is_live()));
-        let node = down.find(is_predecessor)?;
+        let may_be_down = |node: &NodeId| match members.get(*node).map(|member| member.state) {
+            Some(MemberState::Alive) => *node != members.me && self.is_new && self.started.elapsed() < NOTICED_WITHIN,
+            _ => *node != members.me,
+        };
+        let node = voters.into_iter().filter(may_be_down).find(is_predecessor)?;
         let why = format!(
             "this node is new, and node {node} is down and still has votes, so some data has too few copies. If that \
              node is gone for good, `hermod evict {node}` lets other nodes take its votes at once"

@@ -81,7 +81,7 @@ impl Control {
 
     /// Returns a note if the sessions would move to eight ranges, but too few nodes have room for that.
     pub(crate) fn waits_for_room(&self) -> Option<String> {
-        self.controller.lock().whys().find(|(name, _)| *name == RangeSplit::NAME)?;
+        self.controller.lock().whys().find(|(name, _)| *name == RangeSplit::NAME && self.store() == SESSIONS)?;
         let landscape = self.landscape();
         Some(names(&landscape).fill(&lacks_room(&landscape)?))
     }
