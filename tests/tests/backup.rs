@@ -365,6 +365,21 @@ fn a_session_gets_no_message_from_a_backup_that_it_has_or_had() -> io::Result<()
 }
 
 #[test]
+fn a_newer_backup_adds_the_messages_that_an_older_one_lacked() -> io::Result<()> {
+    let (old, monday) = backed_up_pump()?;
+    guest(old.mqtt())?.publish("orders", "close", 2, false)?;
+    let tuesday = format!("{monday}.newer");
+    run(&old, &["backup", "create", &tuesday])?;
+    let new = Node::start_default()?;
+    run(&new, &["restore", &monday])?;
+    for file in [&tuesday, &tuesday, &monday] {
+        run(&new, &["restore", file, "--only", "sessions:*"])?;
+    }
+    assert_eq!(orders(&new)?, ["open", "close"]);
+    Ok(())
+}
+
+#[test]
 fn a_backup_is_restored_although_a_client_was_back_first_but_only_once() -> io::Result<()> {
     let (_old, file) = backed_up_pump()?;
     let new = Node::start_default()?;
@@ -385,6 +400,8 @@ fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_r
     let refusal = || Client::refused(new.mqtt(0), &Connect::persistent(Level::V5, "pump"));
     wait_until("the node refuses clients", LIMIT, || Ok(refusal().is_ok_and(|code| code == 0x88)))?;
     assert!(new.unready(0).is_some_and(|why| why.contains("hermod restore")));
+    assert_eq!(new.run(0, &["status"])?.0, Some(2));
+    assert_eq!(new.run(0, &["backup", "create", &format!("{file}.empty")])?.0, Some(1));
     assert_eq!(new.run(0, &["restore", &file])?.0, Some(0));
     new.kill(0)?;
     new.launch_all(LIMIT)?;

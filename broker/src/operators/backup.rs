@@ -94,6 +94,9 @@ pub(super) async fn commit_all(node: &Node) -> Result<u64, AskError> {
 impl Nodes {
     /// Begins a backup, and returns the blocks of its file as they are read.
     pub(super) async fn begin_backup(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+        if self.node.restoring.load(std::sync::atomic::Ordering::Relaxed) {
+            return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
+        }
         let turn = Arc::clone(&self.backups.turn).try_lock_owned();
         let turn = turn.map_err(|_| AskError::conflict("this node is making another backup already"))?;
         let source = Source {

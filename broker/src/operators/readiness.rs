@@ -18,6 +18,8 @@ use telemetry::{Readiness, Reason};
 
 /// Part of the node that is not ready while the node is drained. This is no problem, because an operator wants it.
 pub(crate) const MAINTENANCE: &str = "maintenance";
+/// Part of the node that is not ready until a backup is restored.
+pub(super) const RESTORE: &str = "restore";
 /// Time between two checks whether the node needs a restart.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -111,7 +113,7 @@ impl Readiness for Ready {
         if self.node.restoring.load(Ordering::Relaxed) {
             let why = "this node accepts no clients until a backup is restored. Run `hermod restore FILE`, or repeat it if \
                        it was interrupted. For a cluster without a backup, remove stateStoreConfig.awaitRestore";
-            reasons.push(Reason { what: "restore".to_owned(), why: why.to_owned() });
+            reasons.push(Reason { what: RESTORE.to_owned(), why: why.to_owned() });
         }
         if stats.disk_full {
             let why = format!(

@@ -1,6 +1,7 @@
 //! State of the cluster as this node sees it: nodes, replicas, and the number of nodes that can fail while all stores
 //! keep their majority. A node without a cluster is a cluster of one.
 
+use super::readiness::RESTORE;
 use super::{Nodes, node_id};
 use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
 use crate::sessions::SESSIONS;
@@ -27,7 +28,11 @@ impl Nodes {
             |store: &StoreStatus| !store.ranges.is_empty() && store.ranges.iter().all(|range| range.available);
         let tolerates = stores.iter().map(|store| store.tolerates).min().filter(|_| stores.iter().all(is_whole));
         let (problems, mut notes) = match &self.status {
-            Some(status) => (status.problems().into_iter().chain(status.alarms(true)).collect(), status.notes()),
+            Some(status) => {
+                let restore = self.readiness.not_ready().into_iter().filter(|reason| reason.what == RESTORE);
+                let problems = status.problems().into_iter().chain(status.alarms(true));
+                (problems.chain(restore.map(Finding::from)).collect(), status.notes())
+            }
             None => (self.findings(), Vec::new()),
         };
         notes.extend(self.node.inbox.spreading_percent().map(|percent| Reason {

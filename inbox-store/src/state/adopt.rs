@@ -6,6 +6,7 @@ use crate::corrupt;
 use crate::inbox::{Inbox, NewEntry, Released};
 use crate::reply;
 use crate::schema::adopted::{self, Adopted};
+use crate::schema::cursor::EVERY;
 use crate::schema::entry::{EntryBody, EntryHead};
 use crate::schema::inbound::{self, Inbound};
 use crate::schema::inbox::{Holder, InboxRecord};
@@ -27,7 +28,8 @@ fn read_adopted(key: &[u8], space: &dyn KvSpace) -> Result<Option<Adopted>, KvEr
 }
 
 /// Makes a restore skip the messages that a session has or had: all if it is the session `number` of the backup itself,
-/// and else those that an earlier restore has covered. `next` is higher than the numbers of the messages in the backup.
+/// and else those that an earlier restore has covered. The session had all messages below `next` at the time of the
+/// backup.
 fn without_known(adopted: Adopted, number: u64, next: u64, space: &mut dyn KvSpace) -> Result<Adopted, KvError> {
     if adopted.target == number {
         return Ok(Adopted { next_seq: u64::MAX, ..adopted });
@@ -37,6 +39,15 @@ fn without_known(adopted: Adopted, number: u64, next: u64, space: &mut dyn KvSpa
     let next_seq = earlier.map_or(0, |earlier| earlier.next_seq);
     space.put(&key, &adopted::encode(&Adopted { next_seq: next_seq.max(next), ..adopted }));
     Ok(Adopted { next_seq, ..adopted })
+}
+
+/// Records how far the messages of the session `number` are restored, if they come from a backup.
+fn note_restored(adopted: Adopted, number: u64, space: &mut dyn KvSpace) -> Result<(), KvError> {
+    let key = adopted::key(adopted::ANY_RESTORE, number, 0);
+    if read_adopted(&key, space)?.is_some_and(|it| it.target == adopted.target && it.next_seq < adopted.next_seq) {
+        space.put(&key, &adopted::encode(&adopted));
+    }
+    Ok(())
 }
 
 impl State {
@@ -62,7 +73,11 @@ impl State {
         let adopted = match (part, known) {
             (Part::Inbox(inbox), None) => {
                 let adopted = self.adopt_inbox(cx, inbox, (range, hands_on), space)?;
-                if inbox.is_restored { without_known(adopted, incarnation, inbox.next, space)? } else { adopted }
+                if inbox.is_restored {
+                    without_known(adopted, incarnation, inbox.next.saturating_sub(EVERY), space)?
+                } else {
+                    adopted
+                }
             }
             (Part::Will { will, .. }, None) => {
                 self.adopt_will(cx, will, range, space)?;
@@ -72,7 +87,11 @@ impl State {
                 self.adopt_subscriptions(adopted.target, subscriptions, space)?;
                 adopted
             }
-            (Part::Entries(entries), Some(adopted)) => self.adopt_entries(adopted, entries, space),
+            (Part::Entries(entries), Some(adopted)) => {
+                let adopted = self.adopt_entries(adopted, entries, space);
+                note_restored(adopted, incarnation, space)?;
+                adopted
+            }
             _ => return Ok(reply::done()),
         };
         space.put(&key, &adopted::encode(&adopted));
