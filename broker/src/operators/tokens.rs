@@ -253,6 +253,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let tokens = open(folder.path(), "own");
         let first = tokens.log_in(b"own").await.unwrap();
+        // Logins of the same millisecond are equally old.
+        let then = now_millis();
+        crate::testing::until("the clock has advanced", || now_millis() > then).await;
         let mut last = String::new();
         for _ in 0..LOGINS_MAX {
             last = tokens.log_in(b"own").await.unwrap();
