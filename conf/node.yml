@@ -79,6 +79,9 @@ mqttServiceConfig:
         # `NONE`: clients need no certificate. `OPTIONAL`: a client's certificate is checked if it sends one.
         # `REQUIRED`: the handshake fails without a valid certificate.
         clientAuth: NONE
+        # Whether client certificates of X.509 version 1 are accepted, as Mosquitto accepts them. An authority in
+        # trustCertsFile must have signed them directly. (true or false)
+        legacyCertificates: false
       proxyProtocol:
         mode: "off"
         trustedAddresses: []
@@ -129,6 +132,7 @@ mqttServiceConfig:
         trustCertsFile:
         crlFile:
         clientAuth: NONE
+        legacyCertificates: false
       proxyProtocol:
         mode: "off"
         trustedAddresses: []
@@ -194,6 +198,7 @@ apiServerConfig:
     trustCertsFile:
     crlFile:
     clientAuth: NONE
+    legacyCertificates: false
   # Token that permits everything to requests with `Authorization: Bearer …`. At least 16 characters, or `file:PATH`, or
   # `env:NAME`. `hermod token` creates further tokens with fewer permissions. Empty: programs of the user who runs the
   # node may do everything without a token, on the same machine and if they are no proxies.

@@ -81,10 +81,10 @@ pub(crate) fn is_der(bytes: &[u8]) -> bool {
 /// Fails when a block is damaged.
 pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, PemError> {
     let mut blocks = Vec::new();
-    let mut rest = text;
+    let (mut rest, mut line) = (text, 1);
     while let Some(at) = rest.find(BEGIN) {
-        let line = line_at(text, rest, at);
-        remark(text, &rest[..at])?;
+        remark(&rest[..at], line)?;
+        line += line_ends(&rest[..at]);
         let (label, body) = rest[at + BEGIN.len()..]
             .split_once(DASHES)
             .filter(|(label, _)| !label.contains('\n'))
@@ -94,13 +94,14 @@ pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, PemError> {
         if body.contains(BEGIN) {
             return Err(missing);
         }
-        let end = line_at(text, after, 0);
+        let end = line + line_ends(body);
         let closed = after.strip_prefix(label).and_then(|after| after.strip_prefix(DASHES));
         rest =
             closed.ok_or(PemError::Frame { line: end, problem: "this END does not belong to the BEGIN before it" })?;
         blocks.push(Block { label: label.to_owned(), der: content(body, line)?, line });
+        line = end;
     }
-    remark(text, rest)?;
+    remark(rest, line)?;
     Ok(blocks)
 }
 
@@ -116,21 +117,19 @@ fn content(body: &str, line: usize) -> Result<Vec<u8>, PemError> {
     if der.is_empty() { Err(PemError::Base64 { line }) } else { Ok(der) }
 }
 
-/// Returns an error when text between PEM blocks looks like a damaged BEGIN or END line.
-fn remark(text: &str, outside: &str) -> Result<(), PemError> {
+/// Returns an error when text between PEM blocks looks like a damaged BEGIN or END line. The text begins in `line`.
+fn remark(outside: &str, line: usize) -> Result<(), PemError> {
     for word in ["-BEGIN", "-END", "BEGIN CERTIFICATE", "END CERTIFICATE", "PRIVATE KEY-"] {
         if let Some(at) = outside.find(word) {
             let problem = "BEGIN and END must have five dashes on both sides, and each BEGIN needs its END";
-            return Err(PemError::Frame { line: line_at(text, outside, at), problem });
+            return Err(PemError::Frame { line: line + line_ends(&outside[..at]), problem });
         }
     }
     Ok(())
 }
 
-/// Returns in which line of `text` the byte `part[at]` is, counted from 1. `part` must be a slice of `text`.
-fn line_at(text: &str, part: &str, at: usize) -> usize {
-    let start = part.as_ptr() as usize - text.as_ptr() as usize;
-    1 + text.as_bytes().iter().take(start + at).filter(|byte| **byte == b'\n').count()
+fn line_ends(text: &str) -> usize {
+    text.bytes().filter(|byte| *byte == b'\n').count()
 }
 
 #[cfg(test)]

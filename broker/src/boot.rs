@@ -67,6 +67,9 @@ pub(crate) async fn start(
     let sockets = NodeSockets::bind(loaded).await?;
     let users = ClusterUsers::default();
     let access = Arc::new(Access::open(AccessConfig { cluster_users: users.clone(), ..access_config(config) })?);
+    for warning in access.warnings() {
+        warn!("{warning}");
+    }
 
     // Contact the other nodes before the stores open. So they wait for the replicas of this node, and don't create
     // empty stores instead.

@@ -31,7 +31,6 @@ use crate::cluster::{AgreeError, Membership, SharedSettings, SharedUsers, Status
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::delivery::routes::RouteSearch;
-use crate::machine::http_client::Url;
 use crate::operators::tokens::{LOGINS_MAX, OwnToken, TokenError, Tokens};
 use crate::records::bans;
 use async_trait::async_trait;
@@ -191,7 +190,7 @@ impl Nodes {
         service("history copies", stop, Arc::clone(&nodes).copy_journals(stop.clone()));
         receivers::start(&node.events);
         service("event subscribers", stop, outlets::to_subscribers(Arc::clone(node), stop.clone()));
-        if let Some(url) = loaded.config.events.webhook.as_ref().and_then(|url| Url::parse(url).ok()) {
+        if let Some(url) = loaded.config.events.webhook.as_ref().and_then(|url| base_http::parse_url(url).ok()) {
             service(
                 "webhook",
                 stop,

@@ -35,6 +35,7 @@ pub use login_service::login_service;
 pub use nginx::Nginx;
 pub use node::{Node, NodeSetup, accepts_clients, hermod};
 pub use peer::Peer;
+pub use random::Random;
 pub use swarm::{Event, Swarm, answer};
 pub use tool::{Tool, python, script};
 pub use tracker::{Found, SharedTracker, Tracker};

@@ -85,3 +85,18 @@ fn more_than_the_receive_maximum_is_refused_with_0x93() -> io::Result<()> {
     assert_eq!(client.closed()?, Some(0x93));
     Ok(())
 }
+
+#[test]
+fn only_a_connect_of_mqtt_3_1_may_have_flags_in_its_first_byte() -> io::Result<()> {
+    let node = Node::start_default()?;
+    for (connect, wanted) in [
+        (&b"\x12\x0f\x00\x06MQIsdp\x03\x02\x00\x00\x00\x01c"[..], &[0x20, 2, 0, 0][..]),
+        (b"\x12\x0d\x00\x04MQTT\x04\x02\x00\x00\x00\x01c", &[]),
+    ] {
+        let (mut stream, mut answer) = (TcpStream::connect(node.mqtt())?, Vec::new());
+        stream.write_all(connect)?;
+        stream.take(4).read_to_end(&mut answer)?;
+        assert_eq!(answer, wanted);
+    }
+    Ok(())
+}

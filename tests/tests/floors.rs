@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// Crates of each floor, the lowest floor first. A crate may depend only on crates of lower floors.
 const FLOORS: &[&[&str]] = &[
-    &["base-files", "base-local", "base-task", "base-types", "base2histogram", "bindgen", "skipped"],
-    &["base-kv-api", "base-rpc", "inbox-api", "mqtt-codec", "mqtt-transport", "telemetry", "topic-trie"],
+    &["base-files", "base-local", "base-task", "base-tls", "base-types", "base2histogram", "bindgen", "skipped"],
+    &["base-http", "base-kv-api", "base-rpc", "inbox-api", "mqtt-codec", "mqtt-transport", "telemetry", "topic-trie"],
     &[
         "backup-file",
         "base-cluster",

@@ -2,7 +2,7 @@
 
 use base64ct::{Base64UrlUnpadded, Encoding};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, Node, NodeSetup, free_port, hermod, login_service, loopback, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Tool, free_port, hermod, login_service, loopback, wait_until};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_ED25519, PublicKeyData,
     SigningKey,
@@ -235,6 +235,53 @@ fn a_token_lets_a_client_in_until_it_expires() -> io::Result<()> {
     assert_eq!(client.closed()?, Some(0xA0));
     assert_eq!(stranger.drain()?, [], "another tenant has topics and client ids of its own");
     assert_eq!(asked.load(Ordering::Relaxed), 1, "the keys are fetched once");
+    Ok(())
+}
+
+#[test]
+fn a_provider_without_an_audience_causes_a_warning_wherever_an_operator_looks() -> io::Result<()> {
+    let top = "auth: { providers: [{ jwt: { jwks: 'https://id.example/keys' } }] }\n".to_owned();
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    let config = node.scratch().join("node.yml").display().to_string();
+    let checked = Tool::run(hermod()?, &["config", "check", "--config", &config])?;
+    for text in [checked, node.log(), node.run(&["status"])?.1] {
+        assert!(text.contains("has no `audience`"), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn keys_are_fetched_through_the_proxy_for_https() -> io::Result<()> {
+    let proxy = TcpListener::bind("127.0.0.1:0")?;
+    let environment = vec![("HTTPS_PROXY".to_owned(), format!("http://{}", proxy.local_addr()?))];
+    let top =
+        "auth: { providers: [{ jwt: { jwks: 'https://ann:secret@id.invalid/keys', audience: any } }] }\n".to_owned();
+    let node = Node::start(NodeSetup { top, environment, ..NodeSetup::default() })?;
+    let asked = thread::spawn(move || BufReader::new(proxy.accept()?.0).lines().next().transpose());
+    let token = format!("{}.e30.AA", Base64UrlUnpadded::encode_string(br#"{"alg": "ES256"}"#));
+    assert_eq!(
+        Client::refused(node.mqtt(), &Connect { login: Some(("u", &token)), ..Connect::clean(Level::V5, "c") })?,
+        0x88
+    );
+    assert_eq!(asked.join().unwrap()?.as_deref(), Some("CONNECT id.invalid:443 HTTP/1.1"));
+    wait_until("the log names the server", LIMIT, || Ok(node.log().contains("id.invalid:443")))?;
+    assert!(!node.log().contains("ann:secret"));
+    Ok(())
+}
+
+#[test]
+fn users_of_emqx_keep_their_passwords() -> io::Result<()> {
+    let top = "auth: { providers: [clusterUsers] }\n".to_owned();
+    let mut node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    // Python's `hashlib` has computed this SHA-256 of the password and the salt.
+    let hash = "6c1961f3772acc56ba2d0267e68fd52908141746931f677da090a05546303d51";
+    let file = node.scratch().join("users.csv").display().to_string();
+    fs::write(&file, format!("user_id,password_hash,salt,is_superuser\r\nann,{hash},NaCl,true\r\n"))?;
+    let (is_done, text) = node.run(&["user", "import", &file, "--emqx-hash", "sha256-suffix"])?;
+    assert!(is_done && text.contains("superuser"), "{text}");
+    node.restart()?;
+    drop(Client::connect(node.mqtt(), &named("c", "ann"))?);
+    assert_eq!(Client::refused(node.mqtt(), &Connect { login: Some(("ann", hash)), ..named("c", "ann") })?, 0x86);
     Ok(())
 }
 

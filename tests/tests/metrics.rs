@@ -145,3 +145,15 @@ fn figures_of_the_stores_count_what_the_documentation_says() -> io::Result<()> {
     shows("hermod_shared_subscriptions", 1)?;
     shows("hermod_routes", 3)
 }
+
+#[test]
+fn expired_sessions_are_counted_under_sys() -> io::Result<()> {
+    let node = Node::start_default()?;
+    Client::connect(node.mqtt(), &Connect { session_expiry: 1, ..Connect::persistent(Level::V5, "gone") })?
+        .disconnect()?;
+    let mut reader = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "reader"))?;
+    reader.subscribe("$SYS/broker/clients/expired", 0)?;
+    while reader.message()?.payload != "1" {}
+    assert_eq!(node.metric("hermod_sessions_expired_total")?, 1.0);
+    Ok(())
+}

@@ -26,13 +26,13 @@ struct Owner {
 fn owner(local: SocketAddr, remote: SocketAddr) -> Option<Owner> {
     let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
     let (local, remote) = (canonical(local), canonical(remote));
-    let found = query::owner(local, remote).or_else(|_| {
+    let found = match query::owner(local, remote) {
+        Ok(found) if found.is_some() || query::finds_sockets() => found,
         // A container or a hardened systemd unit may forbid netlink sockets.
-        let mut sockets = table::sockets();
-        Ok::<_, std::io::Error>(sockets.find(|it| (it.local, it.remote) == (local, remote)).map(|it| it.owner))
-    });
+        _ => table::sockets().find(|it| (it.local, it.remote) == (local, remote)).map(|it| it.owner),
+    };
     // Once a program has closed its socket, the kernel may no longer know the user.
-    found.ok().flatten().filter(|owner| owner.inode != 0)
+    found.filter(|owner| owner.inode != 0)
 }
 
 /// Returns the id of the user whose program accepts TCP connections at an address of this machine. Returns `None` if
@@ -120,6 +120,7 @@ mod tests {
         let listed = table::sockets().find(|it| (it.local, it.remote) == (at, here)).map(|it| it.owner);
         assert!(listed.is_some_and(|owner| owner.inode != 0));
         assert_eq!(query::owner(at, here).unwrap(), listed);
+        assert!(query::finds_sockets());
         // A closed socket has no owner. A program that another test is starting may still hold a copy of it.
         while owner(client, here).is_some() {
             std::thread::yield_now();

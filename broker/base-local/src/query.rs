@@ -5,8 +5,9 @@ use crate::Owner;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use std::cell::RefCell;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
+use std::sync::LazyLock;
 
 /// Length of the header of each netlink message.
 const HEADER: usize = 16;
@@ -49,6 +50,16 @@ pub(crate) fn owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<
         *kept = Some(socket);
         read(answer.get(..length).unwrap_or(&answer))
     })
+}
+
+/// Returns whether the kernel finds a socket of this process. A kernel without the module `inet_diag` answers each
+/// question as if there were no such socket (`net/core/sock_diag.c`).
+pub(crate) fn finds_sockets() -> bool {
+    static FINDS: LazyLock<bool> = LazyLock::new(|| {
+        let find = |own: TcpListener| owner(own.local_addr()?, (Ipv4Addr::UNSPECIFIED, 0).into());
+        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(find).is_ok_and(|found| found.is_some())
+    });
+    *FINDS
 }
 
 /// Returns a `struct inet_diag_req_v2` with its header. Numbers have the byte order of the machine, and addresses and

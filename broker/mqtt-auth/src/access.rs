@@ -7,6 +7,7 @@ use crate::accounts::Passwords;
 use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::known_devices::KnownDevices;
 use crate::limiter::{Limiter, Verdict};
+use crate::mosquitto::AclFile;
 use crate::permissions::Compiled;
 use crate::provider::{Acceptance, ProviderError};
 use crate::registry::{Fetch, ProviderKind, Setup};
@@ -18,6 +19,7 @@ use crate::{
 use base_types::ClientId;
 use parking_lot::Mutex;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -185,6 +187,12 @@ impl Access {
     #[must_use]
     pub fn has_users(&self) -> bool {
         self.everywhere().any(|access| !access.providers.is_empty())
+    }
+
+    /// Returns the warnings about the options of the providers, at any listener.
+    #[must_use]
+    pub fn warnings(&self) -> BTreeSet<&'static str> {
+        self.all_providers().filter_map(|(_, provider)| provider.warning()).collect()
     }
 
     /// Returns whether a login may give clients another tenant than the default one.
@@ -402,7 +410,8 @@ impl Access {
             Standing::Unknown => return Permissions::nothing(generation),
         };
         let (id, user) = (client.client.as_str(), client.user.as_deref());
-        let node = self.rules.as_ref().map(|rules| rules.content());
+        let of_provider = || self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
+        let node = self.rules.as_ref().map(|rules| rules.content()).or_else(of_provider);
         let may_connect = node.as_ref().is_none_or(|rules| rules.may_connect(id, user));
         let node_entries = || node.as_ref().map(|rules| rules.entries(id, user));
         match rights {
@@ -484,6 +493,11 @@ fn open_rules(path: &Path) -> Result<Arc<WatchedFile<Rules>>, AccessError> {
 fn read_rules(path: &Path) -> Result<Parsed<Rules>, ProviderError> {
     let unreadable = |error| format!("cannot read rules file {}: {error}", path.display());
     let text = base_files::read(path).map_err(unreadable)?;
+    let is_yaml = path.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
+    if !is_yaml && text.lines().all(|line| line.starts_with('#') || line.trim().is_empty()) {
+        warn!("no client may publish or receive, because the rules file {} has no rules", path.display());
+        return Ok((Rules::from(AclFile::default()), digest(&text)));
+    }
     let rules = Rules::parse(&text).map_err(|error| format!("mistakes in rules file {}: {error}", path.display()))?;
     Ok((rules, digest(&text)))
 }

@@ -582,6 +582,42 @@ async fn the_files_of_mosquitto_work_as_they_are() {
     assert!(!access.permissions(&principal(Some("bob"), "c")).may_connect());
 }
 
+#[tokio::test]
+async fn clients_that_the_file_of_dynamic_security_does_not_know_get_at_most_its_default_access() {
+    let files = Files::new(&[("old", "a")], None);
+    files.write("dynamic.json", r#"{"defaultACLAccess": {"publishClientSend": true}}"#);
+    let mut config = files.config.clone();
+    config
+        .providers
+        .insert(0, ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path("dynamic.json")) });
+    let access = Access::open(config).unwrap();
+    let [guest, old] = [None, Some("old")].map(|user| access.permissions(&principal(user, "c")));
+    assert!(guest.may_publish(&topic("a"), Q1, false) && !guest.may_receive(&topic("a")));
+    assert!(!guest.may_publish(&topic("$CONTROL/a"), Q1, false));
+    assert!(old.may_connect() && !old.may_publish(&topic("a"), Q1, false) && !old.may_receive(&topic("a")));
+}
+
+#[test]
+fn an_acl_file_without_rules_denies_everything() {
+    let files = Files::new(&[], None);
+    let open = |name: &str| {
+        files.write(name, "# nothing yet\n");
+        Access::open(AccessConfig { acl_file: Some(files.path(name)), ..AccessConfig::default() })
+    };
+    assert!(!open("acl").unwrap().permissions(&principal(None, "c")).may_publish(&topic("a"), Q1, false));
+    assert!(open("acl.yml").is_err());
+}
+
+#[test]
+fn the_urls_of_providers_are_checked_at_the_start() {
+    for (name, options) in [("http", json!({"url": ""})), ("jwt", json!({"jwks": "htps://id.example"}))] {
+        let providers = vec![ProviderSpec { name: name.into(), options }];
+        let config =
+            AccessConfig { providers, fetch: Some(|_| Box::pin(std::future::pending())), ..Default::default() };
+        assert!(Access::open(config).unwrap_err().to_string().contains("URL"), "{name}");
+    }
+}
+
 fn certificate(user: &str) -> Option<Bytes> {
     let mut params = rcgen::CertificateParams::new(vec![format!("{user}.example")]).unwrap();
     params.distinguished_name = rcgen::DistinguishedName::new();

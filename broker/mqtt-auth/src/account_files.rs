@@ -87,8 +87,8 @@ fn read_dynamic_security(path: &Path) -> Result<Parsed<DynamicSecurity>, Provide
 }
 
 impl DynamicSecurityFile {
-    fn rights(&self) -> Rights {
-        Rights::Rules(Arc::new(Rules::from((*self.file.content()).clone())))
+    fn rules(&self) -> Arc<Rules> {
+        Arc::new(Rules::from((*self.file.content()).clone()))
     }
 }
 
@@ -102,7 +102,7 @@ impl Provider for DynamicSecurityFile {
             if !file.may_use(&user, &info.client_id) {
                 return Err(Refusal::Invalid("the file of dynamic security has another client id for this user"));
             }
-            Ok(Grant { rights: self.rights(), ..Grant::to(user) })
+            Ok(Grant { rights: Rights::Rules(self.rules()), ..Grant::to(user) })
         })
     }
 
@@ -112,7 +112,11 @@ impl Provider for DynamicSecurityFile {
             Some(user) => file.has(user) && !file.is_disabled(user) && file.may_use(user, client.client.as_str()),
             None => file.has_anonymous(),
         };
-        if is_listed { Standing::Listed(self.rights()) } else { Standing::Unknown }
+        if is_listed { Standing::Listed(Rights::Rules(self.rules())) } else { Standing::Unknown }
+    }
+
+    fn rules_for_others(&self) -> Option<Arc<Rules>> {
+        Some(self.rules())
     }
 
     fn reload(&self, force: bool) -> Result<bool, ProviderError> {

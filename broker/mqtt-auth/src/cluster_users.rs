@@ -78,7 +78,8 @@ impl Account {
     /// # Errors
     /// Fails with a text that says what is wrong. The text contains neither the hash nor the rules.
     pub fn new(hash: &str, acl: Option<Value>) -> Result<Self, &'static str> {
-        check_hash(hash).map_err(|_| "the password hash must be one of `hermod user add` or `mosquitto_passwd`")?;
+        check_hash(hash)
+            .map_err(|_| "the password hash must be one of `hermod user add`, `mosquitto_passwd` or bcrypt")?;
         if let Some(acl) = &acl {
             TokenRules::parse(acl)?;
         }

@@ -1,6 +1,7 @@
 //! Provider that asks an HTTP service who a client is and, if wanted, what it may do.
 
 mod line;
+mod login;
 
 use crate::answers::{Action, Answers, Ask, Verdict};
 use crate::fingerprint::Fingerprints;
@@ -10,9 +11,11 @@ use crate::rules::Rules;
 use crate::token_rules::TokenRules;
 use crate::{Answer, ConnectInfo, Grant, Provider, Refusal, Rights, UserName};
 use async_trait::async_trait;
+use base_http::Url;
 use base_types::{QoS, TenantId};
 use base64ct::{Base64, Encoding};
-use line::{Line, NoAnswer};
+use line::{Line, NoAnswer, Question};
+use login::Accepted;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -51,43 +54,14 @@ pub(crate) struct Options {
     check: bool,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Login {
-    Ok(Accepted),
-    Reject(Rejected),
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Accepted {
-    tenant_id: String,
-    user_id: String,
-    acl: Option<Value>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Rejected {
-    code: Code,
-}
-
-/// Reason of a refusal. A service that serializes with Protocol Buffers leaves out the first one.
-#[derive(Clone, Copy, Default, Deserialize)]
-enum Code {
-    #[default]
-    BadPass,
-    NotAuthorized,
-    Error,
-}
-
 impl ProviderKind for HttpService {
     const NAME: &'static str = "http";
     type Options = Options;
 
     fn build(Options { url, check }: Options, setup: &Setup) -> Result<Box<dyn Provider>, ProviderError> {
         let fetch = setup.fetch.ok_or("this program can't ask an HTTP service")?;
-        Ok(Box::new(Self::new(url.trim_end_matches('/'), check, fetch, setup.passwords.fingerprints())))
+        let url = base_http::parse_url(&url).map_err(|error| format!("url: {error}"))?;
+        Ok(Box::new(Self::new(url, check, fetch, setup.passwords.fingerprints())))
     }
 }
 
@@ -95,40 +69,29 @@ impl ProviderKind for HttpService {
 struct Check(Arc<Line>);
 
 impl HttpService {
-    fn new(url: &str, check: bool, fetch: Fetch, fingerprints: Arc<Fingerprints>) -> Self {
+    fn new(url: Url, check: bool, fetch: Fetch, fingerprints: Arc<Fingerprints>) -> Self {
         let line = Arc::new(Line::new(url, fetch));
         let answers = check.then(|| Arc::new(Answers::new(Check(Arc::clone(&line)))));
         Self { line, answers, accepted: Mutex::default(), fingerprints }
     }
 
     /// Asks the service about a client. Also returns the time for which the answer is valid.
-    async fn ask(&self, question: String) -> (Answer, Option<Duration>) {
-        let parse = |reply: &Reply| {
-            let login = serde_json::from_slice::<Login>(reply.successful()?);
-            login.map(|login| (login, reply.max_age)).map_err(|error| format!("the answer is not valid: {error}"))
-        };
-        let (login, valid_for) = match self.line.ask("/auth", Vec::new(), question, parse).await {
-            Ok(answer) => answer,
-            Err(NoAnswer::Busy) => return (Answer::Refuse(Refusal::Busy), None),
-            Err(NoAnswer::Failed) => return (Answer::Refuse(Refusal::Unavailable), None),
-        };
-        let refusal = match login {
-            Login::Ok(accepted) => match self.grant(accepted) {
+    async fn ask(&self, user: &str, json: String) -> (Answer, Option<Duration>) {
+        let question = Question { path: "auth", user, headers: Vec::new(), json };
+        let refusal = match self.line.ask(question, |reply| Ok((login::decision(reply)?, reply.max_age))).await {
+            Ok((decision, valid_for)) => match decision.and_then(|accepted| self.grant(accepted)) {
                 Ok(grant) => return (Answer::Accept(grant), valid_for),
                 Err(refusal) => refusal,
             },
-            Login::Reject(Rejected { code: Code::BadPass }) => Refusal::BadCredentials,
-            Login::Reject(Rejected { code: Code::NotAuthorized }) => {
-                Refusal::Invalid("the HTTP service does not let this client connect")
-            }
-            Login::Reject(Rejected { code: Code::Error }) => Refusal::Unavailable,
+            Err(NoAnswer::Busy) => Refusal::Busy,
+            Err(NoAnswer::Failed) => Refusal::Unavailable,
         };
         (Answer::Refuse(refusal), None)
     }
 
-    fn grant(&self, Accepted { tenant_id, user_id, acl }: Accepted) -> Result<Grant, Refusal> {
-        let user = UserName::new(&user_id).ok_or(Refusal::Invalid("the HTTP service names no user"))?;
-        let tenant = match tenant_id.as_str() {
+    fn grant(&self, Accepted { tenant, user, acl }: Accepted) -> Result<Grant, Refusal> {
+        let user = UserName::new(&user).ok_or(Refusal::Invalid("the HTTP service names no user"))?;
+        let tenant = match tenant.as_str() {
             "" | ONLY_TENANT => TenantId::default(),
             name => TenantId::new(name.to_owned())
                 .map_err(|_| Refusal::Invalid("the HTTP service names an invalid tenant"))?,
@@ -169,17 +132,17 @@ impl Ask for Check {
     async fn ask(&self, tenant: &TenantId, user: Option<&UserName>, action: &Action) -> Result<Verdict, ProviderError> {
         let tenant = if *tenant == TenantId::default() { ONLY_TENANT } else { tenant.as_str() };
         let user = user.map_or("", |user| user);
+        // A header loses the spaces around its value, so the service would decide about another user.
+        if [tenant, user].iter().any(|name| name.trim() != *name || name.contains(char::is_control)) {
+            return Ok(Verdict { allow: false, valid_for: None });
+        }
         let headers = vec![("tenant_id", tenant.to_owned()), ("user_id", user.to_owned())];
         let parse = |reply: &Reply| {
-            let is_denied = [401, 403].contains(&reply.status);
-            let answer = if is_denied { b"false".as_slice() } else { reply.successful()?.trim_ascii() };
-            let allow = answer.eq_ignore_ascii_case(b"true");
-            if !allow && !answer.eq_ignore_ascii_case(b"false") {
-                return Err("the answer of /check is neither true nor false".to_owned());
-            }
+            let allow = !reply.is_denial() && reply.successful()?.trim_ascii().eq_ignore_ascii_case(b"true");
             Ok(Verdict { allow, valid_for: reply.max_age })
         };
-        let answer = self.0.ask("/check", headers, question(action).to_string(), parse).await;
+        let question = Question { path: "check", user, headers, json: question(action).to_string() };
+        let answer = self.0.ask(question, parse).await;
         answer.map_err(|_| "the HTTP service gives no answer".into())
     }
 }
@@ -206,7 +169,7 @@ impl Provider for HttpService {
         {
             return Answer::Accept(grant.clone());
         }
-        let (answer, valid_for) = self.ask(question).await;
+        let (answer, valid_for) = self.ask(info.username.as_deref().unwrap_or_default(), question).await;
         if let Answer::Accept(grant) = &answer {
             let mut accepted = self.accepted.lock();
             if accepted.len() >= KEPT_MAX {
@@ -223,7 +186,7 @@ mod tests {
     use super::*;
     use crate::registry::Request;
     use base_types::{ClientId, TopicName, WallMs};
-    use line::{DEADLINE, FAILURES_MAX};
+    use line::{DEADLINE, SILENT_MAX};
     use std::net::Ipv4Addr;
     use std::pin::Pin;
     use std::sync::atomic::{AtomicUsize, Ordering};
@@ -248,7 +211,7 @@ mod tests {
     }
 
     fn service(fetch: Fetch) -> HttpService {
-        HttpService::new("http://auth.example", false, fetch, Arc::new(Fingerprints::new().unwrap()))
+        HttpService::new("http://auth.example".parse().unwrap(), false, fetch, Arc::new(Fingerprints::new().unwrap()))
     }
 
     /// Answers by the user name in the question.
@@ -296,9 +259,9 @@ mod tests {
             })
         });
         assert!(matches!(service.login(&info("c", "bob")).await, Answer::Accept(_)));
-        for _ in 0..FAILURES_MAX {
+        for user in 0..SILENT_MAX {
             let start = Instant::now();
-            assert!(matches!(service.login(&info("c", "ann")).await, Answer::Refuse(Refusal::Unavailable)));
+            assert!(matches!(service.login(&info("c", &user.to_string())).await, Answer::Refuse(Refusal::Unavailable)));
             assert_eq!(start.elapsed().as_secs(), DEADLINE.as_secs());
         }
         tokio::time::advance(Duration::from_millis(1)).await;
@@ -311,10 +274,44 @@ mod tests {
         assert_eq!((start.elapsed().as_secs(), ASKED.load(Ordering::Relaxed)), (DEADLINE.as_secs(), 7));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn one_device_does_not_lock_out_others_whatever_the_service_does_with_it() {
+        let service = service(|request| {
+            let question: Value = serde_json::from_str(request.json.as_ref().unwrap()).unwrap();
+            match question["username"].as_str().unwrap() {
+                "bob" => by_name(request),
+                "hangs" => Box::pin(std::future::pending()),
+                "resets" => Box::pin(async { Err("connection reset".to_owned()) }),
+                status => Box::pin(std::future::ready(Ok(reply(status.parse().unwrap(), "")))),
+            }
+        });
+        for device in ["401", "500", "200", "resets", "hangs"] {
+            for _ in 0..2 * SILENT_MAX {
+                assert!(matches!(service.login(&info("c", device)).await, Answer::Refuse(_)));
+            }
+            let logins = async |client: &str| service.login(&info(&format!("{client} {device}"), "bob")).await;
+            assert!(
+                matches!(tokio::join!(logins("a"), logins("b")), (Answer::Accept(_), Answer::Accept(_))),
+                "{device}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn the_path_of_a_question_comes_before_the_query_of_the_url() {
+        let fetch: Fetch = |request| {
+            assert_eq!(request.url, "https://auth.example/api/auth?code=k");
+            Box::pin(async { Ok(reply(403, "")) })
+        };
+        let url = "https://auth.example/api/?code=k".parse().unwrap();
+        let service = HttpService::new(url, false, fetch, Arc::new(Fingerprints::new().unwrap()));
+        assert!(matches!(service.login(&info("c", "bob")).await, Answer::Refuse(Refusal::BadCredentials)));
+    }
+
     #[tokio::test]
     async fn the_service_decides_about_each_action_as_in_bifromq() {
         let service = HttpService::new(
-            "http://auth.example",
+            "http://auth.example".parse().unwrap(),
             true,
             |request| {
                 if request.url.ends_with("/auth") {
@@ -353,6 +350,8 @@ mod tests {
         ] {
             assert_eq!(answers.ask(&client, &action).await, want, "{action:?}");
         }
+        let other = crate::Principal { user: UserName::new(" bob"), ..client };
+        assert!(!answers.ask(&other, &publish("a", QoS::AtMostOnce, false)).await);
     }
 
     #[tokio::test(start_paused = true)]

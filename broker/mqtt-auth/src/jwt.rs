@@ -4,6 +4,7 @@ mod keys;
 mod remote;
 mod token;
 
+use crate::pattern::insert_names;
 use crate::provider::ProviderError;
 use crate::registry::{ProviderKind, Setup};
 use crate::rules::Rules;
@@ -15,7 +16,6 @@ use base_types::TenantId;
 use keys::{Key, Keys, Verdict};
 use remote::RemoteKeys;
 use serde::Deserialize;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,6 +23,8 @@ use token::Token;
 
 /// Name of the Authentication Method with which a client sends its token by AUTH.
 const METHOD: &str = "JWT";
+/// Audience with which the provider accepts the tokens for all programs.
+const ANY: &str = "any";
 /// Difference between the clocks of the broker and of the issuer that does not matter for the start of a token.
 const CLOCK_DIFFERENCE_MS: u64 = 30_000;
 
@@ -51,12 +53,12 @@ pub(crate) struct Options {
     user: String,
     /// Claim that names the tenant. Without it, all clients are in one tenant.
     tenant: Option<String>,
-    /// Claim with the access rules of the client. If a token has no such claim, the rules of the node decide.
-    #[serde(default = "acl")]
-    acl: String,
+    /// Claim with the access rules of the client, which each token must have. Without this option, the rules are in the
+    /// claim `acl`, and those of the node decide if a token lacks it.
+    acl: Option<String>,
     /// Issuer of the tokens. Tokens of others are left to the next providers.
     issuer: Option<String>,
-    /// Audience that the tokens must name.
+    /// Audience that the tokens must name, or [`ANY`].
     audience: Option<String>,
     /// Claims that a token must have, with their values. `%c` stands for the client id, `%u` for the user name in
     /// CONNECT.
@@ -76,10 +78,6 @@ fn sub() -> String {
     "sub".to_owned()
 }
 
-fn acl() -> String {
-    "acl".to_owned()
-}
-
 enum KeySource {
     File(WatchedFile<Keys>),
     Url(RemoteKeys),
@@ -94,6 +92,7 @@ impl ProviderKind for Jwt {
             (Some(path), None, None) => KeySource::File(WatchedFile::open(path, read_secret)?),
             (None, Some(path), None) => KeySource::File(WatchedFile::open(path, read_pem)?),
             (None, None, Some(url)) if url.contains("://") => {
+                let url = base_http::parse_url(url).map_err(|error| format!("jwks: {error}"))?;
                 KeySource::Url(RemoteKeys::new(url, setup.fetch.ok_or("this program can't fetch keys from a URL")?))
             }
             (None, None, Some(path)) => KeySource::File(WatchedFile::open(Path::new(path), read_jwks)?),
@@ -149,11 +148,7 @@ impl Jwt {
     async fn verify(&self, token: &Token<'_>) -> Option<Answer> {
         let verdict = match &self.keys {
             KeySource::File(file) => Some(file.content().verify(token)),
-            KeySource::Url(remote) => match remote.keys().await.map(|keys| keys.verify(token)) {
-                // The issuer may have a new key since the last look.
-                Some(Verdict::UnknownKey) => remote.newer_keys().await.map(|keys| keys.verify(token)),
-                verdict => verdict,
-            },
+            KeySource::Url(remote) => remote.verify(token).await,
         };
         Some(match verdict {
             Some(Verdict::Valid) => return None,
@@ -178,25 +173,26 @@ impl Jwt {
         if from.is_some_and(|from| from.0 > now.0.saturating_add(CLOCK_DIFFERENCE_MS)) {
             return Err("the token is not valid yet");
         }
-        if audience.as_ref().is_some_and(|audience| !token.names("aud", audience)) {
+        if audience.as_ref().is_some_and(|audience| audience != ANY && !token.has("aud", audience)) {
             return Err("the token is for another audience");
         }
-        let username = info.username.as_deref().unwrap_or_default();
         for (claim, value) in claims {
-            if token.text(claim) != Some(&*value.replace("%c", &info.client_id).replace("%u", username)) {
+            let value = insert_names(value, &info.client_id, info.username.as_deref(), |name| !name.is_empty());
+            if !value.is_ok_and(|value| token.has(claim, &value)) {
                 return Err("a claim of the token does not have the value that the configuration requires");
             }
         }
-        let user = token.text(user).and_then(UserName::new).ok_or("the token has no user name")?;
+        let user = token.text(user).as_deref().and_then(UserName::new).ok_or("the token has no user name")?;
         let tenant = match tenant {
             None => TenantId::default(),
             Some(claim) => {
                 let name = token.text(claim).ok_or("the token names no tenant")?;
-                TenantId::new(name.to_owned()).map_err(|_| "the name of the tenant in the token is invalid")?
+                TenantId::new(name).map_err(|_| "the name of the tenant in the token is invalid")?
             }
         };
-        let rights = match token.claim(acl) {
-            None | Some(Value::Null) => Rights::Node,
+        let rights = match token.claim(acl.as_deref().unwrap_or("acl")) {
+            None if acl.is_some() => return Err("the token lacks the claim with the access rules (option acl)"),
+            None => Rights::Node,
             Some(rules) => Rights::Rules(Arc::new(Rules::from(TokenRules::parse(rules)?))),
         };
         Ok(Grant { tenant, rights, until, ..Grant::to(user) })
@@ -209,9 +205,16 @@ impl Provider for Jwt {
         self.options.tenant.is_some()
     }
 
+    fn warning(&self) -> Option<&'static str> {
+        self.options.audience.is_none().then_some(
+            "a provider `jwt` has no `audience`, so it also accepts tokens that the issuer has made for other programs; \
+             set the `aud` of the tokens for this broker, or `audience: any`",
+        )
+    }
+
     async fn login(&self, info: &ConnectInfo) -> Answer {
         let Some(token) = self.token(info) else { return Answer::NotMine(None) };
-        if self.options.issuer.as_ref().is_some_and(|issuer| token.text("iss") != Some(issuer)) {
+        if self.options.issuer.as_ref().is_some_and(|issuer| token.text("iss").as_ref() != Some(issuer)) {
             return Answer::NotMine(Some("the token is from another issuer"));
         }
         if let Some(answer) = self.verify(&token).await {

@@ -9,9 +9,10 @@ use bytes::Bytes;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair};
-use serde_json::json;
+use serde_json::{Value, json};
+use std::cell::{Cell, RefCell};
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 const NOW: WallMs = WallMs(1_800_000_000_000);
 const LATER: u64 = 1_800_000_100;
@@ -107,7 +108,7 @@ async fn a_wrong_token_is_refused_with_its_reason() {
         ("exp", json!("soon"), "claim exp"),
         ("nbf", json!(LATER), "not valid yet"),
         ("sub", json!(""), "no user name"),
-        ("sub", json!(7), "no user name"),
+        ("sub", json!(true), "no user name"),
         ("acl", json!("everything"), "access rules"),
     ] {
         let mut claims = good.clone();
@@ -210,29 +211,86 @@ fn a_signature_with_rsa_is_checked() {
     assert_eq!(keys.verify(&Token::parse(changed.as_bytes()).unwrap()), Verdict::WrongSignature);
 }
 
-#[tokio::test(start_paused = true)]
-async fn keys_from_a_url_are_renewed_and_outlive_a_failure() {
-    /// Number of requests, which decides the answer.
-    static ASKED: AtomicUsize = AtomicUsize::new(0);
-    static SETS: parking_lot::Mutex<Vec<String>> = parking_lot::Mutex::new(Vec::new());
-    let (old, new) = (Issuer::new(), Issuer::new());
-    *SETS.lock() = vec![old.set(), new.set().replace("\"ed\"", "\"new\"")];
+#[tokio::test]
+async fn claims_may_be_nested_and_be_lists_numbers_or_flags() {
+    let claims = json!({"realm.roles": "mqtt", "https://a.example/x.level": "3", "verified": "true", "name": "%u"});
+    let (jwt, _file) = jwt(json!({"user": "app.id", "acl": "app.acl", "audience": "2718", "claims": claims}), SECRET);
+    let good = json!({
+        "aud": ["2718"], "app": {"id": 7, "acl": {}}, "realm": {"roles": ["web", "mqtt"]},
+        "https://a.example/x": {"level": 3}, "verified": true, "name": "whoever"
+    });
+    assert_eq!(login(&jwt, &info(&with_secret(&good))).await, user("7"));
+    for (claim, value, why) in [
+        ("app", json!({"id": 7}), "lacks the claim with the access rules"),
+        ("app", json!({"id": 7, "acl": null}), "lacks the claim with the access rules"),
+        ("realm", json!({"roles": ["web"]}), "a claim of the token"),
+        ("verified", json!(false), "a claim of the token"),
+    ] {
+        let mut claims = good.clone();
+        claims[claim] = value;
+        let refused = login(&jwt, &info(&with_secret(&claims))).await.unwrap_err();
+        assert!(refused.contains(why), "{claim}: {refused}");
+    }
+    let mut nameless = good;
+    nameless["name"] = "".into();
+    assert!(login(&jwt, &ConnectInfo { username: None, ..info(&with_secret(&nameless)) }).await.is_err());
+}
+
+#[tokio::test]
+async fn a_provider_without_an_audience_accepts_all_and_warns() {
+    let token = with_secret(&json!({"sub": "ann", "aud": "web"}));
+    for (options, warns) in [(json!({}), true), (json!({"audience": "any"}), false)] {
+        let (jwt, _file) = jwt(options, SECRET);
+        assert_eq!((login(&jwt, &info(&token)).await, jwt.warning().is_some()), (user("ann"), warns));
+    }
+}
+
+thread_local! {
+    /// Keys that the server of [`with_server`] has; `None` while it is down.
+    static PUBLISHED: RefCell<Option<String>> = const { RefCell::new(None) };
+    static REQUESTS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Returns a provider whose keys are on a server that takes a second for an answer.
+fn with_server() -> Jwt {
     let fetch: Fetch = |_| {
-        let answer = SETS.lock().get(ASKED.fetch_add(1, Ordering::Relaxed)).cloned();
+        REQUESTS.set(REQUESTS.get() + 1);
+        let answer = PUBLISHED.with_borrow(Clone::clone);
         Box::pin(async move {
-            let content = answer.ok_or("the server is down")?.into_bytes();
-            Ok(Reply { status: 200, max_age: None, content })
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok(Reply { status: 200, max_age: None, content: answer.ok_or("the server is down")?.into_bytes() })
         })
     };
-    let options = serde_json::from_value(json!({"jwks": "https://id.example/keys"})).unwrap();
-    let jwt = Jwt { options, keys: KeySource::Url(RemoteKeys::new("https://id.example/keys", fetch)) };
-    let asked = || ASKED.load(Ordering::Relaxed);
+    let keys = KeySource::Url(RemoteKeys::new("https://id.example/keys".parse().unwrap(), fetch));
+    Jwt { options: serde_json::from_value(json!({})).unwrap(), keys }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_key_refuses_nobody_and_keys_outlive_a_failure() {
+    let (jwt, old, new) = (with_server(), Issuer::new(), Issuer::new());
+    PUBLISHED.set(Some(old.set()));
     assert_eq!(login(&jwt, &info(&old.token("ed", "EdDSA"))).await, user("ed"));
-    assert!(login(&jwt, &info(&new.token("new", "EdDSA"))).await.unwrap_err().contains("no key"));
-    assert_eq!(asked(), 1, "an unknown key causes at most one request in 30 s");
-    tokio::time::advance(std::time::Duration::from_secs(31)).await;
-    assert_eq!(login(&jwt, &info(&new.token("new", "EdDSA"))).await, user("new"));
-    tokio::time::advance(std::time::Duration::from_secs(301)).await;
-    assert_eq!(login(&jwt, &info(&new.token("new", "EdDSA"))).await, user("new"), "the server is down");
-    assert_eq!(asked(), 3);
+    for _ in 0..3 {
+        assert!(login(&jwt, &info(&new.token("junk", "EdDSA"))).await.unwrap_err().contains("no key"));
+    }
+    assert_eq!(REQUESTS.get(), 2, "an unknown key causes one request");
+    PUBLISHED.set(Some(new.set().replace("\"ed\"", "\"new\"")));
+    let info = info(&new.token("new", "EdDSA"));
+    let later = async {
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        login(&jwt, &info).await
+    };
+    assert_eq!(tokio::join!(login(&jwt, &info), later), (user("new"), user("new")));
+    PUBLISHED.set(None);
+    tokio::time::advance(Duration::from_secs(301)).await;
+    assert_eq!((login(&jwt, &info).await, REQUESTS.get()), (user("new"), 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_gives_up_during_the_first_request_harms_no_other() {
+    let (jwt, issuer) = (with_server(), Issuer::new());
+    PUBLISHED.set(Some(issuer.set()));
+    let info = info(&issuer.token("ed", "EdDSA"));
+    assert!(tokio::time::timeout(Duration::from_millis(10), jwt.login(&info)).await.is_err());
+    assert_eq!((login(&jwt, &info).await, REQUESTS.get()), (user("ed"), 1));
 }

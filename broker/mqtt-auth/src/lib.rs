@@ -20,12 +20,14 @@ mod acl;
 mod answers;
 mod certificate;
 mod cluster_users;
+mod emqx_hash;
 mod fingerprint;
 mod http_service;
 mod jwt;
 mod known_devices;
 mod limiter;
 mod mosquitto;
+mod options;
 mod password;
 mod pattern;
 mod permissions;
@@ -43,8 +45,9 @@ pub use access::{Access, AccessConfig, AccessDigests, AccessError, Anonymous, Li
 pub use acl::AclError;
 pub use answers::{Action, Answers, Ask, Verdict};
 pub use cluster_users::{Account, ClusterUsers, Merged, UserChange};
+pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;
-pub use password::{HashCost, PasswordError, check_random, hash_password, random_password};
+pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, random_password};
 pub use permissions::{Permissions, Subscribing};
 pub use provider::{
     Acceptance, Answer, ConnectInfo, Decision, Exchange, Grant, Principal, Provider, ProviderError, Refusal, Rights,

@@ -1,16 +1,20 @@
 //! Hashes passwords with argon2id, checks that the hashes in the users file are valid, and checks passwords against
-//! these hashes. The users file may also have hashes of Mosquitto.
+//! these hashes. The users file may also have hashes of Mosquitto, of EMQX and of bcrypt.
 
+use crate::emqx_hash::EmqxHash;
 use crate::mosquitto::MosquittoHash;
 use argon2::password_hash::PasswordHasher;
 use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use std::ops::RangeInclusive;
 
 /// Maximum memory, in KiB, that a hash in the users file may require. The limit keeps a mistake in the file from
 /// exhausting the node's memory.
 const MEMORY_KIB_MAX: u32 = 262_144;
 /// Maximum number of argon2 passes over the memory that a hash in the users file may require.
 const PASSES_MAX: u32 = 100;
+/// Costs that a hash of bcrypt may have. The highest takes about a second.
+const BCRYPT_COSTS: RangeInclusive<u32> = 4..=14;
 /// Minimum length of a password that may have a fast hash ([`HashCost::for_random_passwords`]). A random password of
 /// this length can't be guessed: 20 letters and digits have 119 bits of entropy.
 const RANDOM_MIN: usize = 20;
@@ -29,9 +33,15 @@ pub enum PasswordError {
         password again with `hermod user passwd`"
     )]
     Mosquitto,
+    /// The hash can't be one of the algorithm of EMQX that is named for it.
+    #[error("the password hash does not have the hexadecimal digits that this algorithm of EMQX makes")]
+    Emqx,
+    /// The hash begins like one of bcrypt, but can't be used.
+    #[error("the password hash begins like one of bcrypt, but is incomplete or has a cost above 14")]
+    Bcrypt,
     /// The hash was made with another algorithm than argon2id.
     #[error(
-        "the password hash was made with {0}, but only argon2id is accepted; remove its line, and add the user with \
+        "the password hash was made with {0}, which Hermod does not check; remove its line, and add the user with \
         `hermod user add`"
     )]
     Algorithm(&'static str),
@@ -122,8 +132,18 @@ pub fn check_random(password: &[u8]) -> Result<(), PasswordError> {
     if password.len() >= RANDOM_MIN && different >= RANDOM_MIN / 3 { Ok(()) } else { Err(PasswordError::NotRandom) }
 }
 
-/// Checks that a text from the users file is a hash of argon2id or Mosquitto whose cost is within the limits.
-pub(crate) fn check_hash(text: &str) -> Result<(), PasswordError> {
+/// Checks that a text is a password hash that a node can use.
+///
+/// # Errors
+/// Fails if the algorithm is unknown, or if the hash is incomplete or too expensive.
+pub fn check_hash(text: &str) -> Result<(), PasswordError> {
+    if EmqxHash::is_one(text) {
+        return EmqxHash::parse(text).map(drop).ok_or(PasswordError::Emqx);
+    }
+    if is_bcrypt(text) {
+        let is_usable = text.parse::<bcrypt::HashParts>().is_ok_and(|hash| BCRYPT_COSTS.contains(&hash.get_cost()));
+        return if is_usable { Ok(()) } else { Err(PasswordError::Bcrypt) };
+    }
     if MosquittoHash::is_one(text) {
         return MosquittoHash::parse(text).map(drop).ok_or(PasswordError::Mosquitto);
     }
@@ -144,18 +164,14 @@ pub(crate) fn check_hash(text: &str) -> Result<(), PasswordError> {
     Ok(())
 }
 
-/// Prefixes of password hashes that were not made with argon2id, each with the name of its algorithm for the error
+fn is_bcrypt(hash: &str) -> bool {
+    ["$2a$", "$2b$", "$2y$"].iter().any(|start| hash.starts_with(start))
+}
+
+/// Prefixes of password hashes that a node can't use, each with the name of its algorithm for the error
 /// message.
-const OTHERS: [(&str, &str); 8] = [
-    ("$argon2i$", "argon2i"),
-    ("$argon2d$", "argon2d"),
-    ("$2a$", "bcrypt"),
-    ("$2b$", "bcrypt"),
-    ("$2y$", "bcrypt"),
-    ("$1$", "MD5"),
-    ("$5$", "SHA-256"),
-    ("$scrypt$", "scrypt"),
-];
+const OTHERS: [(&str, &str); 5] =
+    [("$argon2i$", "argon2i"), ("$argon2d$", "argon2d"), ("$1$", "MD5"), ("$5$", "SHA-256"), ("$scrypt$", "scrypt")];
 
 /// Compares passwords with hashes. It keeps the memory for the next password, because the operating system takes long
 /// to provide new memory.
@@ -167,6 +183,12 @@ impl Checker {
     pub(crate) fn verify(&mut self, password: &[u8], hash: &str) -> bool {
         if MosquittoHash::is_one(hash) {
             return MosquittoHash::parse(hash).is_some_and(|hash| hash.verify(password));
+        }
+        if EmqxHash::is_one(hash) {
+            return EmqxHash::parse(hash).is_some_and(|hash| hash.verify(password));
+        }
+        if is_bcrypt(hash) {
+            return bcrypt::verify(password, hash).unwrap_or(false);
         }
         self.output(password, hash).is_some_and(|(found, wanted)| found == wanted)
     }
@@ -230,6 +252,14 @@ mod tests {
         assert!(!verify(b"", &hash));
         assert_ne!(hash, hash_password(b"correct horse", HashCost::minimal()).unwrap());
         assert_eq!(hash_password(b"", HashCost::minimal()), Err(PasswordError::Empty));
+    }
+
+    #[test]
+    fn a_hash_of_bcrypt_is_checked() {
+        // The C library has computed this hash.
+        let hash = "$2b$04$sLzCgy6FrKqlRdKsL4VHCOCmQiN8p50bjOnIt7Uo3gQDrTma5kmbi";
+        assert_eq!((check_hash(hash), verify(b"willow-58", hash), verify(b"willow-59", hash)), (Ok(()), true, false));
+        assert_eq!(check_hash(&hash.replace("$04$", "$31$")), Err(PasswordError::Bcrypt));
     }
 
     #[test]

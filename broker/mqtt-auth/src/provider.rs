@@ -45,6 +45,17 @@ pub trait Provider: Send + Sync + 'static {
         Ok(false)
     }
 
+    /// Returns the rules for anonymous clients and for those of other providers, if the node has no rules file. Without
+    /// such rules, these clients may do everything.
+    fn rules_for_others(&self) -> Option<Arc<Rules>> {
+        None
+    }
+
+    /// Returns a warning for operators if the options let in more clients than they probably want.
+    fn warning(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Returns whether the provider may accept clients for other tenants than the default one.
     fn has_tenants(&self) -> bool {
         true

@@ -6,8 +6,10 @@ use crate::certificate::Certificate;
 use crate::cluster_users::ClusterAccounts;
 use crate::http_service::HttpService;
 use crate::jwt::Jwt;
+use crate::options::Options;
 use crate::provider::ProviderError;
 use crate::{ClusterUsers, Provider};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::pin::Pin;
@@ -85,6 +87,12 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Returns whether the status refuses this one request. A path that does not exist, or a server that is too busy,
+    /// concerns all requests.
+    pub(crate) fn is_denial(&self) -> bool {
+        (400..500).contains(&self.status) && ![404, 405, 408, 429].contains(&self.status)
+    }
+
     /// Returns the content of a successful answer.
     pub(crate) fn successful(&self) -> Result<&[u8], String> {
         let is_successful = (200..300).contains(&self.status);
@@ -108,7 +116,7 @@ pub struct Setup {
 pub struct ProviderSpec {
     /// Name of the provider.
     pub name: String,
-    /// Options of the provider.
+    /// Options of the provider. Numbers and flags may be texts.
     pub options: Value,
 }
 
@@ -121,7 +129,7 @@ pub struct Registry {
 }
 
 fn build<K: ProviderKind>(options: &Value, setup: &Setup) -> Result<Box<dyn Provider>, ProviderError> {
-    let read = serde_json::from_value(options.clone());
+    let read = K::Options::deserialize(Options(options.clone()));
     let has_none = options.as_object().is_some_and(Map::is_empty);
     // A configuration that names a provider alone has an empty map. A provider without options may also expect nothing.
     let read =

@@ -24,6 +24,12 @@ impl From<RuleList> for Rules {
     }
 }
 
+impl From<AclFile> for Rules {
+    fn from(rules: AclFile) -> Self {
+        Self(Kind::AclFile(rules))
+    }
+}
+
 impl From<DynamicSecurity> for Rules {
     fn from(rules: DynamicSecurity) -> Self {
         Self(Kind::DynamicSecurity(rules))
@@ -43,7 +49,7 @@ impl Rules {
     /// Returns all mistakes at once. A file without rules is a mistake too, because it would deny everything.
     pub fn parse(text: &str) -> Result<Self, AclError> {
         match AclFile::is_one(text) {
-            true => AclFile::parse(text).map(|rules| Self(Kind::AclFile(rules))),
+            true => AclFile::parse(text).map(Self::from),
             false => RuleList::parse(text).map(Self::from),
         }
     }

@@ -42,6 +42,9 @@ impl TokenRules {
         let mut rules = Vec::new();
         match claim {
             Value::Object(map) => {
+                if map.keys().any(|key| !["pub", "sub", "all"].contains(&key.as_str())) {
+                    return Err("the access rules of this user have another key than pub, sub and all");
+                }
                 for (key, publish, subscribe) in [("pub", true, false), ("sub", false, true), ("all", true, true)] {
                     for topic in texts(map.get(key))? {
                         rules.push(Rule::new(true, publish, subscribe, topic)?);
@@ -71,11 +74,12 @@ impl TokenRules {
                 let kinds = Kinds::of(&rule.levels, &[false]);
                 compiled.subscribe.get_or_insert_default().push(FilterEntry { allow, filters, kinds });
             }
-            // A filter with wildcards that is denied exactly denies no message.
-            if !allow && exact.is_some_and(|filter| filter.contains(['+', '#'])) {
+            // A filter with wildcards that is meant exactly is the topic of no message.
+            let is_no_topic = exact.is_some_and(|filter| filter.contains(['+', '#']));
+            if is_no_topic && !allow {
                 continue;
             }
-            if rule.publish {
+            if rule.publish && !is_no_topic {
                 let entry = Entry { allow, pattern: pattern.clone(), kinds: Kinds::of(&rule.levels, &rule.retain) };
                 compiled.publish.push(entry.clone());
                 compiled.retain.push(entry);
@@ -94,6 +98,12 @@ impl Rule {
     fn new(allow: bool, publish: bool, subscribe: bool, topic: &str) -> Result<Self, &'static str> {
         let (topic, is_exact) = topic.strip_prefix("eq ").map_or((topic, false), |topic| (topic, true));
         let topic = topic.replace("${clientid}", "%c").replace("${username}", "%u");
+        if topic.contains("${") {
+            return Err("an access rule of this user has another placeholder than ${clientid} and ${username}");
+        }
+        if !allow && (topic.starts_with("$share/") || topic.starts_with("$oshare/")) {
+            return Err("an access rule of this user denies a shared subscription; it must deny the topic filter");
+        }
         if TopicFilter::new(topic.clone()).is_err() {
             return Err("an access rule of this user has an invalid topic filter");
         }
@@ -102,7 +112,12 @@ impl Rule {
 }
 
 fn parse_rule(rule: &Value, rules: &mut Vec<Rule>) -> Result<(), &'static str> {
-    let text = |key: &str| rule.get(key).and_then(Value::as_str);
+    const KEYS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
+    // Any other key may be a condition, without which the rule would apply to too many clients.
+    if rule.as_object().is_none_or(|rule| rule.keys().any(|key| !KEYS.contains(&key.as_str()))) {
+        return Err("an access rule of this user may have only the keys permission, action, topic, qos and retain");
+    }
+    let text = |key: &str| rule.get(key).map(|value| value.as_str().unwrap_or_default());
     let allow = match text("permission") {
         Some("allow") => true,
         Some("deny") => false,
@@ -121,7 +136,7 @@ fn parse_rule(rule: &Value, rules: &mut Vec<Rule>) -> Result<(), &'static str> {
         Some("true" | "1") => vec![true],
         Some(_) => return Err("an access rule of this user has a `retain` other than true, false and all"),
     };
-    let topics = texts(rule.get("topic").or_else(|| rule.get("topics")))?;
+    let topics = [texts(rule.get("topic"))?, texts(rule.get("topics"))?].concat();
     if topics.is_empty() {
         return Err("an access rule of this user has no `topic`");
     }
@@ -150,7 +165,7 @@ fn levels(qos: Option<&Value>) -> Result<Vec<QoS>, &'static str> {
     let mut levels = texts.iter().map(|text| level(text).ok_or(wrong)).collect::<Result<Vec<_>, _>>()?;
     levels.sort_unstable();
     levels.dedup();
-    Ok(levels)
+    if levels.is_empty() { Err(wrong) } else { Ok(levels) }
 }
 
 /// Returns the texts of a value, which is a text, a list of texts, or missing.
@@ -188,7 +203,8 @@ mod tests {
     #[test]
     fn a_map_allows_its_topics_and_nothing_else() {
         let rights = of(&json!({"pub": ["out/${clientid}/#"], "sub": ["in/%u"], "all": ["both", "eq one/+"]}));
-        for (topic, want) in [("out/c1/x", true), ("out/c2/x", false), ("in/ann", false), ("both", true), ("x", false)]
+        for (topic, want) in
+            [("out/c1/x", true), ("out/c2/x", false), ("in/ann", false), ("both", true), ("one/a", false)]
         {
             assert_eq!(publishes(&rights, topic, true), want, "{topic}");
         }
@@ -241,6 +257,12 @@ mod tests {
         for claim in [
             json!("all"),
             json!({"pub": 7}),
+            json!({"all": ["#"], "deny": ["a"]}),
+            json!([{"permission": "allow", "topic": "a", "clientid_re": "^admin"}]),
+            json!([{"permission": "allow", "action": ["subscribe"], "topic": "a"}]),
+            json!([{"permission": "deny", "topic": "a/${cert_common_name}"}]),
+            json!([{"permission": "deny", "topic": "$share/g/a"}]),
+            json!([{"permission": "deny", "topic": "a", "qos": []}]),
             json!({"pub": ["a/#/b"]}),
             json!([{"permission": "maybe", "topic": "a"}]),
             json!([{"permission": "allow", "action": "fly", "topic": "a"}]),

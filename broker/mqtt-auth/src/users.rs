@@ -1,6 +1,7 @@
 //! The users file, with one user name and password hash on each line: reads, edits and writes it.
 
 use crate::accounts::Accounts;
+use crate::mosquitto::MosquittoHash;
 use crate::password::{PasswordError, check_hash};
 use base_files::FileError;
 use std::collections::BTreeMap;
@@ -70,16 +71,19 @@ impl Users {
     /// Returns an error for the first line that contains a mistake.
     pub fn parse(text: &str) -> Result<Self, UsersError> {
         let mut users = Self { lines: Vec::with_capacity(text.lines().count()), ..Self::default() };
+        // Mosquitto skips lines without a colon, and spaces around the colon.
+        let is_mosquitto = text.lines().any(|line| line.split(':').any(|hash| MosquittoHash::is_one(hash.trim())));
         for (index, line) in text.lines().enumerate() {
             users.lines.push(line.to_owned());
             // Spaces at the end of a line are invisible, and no hash ends with one.
             let line = line.trim_end();
-            if line.is_empty() || line.trim_start().starts_with('#') {
+            if line.is_empty() || line.trim_start().starts_with('#') || is_mosquitto && !line.contains(':') {
                 continue;
             }
             let number = index + 1;
             // A user name may contain colons, but a hash contains none.
             let (name, hash) = line.rsplit_once(':').ok_or(UsersError::NoUser { line: number })?;
+            let (name, hash) = if is_mosquitto { (name.trim(), hash.trim()) } else { (name, hash) };
             if !is_name(name) {
                 return Err(UsersError::NoUser { line: number });
             }
@@ -307,6 +311,13 @@ mod tests {
             let users = Users::read(file.path()).unwrap();
             assert_eq!((users.hash("ann"), users.hash("bob")), (Some(&*one), Some(&*two)));
         }
+    }
+
+    #[test]
+    fn a_password_file_is_read_as_mosquitto_reads_it() {
+        let hash = format!("$6$c2FsdA==${}==", "A".repeat(86));
+        let users = Users::parse(&format!("the house\n ann : {hash}\n")).unwrap();
+        assert_eq!((users.names().count(), users.hash("ann")), (1, Some(&*hash)));
     }
 
     #[test]

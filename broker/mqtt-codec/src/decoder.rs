@@ -71,7 +71,9 @@ impl Decoder {
             };
         }
         let packet = PacketType::of(first).ok_or(DecodeError::ForbiddenPacketType)?;
-        self.check_first_byte(packet, first & 0x0f).map_err(|error| other_protocol(buf).unwrap_or(error))?;
+        // MQTT 3.1 leaves the flags of CONNECT unused (3.1 §3.1), and some clients set them.
+        let flags = if packet == PacketType::Connect && may_be_connect_of_3_1(buf) { 0 } else { first & 0x0f };
+        self.check_first_byte(packet, flags).map_err(|error| other_protocol(buf).unwrap_or(error))?;
         let Some((header, size)) = self.frame(packet, buf)? else { return Ok(None) };
         use PacketType::{PubAck, PubComp, PubRec, PubRel};
         // Each branch returns its packet directly, because moving the large `Packet` would take time.
@@ -145,6 +147,18 @@ impl Decoder {
         } else {
             Err(DecodeError::Invalid { packet, field: "the fixed header", flaw: Flaw::ReservedBits(flags) })
         }
+    }
+}
+
+/// Returns whether a CONNECT has the protocol name of MQTT 3.1, as far as it has arrived.
+fn may_be_connect_of_3_1(begin: &[u8]) -> bool {
+    const NAME: &[u8] = b"\0\x06MQIsdp";
+    match varint::read(&begin[1..]) {
+        Varint::Value(remaining, length) => {
+            remaining as usize > NAME.len() && begin[1 + length..].iter().zip(NAME).all(|(a, b)| a == b)
+        }
+        Varint::Incomplete => true,
+        Varint::Invalid => false,
     }
 }
 

@@ -100,12 +100,20 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a reason code. Fails if the code is unknown, or not allowed in a packet of this type that `role` receives.
+    /// A client accepts any error in PUBACK, PUBREC, SUBACK and DISCONNECT, because brokers send more than 5.0 lists.
     pub(crate) fn reason_code(&mut self, role: Role) -> Result<ReasonCode, DecodeError> {
+        use PacketType::{Disconnect, PubAck, PubRec, SubAck};
         let byte = self.u8("reason code")?;
-        ReasonCode::try_from(byte)
-            .ok()
-            .filter(|code| code.is_legal_in(self.packet, role))
-            .ok_or_else(|| self.error("reason code", Flaw::ReasonCode(byte)))
+        match ReasonCode::try_from(byte) {
+            Ok(code) if code.is_legal_in(self.packet, role) => Ok(code),
+            code if byte >= 0x80
+                && role == Role::Client
+                && matches!(self.packet, PubAck | PubRec | SubAck | Disconnect) =>
+            {
+                Ok(code.unwrap_or(ReasonCode::ImplementationSpecificError))
+            }
+            _ => Err(self.error("reason code", Flaw::ReasonCode(byte))),
+        }
     }
 
     /// Reads a property length and returns a reader for the properties after it (5.0 §2.2.2). Only those in `allowed`

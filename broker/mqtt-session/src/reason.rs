@@ -98,6 +98,9 @@ impl Fault {
 /// again. Bridges wait for that, and recognize the difference by this text, so it never changes.
 pub const NOBODY_GETS_IT: &str = "a limit for waiting or retained messages is reached, and nobody gets this message";
 
+/// Reason string for a message that is refused because a disk is full. Bridges recognize it, so it never changes.
+pub const DISK_IS_FULL: &str = "a disk of the broker is full: send the message again later";
+
 /// State of the acknowledgement for a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckState {

@@ -181,8 +181,14 @@ async fn tls_handshake(
     let begin = begin.get(..length).unwrap_or_default();
     let stream = TlsAcceptor::from(tls.config_for(begin)).accept(stream).await;
     let stream = stream.map_err(|error| {
-        let is_tls = begin.first().is_none_or(|first| *first == TLS_HANDSHAKE);
-        AcceptError::TlsHandshake(if is_tls { error } else { io::Error::new(error.kind(), "the client uses no TLS") })
+        let why = if begin.first().is_some_and(|first| *first != TLS_HANDSHAKE) {
+            "the client uses no TLS"
+        } else if base_tls::is_about_version_1(&error) {
+            "the certificate of the client has X.509 version 1, which only `legacyCertificates: true` accepts"
+        } else {
+            return AcceptError::TlsHandshake(error);
+        };
+        AcceptError::TlsHandshake(io::Error::new(error.kind(), why))
     })?;
     let peer = tls::peer_of(stream.get_ref().1);
     Ok((stream, peer))

@@ -7,6 +7,7 @@ use crate::TlsPeer;
 use ::ring::digest::{self, Digest};
 use arc_swap::ArcSwap;
 use base_files::{CredentialError, Validity, common_name, validity};
+use base_tls::LegacyClients;
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
@@ -87,6 +88,8 @@ pub struct TlsFiles {
     pub crl_file: Option<PathBuf>,
     /// Policy for client certificates.
     pub client_auth: ClientAuth,
+    /// Whether client certificates of X.509 version 1 are accepted.
+    pub legacy_certificates: bool,
 }
 
 /// TLS configuration of a listener for TLS 1.2 and 1.3, which is loaded again when its files change.
@@ -176,7 +179,7 @@ fn content(files: &TlsFiles) -> Result<Digest, TlsError> {
 }
 
 fn build(files: &TlsFiles) -> Result<InForce, TlsError> {
-    let TlsFiles { cert_file, key_file, trust_certs_file, crl_file, client_auth } = files;
+    let TlsFiles { cert_file, key_file, trust_certs_file, crl_file, client_auth, legacy_certificates } = files;
     let chain = certificates("certFile", cert_file)?;
     let validity = validity(&chain);
     let key = private_key(key_file)?;
@@ -190,14 +193,12 @@ fn build(files: &TlsFiles) -> Result<InForce, TlsError> {
         (ClientAuth::None, _) => builder.with_no_client_auth(),
         (_, None) => return Err(TlsError::NoTrust),
         (_, Some(file)) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(file)?), provider);
+            let authorities = certificates("trustCertsFile", file)?;
+            let lists = crl_file.as_deref().map(revocation_lists).transpose()?.unwrap_or_default();
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(file, &authorities)?), provider);
             let verifier = match client_auth {
                 ClientAuth::Optional => verifier.allow_unauthenticated(),
                 _ => verifier,
-            };
-            let verifier = match crl_file {
-                Some(file) => verifier.with_crls(revocation_lists(file)?),
-                None => verifier,
             };
             let unusable = |error: VerifierBuilderError| match (error, crl_file) {
                 (VerifierBuilderError::InvalidCrl(reason), Some(file)) => TlsError::Crl {
@@ -206,7 +207,11 @@ fn build(files: &TlsFiles) -> Result<InForce, TlsError> {
                 },
                 (error, _) => TlsError::Trust { file: file.clone(), reason: error.to_string() },
             };
-            builder.with_client_cert_verifier(verifier.build().map_err(unusable)?)
+            let mut verifier = verifier.with_crls(lists.clone()).build().map_err(unusable)?;
+            if *legacy_certificates {
+                verifier = Arc::new(LegacyClients::new(verifier, authorities, lists));
+            }
+            builder.with_client_cert_verifier(verifier)
         }
     };
     let mut config = builder.with_single_cert(chain, key).map_err(identity)?;
@@ -240,10 +245,12 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
+fn roots(file: &Path, authorities: &[CertificateDer<'_>]) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates("trustCertsFile", file)? {
-        roots.add(certificate).map_err(|error| TlsError::Trust { file: file.to_owned(), reason: error.to_string() })?;
+    for certificate in authorities {
+        roots
+            .add(certificate.clone())
+            .map_err(|error| TlsError::Trust { file: file.to_owned(), reason: error.to_string() })?;
     }
     Ok(roots)
 }

@@ -134,8 +134,8 @@ fn load_tls(cert: &Path, key: &Path, trust: Option<&Path>, client_auth: ClientAu
         cert_file: cert.to_owned(),
         key_file: key.to_owned(),
         trust_certs_file: trust.map(Path::to_owned),
-        crl_file: None,
         client_auth,
+        ..TlsFiles::default()
     })
 }
 
@@ -467,6 +467,7 @@ mod tls {
             trust_certs_file: Some(pki.file("trust.pem")),
             crl_file: Some(crl(&pki.revocations(0, &[1, 2]))),
             client_auth: ClientAuth::Require,
+            legacy_certificates: false,
         };
         let tls = Tls::load(files.clone()).unwrap();
         let server = Server::new(Kind::Tls(Arc::clone(&tls)));

@@ -273,9 +273,7 @@ fn no_http_path(path: &str) -> Option<String> {
 }
 
 fn is_http_url(text: &str) -> bool {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let host = rest.and_then(|rest| rest.split('/').next()).unwrap_or_default();
-    !host.is_empty() && !host.starts_with(':') && text.chars().all(|c| c.is_ascii_graphic() && c != '@')
+    text.contains("://") && base_http::parse_url(text).is_ok_and(|url| url.username().is_empty())
 }
 
 fn is_level_filter(text: &str) -> bool {

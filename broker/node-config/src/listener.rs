@@ -207,6 +207,9 @@ section! {
         /// `NONE`: clients need no certificate. `OPTIONAL`: a client's certificate is checked if it sends one.
         /// `REQUIRED`: the handshake fails without a valid certificate.
         client_auth: ClientAuth = ClientAuth::None, "clientAuth";
+        /// Whether client certificates of X.509 version 1 are accepted, as Mosquitto accepts them. An authority in
+        /// trustCertsFile must have signed them directly.
+        legacy_certificates: bool = false, "legacyCertificates";
     }
 }
 

@@ -1,6 +1,6 @@
 //! The setting `auth.providers`: a list of providers of authentication with their options.
 
-use crate::leaf::{resolved, scalar_text, texts};
+use crate::leaf::{scalar_text, texts};
 use crate::section::Leaf;
 use mqtt_auth::ProviderSpec;
 use serde_yaml::{Mapping, Value};
@@ -13,7 +13,7 @@ const ALLOWED: &str = "a list of providers with their options, such as `- users:
 
 fn provider((name, options): (&Value, &Value)) -> Result<ProviderSpec, String> {
     let name = scalar_text(name).ok_or(ALLOWED)?;
-    let options = if options.is_null() { Value::Mapping(Mapping::new()) } else { resolved(options) };
+    let options = if options.is_null() { Value::Mapping(Mapping::new()) } else { options.clone() };
     let options = serde_json::to_value(options).map_err(|_| ALLOWED)?;
     Ok(ProviderSpec { name, options })
 }

@@ -1,9 +1,6 @@
 //! Converts the configuration of authentication and TLS into the settings of the crates that implement them.
 
-use crate::machine::http_client::{KeptConnections, Url};
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::Method;
+use base_http::{Client, HttpError, Method};
 use mqtt_auth::{AccessConfig, Anonymous, ListenerAccess, ProviderSpec, Reply, Request};
 use mqtt_transport::TlsFiles;
 use node_config::{AuthConfig, Listener, NodeConfig, Providers, SslConfig};
@@ -60,38 +57,35 @@ fn specs(providers: &Providers, users_file: Option<&PathBuf>) -> Vec<ProviderSpe
     providers.0.iter().cloned().chain(users_file.map(users)).collect()
 }
 
-/// Connections to the services and servers that providers ask.
-static SERVICES: KeptConnections = KeptConnections::new();
+/// Maximum length of the answer to a provider, in bytes.
+const ANSWER_MAX: usize = 1 << 20;
 
 /// Sends the HTTP request of a provider, and returns the answer.
-fn fetch(request: Request) -> Pin<Box<dyn Future<Output = Result<Reply, String>> + Send>> {
-    Box::pin(async move {
-        let url = Url::parse(&request.url)?;
-        let method = if request.json.is_some() { Method::POST } else { Method::GET };
-        let mut builder = hyper::Request::builder().method(method).uri(&url.path).header("host", &url.authority);
-        for (name, value) in &request.headers {
-            builder = builder.header(*name, value);
-        }
-        if request.json.is_some() {
-            builder = builder.header("content-type", "application/json");
-        }
-        let content = Full::new(Bytes::from(request.json.unwrap_or_default()));
-        let wanted = builder.body(content).map_err(|error| error.to_string())?;
-        let (head, content) = SERVICES.exchange(&url, wanted).await?;
-        let cache = head.headers.get("cache-control").and_then(|value| value.to_str().ok());
-        Ok(Reply { status: head.status.as_u16(), max_age: cache.and_then(max_age), content })
-    })
+fn fetch(Request { url, headers, json }: Request) -> Pin<Box<dyn Future<Output = Result<Reply, String>> + Send>> {
+    let exchange = async move {
+        let method = if json.is_some() { Method::POST } else { Method::GET };
+        let request = Client::for_services(&method)?.request(method, base_http::parse_url(&url)?);
+        let request = headers.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let response =
+            base_http::send_repeatable(base_http::with_json(request, None, json.unwrap_or_default().into())).await?;
+        let cache = response.headers().get_all("cache-control").iter().filter_map(|value| value.to_str().ok());
+        let (status, max_age) = (response.status().as_u16(), cache.filter_map(max_age).min());
+        Ok(Reply { status, max_age, content: base_http::content(response, ANSWER_MAX).await? })
+    };
+    Box::pin(async move { exchange.await.map_err(|error: HttpError| error.to_string()) })
 }
 
 /// Maximum time for which an answer is valid, in seconds.
 const DAY: u64 = 24 * 3600;
 
-/// Returns the time for which an answer is valid, from its header `Cache-Control`.
+/// Returns the time for which an answer is valid, from its header `Cache-Control`. The shortest time in it counts (RFC
+/// 9111 §4.2.1).
 fn max_age(cache: &str) -> Option<Duration> {
-    cache.split(',').find_map(|part| match part.trim().to_ascii_lowercase().as_str() {
-        "no-store" | "no-cache" => Some(Duration::ZERO),
-        part => part.strip_prefix("max-age=")?.parse().ok().map(|valid: u64| Duration::from_secs(valid.min(DAY))),
-    })
+    let time = |part: &str| match part.trim().to_ascii_lowercase().as_str() {
+        "no-store" | "no-cache" => Some(0),
+        part => Some(part.strip_prefix("max-age=")?.trim_matches('"').parse().unwrap_or(0).min(DAY)),
+    };
+    cache.split(',').filter_map(time).min().map(Duration::from_secs)
 }
 
 /// Returns the TLS settings of a listener: the paths of its certificate and key files, and whether clients need a
@@ -103,6 +97,7 @@ pub(crate) fn tls_files(ssl: &SslConfig) -> TlsFiles {
         trust_certs_file: ssl.trust_certs_file.clone(),
         crl_file: ssl.crl_file.clone(),
         client_auth: ssl.client_auth,
+        legacy_certificates: ssl.legacy_certificates,
     }
 }
 
@@ -114,5 +109,6 @@ mod tests {
     fn a_service_says_how_long_its_answer_is_valid() {
         let seconds = |cache: &str| max_age(cache).map(|valid| valid.as_secs());
         assert_eq!(["private, Max-Age=90", "no-store", "private"].map(seconds), [Some(90), Some(0), None]);
+        assert_eq!(["max-age=60, no-store", "max-age=soon"].map(seconds), [Some(0); 2]);
     }
 }

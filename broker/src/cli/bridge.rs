@@ -1,19 +1,22 @@
 //! `hermod bridge`: connects to two brokers as a client, and passes messages on between them.
 
 mod file;
+mod suspects;
 mod topic_size;
 mod way;
 
 use super::client::{Client, ClientError, Incoming};
 use super::node::runtime;
 use super::{CliError, output};
+use base_types::QoS;
 use clap::Args;
-use file::{BridgeFile, Broker};
+pub(super) use file::BridgeFile;
+use file::Broker;
+use mqtt_codec::{ConnAck, ReasonCode, Version};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
-use topic_size::TopicSize;
 use way::Way;
 
 /// Time before the first new attempt to connect. It doubles with each attempt, up to [`PAUSE_MAX`].
@@ -21,6 +24,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for sending a DISCONNECT.
 const DISCONNECT: Duration = Duration::from_secs(1);
+
+/// Time for which a broker must keep the session of the bridge, in seconds. A shorter one causes a warning.
+const SESSION_MIN: u32 = 3600;
 
 /// Number of the local broker in arrays with something for each of the two brokers.
 const LOCAL: usize = 0;
@@ -61,8 +67,8 @@ struct Bridge {
     file: BridgeFile,
     /// Number of the next URL of each broker.
     next: [usize; 2],
-    /// Each broker accepts topics up to this size.
-    accepted: [TopicSize; 2],
+    /// Messages from each of the brokers to the other one.
+    ways: [Way; 2],
 }
 
 /// Lost or refused connection to one of the two brokers.
@@ -74,7 +80,8 @@ struct Lost {
 
 impl Bridge {
     fn new(file: BridgeFile) -> Self {
-        Self { file, next: [0; 2], accepted: [TopicSize::USUAL; 2] }
+        let way = |from, to: &Broker| Way::new(from, file.topics_from(from == LOCAL), to.takes_retained());
+        Self { ways: [way(LOCAL, &file.remote), way(REMOTE, &file.local)], file, next: [0; 2] }
     }
 
     async fn run(mut self) -> Result<(), CliError> {
@@ -114,17 +121,13 @@ impl Bridge {
             if matches!(error, ClientError::TakenOver) {
                 return Err(CliError::BridgeTakenOver { name: self.file.name, at });
             }
-            if matches!(error, ClientError::TopicRefused(_)) && self.accepted[broker] != TopicSize::default() {
-                // From now on, the bridge finds out the limit of this broker without losing the connection again.
-                self.accepted[broker] = TopicSize::default();
-                let name = NAMES[broker];
-                output::warn(format_args!(
-                    "lost a message with QoS 0, because the {name} broker refuses its topic; connecting again"
-                ));
+            let has_passed = self.ways.iter().any(Way::has_passed);
+            self.ways[broker].reset();
+            if self.ways[1 - broker].lost_connection(&error) {
                 continue;
             }
             self.next[broker] += 1;
-            if began.elapsed() > PAUSE_MAX {
+            if has_passed || began.elapsed() > PAUSE_MAX {
                 pause = PAUSE_MIN;
             }
             // The advice after the first semicolon is about the options of `hermod pub`.
@@ -154,7 +157,7 @@ impl Bridge {
     ///
     /// # Errors
     /// The outer error is a mistake in the file, for which another attempt is useless.
-    async fn connect(&self) -> Result<Result<Clients, Lost>, CliError> {
+    async fn connect(&mut self) -> Result<Result<Clients, Lost>, CliError> {
         let remote = match self.connect_to(REMOTE).await? {
             Ok(client) => client,
             Err(lost) => return Ok(Err(lost)),
@@ -166,26 +169,42 @@ impl Bridge {
         Ok(Ok([local, remote]))
     }
 
-    async fn connect_to(&self, broker: usize) -> Result<Result<Client, Lost>, CliError> {
-        let args = self.broker(broker).connection(self.url(broker), &self.file.name)?;
-        match Client::connect(&args).await {
-            Ok((client, _)) => Ok(Ok(client)),
-            Err(CliError::Client(error @ ClientError::Unusable { .. })) => Err(error.into()),
-            Err(CliError::Client(error)) => Ok(Err(Lost { broker, error })),
-            Err(error) => Err(error),
+    async fn connect_to(&mut self, broker: usize) -> Result<Result<Client, Lost>, CliError> {
+        let mut attempts = self.broker(broker).attempts(self.url(broker), &self.file.name)?;
+        // One of the two brokers must know the option No Local, or messages could go in circles.
+        attempts.truncate(if broker == LOCAL { 1 } else { usize::MAX });
+        let mut error = ClientError::Closed;
+        for args in attempts {
+            error = match Client::connect(&args).await {
+                Ok((client, connack)) => {
+                    warn_about_losses(broker, &connack);
+                    self.ways[broker].sender_connected(client.version(), connack.session_present);
+                    if client.version() < Version::V5 && !args.is_bridge && self.file.has_both_directions() {
+                        output::warn(
+                            "the remote broker sends the messages of the bridge back, so those with `direction: both` arrive twice",
+                        );
+                    }
+                    return Ok(Ok(client));
+                }
+                Err(CliError::Client(error @ ClientError::Unusable { .. })) => return Err(error.into()),
+                Err(CliError::Client(error)) => error,
+                Err(error) => return Err(error),
+            };
+            if !may_be_about_version(&error) {
+                break;
+            }
         }
+        Ok(Err(Lost { broker, error }))
     }
 
     /// Passes messages on until a connection is lost.
-    async fn pass(&self, clients: &mut Clients) -> Lost {
-        let mut ways =
-            [LOCAL, REMOTE].map(|from| Way::new(from, self.file.topics_from(from == LOCAL), self.accepted[1 - from]));
+    async fn pass(&mut self, clients: &mut Clients) -> Lost {
         let mut is_told = false;
         loop {
-            if let Err(lost) = step(clients, &mut ways).await {
+            if let Err(lost) = step(clients, &mut self.ways).await {
                 return lost;
             }
-            if !is_told && ways.iter().all(Way::is_ready) {
+            if !is_told && self.ways.iter().all(Way::is_ready) {
                 output::note(format_args!("the bridge connects {} with {}", self.url(LOCAL), self.url(REMOTE)));
                 is_told = true;
             }
@@ -193,14 +212,38 @@ impl Bridge {
     }
 }
 
+/// Returns whether a broker may have refused a connection because it does not know its MQTT version.
+fn may_be_about_version(error: &ClientError) -> bool {
+    use ClientError::{Closed, NotUnderstood, Refused};
+    matches!(error, Refused { code: ReasonCode::UnsupportedProtocolVersion, .. } | Closed | NotUnderstood(_))
+}
+
+fn warn_about_losses(broker: usize, ConnAck { properties, .. }: &ConnAck) {
+    let name = NAMES[broker];
+    if let Some(seconds) = properties.session_expiry_interval.filter(|seconds| *seconds < SESSION_MIN) {
+        output::warn(format_args!(
+            "the {name} broker keeps the session of the bridge for {seconds} s, so a longer outage loses its messages"
+        ));
+    }
+    if properties.maximum_qos == Some(QoS::AtMostOnce) {
+        output::warn(format_args!("the {name} broker takes only QoS 0, so messages to it can be lost"));
+    }
+}
+
 /// Sends the messages for which the brokers have room, and handles one received packet.
 async fn step(clients: &mut Clients, ways: &mut [Way; 2]) -> Result<(), Lost> {
-    let [local, remote] = clients;
-    ways[LOCAL].send(local, remote).await?;
-    ways[REMOTE].send(remote, local).await?;
+    let ([local, remote], [out, back]) = (&mut *clients, &mut *ways);
+    out.subscribe(local).await?;
+    back.subscribe(remote).await?;
+    out.send(local, remote, back.is_ready()).await?;
+    back.send(remote, local, out.is_ready()).await?;
+    // Before MQTT 5.0, a broker may send any number of messages that are not acknowledged.
+    let reads_remote = remote.version() == Version::V5 || !back.is_full();
     let (from, incoming) = tokio::select! {
         incoming = local.step() => (LOCAL, incoming),
-        incoming = remote.step() => (REMOTE, incoming),
+        incoming = remote.step(), if reads_remote => (REMOTE, incoming),
+        () = out.wait_for_held() => return Ok(()),
+        () = back.wait_for_held() => return Ok(()),
     };
     let to = 1 - from;
     match incoming.map_err(|error| Lost { broker: from, error })? {
@@ -215,41 +258,5 @@ async fn step(clients: &mut Clients, ways: &mut [Way; 2]) -> Result<(), Lost> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cli::client::client_test::{Peer, listener, message};
-    use base_types::QoS;
-    use mqtt_codec::{ConnAck, Disconnect, Packet, ReasonCode};
-
-    #[tokio::test]
-    async fn a_broker_that_ends_the_connection_because_of_a_topic_does_so_only_once() {
-        let ((hall, hall_port), (centre, centre_port)) = (listener().await, listener().await);
-        let text = format!(
-            "{{name: a, local: {{url: 'mqtt://127.0.0.1:{hall_port}'}}, remote: {{url: 'mqtt://127.0.0.1:{centre_port}'}}, \
-             topics: [{{topic: '#'}}]}}"
-        );
-        let bridge = Bridge::new(BridgeFile::parse(&text).unwrap());
-        let brokers = async {
-            // The connections to the local broker stay open until the bridge ends them.
-            let mut open = Vec::new();
-            for wanted in [QoS::AtMostOnce, QoS::AtLeastOnce] {
-                let mut there = Peer::accept(&centre).await;
-                there.greet(ConnAck::default()).await;
-                let mut here = Peer::accept(&hall).await;
-                here.greet(ConnAck::default()).await;
-                assert!(matches!(here.next().await, Some(Packet::Subscribe(_))));
-                here.say(Packet::Publish(message(QoS::AtMostOnce, None))).await;
-                let passed = there.next().await;
-                // The broker would answer the message with QoS 1 by a PUBACK that refuses it.
-                assert!(matches!(&passed, Some(Packet::Publish(passed)) if passed.qos == wanted), "{passed:?}");
-                let reason_code = ReasonCode::TopicNameInvalid;
-                there.say(Packet::Disconnect(Disconnect { reason_code, ..Disconnect::default() })).await;
-                open.push(here);
-            }
-        };
-        tokio::select! {
-            ended = bridge.run() => panic!("the bridge has ended: {ended:?}"),
-            () = brokers => {}
-        }
-    }
-}
+#[path = "bridge_test.rs"]
+mod bridge_test;

@@ -70,17 +70,16 @@ pub enum ClientError {
     /// CONNACK has an error code.
     #[error("the broker refused the connection: {reason}{hint}")]
     Refused {
+        /// Reason code of the broker.
+        code: ReasonCode,
         /// Reason code and reason string of the broker.
         reason: String,
         /// Advice for the user of the command, which is appended to the error text. Can be empty.
         hint: &'static str,
     },
     /// The broker sent a DISCONNECT.
-    #[error("the broker ended the connection: {0}")]
-    Disconnected(String),
-    /// The broker sent a DISCONNECT because of the topic of a message.
-    #[error("the broker ended the connection because of the topic of a message: {0}")]
-    TopicRefused(String),
+    #[error("the broker ended the connection: {1}")]
+    Disconnected(ReasonCode, String),
     /// Another client has connected with the same client id.
     #[error("another client with the same client id has taken over the session")]
     TakenOver,
@@ -97,8 +96,8 @@ pub enum ClientError {
     #[error("the broker no longer answers: it has accepted no data for {0} s")]
     NotReading(u64),
     /// The broker could not store a message, for a reason that may pass.
-    #[error("the broker can't store a message at the moment: {0}")]
-    NotStored(String),
+    #[error("the broker can't store a message at the moment: {1}")]
+    NotStored(ReasonCode, String),
     /// The received bytes are not a valid packet.
     #[error("{}", not_understood(.0))]
     NotUnderstood(#[from] DecodeError),
@@ -134,7 +133,7 @@ impl From<io::Error> for ClientError {
         match error.kind() {
             // A broker that refuses a connection before CONNECT, for example because it has too many clients, closes
             // the socket.
-            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Self::Closed,
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => Self::Closed,
             _ => Self::Broken(error),
         }
     }
@@ -208,12 +207,10 @@ impl Client {
             .map_err(|_| silent())?
             .map_err(|source| ClientError::Unreachable { address: address.clone(), source })?;
         stream.set_nodelay(true).map_err(ClientError::from)?;
-        let stream: Box<dyn Transport> = match &args.cafile {
-            Some(cafile) => {
-                let handshake = tls::handshake(stream, args, cafile);
-                Box::new(timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_| silent())??)
-            }
-            None => Box::new(stream),
+        let stream: Box<dyn Transport> = if args.is_tls || args.cafile.is_some() {
+            Box::new(timeout(CONNECT_TIMEOUT, tls::handshake(stream, args)).await.map_err(|_| silent())??)
+        } else {
+            Box::new(stream)
         };
         let version = args.version();
         let mut decoder = Decoder::new(Role::Client, PACKET_SIZE_MAX);
@@ -243,7 +240,9 @@ impl Client {
         let Packet::ConnAck(connack) = answer else { return Err(unexpected(&answer).into()) };
         if connack.reason_code.is_error() {
             let reason = explain(connack.reason_code, connack.properties.reason_string.as_deref());
-            return Err(ClientError::Refused { reason, hint: hint(connack.reason_code) }.into());
+            return Err(
+                ClientError::Refused { code: connack.reason_code, reason, hint: hint(connack.reason_code) }.into()
+            );
         }
         let seconds = connack.properties.server_keep_alive.unwrap_or(args.keepalive);
         client.keep_alive = (seconds > 0).then(|| Duration::from_secs(seconds.into()));
@@ -260,6 +259,10 @@ impl Client {
     /// Returns whether the number of unacknowledged messages permits another one with QoS 1 or 2.
     pub(super) fn has_room(&self) -> bool {
         self.open.len() < self.window
+    }
+
+    pub(super) fn version(&self) -> Version {
+        self.version
     }
 
     /// Returns the maximum QoS of messages to the broker.
@@ -319,10 +322,10 @@ impl Client {
         }
     }
 
-    /// Sends a SUBSCRIBE. [`Client::step`] returns the answer.
-    pub(super) async fn subscribe(&mut self, mut subscribe: Subscribe) -> Result<(), ClientError> {
-        subscribe.packet_id = self.next_id();
-        self.send(&Packet::Subscribe(subscribe)).await
+    /// Sends a SUBSCRIBE, and returns its packet id. [`Client::step`] returns the answer.
+    pub(super) async fn subscribe(&mut self, subscribe: Subscribe) -> Result<PacketId, ClientError> {
+        let packet_id = self.next_id();
+        self.send(&Packet::Subscribe(Subscribe { packet_id, ..subscribe })).await.map(|()| packet_id)
     }
 
     /// Sends an UNSUBSCRIBE, and does not wait for the UNSUBACK.
@@ -370,10 +373,7 @@ impl Client {
             }
             Packet::Disconnect(disconnect) => {
                 let text = explain(disconnect.reason_code, disconnect.reason_string.as_deref());
-                Err(match disconnect.reason_code {
-                    ReasonCode::TopicNameInvalid => ClientError::TopicRefused(text),
-                    _ => ClientError::Disconnected(text),
-                })
+                Err(ClientError::Disconnected(disconnect.reason_code, text))
             }
             other => Err(unexpected(&other)),
         }

@@ -55,8 +55,12 @@ impl Peer {
 
     pub(in crate::cli) async fn say(&mut self, packet: Packet) {
         let mut out = BytesMut::new();
-        encode(&packet, Version::V5, &mut out).unwrap();
+        encode(&packet, self.decoder.version().unwrap_or(Version::V5), &mut out).unwrap();
         self.stream.write_all(&out).await.unwrap();
+    }
+
+    pub(in crate::cli) async fn say_bytes(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).await.unwrap();
     }
 
     pub(in crate::cli) async fn greet(&mut self, connack: ConnAck) {

@@ -94,10 +94,13 @@ pub fn run_config(args: &ConfigArgs) -> Result<(), CliError> {
 }
 
 /// Reads every file that the configuration names, as a node does when it starts.
-fn check_files(loaded: &Loaded) -> Result<(), CliError> {
+pub(super) fn check_files(loaded: &Loaded) -> Result<(), CliError> {
     let config = &loaded.config;
     let mut problems = Vec::new();
-    problems.extend(Access::open(access_config(config)).err().map(|error| error.to_string()));
+    match Access::open(access_config(config)) {
+        Ok(access) => access.warnings().into_iter().for_each(output::warn),
+        Err(error) => problems.push(error.to_string()),
+    }
     for listener in config.mqtt_service.server.listeners().filter(|listener| listener.kind.is_tls()) {
         let names_files = listener.ssl.cert_file.is_some() && listener.ssl.key_file.is_some();
         let Some(error) = names_files.then(|| Tls::load(tls_files(&listener.ssl)).err()).flatten() else { continue };

@@ -5,6 +5,7 @@ use base_types::{QoS, TopicName};
 use bytes::Bytes;
 use clap::{ArgAction, Args, ValueEnum};
 use mqtt_codec::{Connect, ConnectProperties, Version, Will};
+use serde::Deserialize;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 
@@ -50,7 +51,7 @@ pub(super) struct ConnectionArgs {
 
     /// MQTT version
     #[arg(short = 'V', long, value_enum, default_value = "5")]
-    protocol_version: ProtocolVersion,
+    pub(super) protocol_version: ProtocolVersion,
 
     /// Seconds without a packet before a ping is sent. 0: no pings
     #[arg(short = 'k', long, value_name = "SECONDS", default_value_t = 60)]
@@ -58,7 +59,7 @@ pub(super) struct ConnectionArgs {
 
     /// Keep the session after the connection ends: its subscriptions remain, and messages wait. Requires -i
     #[arg(short = 'c', long, requires = "id")]
-    disable_clean_session: bool,
+    pub(super) disable_clean_session: bool,
 
     /// Seconds for which the broker keeps the session after the connection ends (MQTT 5.0). Default: forever if the
     /// session is kept (-c), otherwise 0
@@ -93,18 +94,33 @@ pub(super) struct ConnectionArgs {
     #[arg(skip)]
     receive_maximum: Option<NonZeroU16>,
 
+    /// Whether TLS is used also without `cafile`, with the certificate authorities of the system.
+    #[arg(skip)]
+    pub(super) is_tls: bool,
+
+    /// Whether a certificate of X.509 version 1 is accepted, and one with the name of the host only in its subject.
+    #[arg(skip)]
+    pub(super) legacy_certificates: bool,
+
+    /// Whether CONNECT has the bit by which bridges of Mosquitto identify themselves before MQTT 5.0.
+    #[arg(skip)]
+    pub(super) is_bridge: bool,
+
     /// Print this help
     #[arg(long, action = ArgAction::HelpShort, global = false)]
     help: Option<bool>,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum ProtocolVersion {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+pub(super) enum ProtocolVersion {
     #[value(name = "5", aliases = ["mqttv5", "5.0"])]
+    #[serde(rename = "5.0", alias = "5")]
     V5,
     #[value(name = "311", aliases = ["mqttv311", "3.1.1"])]
+    #[serde(rename = "3.1.1")]
     V4,
     #[value(name = "31", aliases = ["mqttv31", "3.1"])]
+    #[serde(rename = "3.1")]
     V3,
 }
 
@@ -133,6 +149,9 @@ impl ConnectionArgs {
             will_delay: 0,
             debug: false,
             receive_maximum: NonZeroU16::new(100),
+            is_tls: false,
+            legacy_certificates: false,
+            is_bridge: false,
             help: None,
         }
     }
@@ -163,7 +182,7 @@ impl ConnectionArgs {
         };
         Ok(Connect {
             version,
-            is_bridge: false,
+            is_bridge: self.is_bridge,
             clean_start: !self.disable_clean_session,
             keep_alive: self.keepalive,
             client_id: self.id.clone().unwrap_or(fallback).into(),

@@ -1,12 +1,14 @@
 //! Requests of a command to the HTTP port of a node.
 
 use super::CliError;
-use crate::machine::http_client::{Url, download as get, exchange};
-use hyper::body::Bytes;
-use hyper::{Method, StatusCode};
+use base_http::{HttpError, Method, StatusCode, Url, ask_node, authority};
+use bytes::Bytes;
 use serde_json::Value;
 use std::time::Duration;
+use tokio::time::timeout;
 
+/// Maximum length of an answer that is read at once, in bytes.
+const ANSWER_MAX: usize = 64 << 20;
 /// Time limit for a request that only reads, and for its answer.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// Time limit for a change, and for the silence of a node that reads or writes a backup. A node waits up to 30 s for
@@ -50,14 +52,34 @@ pub(super) async fn download(
     take: &mut dyn FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), CliError> {
     let url = parse(api)?;
-    let (status, body) = get(&url, path, token, PATIENCE, take)
-        .await
-        .map_err(|why| CliError::Api { api: url.authority.clone(), why })?;
-    if status.is_success() { Ok(()) } else { Err(refused(url, path, token, status, &body)) }
+    let mut response = within(PATIENCE, &url, ask_node(&url, Method::GET, path, token, Bytes::new())).await?;
+    let status = response.status();
+    if !status.is_success() {
+        let body = within(PATIENCE, &url, base_http::content(response, ANSWER_MAX)).await?;
+        return Err(refused(&url, path, token, status, &body));
+    }
+    while let Some(chunk) = within(PATIENCE, &url, async { Ok(response.chunk().await?) }).await? {
+        take(&chunk).map_err(|why| CliError::Api { api: authority(&url), why })?;
+    }
+    Ok(())
 }
 
 fn parse(api: &str) -> Result<Url, CliError> {
-    Url::parse(api).map_err(|why| CliError::Usage(format!("--api {api}: {why}")))
+    base_http::parse_url(api).map_err(|why| CliError::Usage(format!("--api {api}: {why}")))
+}
+
+/// Waits up to `limit` for a step of a request to the node at `url`.
+async fn within<T>(
+    limit: Duration,
+    url: &Url,
+    step: impl Future<Output = Result<T, HttpError>>,
+) -> Result<T, CliError> {
+    let why = match timeout(limit, step).await {
+        Ok(Ok(done)) => return Ok(done),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no answer within {} s", limit.as_secs()),
+    };
+    Err(CliError::Api { api: authority(url), why })
 }
 
 /// Gets a plain text from a node.
@@ -80,17 +102,18 @@ async fn answer(
     limit: Duration,
 ) -> Result<(String, Vec<u8>), CliError> {
     let url = parse(api)?;
-    let failed = |why: String| CliError::Api { api: url.authority.clone(), why };
-    let asked = tokio::time::timeout(limit, exchange(&url, method, path, token, content));
-    let late = |_| failed(format!("no answer within {} s", limit.as_secs()));
-    let (status, body) = asked.await.map_err(late)?.map_err(failed)?;
-    if status.is_success() { Ok((url.authority, body)) } else { Err(refused(url, path, token, status, &body)) }
+    let asked = async {
+        let response = ask_node(&url, method, path, token, content).await?;
+        Ok((response.status(), base_http::content(response, ANSWER_MAX).await?))
+    };
+    let (status, body) = within(limit, &url, asked).await?;
+    if status.is_success() { Ok((authority(&url), body)) } else { Err(refused(&url, path, token, status, &body)) }
 }
 
 /// Returns the error for an answer with an HTTP error status.
-fn refused(url: Url, path: &str, token: Option<&str>, status: StatusCode, body: &[u8]) -> CliError {
+fn refused(url: &Url, path: &str, token: Option<&str>, status: StatusCode, body: &[u8]) -> CliError {
     if status == StatusCode::UNAUTHORIZED {
-        return CliError::Token { api: url.authority, had_token: token.is_some() };
+        return CliError::Token { api: authority(url), had_token: token.is_some() };
     }
     let json = serde_json::from_slice::<Value>(body).ok();
     let why = json.and_then(|json| json.get("error")?.as_str().map(str::to_owned).or_else(|| reasons(&json)));
@@ -98,7 +121,7 @@ fn refused(url: Url, path: &str, token: Option<&str>, status: StatusCode, body: 
         StatusCode::NOT_FOUND => "this node runs an earlier release without this command".to_owned(),
         status => format!("HTTP status {status} for {path}"),
     });
-    CliError::Answered { api: url.authority, status: status.as_u16(), why }
+    CliError::Answered { api: authority(url), status: status.as_u16(), why }
 }
 
 /// Returns the reasons in the answer of `/health` or `/ready`.

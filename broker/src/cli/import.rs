@@ -7,13 +7,19 @@ mod listeners;
 mod logins;
 mod mosquitto;
 mod node_file;
+mod sections;
 mod sessions;
+mod settings;
+mod syntax;
 
+use crate::cli::bridge::BridgeFile;
+use crate::cli::config::check_files;
 use crate::cli::node::NodeArgs;
-use crate::cli::{CliError, output};
+use crate::cli::{CliError, ConfigSource, output};
 use clap::Args;
-use mosquitto::{Setting, convert, read_lines};
-use node_file::NodeFile;
+use management::words::count;
+use mosquitto::{Machine, convert, fate};
+use settings::{Fate, Setting};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -23,7 +29,8 @@ use std::path::{Path, PathBuf};
 ///
 /// From a mosquitto.conf, this command writes a configuration file for Hermod. The new file has the listeners,
 /// certificates, limits, users and rules of Mosquitto. Its files with passwords and rules are used as they are. Each
-/// bridge gets a file for `hermod bridge`. The command lists every setting that Hermod does not have.
+/// bridge gets a file for `hermod bridge`. The command warns about every setting that Hermod does not have, and stops
+/// if Hermod would let more clients in. The end of the new file says what has become of each line.
 ///
 /// From a mosquitto.db, it brings the retained messages and the persistent sessions with their subscriptions and queues
 /// into a running node or cluster. Stop Mosquitto first. Existing retained messages are not replaced, and you can
@@ -63,10 +70,19 @@ pub fn run_import(args: &ImportArgs) -> Result<(), CliError> {
     if is_database(&args.file) {
         return sessions::import(&args.file, &args.node.node()?.of_tenant(args.tenant.clone()));
     }
-    let settings = read_settings(&args.file)?;
-    let imported =
-        convert(&settings, args.port, &|path: &Path| base_files::read(path).ok()).map_err(CliError::Import)?;
-    let mut files = vec![NewFile { path: args.output.clone(), content: &imported.file, mode: 0o666 }];
+    let settings = settings::read_files(&args.file).map_err(CliError::Import)?;
+    if settings.is_empty() {
+        output::warn(format_args!(
+            "{} has no settings, so the node gets the defaults of Mosquitto",
+            args.file.display()
+        ));
+    }
+    let system = rustix::system::uname();
+    let machine =
+        Machine { host_name: &system.nodename().to_string_lossy(), read: &|path| base_files::read(path).ok() };
+    let imported = convert(&settings, args.port, &machine).map_err(CliError::Import)?;
+    let content = format!("{}{}", imported.file, account(&settings));
+    let mut files = vec![NewFile { path: args.output.clone(), content, mode: 0o666 }];
     for (name, content) in &imported.bridges {
         let mut name: String = name.chars().map(|c| if c.is_alphanumeric() { c } else { '-' }).collect();
         let path = |name: &str| args.output.with_file_name(format!("bridge-{name}.yml"));
@@ -75,14 +91,15 @@ pub fn run_import(args: &ImportArgs) -> Result<(), CliError> {
             name.push('-');
         }
         // The file can contain passwords.
-        files.push(NewFile { path: path(&name), content, mode: 0o600 });
+        files.push(NewFile { path: path(&name), content: content.to_string(), mode: 0o600 });
     }
     write_all(&files)?;
-    for note in &imported.notes {
-        output::warn(note);
-    }
+    let summary = report(&settings);
+    imported.notes.iter().for_each(output::warn);
     let output = args.output.display();
-    output::line(format_args!("wrote {output}; check it with `hermod config check --config {output}`"))?;
+    check(&files)
+        .map_err(|error| CliError::Import(format!("wrote {output}, but you have to correct this: {error}")))?;
+    output::line(format_args!("wrote and checked {output}; {summary}"))?;
     for NewFile { path, .. } in &files[1..] {
         let path = path.display();
         output::line(format_args!(
@@ -100,22 +117,59 @@ pub fn run_import(args: &ImportArgs) -> Result<(), CliError> {
     }
 }
 
+/// Returns remarks for the new file that say what has become of each setting.
+fn account(settings: &[Setting]) -> String {
+    let line = |setting: &Setting| {
+        let fate = match fate(setting) {
+            Fate::Imported => "imported".to_owned(),
+            Fate::NoEffect => "without effect".to_owned(),
+            Fate::Warning(why) => why,
+        };
+        format!("# {}: {fate}\n", setting.place.escape_debug())
+    };
+    format!("\n# Settings of Mosquitto:\n{}", settings.iter().map(line).collect::<String>())
+}
+
+/// Prints the warnings about single settings, and returns a summary of all settings.
+fn report(settings: &[Setting]) -> String {
+    let (mut imported, mut without_effect, mut warnings) = (0, 0, 0);
+    for setting in settings {
+        match fate(setting) {
+            Fate::Imported => imported += 1,
+            Fate::NoEffect => without_effect += 1,
+            Fate::Warning(why) => {
+                warnings += 1;
+                output::warn(format_args!("{}: {why}", setting.place));
+            }
+        }
+    }
+    let all = count(settings.len() as u64, "setting");
+    format!("{all}: {imported} imported, {without_effect} without effect, {warnings} with a warning")
+}
+
+/// Reads the written files as a node and its bridges do when they start.
+fn check(files: &[NewFile]) -> Result<(), CliError> {
+    let Some((node, bridges)) = files.split_first() else { return Ok(()) };
+    check_files(&ConfigSource { config: Some(node.path.clone()), define: Vec::new() }.load()?)?;
+    bridges.iter().try_for_each(|bridge| BridgeFile::read(&bridge.path).map(drop))
+}
+
 /// File to write, which must not exist yet.
-struct NewFile<'a> {
+struct NewFile {
     path: PathBuf,
-    content: &'a NodeFile,
+    content: String,
     /// Permissions, of which the umask removes some.
     mode: u32,
 }
 
 /// Writes all of these files. After an error, none of them is left, so that the import can be repeated.
-fn write_all(files: &[NewFile<'_>]) -> Result<(), CliError> {
+fn write_all(files: &[NewFile]) -> Result<(), CliError> {
     let mut created = Vec::new();
     let written = files.iter().try_for_each(|NewFile { path, content, mode }| {
         let failed = |error| CliError::Import(format!("cannot write {}: {error}", path.display()));
         let mut file = OpenOptions::new().write(true).create_new(true).mode(*mode).open(path).map_err(failed)?;
         created.push(path);
-        file.write_all(content.to_string().as_bytes()).map_err(failed)
+        file.write_all(content.as_bytes()).map_err(failed)
     });
     if written.is_err() {
         for path in created {
@@ -132,30 +186,6 @@ fn is_database(path: &Path) -> bool {
     let mut begin = [0; database::MAGIC.len()];
     let is_one = File::open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok();
     is_one && begin == database::MAGIC || path.extension().is_some_and(|extension| extension == "db")
-}
-
-/// Reads a configuration file, and the files in the directories that it includes.
-fn read_settings(path: &Path) -> Result<Vec<Setting>, CliError> {
-    let read = |path: &Path| match base_files::read(path) {
-        Ok(text) => Ok(read_lines(&text, path)),
-        Err(error) => Err(CliError::Import(format!("cannot read {}: {error}", path.display()))),
-    };
-    let mut settings = Vec::new();
-    for setting in read(path)? {
-        if setting.name != "include_dir" {
-            settings.push(setting);
-            continue;
-        }
-        let entries = std::fs::read_dir(&setting.value)
-            .map_err(|error| CliError::Import(format!("{}: cannot read {}: {error}", setting.place, setting.value)))?;
-        let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
-        files.retain(|file| file.extension().is_some_and(|extension| extension == "conf"));
-        files.sort();
-        for file in files {
-            settings.extend(read(&file)?);
-        }
-    }
-    Ok(settings)
 }
 
 #[cfg(test)]
@@ -196,5 +226,27 @@ mod tests {
         fs::remove_file(at("bridge-b-1.yml")).unwrap();
         run_import(&arguments).unwrap();
         assert_eq!(files(), ["bridge-a.yml", "bridge-b-1-.yml", "bridge-b-1.yml", "mosquitto.conf", "node.yml"]);
+    }
+
+    #[test]
+    fn included_files_are_read_in_the_order_of_mosquitto_and_the_new_file_is_checked() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let import = |main: &str, to: &str| {
+            fs::write(at("main"), format!("listener 1883\ninclude_dir {}\n{main}", folder.path().display())).unwrap();
+            let line = [Path::new("import"), &at("main"), Path::new("--output"), &at(to)].map(Path::to_owned);
+            run_import(&Arguments::parse_from(line).import).map(|()| fs::read_to_string(at(to)).unwrap())
+        };
+        fs::write(at("a.conf"), "allow_anonymous false\nlistener 1884\n").unwrap();
+        fs::write(at("B.conf"), "allow_anonymous true\nmessage_size_limit 268435455\n").unwrap();
+        // After the included files, a setting belongs to the listener of the main file again.
+        let file = import("max_connections 7\n", "one.yml").unwrap();
+        assert!(
+            file.contains("port: 1883\n      maxConnections: 7\n") && file.contains("allowAnonymous: true"),
+            "{file}"
+        );
+        assert!(file.contains("# a.conf:1: allow_anonymous: without effect\n"), "{file}");
+        let error = import("acl_file /missing # rules\n", "two.yml").unwrap_err().to_string();
+        assert!(error.contains("you have to correct this") && error.contains("/missing # rules"), "{error}");
     }
 }

@@ -2,10 +2,9 @@
 
 use super::{CliError, ConfigSource, http, output};
 use crate::boot::TOKEN_FILE;
-use crate::machine::http_client::Url;
+use base_http::Method;
+use bytes::Bytes;
 use clap::Args;
-use hyper::Method;
-use hyper::body::Bytes;
 use management::is_node;
 use management::model::Member;
 use node_config::Secret;
@@ -89,7 +88,7 @@ impl NodeArgs {
     /// Returns the token in the data directory of a node on this machine, if this command may read it. Another program
     /// could listen at the port while the node is stopped. So the token must belong to the user who listens there.
     fn find_token(&self, api: &str) -> Option<Secret> {
-        let authority = Url::parse(api).ok()?.authority.replace("localhost", "127.0.0.1");
+        let authority = base_http::authority(&base_http::parse_url(api).ok()?).replace("localhost", "127.0.0.1");
         let user = base_local::user_listening_at(authority.parse().ok()?)?;
         let configured = self.source.load().ok().map(|loaded| loaded.config.data_dir);
         let files = configured.into_iter().chain([PathBuf::from(SYSTEM_DATA)]).map(|folder| folder.join(TOKEN_FILE));

@@ -1,30 +1,24 @@
-//! TLS handshake of `hermod pub` and `hermod sub`.
+//! TLS handshake of `hermod pub`, `hermod sub` and `hermod bridge`.
 
 use crate::cli::client::ClientError;
 use crate::cli::connection::ConnectionArgs;
-use crate::machine::trust::trust;
+use base_tls::TrustedServers;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, crypto};
 
 /// Performs the handshake. The certificate of the broker must be valid for the host in `-h`, and signed by an authority
-/// in `cafile`, or be in that file itself.
-pub(super) async fn handshake(
-    stream: TcpStream,
-    args: &ConnectionArgs,
-    cafile: &Path,
-) -> Result<TlsStream<TcpStream>, ClientError> {
+/// in `cafile`, or be in that file itself. Without the file, the authorities of the system count.
+pub(super) async fn handshake(stream: TcpStream, args: &ConnectionArgs) -> Result<TlsStream<TcpStream>, ClientError> {
     let address = format!("{}:{}", args.host, args.port);
     let failed = |reason: String| ClientError::Tls { address: address.clone(), reason };
-    let trusted = certificates(cafile)?;
-    let provider = Arc::new(crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| failed(error.to_string()))?;
-    let builder = trust(builder, trusted).map_err(|error| unusable(cafile, &error))?;
+    let trusted = args.cafile.as_deref().map(certificates).transpose()?;
+    let trusted = trusted.map_or_else(TrustedServers::of_system, TrustedServers::new);
+    let builder =
+        trusted.accepting_legacy(args.legacy_certificates).config().map_err(|error| failed(error.to_string()))?;
     let config = match (&args.cert, &args.key) {
         (Some(cert), Some(key)) => {
             let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
@@ -34,7 +28,16 @@ pub(super) async fn handshake(
         _ => builder.with_no_client_auth(),
     };
     let name = ServerName::try_from(args.host.clone()).map_err(|error| failed(error.to_string()))?;
-    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| failed(error.to_string()))
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+        const LEGACY: &str = "which only a bridge with `legacyCertificates: true` accepts";
+        failed(match error.to_string() {
+            _ if base_tls::is_about_version_1(&error) => format!("the certificate has X.509 version 1, {LEGACY}"),
+            why if why.contains("not valid for any names") => {
+                format!("the certificate has no subjectAltName, {LEGACY}")
+            }
+            why => why,
+        })
+    })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {

@@ -1,12 +1,14 @@
 //! `hermod user`: changes the users of the cluster, or a users file (`auth.usersFile`).
 
+mod emqx;
+
 use super::manage::Access;
 use super::node::{Node, escape, read as read_answer};
 use super::{CliError, output, password};
 use base_files::FileError;
 use clap::{Args, Subcommand};
 use management::model::User as UserView;
-use mqtt_auth::{HashCost, Users, UsersError, check_random, hash_password, random_password};
+use mqtt_auth::{EmqxAlgorithm, HashCost, Users, UsersError, check_random, hash_password, random_password};
 use serde_json::{Value, json};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ Examples:
   hermod user add ann
   hermod user add --generate sensor-17 --publish 'site/%u/#' --subscribe 'commands/%u'
   hermod user import /etc/mosquitto/passwd
+  hermod user import emqx-users.csv --emqx-hash sha256-suffix
   openssl rand -hex 16 | tee key | hermod user passwd --random sensor-17
   hermod user add --file conf/users.txt ann"
 )]
@@ -70,10 +73,14 @@ enum UserCommand {
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Copy all users of a users file of Hermod or Mosquitto to the cluster. Users with the same names are replaced
+    /// Copy all users of a file of Hermod, Mosquitto or EMQX to the cluster. Users with the same names are replaced
     Import {
-        /// Users file
+        /// Users file, or CSV or JSON file of EMQX
         users: PathBuf,
+        /// Algorithm of the hashes in a file of EMQX, unless it is bcrypt: the name and the salt_position of
+        /// password_hash_algorithm, such as sha256-suffix, or pbkdf2-DIGEST-ITERATIONS, such as pbkdf2-sha256-4096
+        #[arg(long, value_name = "ALGORITHM")]
+        emqx_hash: Option<EmqxAlgorithm>,
     },
 }
 
@@ -158,7 +165,7 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
                 None => "the node does not check user names, so it has no users\n".to_owned(),
             })
         }
-        UserCommand::Import { users } => import(&args.access.node()?, users),
+        UserCommand::Import { users, emqx_hash } => import(&args.access.node()?, users, emqx_hash.as_ref()),
     }
 }
 
@@ -212,9 +219,23 @@ fn is_in_file(node: &Node, name: &str) -> bool {
     user(node, name).is_ok_and(|user| user["isInFile"] == true)
 }
 
-fn import(node: &Node, path: &Path) -> Result<(), CliError> {
-    let users = Users::read(path).map_err(in_file(path))?;
-    let all: Vec<Value> = users.names().map(|name| json!({ "name": name, "passwordHash": users.hash(name) })).collect();
+fn import(node: &Node, path: &Path, emqx_hash: Option<&EmqxAlgorithm>) -> Result<(), CliError> {
+    let text = base_files::read(path).map_err(|error| in_file(path)(error.into()))?;
+    let entry = |name: &str, hash: Option<&str>| json!({ "name": name, "passwordHash": hash });
+    let all: Vec<Value> = if emqx::is_one(&text) {
+        let users =
+            emqx::read(&text, emqx_hash).map_err(|why| CliError::Import(format!("{}: {why}", path.display())))?;
+        for user in users.iter().filter(|user| user.is_superuser) {
+            output::warn(format_args!(
+                "{:?} is a superuser in EMQX, but the access rules apply to it here; `hermod user rules` can allow more",
+                user.name
+            ));
+        }
+        users.iter().map(|user| entry(&user.name, Some(&user.hash))).collect()
+    } else {
+        let users = Users::parse(&text).map_err(in_file(path))?;
+        users.names().map(|name| entry(name, users.hash(name))).collect()
+    };
     for some in all.chunks(IMPORT_AT_ONCE) {
         node.post("/api/v1/users/import", &json!(some))?;
     }

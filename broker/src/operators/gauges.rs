@@ -79,6 +79,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
     let of_leader = |leads: bool, value: u64| if leads { value as f64 } else { 0.0 };
     let disconnected = inboxes.inboxes.saturating_sub(inboxes.attached);
     out.add(&table::SESSIONS, &[counters::DISCONNECTED], of_leader(inboxes.leads, disconnected));
+    out.add(&table::EXPIRED_SESSIONS, &[], inboxes.expired_sessions as f64);
     out.add(&table::QUEUED_MESSAGES, &[], of_leader(inboxes.leads, inboxes.queued_messages));
     out.add(&table::STORED_MESSAGES, &[], node.inbox.stored_messages() as f64);
     out.add(&table::QUEUED_BYTES, &[], of_leader(inboxes.leads, inboxes.queued_bytes));

@@ -2,10 +2,9 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::{DeliveryPath, Receivers};
-use crate::machine::http_client::{Url, exchange};
+use base_http::{Client, HttpError, Method, StatusCode, Url, authority};
 use base_types::{Message, QoS, TenantId, TopicName};
 use bytes::Bytes;
-use hyper::Method;
 use management::model::Event;
 use node_config::Secret;
 use std::sync::Arc;
@@ -101,7 +100,7 @@ pub(super) async fn to_webhook(node: Arc<Node>, url: Url, token: Option<Secret>,
         if missed > 0 {
             warn!(
                 missed,
-                url = url.authority,
+                url = authority(&url),
                 "skipped events for the webhook: events occur faster than it accepts them"
             );
         }
@@ -109,17 +108,17 @@ pub(super) async fn to_webhook(node: Arc<Node>, url: Url, token: Option<Secret>,
         let body = Bytes::from(serde_json::to_vec(&list).unwrap_or_default());
         let mut pause = GATHER;
         for attempt in 1..=TRIES {
-            let sent = exchange(&url, Method::POST, &url.path, token.as_ref().map(Secret::expose), body.clone());
+            let sent = post(&url, token.as_ref(), body.clone());
             let why = match tokio::time::timeout(DEADLINE, sent).await {
-                Ok(Ok((status, _))) if status.is_success() => break,
-                Ok(Ok((status, _))) => format!("the webhook answers with status {status}"),
-                Ok(Err(error)) => error,
+                Ok(Ok(status)) if status.is_success() => break,
+                Ok(Ok(status)) => format!("the webhook answers with status {status}"),
+                Ok(Err(error)) => error.to_string(),
                 Err(_) => "the webhook does not answer within 10 s".to_owned(),
             };
             if attempt == TRIES {
                 warn!(
                     events = batch.len(),
-                    url = url.authority,
+                    url = authority(&url),
                     why,
                     "discarded events for the webhook after 6 attempts; check events.webhook and the server behind it"
                 );
@@ -131,6 +130,11 @@ pub(super) async fn to_webhook(node: Arc<Node>, url: Url, token: Option<Secret>,
             }
         }
     }
+}
+
+async fn post(url: &Url, token: Option<&Secret>, json: Bytes) -> Result<StatusCode, HttpError> {
+    let request = Client::for_services(&Method::POST)?.request(Method::POST, url.clone());
+    Ok(base_http::with_json(request, token.map(Secret::expose), json).send().await?.status())
 }
 
 /// Waits for the next events for the webhook. Returns them with the number of events that were skipped before them,

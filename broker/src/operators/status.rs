@@ -39,6 +39,8 @@ impl Nodes {
             what: format!("store {SESSIONS}"),
             why: format!("spreading sessions: {percent} %"),
         }));
+        let warnings = self.node.access.warnings().into_iter();
+        notes.extend(warnings.map(|why| Reason { what: "logins".to_owned(), why: why.to_owned() }));
         ClusterStatus {
             env: self.status.as_ref().map(|status| status.env.clone()),
             me: self.me.id.clone(),

@@ -25,8 +25,9 @@ static LOADS: [(&str, &Metric); 7] = [
 
 /// Topics below `$SYS/broker/` that show a current value or a total, not an averaged rate. Each shows the sum of its
 /// metrics.
-static FIGURES: [(&str, &[&Metric]); 17] = [
+static FIGURES: [(&str, &[&Metric]); 18] = [
     ("clients/connected", &[&table::CLIENTS]),
+    ("clients/expired", &[&table::EXPIRED_SESSIONS]),
     ("messages/received", &[&table::PACKETS_RECEIVED]),
     ("messages/sent", &[&table::PACKETS_SENT]),
     ("messages/stored", &[&table::QUEUED_MESSAGES, &table::RETAINED_MESSAGES]),

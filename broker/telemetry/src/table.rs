@@ -162,6 +162,8 @@ metrics! {
             "Sessions that the broker stores, because they outlive their connection or have a will: with the state \
             `connected`, those with a client on this node; with `disconnected`, those without a client in the whole \
             cluster, reported only by the leader of the session store (inbox).";
+        EXPIRED_SESSIONS [], Counter, "hermod_sessions_expired_total", "sessions",
+            "Persistent sessions that have expired, counted by the leader of their range.";
         SUBSCRIPTIONS [], Gauge, "hermod_subscriptions", "subscriptions",
             "Subscriptions of the non-persistent sessions on this node; the leader of the session store (inbox) adds \
             those of all persistent sessions in the cluster.";

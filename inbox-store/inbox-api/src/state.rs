@@ -428,6 +428,8 @@ pub struct InboxStats {
     pub expired: u64,
     /// Number of messages that were still queued when their session ended.
     pub discarded: u64,
+    /// Number of sessions that have ended because their client stayed away for too long.
+    pub expired_sessions: u64,
 }
 
 impl InboxStats {
@@ -435,7 +437,8 @@ impl InboxStats {
     #[must_use]
     pub fn counts(self) -> Self {
         let Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, .. } = self;
-        Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, ..Self::default() }
+        let counts = Self { expired_sessions: self.expired_sessions, ..Self::default() };
+        Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, ..counts }
     }
 }
 
@@ -462,6 +465,7 @@ impl AddAssign for InboxStats {
         self.rejected += rejected;
         self.expired += expired;
         self.discarded += discarded;
+        self.expired_sessions += other.expired_sessions;
     }
 }
 

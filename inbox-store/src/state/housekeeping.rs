@@ -22,6 +22,7 @@ impl State {
             let at = self.inboxes.get(&incarnation).and_then(|inbox| inbox.record.expires_at());
             if at.is_some_and(|at| at <= cx.stamped) {
                 self.end(cx, incarnation, WillFate::Publish, space)?;
+                self.ledger.count(|stats| stats.expired_sessions += 1);
             }
         }
         Ok(reply::done())

@@ -1,7 +1,9 @@
-//! Asks an HTTP service: limits how many questions are open, and spares a service that fails.
+//! Asks an HTTP service: limits how many questions are open, and spares a service that hangs.
 
 use crate::registry::{Fetch, Reply, Request};
+use base_http::{Url, authority};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -15,8 +17,9 @@ const FOR_SERVICE: Duration = Duration::from_secs(1);
 const OPEN_MAX: usize = 64;
 /// Number of questions that may wait. Further ones are refused.
 const WAITING_MAX: usize = 65_536;
-/// Number of failures in a row after which the service gets only one question in each [`TRY_EVERY`].
-pub(super) const FAILURES_MAX: u32 = 5;
+/// Number of different users without an answer after which the service gets only one question in each [`TRY_EVERY`].
+/// One device can't cause that, even if the service hangs at its credentials.
+pub(super) const SILENT_MAX: usize = 5;
 const TRY_EVERY: Duration = Duration::from_secs(1);
 
 /// Reason why a question has no answer.
@@ -28,9 +31,19 @@ pub(super) enum NoAnswer {
     Failed,
 }
 
+/// Request to the service.
+pub(super) struct Question<'a> {
+    /// Last part of the path.
+    pub(super) path: &'static str,
+    /// User whom the question is about.
+    pub(super) user: &'a str,
+    pub(super) headers: Vec<(&'static str, String)>,
+    pub(super) json: String,
+}
+
 /// Line of questions to one service.
 pub(super) struct Line {
-    url: String,
+    url: Url,
     fetch: Fetch,
     open: Semaphore,
     /// Counts questions that are open or wait.
@@ -40,23 +53,23 @@ pub(super) struct Line {
 
 #[derive(Debug, Default)]
 struct Health {
-    /// Number of failures since the last answer.
-    failures: u32,
+    /// Whether the last question had no valid answer.
+    has_failed: bool,
+    /// Users whose questions have timed out since the last one that did not.
+    silent: BTreeSet<String>,
     tried: Option<Instant>,
 }
 
 impl Line {
-    pub(super) fn new(url: &str, fetch: Fetch) -> Self {
+    pub(super) fn new(url: Url, fetch: Fetch) -> Self {
         let (open, waiting) = (Semaphore::new(OPEN_MAX), Semaphore::new(WAITING_MAX));
-        Self { url: url.to_owned(), fetch, open, waiting, health: Mutex::default() }
+        Self { url, fetch, open, waiting, health: Mutex::default() }
     }
 
     /// Posts JSON to a path of the service, and returns the answer that `parse` reads.
     pub(super) async fn ask<T>(
         &self,
-        path: &str,
-        headers: Vec<(&'static str, String)>,
-        json: String,
+        Question { path, user, headers, json }: Question<'_>,
         parse: impl FnOnce(&Reply) -> Result<T, String>,
     ) -> Result<T, NoAnswer> {
         let Ok(_place) = self.waiting.try_acquire() else { return Err(NoAnswer::Busy) };
@@ -67,40 +80,42 @@ impl Line {
         if !self.may_try() {
             return Err(NoAnswer::Failed);
         }
-        let request = Request { url: format!("{}{path}", self.url), headers, json: Some(json) };
-        let answer = match timeout_at(deadline, (self.fetch)(request)).await {
-            Ok(reply) => reply.and_then(|reply| parse(&reply)),
-            Err(_) => Err(format!("no answer within {} s", DEADLINE.as_secs())),
-        };
-        self.record(answer.as_ref().err());
+        let mut url = self.url.clone();
+        url.set_path(&format!("{}/{path}", self.url.path().trim_end_matches('/')));
+        let reply = timeout_at(deadline, (self.fetch)(Request { url: url.into(), headers, json: Some(json) })).await;
+        let silent = reply.is_err().then_some(user);
+        let reply = reply.unwrap_or_else(|_| Err(format!("no answer within {} s", DEADLINE.as_secs())));
+        let answer = reply.and_then(|reply| parse(&reply));
+        self.record(answer.as_ref().err(), silent);
         answer.map_err(|_| NoAnswer::Failed)
     }
 
-    /// Returns whether the service may get a question now. After several failures, most are refused at once.
+    /// Returns whether the service may get a question now. While it hangs, most are refused at once.
     fn may_try(&self) -> bool {
         let mut health = self.health.lock();
-        let is_due = health.failures < FAILURES_MAX || health.tried.is_none_or(|at| at.elapsed() >= TRY_EVERY);
+        let is_due = health.silent.len() < SILENT_MAX || health.tried.is_none_or(|at| at.elapsed() >= TRY_EVERY);
         if is_due {
             health.tried = Some(Instant::now());
         }
         is_due
     }
 
-    /// Counts failures in a row. The log names only the first one.
-    fn record(&self, error: Option<&String>) {
+    /// Records the outcome of a question, and its user if it has timed out. The log names only the first failure.
+    fn record(&self, error: Option<&String>, silent: Option<&str>) {
         let mut health = self.health.lock();
-        let before = health.failures;
-        health.failures = error.map_or(0, |_| before.saturating_add(1));
+        match silent {
+            Some(user) if health.silent.len() < SILENT_MAX => drop(health.silent.insert(user.to_owned())),
+            Some(_) => {}
+            None => health.silent.clear(),
+        }
+        let had_failed = std::mem::replace(&mut health.has_failed, error.is_some());
         match error {
-            Some(error) if before == 0 => {
-                warn!(
-                    url = self.url,
-                    error,
-                    "the HTTP service for logins has failed, so clients are refused that it has not accepted lately: \
-                     {error}"
-                );
-            }
-            None if before > 0 => info!(url = self.url, "the HTTP service for logins answers again"),
+            Some(error) if !had_failed => warn!(
+                server = authority(&self.url),
+                error,
+                "the HTTP service for logins has failed, so clients are refused that it has not accepted lately: {error}"
+            ),
+            None if had_failed => info!(server = authority(&self.url), "the HTTP service for logins answers again"),
             _ => {}
         }
     }

@@ -65,6 +65,7 @@ struct Jwk {
     alg: Option<String>,
     #[serde(rename = "use")]
     purpose: Option<String>,
+    key_ops: Option<Vec<String>>,
     crv: Option<String>,
     n: Option<String>,
     e: Option<String>,
@@ -105,7 +106,9 @@ impl Keys {
         let set: Set = serde_json::from_slice(text).map_err(|error| format!("it is no JSON Web Key Set: {error}"))?;
         let keys = set.keys.into_iter().filter_map(|key| {
             let jwk: Jwk = serde_json::from_value(key).ok()?;
-            let key = jwk.key().filter(|_| jwk.purpose.as_deref().is_none_or(|purpose| purpose == "sig"))?;
+            let is_for_signatures = jwk.purpose.as_deref().is_none_or(|purpose| purpose == "sig")
+                && jwk.key_ops.as_ref().is_none_or(|operations| operations.iter().any(|it| it == "verify"));
+            let key = jwk.key().filter(|_| is_for_signatures)?;
             Some(NamedKey { id: jwk.kid, algorithm: jwk.alg, key: Key::Public(key) })
         });
         let keys: Vec<NamedKey> = keys.collect();

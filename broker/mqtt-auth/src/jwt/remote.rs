@@ -1,97 +1,148 @@
 //! Keys that the issuer of tokens publishes at a URL.
 
-use super::keys::Keys;
+use super::keys::{Keys, Verdict};
+use super::token::Token;
 use crate::registry::{Fetch, Request};
+use base_http::{Url, authority};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 /// Time after which the keys are fetched again.
 const REFRESH_AFTER: Duration = Duration::from_secs(300);
-/// Minimum time between two attempts, also for tokens with an unknown key.
-const TRY_EVERY: Duration = Duration::from_secs(30);
+/// Minimum time between two requests.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Time after a failure in which logins don't wait for a new request.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Time for which a key id that the server does not have causes no further request.
+const MISSING_FOR: Duration = Duration::from_secs(30);
+/// Number of such key ids that are remembered.
+const MISSING_MAX: usize = 64;
 /// Time limit for the answer of the server.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Keys from a URL. They are fetched when a client logs in, and kept while the server fails.
 pub(super) struct RemoteKeys {
-    url: String,
+    url: Url,
     fetch: Fetch,
-    known: Mutex<Known>,
-    /// Held while the keys are fetched, so that many logins cause one request.
-    fetching: tokio::sync::Mutex<()>,
+    known: watch::Sender<Known>,
+    /// Task that sends the requests, so that none ends when a client gives up its login.
+    fetcher: OnceLock<JoinHandle<()>>,
+    /// Ids of the keys with which tokens could not be verified, each with the time of that.
+    missing: Mutex<HashMap<Option<String>, Instant>>,
 }
 
-#[derive(Default)]
+/// The keys, and the state of the requests for them. Requests are numbered from 1.
+#[derive(Clone, Default)]
 struct Known {
     keys: Option<Arc<Keys>>,
     fetched: Option<Instant>,
-    tried: Option<Instant>,
-    has_failed: bool,
+    /// Time at which the last request failed, if it did.
+    failed: Option<Instant>,
+    wanted: u64,
+    begun: u64,
+    ended: u64,
+}
+
+impl Known {
+    fn has_just_failed(&self) -> bool {
+        self.failed.is_some_and(|at| at.elapsed() < RETRY_AFTER)
+    }
 }
 
 impl RemoteKeys {
-    pub(super) fn new(url: &str, fetch: Fetch) -> Self {
-        Self { url: url.to_owned(), fetch, known: Mutex::default(), fetching: tokio::sync::Mutex::default() }
+    pub(super) fn new(url: Url, fetch: Fetch) -> Self {
+        Self { url, fetch, known: watch::Sender::default(), fetcher: OnceLock::new(), missing: Mutex::default() }
     }
 
-    /// Returns the keys. Fetches them first if they are old. Returns `None` if they could never be fetched.
-    pub(super) async fn keys(&self) -> Option<Arc<Keys>> {
-        let is_old = |known: &Known| known.fetched.is_none_or(|at| at.elapsed() >= REFRESH_AFTER);
-        self.refresh(is_old).await
-    }
-
-    /// Returns the keys after another request, unless the last one was less than 30 s ago.
-    pub(super) async fn newer_keys(&self) -> Option<Arc<Keys>> {
-        self.refresh(|_| true).await
-    }
-
-    async fn refresh(&self, is_wanted: impl Fn(&Known) -> bool) -> Option<Arc<Keys>> {
-        let is_due = || {
-            let known = self.known.lock();
-            is_wanted(&known) && known.tried.is_none_or(|at| at.elapsed() >= TRY_EVERY)
-        };
-        if is_due() {
-            let _alone = self.fetching.lock().await;
-            // Another login may have fetched the keys while this one waited.
-            if is_due() {
-                self.fetch().await;
+    /// Checks the signature of a token. If no known key has signed it, the issuer may have a new one, so the result
+    /// waits for a request that begins after this call. Returns `None` if the keys could never be fetched.
+    pub(super) async fn verify(&self, token: &Token<'_>) -> Option<Verdict> {
+        let known = self.known.borrow().clone();
+        let is_old = known.fetched.is_none_or(|at| at.elapsed() >= REFRESH_AFTER);
+        let is_missing = self.missing.lock().get(&token.key).is_some_and(|at| at.elapsed() < MISSING_FOR);
+        let first = known.ended + u64::from(is_old);
+        let last = if is_missing { first } else { known.begun + 1 };
+        let mut verdict = None;
+        for request in first..=last {
+            verdict = self.keys_after(request).await.map(|keys| keys.verify(token));
+            if verdict == Some(Verdict::Valid) {
+                return verdict;
             }
-        } else if self.known.lock().keys.is_none() {
-            // The first request may still be running.
-            drop(self.fetching.lock().await);
         }
-        self.known.lock().keys.clone()
+        let mut missing = self.missing.lock();
+        missing.retain(|_, at| at.elapsed() < MISSING_FOR);
+        if self.known.borrow().failed.is_none() && missing.len() < MISSING_MAX {
+            missing.entry(token.key.clone()).or_insert_with(Instant::now);
+        }
+        verdict
     }
 
-    async fn fetch(&self) {
-        self.known.lock().tried = Some(Instant::now());
-        let request = Request { url: self.url.clone(), headers: Vec::new(), json: None };
-        let answer = match tokio::time::timeout(DEADLINE, (self.fetch)(request)).await {
+    /// Returns the keys when the request with this number has ended, or at once if the server has just failed.
+    async fn keys_after(&self, request: u64) -> Option<Arc<Keys>> {
+        let is_settled = |known: &Known| known.ended >= request || known.has_just_failed();
+        if !is_settled(&self.known.borrow()) {
+            self.fetcher.get_or_init(|| {
+                base_task::critical("keys for tokens").spawn(fetch_when_wanted(
+                    self.url.clone(),
+                    self.fetch,
+                    self.known.clone(),
+                ))
+            });
+            self.known.send_modify(|known| known.wanted = known.wanted.max(request));
+            // The wait can't fail, because `self` has the sender.
+            drop(self.known.subscribe().wait_for(is_settled).await);
+        }
+        self.known.borrow().keys.clone()
+    }
+}
+
+impl Drop for RemoteKeys {
+    fn drop(&mut self) {
+        self.fetcher.get().into_iter().for_each(JoinHandle::abort);
+    }
+}
+
+async fn fetch_when_wanted(url: Url, fetch: Fetch, known: watch::Sender<Known>) {
+    let (server, mut changes) = (authority(&url), known.subscribe());
+    while changes.wait_for(|known| known.wanted > known.ended).await.is_ok() {
+        known.send_modify(|known| known.begun += 1);
+        let request = Request { url: url.to_string(), headers: Vec::new(), json: None };
+        let answer = match timeout(DEADLINE, fetch(request)).await {
             Ok(answer) => answer.and_then(|reply| Keys::parse_set(reply.successful()?)),
             Err(_) => Err(format!("no answer within {} s", DEADLINE.as_secs())),
         };
-        let mut known = self.known.lock();
-        let had_failed = std::mem::replace(&mut known.has_failed, answer.is_err());
-        match answer {
-            Ok(keys) => {
-                known.keys = Some(Arc::new(keys));
-                known.fetched = known.tried;
-                if had_failed {
-                    info!(url = self.url, "the keys for tokens were fetched again");
+        known.send_modify(|known| {
+            known.ended += 1;
+            let had_failed = known.failed.take().is_some();
+            match answer {
+                Ok(keys) => {
+                    (known.keys, known.fetched) = (Some(Arc::new(keys)), Some(Instant::now()));
+                    if had_failed {
+                        info!(server, "the keys for tokens were fetched again");
+                    }
+                }
+                Err(error) => {
+                    (known.failed, known.wanted) = (Some(Instant::now()), known.ended);
+                    let effect = if known.keys.is_some() {
+                        "the old keys stay in use"
+                    } else {
+                        "clients with a token are refused"
+                    };
+                    if !had_failed {
+                        warn!(
+                            server,
+                            error, "cannot fetch the keys for tokens: {error}; {effect}. Tries again every 10 s"
+                        );
+                    }
                 }
             }
-            Err(error) if !had_failed => {
-                let effect =
-                    if known.keys.is_some() { "the old keys stay in use" } else { "clients with a token are refused" };
-                warn!(
-                    url = self.url,
-                    error, "cannot fetch the keys for tokens: {error}; {effect}. Tries again every 30 s"
-                );
-            }
-            Err(_) => {}
-        }
+        });
+        sleep(PAUSE).await;
     }
 }

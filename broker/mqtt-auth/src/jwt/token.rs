@@ -45,28 +45,43 @@ impl<'a> Token<'a> {
         })
     }
 
-    pub(super) fn claim(&self, name: &str) -> Option<&Value> {
-        self.claims.get(name)
+    /// Returns a claim by its name, or by a path such as `realm_access.roles`. Names may contain dots too, as
+    /// `https://example.com/roles` does.
+    pub(super) fn claim(&self, path: &str) -> Option<&Value> {
+        find(&self.claims, path).filter(|value| !value.is_null())
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
-        self.claim(name)?.as_str()
+    /// Returns a claim that is a text or a whole number.
+    pub(super) fn text(&self, path: &str) -> Option<String> {
+        self.claim(path).filter(|value| !value.is_boolean()).and_then(as_text)
     }
 
-    /// Returns whether a claim is this text, or a list that contains it.
-    pub(super) fn names(&self, claim: &str, text: &str) -> bool {
-        match self.claim(claim) {
-            Some(Value::Array(list)) => list.iter().any(|one| one.as_str() == Some(text)),
-            Some(one) => one.as_str() == Some(text),
-            None => false,
-        }
+    /// Returns whether a claim has this text, number or flag as its value, or is a list that contains it.
+    pub(super) fn has(&self, path: &str, wanted: &str) -> bool {
+        let is_wanted = |value: &Value| as_text(value).is_some_and(|text| text == wanted);
+        self.claim(path)
+            .is_some_and(|value| value.as_array().map_or(is_wanted(value), |list| list.iter().any(is_wanted)))
     }
 
     /// Returns the time in a claim, which has seconds since 1970.
     pub(super) fn time(&self, claim: &str) -> Result<Option<WallMs>, ()> {
-        let Some(value) = self.claim(claim) else { return Ok(None) };
+        let Some(value) = self.claims.get(claim) else { return Ok(None) };
         let seconds = value.as_f64().or_else(|| value.as_str()?.parse().ok());
         // A float becomes the nearest integer that fits.
         seconds.filter(|seconds| *seconds >= 0.0).map(|seconds| Some(WallMs((seconds * 1000.0) as u64))).ok_or(())
+    }
+}
+
+fn find<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    let below = |(at, _)| find(claims.get(&path[..at])?.as_object()?, &path[at + 1..]);
+    claims.get(path).or_else(|| path.match_indices('.').find_map(below))
+}
+
+fn as_text(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Bool(flag) => Some(flag.to_string()),
+        Value::Number(number) if !number.is_f64() => Some(number.to_string()),
+        _ => None,
     }
 }

@@ -2,6 +2,7 @@
 
 use super::named_entry;
 use crate::accounts::Accounts;
+use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters};
 use base_types::TopicFilter;
 use serde::{Deserialize, Deserializer, de::Error};
@@ -127,6 +128,11 @@ enum AclKind {
     UnsubscribePattern,
 }
 
+/// Returns the topics that the default access never allows.
+fn control() -> Pattern {
+    Pattern::Filter("$CONTROL/#".into())
+}
+
 /// Priority of a role or group without one.
 fn last() -> i64 {
     -1
@@ -219,13 +225,18 @@ impl DynamicSecurity {
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
         let default = self.0.default;
         let roles = match user {
-            Some(user) => self.0.users.get(user).map_or(&[][..], |user| user.roles.as_slice()),
+            Some(name) => match self.0.users.get(name) {
+                Some(user) if !user.is_disabled && self.may_use(name, client) => &user.roles,
+                // The default access is not for users whom the file does not know.
+                _ => return Compiled::default(),
+            },
             None => &self.0.anonymous,
         };
         let entries = |kind: AclKind, by_default: bool| -> Vec<Entry> {
             let acls = roles.iter().flat_map(|role| &role.acls).filter(|acl| acl.kind == kind);
             let entries = acls.filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
-            entries.chain(by_default.then(Entry::allow_all)).collect()
+            let by_default = by_default.then(|| [Entry::new(false, control()), Entry::allow_all()]);
+            entries.chain(by_default.into_iter().flatten()).collect()
         };
         let mut subscribe = Vec::new();
         for role in roles {
@@ -241,6 +252,7 @@ impl DynamicSecurity {
             let patterns = patterns.filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
             subscribe.extend(patterns.map(|entry| FilterEntry::new(entry.allow, Filters::Within(entry.pattern))));
         }
+        subscribe.push(FilterEntry::new(false, Filters::Within(control())));
         subscribe.push(FilterEntry::new(default.subscribe, Filters::All));
         Compiled {
             publish: entries(AclKind::PublishClientSend, default.publish_client_send),

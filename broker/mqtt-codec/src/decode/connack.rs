@@ -12,6 +12,8 @@ pub(super) fn connack(r: &mut Reader<'_>, frame: &Frame, version: Version) -> Re
         (_, 1) => true,
         (_, other) => return Err(r.error("the acknowledge flags byte", Flaw::ReservedBits(other))),
     };
+    // A server that does not know 5.0 refuses it in the form of its own version, without properties (3.1.1 §3.1.2.2).
+    let version = if version == Version::V5 && frame.0[..] == [0, 1] { Version::V4 } else { version };
     let reason_code = match version {
         Version::V5 => r.reason_code(Role::Client)?,
         _ => {

@@ -268,6 +268,15 @@ const FRAMES: &[(Role, Version, &str)] = &[
     (Role::Client, Version::V5, "20 | 0000 < 27 00000000 >"),
 ];
 
+fn is_refusal(packet: &Packet) -> bool {
+    match packet {
+        Packet::PubAck(ack) | Packet::PubRec(ack) => ack.reason_code.is_error(),
+        Packet::SubAck(ack) => ack.reason_codes.iter().any(|code| code.is_error()),
+        Packet::Disconnect(disconnect) => disconnect.reason_code.is_error(),
+        _ => false,
+    }
+}
+
 #[test]
 fn peers_agree_on_what_is_no_packet_but_for_explained_differences() {
     let mut used = BTreeSet::new();
@@ -275,6 +284,8 @@ fn peers_agree_on_what_is_no_packet_but_for_explained_differences() {
         let ours = decoder.decode(&mut BytesMut::from(bytes));
         for peer in PEERS.into_iter().filter(|peer| peer.speaks(version)) {
             match (&ours, peer.judge(version, bytes)) {
+                // As a client, we accept any refusal, also with a code that MQTT 5.0 does not list for the packet.
+                (Ok(Some(packet)), Verdict::Refused(_)) if is_refusal(packet) => {}
                 (Ok(Some(packet)), Verdict::Refused(why)) => {
                     let explained = FLAWED
                         .iter()

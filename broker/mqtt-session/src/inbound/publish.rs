@@ -1,7 +1,7 @@
 //! Handles PUBLISH and PUBREL from the client (5.0 §3.3, §4.3).
 
 use super::{AliasesIn, EarlierUse, PendingAck, Waiting};
-use crate::reason::{self, AckState, Fault, NOBODY_GETS_IT, Restriction};
+use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction};
 use crate::session::{Phase, Session};
 use crate::{Action, OpId, PublishOutcome};
 use base_types::{Message, PacketId, QoS, TopicName, WallMs};
@@ -193,17 +193,19 @@ impl Session {
         Ok(())
     }
 
+    fn over_quota(&self, id: PacketId, why: &'static str) -> Ack {
+        Ack { properties: self.explanation(why.into()), ..Ack::new(id, ReasonCode::QuotaExceeded) }
+    }
+
     /// Acknowledges PUBLISHes in the order in which they arrived, up to the first one whose outcome is not known yet.
     pub(crate) fn answer_publishes(&mut self, out: &mut Vec<Action>) {
         while let Some(PendingAck { id, exactly_once, settled, .. }) = self.inbound.acks.pop() {
             let ended = !exactly_once || settled == AckState::Silent;
             let ack = match settled {
                 AckState::Waiting | AckState::Silent => None,
+                AckState::Ack(ReasonCode::QuotaExceeded) => Some(self.over_quota(id, DISK_IS_FULL)),
                 AckState::Ack(code) => Some(Ack::new(id, code)),
-                AckState::NobodyGetsIt => {
-                    let properties = self.explanation(NOBODY_GETS_IT.into());
-                    Some(Ack { properties, ..Ack::new(id, ReasonCode::QuotaExceeded) })
-                }
+                AckState::NobodyGetsIt => Some(self.over_quota(id, NOBODY_GETS_IT)),
             };
             if let Some(ack) = ack {
                 if exactly_once && ack.reason_code.is_error() {

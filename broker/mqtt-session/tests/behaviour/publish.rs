@@ -4,7 +4,7 @@ use crate::rig::*;
 use base_types::{QoS, WallMs};
 use bytes::Bytes;
 use mqtt_codec::{Ack, Connect, Packet, ReasonCode, Version};
-use mqtt_session::{Action, CloseReason, Event, NOBODY_GETS_IT, OpId, PublishOutcome, Settings};
+use mqtt_session::{Action, CloseReason, DISK_IS_FULL, Event, NOBODY_GETS_IT, OpId, PublishOutcome, Settings};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
@@ -61,7 +61,6 @@ fn a_refused_or_failed_publish_is_told_as_the_version_lets_it() {
     let error = |code| Some(Packet::PubAck(Ack::new(id(1), code)));
     for (version, outcome, want) in [
         (Version::V5, refused, error(ReasonCode::NotAuthorized)),
-        (Version::V5, no_space, error(ReasonCode::QuotaExceeded)),
         (Version::V5, nobody, error(ReasonCode::NoMatchingSubscribers)),
         // A 3.1.1 client gets a normal acknowledgement for a refused message (3.1.1 §3.3.5.2).
         (Version::V4, refused, error(ReasonCode::Success)),
@@ -134,7 +133,7 @@ fn a_publisher_can_tell_full_queues_from_a_full_disk() {
     };
     for wants_reasons in [None, Some(true)] {
         assert_eq!(answer(PublishOutcome::Refused, wants_reasons).as_deref(), Some(NOBODY_GETS_IT));
-        assert_eq!(answer(PublishOutcome::Failed, wants_reasons), None);
+        assert_eq!(answer(PublishOutcome::Failed, wants_reasons).as_deref(), Some(DISK_IS_FULL));
     }
     // The client wants no reason strings in PUBACK [MQTT-3.1.2-29].
     assert_eq!(answer(PublishOutcome::Refused, Some(false)), None);

@@ -1,17 +1,19 @@
 //! Configuration file of a bridge: the two brokers, and the topics that the bridge passes on.
 
 use crate::cli::CliError;
-use crate::cli::connection::ConnectionArgs;
-use crate::machine::trust::authorities_file;
+use crate::cli::connection::{ConnectionArgs, ProtocolVersion};
 use base_files::yaml::{self, Data, Node};
 use base_types::{QoS, TopicFilter, TopicName};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de::Error};
 use serde_json::Value;
+use serde_path_to_error::Segment;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct BridgeFile {
+pub(in crate::cli) struct BridgeFile {
     /// Name of the bridge, which is its client id at both brokers.
     pub(super) name: String,
     pub(super) local: Broker,
@@ -33,6 +35,27 @@ pub(super) struct Broker {
     trust_certs_file: Option<PathBuf>,
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
+    /// Whether a certificate of X.509 version 1 is accepted, and one with the name of the host only in its subject.
+    #[serde(default, deserialize_with = "parsed")]
+    legacy_certificates: Option<bool>,
+    /// MQTT version. Default: 5.0, or 3.1.1 if the broker refuses that.
+    protocol_version: Option<ProtocolVersion>,
+    /// Whether the bridge first identifies itself as one before MQTT 5.0, as those of Mosquitto do. Default: yes.
+    #[serde(default, deserialize_with = "parsed")]
+    try_private: Option<bool>,
+    /// Whether the session ends with the connection.
+    #[serde(default, deserialize_with = "parsed")]
+    clean_session: Option<bool>,
+    #[serde(default, deserialize_with = "parsed")]
+    keep_alive_sec: Option<u16>,
+    /// Whether messages to this broker keep their RETAIN flag. Default: yes.
+    #[serde(default, deserialize_with = "parsed")]
+    retain: Option<bool>,
+}
+
+/// Reads a number or a flag from its text.
+fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(text: D) -> Result<Option<T>, D::Error> {
+    Option::<String>::deserialize(text)?.map(|text| text.to_lowercase().parse().map_err(D::Error::custom)).transpose()
 }
 
 /// One URL, or those of several nodes, which the bridge tries in turn.
@@ -101,28 +124,35 @@ impl BridgeFile {
     ///
     /// # Errors
     /// Fails if the file can't be read or has a mistake.
-    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+    pub(in crate::cli) fn read(path: &Path) -> Result<Self, CliError> {
         let parsed = base_files::read(path).map_err(|error| error.to_string()).and_then(|text| Self::parse(&text));
         parsed.map_err(|why| CliError::Bridge(format!("{}: {why}", path.display())))
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let document = yaml::parse(text).map_err(|error| error.to_string())?;
-        let file: Self = serde_json::from_value(json(&document)).map_err(|error| error.to_string())?;
+        let file: Self =
+            serde_path_to_error::deserialize(json(&document)).map_err(|error| locate(&document, &error))?;
         if file.name.is_empty() {
             return Err("`name` is empty, but it is the client id of the bridge".to_owned());
         }
         if file.topics.is_empty() {
             return Err("`topics` is empty, so the bridge would pass nothing on".to_owned());
         }
-        for url in file.local.urls().iter().chain(file.remote.urls()) {
-            Target::parse(url)?;
+        file.local.check().map_err(|why| format!("local: {why}"))?;
+        file.remote.check().map_err(|why| format!("remote: {why}"))?;
+        if file.local.protocol_version.is_some_and(|version| version != ProtocolVersion::V5) {
+            return Err("the local broker needs MQTT 5.0, so that no message goes in circles".to_owned());
         }
         for topic in &file.topics {
             topic.passed(true)?;
             topic.passed(false)?;
         }
         Ok(file)
+    }
+
+    pub(super) fn has_both_directions(&self) -> bool {
+        self.topics.iter().any(|topic| topic.direction == Direction::Both)
     }
 
     /// Returns the topics that the bridge passes on from the local broker, or from the remote one.
@@ -166,23 +196,58 @@ impl Broker {
         }
     }
 
-    /// Returns the arguments for a connection to one of the URLs, with a session that never expires.
+    fn check(&self) -> Result<(), String> {
+        let names_certificates = self.trust_certs_file.is_some() || self.cert_file.is_some();
+        for url in self.urls() {
+            if !Target::parse(url)?.is_tls && names_certificates {
+                return Err(format!("url {url:?} is not encrypted, although certificates are named; write mqtts://"));
+            }
+        }
+        if self.urls().is_empty() {
+            return Err("`url` is an empty list".to_owned());
+        }
+        if self.cert_file.is_some() != self.key_file.is_some() {
+            return Err("`certFile` and `keyFile` need each other".to_owned());
+        }
+        Ok(())
+    }
+
+    pub(super) fn takes_retained(&self) -> bool {
+        self.retain.unwrap_or(true)
+    }
+
+    /// Returns the arguments for the attempts to connect to one of the URLs. Each is tried if the broker does not
+    /// understand the one before. Only the last one has MQTT 3.1.1 without the bit of a bridge.
     ///
     /// # Errors
     /// Fails if the URL is invalid.
-    pub(super) fn connection(&self, url: &str, name: &str) -> Result<ConnectionArgs, CliError> {
+    pub(super) fn attempts(&self, url: &str, name: &str) -> Result<Vec<ConnectionArgs>, CliError> {
         let Target { host, port, is_tls } = Target::parse(url).map_err(CliError::Bridge)?;
         let client_id = self.client_id.clone().unwrap_or_else(|| name.to_owned());
         let mut args = ConnectionArgs::persistent(host, port, client_id);
         args.username.clone_from(&self.username);
         args.pw.clone_from(&self.password);
         args.password_file.clone_from(&self.password_file);
-        if is_tls {
-            args.cafile = Some(self.trust_certs_file.clone().unwrap_or_else(authorities_file));
-            args.cert.clone_from(&self.cert_file);
-            args.key.clone_from(&self.key_file);
-        }
-        Ok(args)
+        args.cafile.clone_from(&self.trust_certs_file);
+        args.cert.clone_from(&self.cert_file);
+        args.key.clone_from(&self.key_file);
+        args.is_tls = is_tls;
+        args.legacy_certificates = self.legacy_certificates == Some(true);
+        args.disable_clean_session = self.clean_session != Some(true);
+        args.keepalive = self.keep_alive_sec.unwrap_or(args.keepalive);
+        let older = self.protocol_version.unwrap_or(ProtocolVersion::V4);
+        let is_older = older != ProtocolVersion::V5;
+        let attempts = [
+            (self.protocol_version.is_none() || !is_older).then_some((ProtocolVersion::V5, false)),
+            (is_older && self.try_private != Some(false)).then_some((older, true)),
+            is_older.then_some((older, false)),
+        ];
+        let with = |(version, is_bridge)| {
+            let mut args = args.clone();
+            (args.protocol_version, args.is_bridge) = (version, is_bridge);
+            args
+        };
+        Ok(attempts.into_iter().flatten().map(with).collect())
     }
 }
 
@@ -216,6 +281,26 @@ impl Target {
         parsed().ok_or_else(|| {
             format!("url {url:?} must be mqtt://HOST:PORT, or mqtts://HOST:PORT for TLS, without a user name or path")
         })
+    }
+}
+
+/// Returns the text of a mistake, with its line and its key.
+fn locate(document: &Node, error: &serde_path_to_error::Error<serde_json::Error>) -> String {
+    let mut node = document;
+    for segment in error.path() {
+        let inner = match (segment, &node.data) {
+            (Segment::Map { key }, _) => node.get(key),
+            (Segment::Seq { index }, Data::List(items)) => items.get(*index),
+            _ => None,
+        };
+        node = inner.unwrap_or(node);
+    }
+    let key = if error.path().iter().next().is_some() { format!("{}: ", error.path()) } else { String::new() };
+    match node.data {
+        Data::Null if !key.is_empty() => {
+            format!("line {}: {key}the value is missing; write a `#` in quotes", node.line)
+        }
+        _ => format!("line {}: {key}{}", node.line, error.inner()),
     }
 }
 
@@ -291,6 +376,10 @@ mod tests {
             ("remote: {", "remote: {user: ann, ", "unknown field `user`, expected one of `url`"),
             ("mqtt://b", "ws://b", "must be mqtt://HOST:PORT"),
             ("'mqtt://b'", "{a: b}", "`url` must be a URL"),
+            ("topic: a", "topic: ", "line 1: topics[0].topic: the value is missing"),
+            ("'mqtt://b'", "'mqtt://b', trustCertsFile: ca.pem", "is not encrypted"),
+            ("'mqtt://b'", "'mqtts://b', certFile: cert.pem", "need each other"),
+            ("'mqtt://a'", "'mqtt://a', protocolVersion: 3.1.1", "needs MQTT 5.0"),
             ("topic: a", "topic: a#", "'#' must be the last level"),
             ("topic: a", "topic: a, qos: 2", "expected `0` or `1`"),
             ("topic: a", "topic: a, direction: up", "expected one of `out`, `in`, `both`"),

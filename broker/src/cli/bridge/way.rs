@@ -1,21 +1,27 @@
 //! Messages on their way from one broker to the other.
 
 use super::file::PassedTopic;
+use super::suspects::{Blame, Mark, Suspects};
 use super::topic_size::TopicSize;
 use super::{Lost, NAMES};
 use crate::cli::client::{Client, ClientError, explain};
 use crate::cli::output;
-use base_types::{PacketId, QoS, RetainHandling, TopicName};
+use base_types::{PacketId, QoS, RetainHandling};
 use bytes::Bytes;
 use management::words::count;
-use mqtt_codec::{Publish, ReasonCode, SubAck, Subscribe, SubscribeFilter};
-use mqtt_session::NOBODY_GETS_IT;
+use mqtt_codec::{Publish, ReasonCode, SubAck, Subscribe, SubscribeFilter, Version};
 use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
 
 /// Number and size of the messages that may wait for the receiving broker. Beyond that, messages with QoS 0 are
 /// dropped. Those with QoS 1 are limited by the Receive Maximum of the bridge.
 const WAITING_MAX: usize = 10_000;
 const WAITING_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of filters in one SUBSCRIBE. AWS IoT ends the connection after more.
+const FILTERS_MAX: usize = 8;
+/// Time for which a message that has failed several times waits for another one to try first.
+const HELD_FOR: Duration = Duration::from_secs(2);
 
 /// One direction of a bridge: the topics that it passes on, and the messages that the receiving broker has not
 /// acknowledged yet. Only then the bridge acknowledges them to the sending broker, which otherwise sends them again.
@@ -23,27 +29,39 @@ pub(super) struct Way {
     /// Number of the sending broker.
     from: usize,
     topics: Vec<PassedTopic>,
-    /// Whether the SUBSCRIBE was sent.
-    has_subscribed: bool,
-    /// Whether the sending broker has answered the SUBSCRIBE.
-    is_answered: bool,
-    /// Messages that are not sent yet, each with its topic at the receiving broker.
-    waiting: VecDeque<(TopicName, Publish)>,
-    waiting_bytes: usize,
-    /// Sent messages without their payload, each with its topic at the receiving broker. The key is their packet id
-    /// there.
-    open: HashMap<PacketId, (TopicName, Publish)>,
+    /// Whether messages keep their RETAIN flag.
+    retains: bool,
+    /// Whether the sending broker has answered all SUBSCRIBEs since the start of the bridge.
+    was_subscribed: bool,
     /// The receiving broker accepts topics up to this size.
     accepted: TopicSize,
+    suspects: Suspects,
     dropped: u64,
+    now: Connected,
+}
+
+/// State of a [`Way`] that ends with the connections.
+#[derive(Default)]
+struct Connected {
+    /// Whether the SUBSCRIBEs were sent, or are not needed.
+    has_subscribed: bool,
+    /// SUBSCRIBEs without an answer, each with the position of its first topic.
+    unanswered: HashMap<PacketId, usize>,
+    /// Messages that are not sent yet.
+    waiting: VecDeque<(Mark, Publish)>,
+    waiting_bytes: usize,
+    /// Sent messages without their payload. The key is their packet id at the receiving broker.
+    open: HashMap<PacketId, (Mark, Publish)>,
+    /// Time until which the waiting messages are held back.
+    held_until: Option<Instant>,
+    has_passed: bool,
 }
 
 impl Way {
-    /// Creates a way for messages from the broker `from`. The other broker accepts topics up to the size `accepted`.
-    pub(super) fn new(from: usize, topics: Vec<PassedTopic>, accepted: TopicSize) -> Self {
-        let (has_subscribed, is_answered) = Default::default();
-        let (waiting, waiting_bytes, open, dropped) = Default::default();
-        Self { from, topics, has_subscribed, is_answered, waiting, waiting_bytes, open, accepted, dropped }
+    /// Creates a way for messages from the broker `from`.
+    pub(super) fn new(from: usize, topics: Vec<PassedTopic>, retains: bool) -> Self {
+        let (was_subscribed, suspects, dropped, now) = Default::default();
+        Self { from, topics, retains, was_subscribed, accepted: TopicSize::USUAL, suspects, dropped, now }
     }
 
     fn lost_sender(&self) -> impl FnOnce(ClientError) -> Lost + use<> {
@@ -56,34 +74,90 @@ impl Way {
         move |error| Lost { broker, error }
     }
 
-    fn subscribe(&self) -> Subscribe {
-        let filters = self.topics.iter().map(|topic| SubscribeFilter {
-            filter: topic.filter.as_bytestring().clone(),
-            qos: topic.qos,
-            // The messages of the bridge itself come from the other broker.
-            no_local: true,
-            retain_as_published: true,
-            retain_handling: RetainHandling::SendIfNew,
-        });
-        Subscribe {
-            packet_id: PacketId::MIN,
-            subscription_identifier: None,
-            user_properties: Vec::new(),
-            filters: filters.collect(),
-        }
-    }
-
     /// Returns whether new messages arrive, or there is nothing to pass on.
     pub(super) fn is_ready(&self) -> bool {
-        self.is_answered || self.topics.is_empty()
+        self.now.has_subscribed && self.now.unanswered.is_empty()
     }
 
-    /// Handles the answer to the SUBSCRIBE: warns about each subscription that the sending broker has refused.
+    pub(super) fn is_full(&self) -> bool {
+        self.now.waiting.len() >= WAITING_MAX || self.now.waiting_bytes >= WAITING_BYTES_MAX
+    }
+
+    /// Returns whether a message has passed, or was left out, over the present connections.
+    pub(super) fn has_passed(&self) -> bool {
+        self.now.has_passed
+    }
+
+    /// Forgets the messages of the connections that have ended.
+    pub(super) fn reset(&mut self) {
+        self.now = Connected::default();
+    }
+
+    /// Learns from the end of the connection to the receiving broker, and resets the way. Returns whether the bridge
+    /// can connect again at once, because it avoids the cause from now on.
+    pub(super) fn lost_connection(&mut self, error: &ClientError) -> bool {
+        let open = std::mem::take(&mut self.now).open.into_values().map(|(mark, _)| mark).collect();
+        let is_topic = matches!(error, ClientError::Disconnected(ReasonCode::TopicNameInvalid, _));
+        if is_topic && self.accepted != TopicSize::default() {
+            // From now on, the bridge finds out the limit of this broker without losing the connection again.
+            self.accepted = TopicSize::default();
+            let name = NAMES[1 - self.from];
+            output::warn(format_args!("the {name} broker has refused the topic of a message; connecting again"));
+            return true;
+        }
+        self.suspects.failed(Blame::of(error), open);
+        false
+    }
+
+    /// Learns whether the sending broker still has the subscriptions of the bridge.
+    pub(super) fn sender_connected(&mut self, version: Version, has_session: bool) {
+        // Before MQTT 5.0, each SUBSCRIBE brings all retained messages again.
+        self.now.has_subscribed = self.was_subscribed && has_session && version < Version::V5;
+    }
+
+    /// Subscribes at the sending broker `from`, unless this was done already.
+    pub(super) async fn subscribe(&mut self, from: &mut Client) -> Result<(), Lost> {
+        if std::mem::replace(&mut self.now.has_subscribed, true) {
+            return Ok(());
+        }
+        for (number, topics) in self.topics.chunks(FILTERS_MAX).enumerate() {
+            let filters = topics.iter().map(|topic| SubscribeFilter {
+                filter: topic.filter.as_bytestring().clone(),
+                qos: topic.qos,
+                // The messages of the bridge itself come from the other broker.
+                no_local: true,
+                retain_as_published: true,
+                retain_handling: RetainHandling::SendIfNew,
+            });
+            let subscribe = Subscribe {
+                packet_id: PacketId::MIN,
+                subscription_identifier: None,
+                user_properties: Vec::new(),
+                filters: filters.collect(),
+            };
+            let packet_id = from.subscribe(subscribe).await.map_err(self.lost_sender())?;
+            self.now.unanswered.insert(packet_id, number * FILTERS_MAX);
+        }
+        self.was_subscribed = false;
+        Ok(())
+    }
+
+    /// Handles the answer to a SUBSCRIBE: warns about each subscription that is not as it was asked for.
     pub(super) fn subscribed(&mut self, suback: &SubAck) {
-        self.is_answered = true;
-        for (topic, code) in self.topics.iter().zip(&suback.reason_codes).filter(|(_, code)| code.is_error()) {
-            let (name, why) = (NAMES[self.from], explain(*code, None));
-            output::warn(format_args!("the {name} broker refused the subscription {:?}: {why}", topic.filter));
+        let Some(first) = self.now.unanswered.remove(&suback.packet_id) else { return };
+        self.was_subscribed = self.is_ready();
+        for (PassedTopic { filter, qos, .. }, code) in self.topics.iter().skip(first).zip(&suback.reason_codes) {
+            let name = NAMES[self.from];
+            if code.is_error() {
+                output::warn(format_args!(
+                    "the {name} broker refused the subscription {filter:?}: {}",
+                    explain(*code, None)
+                ));
+            } else if *code == ReasonCode::Success && *qos > QoS::AtMostOnce {
+                output::warn(format_args!(
+                    "the {name} broker grants only QoS 0 for {filter:?}, so messages can be lost"
+                ));
+            }
         }
     }
 
@@ -93,8 +167,7 @@ impl Way {
             message.topic.as_ref().and_then(|topic| self.topics.iter().find_map(|passed| passed.target(topic)));
         // The session can still have a subscription from an earlier version of the file.
         let Some(target) = target else { return from.acknowledge(&message).await.map_err(self.lost_sender()) };
-        let is_full = self.waiting.len() >= WAITING_MAX || self.waiting_bytes >= WAITING_BYTES_MAX;
-        if is_full && message.qos == QoS::AtMostOnce {
+        if self.is_full() && message.qos == QoS::AtMostOnce {
             self.dropped += 1;
             if self.dropped.is_power_of_two() {
                 let (dropped, name) = (count(self.dropped, "message"), NAMES[1 - self.from]);
@@ -102,54 +175,89 @@ impl Way {
             }
             return Ok(());
         }
-        self.waiting_bytes += message.payload.len();
-        self.waiting.push_back((target, message));
+        self.now.waiting_bytes += message.payload.len();
+        self.now.waiting.push_back((Mark::of(target, &message), message));
         Ok(())
     }
 
-    /// Subscribes at the sending broker `from`, unless this was done already. Then sends the waiting messages for which
-    /// the receiving broker `to` has room.
-    pub(super) async fn send(&mut self, from: &mut Client, to: &mut Client) -> Result<(), Lost> {
-        if !std::mem::replace(&mut self.has_subscribed, true) && !self.topics.is_empty() {
-            from.subscribe(self.subscribe()).await.map_err(self.lost_sender())?;
+    /// Waits until messages that are held back may be sent. Never returns if there are none.
+    pub(super) async fn wait_for_held(&self) {
+        match self.now.held_until {
+            Some(until) => sleep_until(until).await,
+            None => std::future::pending().await,
         }
+    }
+
+    /// Takes the next message to send. `is_quiet` says whether the receiving broker has answered all SUBSCRIBEs, which
+    /// could end the connection too.
+    fn next(&mut self, is_quiet: bool) -> Option<(Mark, Publish)> {
+        let now = &mut self.now;
+        let held_until = now.held_until.take();
+        if now.waiting.is_empty() || self.suspects.sends_singly() && !(is_quiet && now.open.is_empty()) {
+            return None;
+        }
+        let at = self.suspects.next(now.waiting.iter().map(|(mark, _)| mark));
+        let until = held_until.unwrap_or_else(|| Instant::now() + HELD_FOR);
+        if at.is_none() && Instant::now() < until {
+            now.held_until = Some(until);
+            return None;
+        }
+        now.waiting.remove(at.unwrap_or(0)).inspect(|(_, message)| now.waiting_bytes -= message.payload.len())
+    }
+
+    /// Sends the waiting messages for which the receiving broker `to` has room.
+    pub(super) async fn send(&mut self, from: &mut Client, to: &mut Client, is_quiet: bool) -> Result<(), Lost> {
         while to.has_room() {
-            let Some((target, message)) = self.waiting.pop_front() else { break };
-            self.waiting_bytes -= message.payload.len();
+            let Some((mark, message)) = self.next(is_quiet) else { break };
+            if self.suspects.leaves_out(&mark) {
+                let why = format!("the {} broker fails at each attempt to send it", NAMES[1 - self.from]);
+                self.leave_out(&message, &why, from).await?;
+                continue;
+            }
             // If a broker refuses a topic, it refuses only the message with QoS 1, but ends the connection after one
             // with QoS 0. So the first message with a larger topic than before has QoS 1.
-            let is_larger = TopicSize::of(&target).max(self.accepted) != self.accepted;
-            let qos = if is_larger { QoS::AtLeastOnce } else { message.qos.min(QoS::AtLeastOnce) };
+            let is_larger = TopicSize::of(&mark.topic).max(self.accepted) != self.accepted;
+            let needs_answer = is_larger || self.suspects.sends_singly();
+            let qos = if needs_answer { QoS::AtLeastOnce } else { message.qos.min(QoS::AtLeastOnce) };
             let passed = Publish {
                 dup: false,
-                // A broker ends the connection if a message has what its CONNACK excludes. The sending broker would
-                // deliver the message again and again, and no other one would pass.
+                // A broker ends the connection if a message has what its CONNACK excludes.
                 qos: qos.min(to.qos_max()),
-                retain: message.retain && to.takes_retained(),
-                topic: Some(target.clone()),
+                retain: message.retain && self.retains && to.takes_retained(),
+                topic: Some(mark.topic.clone()),
                 packet_id: None,
                 subscription_identifiers: Vec::new(),
                 ..message.clone()
             };
             match to.publish(passed).await {
                 Ok(Some(packet_id)) => {
-                    self.open.insert(packet_id, (target, Publish { payload: Bytes::new(), ..message }));
+                    self.now.open.insert(packet_id, (mark, Publish { payload: Bytes::new(), ..message }));
                 }
                 Ok(None) => from.acknowledge(&message).await.map_err(self.lost_sender())?,
-                Err(error @ ClientError::TooLarge { .. }) => {
-                    output::warn(format_args!("left out a message with the topic {:?}: {error}", message.topic));
-                    from.acknowledge(&message).await.map_err(self.lost_sender())?;
+                Err(error @ (ClientError::TooLarge { .. } | ClientError::NotExpressible(_))) => {
+                    self.leave_out(&message, &error.to_string(), from).await?;
                 }
-                Err(error) => return Err(self.lost_receiver()(error)),
+                Err(error) => {
+                    // The broker may end the connection while it reads a message that is too large for it.
+                    self.now.open.insert(PacketId::MAX, (mark, message));
+                    return Err(self.lost_receiver()(error));
+                }
             }
         }
         Ok(())
     }
 
+    async fn leave_out(&mut self, message: &Publish, why: &str, from: &mut Client) -> Result<(), Lost> {
+        let topic = message.topic.as_ref().map_or("", |topic| topic.as_str());
+        output::warn(format_args!("left out a message with the topic {topic:?}: {why}"));
+        self.now.has_passed = true;
+        from.acknowledge(message).await.map_err(self.lost_sender())
+    }
+
     /// Acknowledges a message to the sending broker `from`, because the receiving one has acknowledged or refused it.
     ///
     /// # Errors
-    /// Fails if the connection to `from` is lost. Also fails if the receiving broker could not store the message: the
+    /// Fails if the connection to `from` is lost. Also fails if the receiving broker may take the message later: the
     /// sending one then delivers it again on the next connection.
     pub(super) async fn finish(
         &mut self,
@@ -157,29 +265,24 @@ impl Way {
         refusal: Option<(ReasonCode, String)>,
         from: &mut Client,
     ) -> Result<(), Lost> {
-        let Some((target, message)) = self.open.remove(&packet_id) else { return Ok(()) };
+        let Some((mark, message)) = self.now.open.remove(&packet_id) else { return Ok(()) };
         if !matches!(refusal, Some((ReasonCode::TopicNameInvalid, _))) {
-            self.accepted = self.accepted.max(TopicSize::of(&target));
+            self.accepted = self.accepted.max(TopicSize::of(&mark.topic));
         }
-        if let Some((code, why)) = refusal {
+        match refusal {
+            None => self.suspects.taken(&mark),
             // The sending broker does not deliver a message with QoS 0 again.
-            if may_pass(code, &why) && message.qos > QoS::AtMostOnce {
-                return Err(self.lost_receiver()(ClientError::NotStored(why)));
+            Some((code, why)) if Blame::of_code(code, &why) != Blame::Message && message.qos > QoS::AtMostOnce => {
+                self.now.open.insert(packet_id, (mark, message));
+                return Err(self.lost_receiver()(ClientError::NotStored(code, why)));
             }
-            let name = NAMES[1 - self.from];
-            output::warn(format_args!("the {name} broker refused a message with the topic {target:?}: {why}"));
+            Some((_, why)) => {
+                let (name, topic) = (NAMES[1 - self.from], &mark.topic);
+                output::warn(format_args!("the {name} broker refused a message with the topic {topic:?}: {why}"));
+            }
         }
+        self.now.has_passed = true;
         from.acknowledge(&message).await.map_err(self.lost_sender())
-    }
-}
-
-/// Returns whether a broker that has refused a message for this reason may accept it later. A Hermod node answers with
-/// *Unspecified error* while a store has no majority, and with *Quota exceeded* while its disk is full.
-fn may_pass(code: ReasonCode, why: &str) -> bool {
-    match code {
-        ReasonCode::UnspecifiedError => true,
-        ReasonCode::QuotaExceeded => !why.ends_with(NOBODY_GETS_IT),
-        _ => false,
     }
 }
 
@@ -190,7 +293,9 @@ mod tests {
     use super::*;
     use crate::cli::client::Incoming;
     use crate::cli::client::client_test::{Peer, arguments, listener, message};
+    use base_types::TopicName;
     use mqtt_codec::{Ack, ConnAck, Packet, ReasonProperties};
+    use mqtt_session::NOBODY_GETS_IT;
     use std::num::NonZeroU32;
 
     /// Connects a client to a broker of the test.
@@ -209,9 +314,9 @@ mod tests {
     /// Returns the way of all messages from the local broker, and both clients and brokers. The bridge has subscribed.
     async fn begin(remote: ConnAck) -> (Way, [Client; 2], [Peer; 2]) {
         let text = "{name: a, local: {url: 'mqtt://a'}, remote: {url: 'mqtt://b'}, topics: [{topic: '#'}]}";
-        let mut way = Way::new(LOCAL, BridgeFile::parse(text).unwrap().topics_from(true), TopicSize::USUAL);
-        let ((mut from, mut sender), (mut to, receiver)) = (connect(ConnAck::default()).await, connect(remote).await);
-        assert!(way.send(&mut from, &mut to).await.is_ok());
+        let mut way = Way::new(LOCAL, BridgeFile::parse(text).unwrap().topics_from(true), true);
+        let ((mut from, mut sender), (to, receiver)) = (connect(ConnAck::default()).await, connect(remote).await);
+        assert!(way.subscribe(&mut from).await.is_ok());
         assert!(matches!(sender.next().await, Some(Packet::Subscribe(_))));
         (way, [from, to], [sender, receiver])
     }
@@ -227,7 +332,7 @@ mod tests {
         ] {
             let (mut way, [mut from, mut to], [mut sender, mut receiver]) = begin(ConnAck::default()).await;
             assert!(way.add(message(QoS::AtLeastOnce, Some(PacketId::MIN)), &mut from).await.is_ok());
-            assert!(way.send(&mut from, &mut to).await.is_ok());
+            assert!(way.send(&mut from, &mut to, true).await.is_ok());
             let Some(Packet::Publish(passed)) = receiver.next().await else { panic!("the message did not pass") };
             let ack = Ack::new(passed.packet_id.unwrap(), code);
             receiver.say(Packet::PubAck(Ack { properties: reason.map(Box::new), ..ack })).await;
@@ -252,7 +357,7 @@ mod tests {
         for message in [large, Publish { retain: true, ..first }] {
             assert!(way.add(message, &mut from).await.is_ok());
         }
-        assert!(way.send(&mut from, &mut to).await.is_ok());
+        assert!(way.send(&mut from, &mut to, true).await.is_ok());
         assert_eq!(receiver.next().await, Some(Packet::Publish(message(QoS::AtMostOnce, None))));
         for _ in 0..2 {
             assert!(matches!(sender.next().await, Some(Packet::PubAck(_))));
@@ -273,7 +378,7 @@ mod tests {
         ] {
             let message = Publish { topic: Some(topic.clone()), ..message(QoS::AtMostOnce, None) };
             assert!(way.add(message, &mut from).await.is_ok());
-            assert!(way.send(&mut from, &mut to).await.is_ok());
+            assert!(way.send(&mut from, &mut to, true).await.is_ok());
             let Some(Packet::Publish(passed)) = receiver.next().await else { panic!("the message did not pass") };
             assert_eq!((passed.topic, passed.qos), (Some(topic), wanted));
             let Some(packet_id) = passed.packet_id else { continue };

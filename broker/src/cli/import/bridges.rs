@@ -1,142 +1,121 @@
 //! Converts the bridges of Mosquitto into files for `hermod bridge`.
 
-use super::mosquitto::{Imported, Setting};
-use super::node_file::{NodeFile, quoted};
+use super::node_file::{NodeFile, list, quoted};
+use super::sections::Part;
+use super::settings::{Section, Setting};
+use super::syntax::{words, words_before_remark};
 
-/// Bridge of Mosquitto: the line `connection` and the settings after it.
-#[derive(Debug)]
-pub(super) struct Bridge {
-    pub(super) connection: Setting,
-    pub(super) settings: Vec<Setting>,
+/// Folders in which Linux distributions keep the certificate authorities that the system trusts.
+const SYSTEM_FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
+
+/// Converts a bridge. `local_url` is that of the node. Returns `None` if the connection would have less protection than
+/// in Mosquitto.
+///
+/// # Errors
+/// Fails if Mosquitto would not start with this bridge.
+pub(super) fn convert(bridge: &Part<'_>, local_url: Option<&str>, host_name: &str) -> Result<Option<NodeFile>, String> {
+    let Part { head, settings } = bridge;
+    if let Some((setting, why)) = missing_protection(settings) {
+        setting.warn(format_args!("{why}, so this bridge gets no file"));
+        settings.0.iter().chain([head]).for_each(|setting| setting.ignore());
+        return Ok(None);
+    }
+    let mut file = NodeFile::default();
+    let text = |name| settings.take(name).map(quoted);
+    let remote_id =
+        settings.take("remote_clientid").map_or_else(|| format!("{host_name}.{}", head.peek()), str::to_owned);
+    let is_clean = settings.take_flag("cleansession");
+    if local_url.is_none() {
+        head.warn("the node has no listener without TLS, so set `local.url` in the file of the bridge");
+    }
+    file.set("name", quoted(head.peek()));
+    file.set("local.url", quoted(local_url.unwrap_or("mqtt://127.0.0.1:1883")));
+    file.set("local.clientId", text("local_clientid").unwrap_or_else(|| quoted(&format!("local.{remote_id}"))));
+    file.set_some("local.username", text("local_username"));
+    file.set_some("local.password", text("local_password"));
+    file.set_some("local.cleanSession", settings.take_flag("local_cleansession").or(is_clean));
+
+    let has_os_certificates = settings.take_flag("bridge_tls_use_os_certs") == Some(true);
+    let has_system = has_os_certificates || settings.take("bridge_capath").is_some();
+    let is_tls = has_system || settings.find("bridge_cafile").is_some();
+    let addresses = settings.take("address").ok_or_else(|| head.refusal("the bridge has no address"))?;
+    file.set("remote.url", list(words_before_remark(addresses).map(|address| url(address, is_tls))));
+    file.set("remote.clientId", quoted(&remote_id));
+    file.set_some("remote.username", text("remote_username"));
+    file.set_some("remote.password", text("remote_password"));
+    for (name, key) in
+        [("bridge_cafile", "trustCertsFile"), ("bridge_certfile", "certFile"), ("bridge_keyfile", "keyFile")]
+    {
+        match settings.find(name) {
+            Some(setting) if is_tls => file.set(&format!("remote.{key}"), quoted(setting.take())),
+            Some(setting) => setting.warn("without bridge_cafile, the connection is not encrypted, as in Mosquitto"),
+            None => {}
+        }
+    }
+    if let Some(setting) = settings.find("bridge_cafile").filter(|_| has_system) {
+        setting.warn("the bridge trusts only the authorities in this file");
+    }
+    file.set_some("remote.legacyCertificates", is_tls.then_some(true));
+    let version = settings.take("bridge_protocol_version").map(|version| match version {
+        "mqttv31" => "3.1",
+        "mqttv311" => "3.1.1",
+        _ => "5.0",
+    });
+    file.set_some("remote.protocolVersion", version);
+    file.set_some("remote.tryPrivate", settings.take_flag("try_private"));
+    file.set_some("remote.cleanSession", is_clean);
+    file.set_some("remote.keepAliveSec", settings.take_number("keepalive_interval").map(|seconds| seconds.max(5)));
+    file.set_some("remote.retain", settings.take_flag("bridge_outgoing_retain"));
+    let topics = settings.all("topic").map(topic).collect::<Result<Vec<_>, _>>()?;
+    file.set("topics", format_args!("[{}]", topics.join(", ")));
+    Ok(Some(file))
 }
 
-/// Settings that belong to the bridge before them.
-pub(super) const OF_BRIDGE: [&str; 42] = [
-    "address",
-    "addresses",
-    "topic",
-    "username",
-    "password",
-    "clientid",
-    "remote_username",
-    "remote_password",
-    "remote_clientid",
-    "local_username",
-    "local_password",
-    "local_clientid",
-    "bridge_cafile",
-    "bridge_certfile",
-    "bridge_keyfile",
-    "bridge_capath",
-    "bridge_insecure",
-    "bridge_psk",
-    "bridge_identity",
-    "bridge_alpn",
-    "bridge_bind_address",
-    "bridge_outgoing_retain",
-    "bridge_attempt_unsubscribe",
-    "bridge_max_packet_size",
-    "bridge_max_topic_alias",
-    "bridge_protocol_version",
-    "bridge_receive_maximum",
-    "bridge_reload_type",
-    "bridge_require_ocsp",
-    "bridge_session_expiry_interval",
-    "bridge_tcp_keepalive",
-    "bridge_tcp_user_timeout",
-    "bridge_tls_version",
-    "cleansession",
-    "local_cleansession",
-    "keepalive_interval",
-    "notifications",
-    "notifications_local_only",
-    "notification_topic",
-    "restart_timeout",
-    "start_type",
-    "try_private",
-];
+/// Returns a setting that protects the connection in a way that Hermod lacks, and the reason.
+fn missing_protection<'a>(settings: &Section<'a>) -> Option<(&'a Setting, &'static str)> {
+    let is_own = |folder: &&Setting| !SYSTEM_FOLDERS.contains(&folder.peek().trim_end_matches('/'));
+    let own_folder = settings.find("bridge_capath").filter(|it| is_own(it) && settings.find("bridge_cafile").is_none());
+    let all = [
+        (settings.find("bridge_psk").or(settings.find("bridge_identity")), "Hermod has no TLS with pre-shared keys"),
+        (settings.with("bridge_require_ocsp", "true"), "Hermod does not check certificates by OCSP"),
+        (settings.with("bridge_tls_version", "tlsv1.3"), "Hermod would accept TLS 1.2 too"),
+        (own_folder, "Hermod needs all authorities in one PEM file (bridge_cafile)"),
+    ];
+    all.into_iter().find_map(|(setting, why)| Some((setting?, why)))
+}
 
-/// Settings of a bridge that Hermod lacks and that change what the bridge does, each with the reason or a replacement.
-const MISSING: [(&str, &str); 9] = [
-    ("bridge_capath", "name one PEM file with all authorities in trustCertsFile"),
-    ("bridge_insecure", "the certificate of the remote broker must be valid for its host name"),
-    ("bridge_psk", "Hermod has no TLS with pre-shared keys"),
-    ("bridge_identity", "Hermod has no TLS with pre-shared keys"),
-    ("bridge_alpn", "Hermod has no such setting"),
-    ("bridge_bind_address", "Hermod has no such setting"),
-    ("bridge_outgoing_retain", "Hermod passes the retain flag on"),
-    ("notifications_local_only", "`hermod client` shows whether the bridge is connected"),
-    ("notification_topic", "`hermod client` shows whether the bridge is connected"),
-];
-
-/// Keys of the file for each text setting of Mosquitto.
-const TEXTS: [(&str, &str); 12] = [
-    ("username", "remote.username"),
-    ("password", "remote.password"),
-    ("clientid", "remote.clientId"),
-    ("remote_username", "remote.username"),
-    ("remote_password", "remote.password"),
-    ("remote_clientid", "remote.clientId"),
-    ("local_username", "local.username"),
-    ("local_password", "local.password"),
-    ("local_clientid", "local.clientId"),
-    ("bridge_cafile", "remote.trustCertsFile"),
-    ("bridge_certfile", "remote.certFile"),
-    ("bridge_keyfile", "remote.keyFile"),
-];
-
-impl Imported {
-    /// Imports a bridge. `port` is the one of the local broker.
-    pub(super) fn bridge(&mut self, bridge: &Bridge, port: u16) {
-        let Bridge { connection, settings } = bridge;
-        let named = |names: [&'static str; 2]| settings.iter().filter(move |it| names.contains(&it.name.as_str()));
-        let scheme = if named(["bridge_cafile", "bridge_capath"]).next().is_some() { "mqtts" } else { "mqtt" };
-        let urls: Vec<String> = named(["address", "addresses"])
-            .flat_map(|setting| setting.value.split_whitespace())
-            // Without a port, Mosquitto uses 1883, with TLS as well.
-            .map(|address| if address.contains(':') { address.to_owned() } else { format!("{address}:1883") })
-            .map(|address| quoted(&format!("{scheme}://{address}")))
-            .collect();
-        if urls.is_empty() {
-            return self.note(connection, "the bridge has no address");
-        }
-        let mut file = NodeFile::default();
-        file.set_text("name", &connection.value);
-        file.set_text("local.url", &format!("mqtt://127.0.0.1:{port}"));
-        file.set("remote.url", format_args!("[{}]", urls.join(", ")));
-        let mut topics = Vec::new();
-        for setting in settings {
-            let name = setting.name.as_str();
-            if let Some((_, key)) = TEXTS.iter().find(|(known, _)| *known == name) {
-                file.set_text(key, &setting.value);
-            } else if let Some((_, why)) = MISSING.iter().find(|(known, _)| *known == name) {
-                self.note(setting, why);
-            } else if name == "topic" {
-                topics.push(topic(&setting.value));
-            }
-        }
-        file.set("topics", format_args!("[{}]", topics.join(", ")));
-        self.bridges.push((connection.value.clone(), file));
+/// Converts an address. The part after its last colon is the port. Without one, Mosquitto uses 1883, with TLS as well.
+fn url(address: &str, is_tls: bool) -> String {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, "1883"));
+    let scheme = if is_tls { "mqtts" } else { "mqtt" };
+    if host.contains(':') && !host.starts_with('[') {
+        format!("{scheme}://[{host}]:{port}")
+    } else {
+        format!("{scheme}://{host}:{port}")
     }
 }
 
-/// Converts the value of `topic`: a filter, the direction, the QoS, and the local and the remote prefix.
-fn topic(value: &str) -> String {
-    let mut words = value.split_whitespace().map(|word| if word == "\"\"" { "" } else { word });
-    let mut next = || words.next().unwrap_or_default();
-    let (filter, direction, qos, local, remote) = (next(), next(), next(), next(), next());
+/// Converts a line `topic`: a filter, the direction, the QoS, and the local and the remote prefix.
+fn topic(setting: &Setting) -> Result<String, String> {
+    let value = setting.take();
+    let (filter, rest) = match value.strip_prefix('"') {
+        Some(rest) => rest.split_once('"').ok_or_else(|| setting.refusal("the closing quote is missing"))?,
+        None => value.split_once(' ').unwrap_or((value, "")),
+    };
     let mut keys = vec![format!("topic: {}", quoted(filter))];
-    if ["in", "both"].contains(&direction) {
-        keys.push(format!("direction: {direction}"));
+    match words(rest).next().unwrap_or("out").to_ascii_lowercase().as_str() {
+        "out" => {}
+        direction @ ("in" | "both") => keys.push(format!("direction: {direction}")),
+        _ => return Err(setting.refusal("the direction must be out, in or both")),
     }
-    // Hermod passes QoS 2 on with QoS 1. Without a number, Mosquitto uses QoS 0.
-    if ["", "0"].contains(&qos) {
-        keys.push("qos: 0".to_owned());
+    let mut words = words_before_remark(rest).skip(1);
+    match words.next().unwrap_or("0") {
+        "0" => keys.push("qos: 0".to_owned()),
+        "1" => {}
+        "2" => setting.warn("the bridge passes QoS 2 on with QoS 1"),
+        _ => return Err(setting.refusal("the QoS must be 0, 1 or 2")),
     }
-    for (key, prefix) in [("localPrefix", local), ("remotePrefix", remote)] {
-        if !prefix.is_empty() {
-            keys.push(format!("{key}: {}", quoted(prefix)));
-        }
-    }
-    format!("{{{}}}", keys.join(", "))
+    let prefixes = ["localPrefix", "remotePrefix"].into_iter().zip(words).filter(|(_, prefix)| *prefix != "\"\"");
+    keys.extend(prefixes.map(|(key, prefix)| format!("{key}: {}", quoted(prefix))));
+    Ok(format!("{{{}}}", keys.join(", ")))
 }

@@ -1,77 +1,162 @@
 //! Converts the listeners of Mosquitto, each with its address, certificates, users and rules.
 
 use super::logins::Logins;
-use super::mosquitto::{Imported, Setting, flag};
-use super::node_file::quoted;
+use super::mosquitto::{Imported, Machine};
+use super::node_file::{NodeFile, list, quoted};
+use super::sections::Sections;
+use super::settings::{Section, Setting};
+use super::syntax::words_before_remark;
 
-/// Listener of Mosquitto with the settings that belong to it.
-#[derive(Debug, Default)]
-pub(super) struct Listener {
-    pub(super) port: u16,
+/// Listener of Mosquitto.
+#[derive(Debug)]
+struct Listener<'a> {
+    /// Line that opens the port; `None` if the configuration has none.
+    head: Option<&'a Setting>,
+    port: u16,
     /// Addresses to which the listener binds; empty means all.
-    pub(super) hosts: Vec<String>,
-    pub(super) settings: Vec<Setting>,
+    hosts: Vec<&'a str>,
+    settings: &'a Section<'a>,
 }
 
-/// Settings that belong to the listener before them.
-pub(super) const OF_LISTENER: [&str; 33] = [
-    "protocol",
-    "certfile",
-    "keyfile",
-    "cafile",
-    "capath",
-    "crlfile",
-    "require_certificate",
-    "use_identity_as_username",
-    "use_subject_as_username",
-    "use_username_as_clientid",
-    "max_connections",
-    "socket_domain",
-    "bind_interface",
-    "mount_point",
-    "http_dir",
-    "ciphers",
-    "ciphers_tls1.3",
-    "tls_version",
-    "tls_engine",
-    "tls_engine_kpass_sha1",
-    "tls_keyform",
-    "dhparamfile",
-    "disable_client_cert_date_checks",
-    "psk_hint",
-    "enable_proxy_protocol",
-    "proxy_protocol_v2_require_tls",
-    "websockets_origin",
-    "max_qos",
-    "max_topic_alias",
-    "max_topic_alias_broker",
-    "listener_allow_anonymous",
-    "listener_auto_id_prefix",
-    "accept_protocol_versions",
+/// Settings that protect a listener in a way that Hermod lacks, with their value if only one does, and the reason.
+const UNSAFE_WITHOUT: [(&str, Option<&str>, &str); 4] = [
+    ("mount_point", None, "Hermod does not change topics, so the clients of this listener would see those of others"),
+    ("psk_hint", None, "Hermod has no TLS with pre-shared keys, so the connections would not be encrypted"),
+    ("tls_version", Some("tlsv1.3"), "Hermod would accept TLS 1.2 too"),
+    (
+        "proxy_protocol_v2_require_tls",
+        Some("true"),
+        "Hermod does not read from the PROXY header whether a client uses TLS",
+    ),
 ];
 
-/// Settings of a listener that Hermod has only for the whole node, each with its key there.
-const OF_NODE: [&str; 4] = ["max_qos", "max_topic_alias", "max_topic_alias_broker", "accept_protocol_versions"];
-
-impl Listener {
-    /// Parses the value of `listener`. Returns `None` for a socket of Unix.
-    pub(super) fn parse(value: &str) -> Option<Self> {
-        let mut words = value.split_whitespace();
-        let port = words.next()?.parse().ok().filter(|port| *port > 0)?;
-        Some(Self { port, hosts: words.next().map(str::to_owned).into_iter().collect(), settings: Vec::new() })
+/// Imports the listeners, or the one with `port`. Returns the URL at which a bridge reaches the node, if there is one.
+///
+/// # Errors
+/// Fails if no listener is left, or if one would allow more than in Mosquitto.
+pub(super) fn import<'a>(
+    sections: &'a Sections<'a>,
+    port: Option<u16>,
+    machine: &Machine<'_>,
+    imported: &mut Imported,
+) -> Result<Option<String>, String> {
+    let listeners = merged(wanted(sections, port)?);
+    let logins = listeners.iter().map(|it| Logins::of(sections, (it.head, it.settings), machine));
+    let logins = logins.collect::<Result<Vec<_>, _>>()?;
+    let first =
+        logins.first().ok_or("the configuration has no listener with a TCP port, or not the one that you want")?;
+    let is_common = logins.iter().all(|logins| logins == first);
+    let file = &mut imported.file;
+    of_node(&listeners, file);
+    // The first listener of each protocol gets the section that every node has for it, and the others get names.
+    let mut used: Vec<String> = Vec::new();
+    for (listener, logins) in listeners.iter().zip(&logins) {
+        let protocol = listener.protocol();
+        let name = format!("listeners.{protocol}-{}", listener.port);
+        let names = [format!("{protocol}Listener"), name.clone()].into_iter();
+        let name =
+            names.chain((2..).map(|it| format!("{name}-{it}"))).find(|it| !used.contains(it)).unwrap_or_default();
+        let section = format!("mqttServiceConfig.server.{name}.");
+        file.set_some(&format!("{section}protocol"), name.contains('.').then_some(protocol));
+        listener.write(&mut |key, value| file.set(&format!("{section}{key}"), value))?;
+        if !is_common {
+            logins.write(file, &section);
+        }
+        used.push(name);
     }
-
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.settings.iter().rev().find(|setting| setting.name == name).map(|setting| setting.value.as_str())
+    for section in ["tcpListener", "wsListener"].into_iter().filter(|section| !used.iter().any(|it| it == section)) {
+        file.set(&format!("mqttServiceConfig.server.{section}.enable"), false);
     }
-
-    pub(super) fn is(&self, name: &str) -> bool {
-        self.get(name).is_some_and(flag)
+    if is_common {
+        first.write(file, "");
     }
+    if logins.iter().any(|logins| !logins.has_rules) {
+        let note = "without an acl_file, Hermod refuses messages whose topics begin with `$`, such as $aws/…; a rule in \
+                    auth.aclFile can allow them";
+        imported.notes.push(note.to_owned());
+    }
+    Ok(listeners.iter().find_map(Listener::local_url))
+}
 
+/// Returns the listeners for MQTT that have a TCP port, or the one with `wanted`. Reports the settings of the others.
+fn wanted<'a>(sections: &'a Sections<'a>, wanted: Option<u16>) -> Result<Vec<Listener<'a>>, String> {
+    let port = |line: &Setting, text: &str| text.parse().map_err(|_| line.refusal("the port must be from 0 to 65535"));
+    let settings = &sections.default_listener;
+    let (number, host) = (settings.find("port"), settings.find("bind_address"));
+    let head = number.or(host);
+    let mut all = Vec::new();
+    if head.is_some() || sections.listeners.is_empty() {
+        let port = number.map_or(Ok(1883), |line| port(line, line.take()))?;
+        // Without any listener, Mosquitto accepts only clients on this machine.
+        let hosts = if head.is_some() { host.map(Setting::take) } else { Some("127.0.0.1") };
+        all.push(Listener { head, port, hosts: hosts.into_iter().collect(), settings });
+    } else {
+        settings.0.iter().for_each(|it| it.warn("no `listener` comes before it in its file, so it applies to none"));
+    }
+    for part in &sections.listeners {
+        let mut words = words_before_remark(part.head.take());
+        let port = port(part.head, words.next().unwrap_or_default())?;
+        all.push(Listener { head: Some(part.head), port, hosts: words.take(1).collect(), settings: &part.settings });
+    }
+    all.retain(|listener| {
+        let why = if listener.port == 0 {
+            Some("Hermod listens on TCP ports only")
+        } else if listener.settings.with("protocol", "http_api").is_some() {
+            Some("Hermod has an HTTP API of its own, see apiServerConfig")
+        } else if wanted.is_some_and(|port| port != listener.port) {
+            None
+        } else {
+            return true;
+        };
+        listener.settings.0.iter().for_each(|setting| setting.ignore());
+        listener.head.into_iter().for_each(|head| head.warn(why.unwrap_or("left out because of --port")));
+        false
+    });
+    Ok(all)
+}
+
+/// Makes one listener of those that differ only in their address.
+fn merged(listeners: Vec<Listener<'_>>) -> Vec<Listener<'_>> {
+    let mut merged: Vec<Listener<'_>> = Vec::new();
+    for listener in listeners {
+        let Some(same) = merged.iter_mut().find(|other| other.is_like(&listener)) else {
+            merged.push(listener);
+            continue;
+        };
+        listener.settings.0.iter().for_each(|setting| setting.ignore());
+        if same.hosts.is_empty() || listener.hosts.is_empty() {
+            same.hosts.clear();
+        } else {
+            same.hosts.extend(listener.hosts);
+        }
+    }
+    merged
+}
+
+/// Imports the settings that Hermod has only for the whole node. The strictest value of any listener counts.
+fn of_node(listeners: &[Listener<'_>], file: &mut NodeFile) {
+    let values = |name: &str| -> Vec<&str> {
+        let settings: Vec<_> = listeners.iter().filter_map(|listener| listener.settings.find(name)).collect();
+        if settings.len() < listeners.len() || settings.iter().any(|it| it.peek() != settings[0].peek()) {
+            settings.iter().for_each(|it| it.warn("Hermod has one value for all listeners, so the strictest applies"));
+        }
+        settings.into_iter().map(Setting::take).collect()
+    };
+    for (name, key) in [("max_qos", "MaximumQoS"), ("max_topic_alias", "MaxTopicAlias")] {
+        let lowest = values(name).into_iter().filter_map(|value| value.parse::<i64>().ok()).min();
+        file.set_some(&format!("tenantSettings.{key}"), lowest);
+    }
+    let lists = values("accept_protocol_versions");
+    for version in ["3", "4", "5"].into_iter().filter(|_| !lists.is_empty()) {
+        let is_accepted = lists.iter().all(|list| list.split([',', ' ', '\t']).any(|word| word == version));
+        file.set(&format!("tenantSettings.MQTT{version}Enabled"), is_accepted);
+    }
+}
+
+impl Listener<'_> {
     /// Returns Hermod's name for the protocol.
-    pub(super) fn protocol(&self) -> &'static str {
-        match (self.get("protocol") == Some("websockets"), self.get("certfile").is_some()) {
+    fn protocol(&self) -> &'static str {
+        match (self.settings.take("protocol") == Some("websockets"), self.settings.find("certfile").is_some()) {
             (false, false) => "tcp",
             (false, true) => "tls",
             (true, false) => "ws",
@@ -79,157 +164,102 @@ impl Listener {
         }
     }
 
-    /// Returns whether another listener differs from this one only in its address.
+    /// Returns whether another listener differs from this one only in its address. Plug-ins have options of their own.
     fn is_like(&self, other: &Self) -> bool {
-        let settings = |listener: &Self| -> Vec<(String, String)> {
-            listener.settings.iter().map(|setting| (setting.name.clone(), setting.value.clone())).collect()
+        let [own, others] = [self, other].map(|it| it.settings.0.iter().map(|setting| (&setting.name, setting.peek())));
+        self.port == other.port && self.settings.find("plugin").is_none() && own.eq(others)
+    }
+
+    /// Returns the addresses for `host`. If those of Mosquitto aren't known here, only this machine can connect.
+    fn hosts(&self) -> Vec<&str> {
+        if let Some(setting) = self.settings.find("bind_interface") {
+            setting.warn("set the address of the interface in `host`; until then, only this machine can connect");
+            return vec!["127.0.0.1"];
+        }
+        match self.settings.take("socket_domain") {
+            _ if !self.hosts.is_empty() => self.hosts.clone(),
+            Some("ipv4") => vec!["0.0.0.0"],
+            Some(_) => vec!["::"],
+            None => vec!["*"],
+        }
+    }
+
+    /// Returns whether clients may connect to the imported listener. They may not if it gave them more rights, or less
+    /// protection.
+    fn is_safe(&self) -> bool {
+        let mut is_safe = true;
+        for (name, value, why) in UNSAFE_WITHOUT {
+            if let Some(setting) = self.settings.find(name).filter(|it| value.is_none_or(|value| it.peek() == value)) {
+                setting.warn(format_args!("{why}. The listener {} is off: see `enable`", self.port));
+                is_safe = false;
+            }
+        }
+        is_safe
+    }
+
+    fn local_url(&self) -> Option<String> {
+        let is_plain =
+            self.protocol() == "tcp" && self.is_safe() && self.settings.find("enable_proxy_protocol").is_none();
+        let host = match *self.hosts().first().filter(|_| is_plain)? {
+            "*" | "0.0.0.0" => "127.0.0.1".to_owned(),
+            "::" => "[::1]".to_owned(),
+            host if host.contains(':') => format!("[{host}]"),
+            host => host.to_owned(),
         };
-        self.port == other.port && settings(self) == settings(other)
+        Some(format!("mqtt://{host}:{}", self.port))
     }
 
-    /// Returns the addresses as the value of `host`. If the addresses of Mosquitto aren't known here, only this machine
-    /// can connect.
-    fn host(&self) -> String {
-        let hosts: Vec<String> = match (self.get("bind_interface"), self.get("socket_domain")) {
-            (Some(_), _) => vec![quoted("127.0.0.1")],
-            (None, Some("ipv4")) if self.hosts.is_empty() => vec![quoted("0.0.0.0")],
-            (None, Some("ipv6")) if self.hosts.is_empty() => vec![quoted("::")],
-            _ if self.hosts.is_empty() => vec![quoted("*")],
-            _ => self.hosts.iter().map(|host| quoted(host)).collect(),
+    /// Passes the keys of the listener to `set`, each with its value in YAML.
+    fn write(&self, set: &mut dyn FnMut(&str, String)) -> Result<(), String> {
+        let settings = self.settings;
+        set("enable", self.is_safe().to_string());
+        set("host", list(self.hosts()));
+        set("port", self.port.to_string());
+        if settings.find("websockets_origin").is_some() && self.protocol().starts_with("ws") {
+            set("allowedOrigins", list(settings.all("websockets_origin").map(Setting::take)));
+        }
+        if let Some(count) = settings.take_number("max_connections").filter(|count| *count > 0) {
+            set("maxConnections", count.to_string());
+        }
+        if let Some(setting) = settings.find("enable_proxy_protocol") {
+            set("proxyProtocol.mode", "required".to_owned());
+            set("proxyProtocol.trustedAddresses", list(["127.0.0.1"]));
+            setting.warn("add the addresses of the proxies to proxyProtocol.trustedAddresses");
+        }
+        self.write_tls(&mut |key, value| set(&format!("sslConfig.{key}"), value))
+    }
+
+    fn write_tls(&self, set: &mut dyn FnMut(&str, String)) -> Result<(), String> {
+        let find = |name| self.settings.find(name);
+        let required = self.settings.with("require_certificate", "true");
+        ["require_certificate", "cafile", "capath", "crlfile"].into_iter().filter_map(find).for_each(Setting::ignore);
+        let (Some(certificate), Some(key)) = (find("certfile"), find("keyfile")) else {
+            let of_tls = ["certfile", "keyfile", "cafile", "capath"].into_iter().find_map(find).or(required);
+            return of_tls
+                .map_or(Ok(()), |it| Err(it.refusal("TLS needs both certfile and keyfile for this listener")));
         };
-        format!("[{}]", hosts.join(", "))
-    }
-
-    /// Returns the reason why clients must not connect to the imported listener: it would give them more rights, or
-    /// less protection.
-    fn refusal(&self) -> Option<(&Setting, &'static str)> {
-        let reasons = [
-            ("mount_point", "Hermod does not change topics, so the clients of this listener would see those of others"),
-            ("psk_hint", "Hermod has no TLS with pre-shared keys, so the connections would not be encrypted"),
-        ];
-        reasons.iter().find_map(|(name, why)| Some((self.settings.iter().find(|it| it.name == *name)?, *why)))
-    }
-}
-
-impl Imported {
-    /// Imports all listeners. The first one of each protocol gets the section that every node has for it, and the
-    /// others get names. `logins` are the users and rules of single listeners.
-    pub(super) fn listeners(&mut self, listeners: Vec<(Listener, Option<Logins>)>) {
-        let mut merged: Vec<(Listener, Option<Logins>)> = Vec::new();
-        for (listener, logins) in listeners {
-            match merged.iter_mut().find(|(other, _)| other.is_like(&listener)) {
-                Some((same, _)) if same.hosts.is_empty() || listener.hosts.is_empty() => same.hosts.clear(),
-                Some((same, _)) => same.hosts.extend(listener.hosts),
-                None => merged.push((listener, logins)),
-            }
+        set("certFile", quoted(certificate.take()));
+        set("keyFile", quoted(key.take()));
+        // Without `require_certificate`, Mosquitto asks for no certificate.
+        let Some(required) = required else {
+            let names = ["use_identity_as_username", "use_subject_as_username"];
+            let named = names.into_iter().find_map(|name| self.settings.with(name, "true"));
+            return named
+                .map_or(Ok(()), |it| Err(it.refusal("no client could connect without `require_certificate true`")));
+        };
+        let authorities =
+            find("cafile").ok_or_else(|| required.refusal("name one PEM file with all authorities as cafile"))?;
+        required.take();
+        set("trustCertsFile", quoted(authorities.take()));
+        set("clientAuth", "REQUIRED".to_owned());
+        // Mosquitto accepts certificates of X.509 version 1.
+        set("legacyCertificates", "true".to_owned());
+        if let Some(list) = find("crlfile") {
+            set("crlFile", quoted(list.take()));
         }
-        self.of_node(&merged);
-        let mut used: Vec<String> = Vec::new();
-        for (listener, logins) in &merged {
-            let protocol = listener.protocol();
-            let mut section = format!("{protocol}Listener");
-            let is_named = used.contains(&section);
-            if is_named {
-                let name = format!("listeners.{protocol}-{}", listener.port);
-                let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
-                section = names.into_iter().find(|name| !used.contains(name)).unwrap_or(name);
-            }
-            self.listener(listener, logins.as_ref(), &section, is_named.then_some(protocol));
-            used.push(section);
+        if let Some(folder) = find("capath") {
+            folder.warn("Hermod trusts only the authorities in cafile; add these to it");
         }
-        for section in ["tcpListener", "wsListener"] {
-            if !used.iter().any(|other| other == section) {
-                self.file.set(&format!("mqttServiceConfig.server.{section}.enable"), false);
-            }
-        }
-    }
-
-    /// Imports the settings that Hermod has only for the whole node, if all listeners agree.
-    fn of_node(&mut self, listeners: &[(Listener, Option<Logins>)]) {
-        for (listener, _) in listeners {
-            for setting in listener.settings.iter().filter(|setting| OF_NODE.contains(&setting.name.as_str())) {
-                let (name, value) = (setting.name.as_str(), setting.value.as_str());
-                if !listeners.iter().all(|(other, _)| other.get(name) == Some(value)) {
-                    self.note(setting, "Hermod has one value for all listeners, so this one was not imported");
-                    continue;
-                }
-                match name {
-                    "max_qos" => self.file.set("tenantSettings.MaximumQoS", value),
-                    "accept_protocol_versions" => {
-                        for (version, key) in [("3", "MQTT3Enabled"), ("4", "MQTT4Enabled"), ("5", "MQTT5Enabled")] {
-                            let is_on = value.split(',').any(|part| part.trim() == version);
-                            self.file.set(&format!("tenantSettings.{key}"), is_on);
-                        }
-                    }
-                    _ => self.file.set("tenantSettings.MaxTopicAlias", value),
-                }
-            }
-        }
-    }
-
-    /// Imports one listener into a section of the new file.
-    fn listener(&mut self, listener: &Listener, logins: Option<&Logins>, section: &str, protocol: Option<&str>) {
-        let path = |name: &str| format!("mqttServiceConfig.server.{section}.{name}");
-        if let Some(protocol) = protocol {
-            self.file.set(&path("protocol"), protocol);
-        }
-        let refusal = listener.refusal();
-        if let Some((setting, why)) = refusal {
-            self.note(setting, &format!("{why}. The listener {} is off: see `enable`", listener.port));
-        }
-        self.file.set(&path("enable"), refusal.is_none());
-        self.file.set(&path("host"), listener.host());
-        self.file.set(&path("port"), listener.port);
-        let origins: Vec<String> = listener
-            .settings
-            .iter()
-            .filter(|setting| setting.name == "websockets_origin")
-            .map(|setting| quoted(&setting.value))
-            .collect();
-        if !origins.is_empty() {
-            self.file.set(&path("allowedOrigins"), format_args!("[{}]", origins.join(", ")));
-        }
-        for setting in &listener.settings {
-            let value = setting.value.as_str();
-            match setting.name.as_str() {
-                "certfile" => self.file.set_text(&path("sslConfig.certFile"), value),
-                "keyfile" => self.file.set_text(&path("sslConfig.keyFile"), value),
-                "crlfile" if listener.is("require_certificate") => {
-                    self.file.set_text(&path("sslConfig.crlFile"), value);
-                }
-                // Without `require_certificate`, Mosquitto asks for no certificate.
-                "cafile" if listener.is("require_certificate") => {
-                    self.file.set_text(&path("sslConfig.trustCertsFile"), value);
-                    self.file.set(&path("sslConfig.clientAuth"), "REQUIRED");
-                }
-                "require_certificate" if listener.is("require_certificate") && listener.get("cafile").is_none() => {
-                    self.file.set(&path("sslConfig.clientAuth"), "REQUIRED");
-                    self.note(setting, "name one PEM file with all authorities in trustCertsFile");
-                }
-                "enable_proxy_protocol" => {
-                    self.file.set(&path("proxyProtocol.mode"), "required");
-                    self.note(setting, "add the addresses of the proxies to proxyProtocol.trustedAddresses");
-                }
-                "max_connections" => {
-                    if let Some(count) = value.parse::<u32>().ok().filter(|count| *count > 0) {
-                        self.file.set(&path("maxConnections"), count);
-                    }
-                }
-                "bind_interface" => {
-                    self.note(
-                        setting,
-                        "set the address of the interface in `host`; until then, only this machine can connect",
-                    );
-                }
-                "listener_allow_anonymous" if logins.is_none() => self.file.set(&path("allowAnonymous"), flag(value)),
-                "listener_allow_anonymous" | "protocol" | "cafile" | "crlfile" | "require_certificate" => {}
-                "mount_point" | "psk_hint" | "websockets_origin" | "socket_domain" => {}
-                name if OF_NODE.contains(&name) || Logins::has(name) => {}
-                _ => self.missing(setting),
-            }
-        }
-        if let Some(logins) = logins {
-            logins.write(&mut self.file, &path("allowAnonymous"), &path("auth"));
-        }
+        Ok(())
     }
 }

@@ -1,161 +1,154 @@
-//! Converts the users and access rules of Mosquitto, for the whole broker or for one listener.
+//! Converts the users and access rules of a listener of Mosquitto.
 
-use super::mosquitto::{Imported, Setting, flag};
+use super::mosquitto::Machine;
 use super::node_file::{NodeFile, quoted};
+use super::sections::Sections;
+use super::settings::{Section, Setting};
 use std::path::Path;
 
-/// Settings for logins and rules. They belong to a listener if `per_listener_settings` is true, and to all otherwise.
-const SECURITY: [&str; 9] = [
-    "allow_anonymous",
-    "password_file",
-    "acl_file",
-    "plugin",
-    "auth_plugin",
-    "global_plugin",
-    "psk_file",
-    "allow_zero_length_clientid",
-    "auto_id_prefix",
-];
-
-/// Settings of a listener from which user names and client ids follow.
-const NAMES: [&str; 3] = ["use_identity_as_username", "use_subject_as_username", "use_username_as_clientid"];
-
-const PLUGINS: [&str; 3] = ["plugin", "global_plugin", "auth_plugin"];
-
 /// Users and access rules in the form of Hermod.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Logins {
-    /// Value of `allowAnonymous`; `None` leaves out the key, so that clients need a user name.
-    anonymous: Option<bool>,
+    is_anonymous: bool,
     /// Providers of authentication in YAML.
     providers: Vec<String>,
     users_file: Option<String>,
     acl_file: Option<String>,
     user_is_client_id: bool,
+    pub(super) has_rules: bool,
 }
 
-/// Returns whether a setting is about users and rules, and can belong to a listener or to the whole broker.
-pub(super) fn is_security(name: &str) -> bool {
-    SECURITY.contains(&name) || is_plugin_option(name)
+/// Kind of a file by which Mosquitto decides about clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    DynamicSecurity,
+    Passwords,
+    Rules,
 }
 
-/// Returns whether a setting belongs to the plug-in before it.
-pub(super) fn is_plugin_option(name: &str) -> bool {
-    name.starts_with("plugin_opt_") || name.starts_with("auth_opt_")
+/// Plug-ins that come with Mosquitto and decide about clients, each with its option that names the file.
+const PLUGINS: [(&str, Source, &str); 3] = [
+    ("mosquitto_dynamic_security.", Source::DynamicSecurity, "plugin_opt_config_file"),
+    ("mosquitto_password_file.", Source::Passwords, "plugin_opt_password_file"),
+    ("mosquitto_acl_file.", Source::Rules, "plugin_opt_acl_file"),
+];
+
+/// Plug-ins that come with Mosquitto and decide nothing about clients.
+const HARMLESS: [&str; 2] = ["mosquitto_persist_sqlite.", "mosquitto_sparkplug_aware."];
+
+/// Returns the files that decide about the clients of a listener, in the order in which Mosquitto asks them.
+fn sources<'a>(sections: &Sections<'a>, listener: &Section<'a>) -> Result<Vec<(Source, &'a Setting)>, String> {
+    let mut sources = Vec::new();
+    for section in [&sections.security, listener] {
+        for setting in section.0.iter().filter(|it| ["plugin", "global_plugin", "plugin_use"].contains(&&*it.name)) {
+            let (path, plugin) = sections.plugin(setting)?;
+            let is =
+                |name: &str| Path::new(path).file_name().is_some_and(|file| file.to_string_lossy().starts_with(name));
+            if HARMLESS.into_iter().any(is) {
+                setting.warn("Hermod can't load plug-ins");
+                continue;
+            }
+            let (_, source, option) = PLUGINS.iter().find(|(name, ..)| is(name)).ok_or_else(|| {
+                plugin.head.refusal(
+                    "Hermod can't load this plug-in, which may decide who gets in and what they may do. Replace it by a \
+                     password_file and an acl_file for the import; docs/access.md has tokens and other logins",
+                )
+            })?;
+            let file =
+                plugin.settings.find(option).ok_or_else(|| plugin.head.refusal(format_args!("{option} is missing")))?;
+            sources.push((*source, file));
+        }
+        sources.extend(section.find("password_file").map(|file| (Source::Passwords, file)));
+        sources.extend(section.find("acl_file").map(|file| (Source::Rules, file)));
+    }
+    for (at, (source, file)) in sources.iter().enumerate() {
+        let is_after = |(earlier, _): &&(Source, _)| earlier == source || *source == Source::DynamicSecurity;
+        if let Some((_, earlier)) = sources[..at].iter().find(is_after) {
+            return Err(
+                file.refusal(format_args!("Hermod can't combine this with {}; remove one of them", earlier.place))
+            );
+        }
+    }
+    Ok(sources)
 }
 
 impl Logins {
-    /// Returns whether [`Logins`] contain the counterpart of a setting.
-    pub(super) fn has(name: &str) -> bool {
-        is_security(name) || NAMES.contains(&name)
-    }
-
-    /// Returns whether a listener has users of its own according to its settings, also without `per_listener_settings`.
-    pub(super) fn are_changed_by(settings: &[Setting]) -> bool {
-        let is_own = |it: &Setting| is_security(&it.name) || NAMES.contains(&it.name.as_str()) && flag(&it.value);
-        settings.iter().any(is_own)
-    }
-
-    /// Writes the users and rules into a configuration file, with the keys for anonymous clients and for the rest.
-    pub(super) fn write(&self, file: &mut NodeFile, anonymous: &str, auth: &str) {
-        if let Some(is_anonymous) = self.anonymous {
-            file.set(anonymous, is_anonymous);
+    /// Converts the users and rules of a listener. `head` is its first line; `None` if the configuration has no
+    /// listener, so that only this machine can connect.
+    ///
+    /// # Errors
+    /// Fails if Hermod would let more clients in, or nobody.
+    pub(super) fn of<'a>(
+        sections: &Sections<'a>,
+        (head, listener): (Option<&Setting>, &Section<'a>),
+        machine: &Machine<'_>,
+    ) -> Result<Self, String> {
+        let sources = sources(sections, listener)?;
+        let file = |wanted| sources.iter().find(|(source, _)| *source == wanted).map(|(_, file)| *file);
+        let (dynamic, mut users, rules) = (file(Source::DynamicSecurity), file(Source::Passwords), file(Source::Rules));
+        let security = Section([&sections.security.0[..], &listener.0].concat());
+        if let Some(setting) = security.with("allow_zero_length_clientid", "false") {
+            return Err(
+                setting.refusal("Hermod gives an id to each client without one; remove this line to accept that")
+            );
         }
-        if !self.providers.is_empty() {
-            let providers: Vec<String> = self.providers.iter().map(|provider| format!("{{{provider}}}")).collect();
-            file.set(&format!("{auth}.providers"), format_args!("[{}]", providers.join(", ")));
-        }
-        for (key, path) in [("usersFile", &self.users_file), ("aclFile", &self.acl_file)] {
-            if let Some(path) = path {
-                file.set_text(&format!("{auth}.{key}"), path);
+        let mut providers = Vec::new();
+        let name_part = name_in_certificate(listener);
+        if let Some((setting, part)) = name_part {
+            // With a rules file, the roles of the plug-in apply only to users that its provider has accepted.
+            let needs_password = dynamic.is_some() && rules.is_some();
+            if needs_password {
+                setting.warn("clients with a certificate must send their password too, to get their roles");
             }
+            providers
+                .push(format!("certificate: {{name: {part}{}}}", if needs_password { ", password: true" } else { "" }));
+            // Mosquitto does not use the password file on a listener where certificates have the user names.
+            users.take().into_iter().for_each(Setting::ignore);
         }
-        if self.user_is_client_id {
-            file.set(&format!("{auth}.userIsClientId"), true);
+        providers.extend(dynamic.map(|file| format!("dynamicSecurity: {}", quoted(file.take()))));
+        if let Some(rules) = rules.filter(|_| dynamic.is_some()) {
+            rules.take();
+            rules.warn("Hermod uses these rules only for clients that have no entry or group in dynamic security");
         }
+        let has_users = users.is_some() || !providers.is_empty();
+        let user_is_client_id = listener.take_flag("use_username_as_clientid") == Some(true);
+        let allows = [listener.take_flag("listener_allow_anonymous"), security.take_flag("allow_anonymous")];
+        let allows = allows.into_iter().flatten().next().unwrap_or(head.is_none() && !has_users);
+        let is_anonymous = allows && name_part.is_none() && !user_is_client_id;
+        let has_names = |text: String| text.lines().any(|it| it.trim_start().starts_with("user ") || it.contains("%u"));
+        let needs_names = rules.and_then(|file| (machine.read)(Path::new(file.peek()))).is_some_and(has_names);
+        if !has_users && (!is_anonymous || needs_names) {
+            let why = if allows {
+                "Mosquitto believes each client its user name here. Hermod does not: make a password_file with the users"
+            } else {
+                "no client could connect here: set a password_file, or `allow_anonymous true`"
+            };
+            return Err(head.map_or_else(|| why.to_owned(), |head| head.refusal(why)));
+        }
+        let has_rules = dynamic.or(rules).is_some();
+        let [users_file, acl_file] = [users, rules].map(|file| file.map(|file| quoted(file.take())));
+        Ok(Self { is_anonymous, providers, users_file, acl_file, user_is_client_id, has_rules })
+    }
+
+    /// Writes the users and rules into a configuration file. `section` is empty for the node, or ends with a dot.
+    pub(super) fn write(&self, file: &mut NodeFile, section: &str) {
+        let mut set = |key: &str, value: Option<&str>| file.set_some(&format!("{section}{key}"), value);
+        let providers: Vec<String> = self.providers.iter().map(|provider| format!("{{{provider}}}")).collect();
+        set("allowAnonymous", self.is_anonymous.then_some("true"));
+        set("auth.providers", (!providers.is_empty()).then(|| format!("[{}]", providers.join(", "))).as_deref());
+        set("auth.usersFile", self.users_file.as_deref());
+        set("auth.aclFile", self.acl_file.as_deref());
+        set("auth.userIsClientId", self.user_is_client_id.then_some("true"));
     }
 }
 
-impl Imported {
-    /// Converts the users and rules. `is_local` says whether only this machine can connect, because Mosquitto has no
-    /// listener.
-    ///
-    /// # Errors
-    /// Fails if Mosquitto lets clients in without checking who they are, but has rules for single users. Hermod would
-    /// need their passwords.
-    pub(super) fn logins(
-        &mut self,
-        settings: &[Setting],
-        is_local: bool,
-        read: &dyn Fn(&Path) -> Option<String>,
-    ) -> Result<Logins, String> {
-        let get = |name: &str| settings.iter().rev().find(|setting| setting.name == name);
-        let text = |names: &[&str]| names.iter().find_map(|name| get(name)).map(|setting| setting.value.as_str());
-        let is_on = |name: &str| get(name).is_some_and(|setting| flag(&setting.value));
-        let plugins: Vec<&str> =
-            settings.iter().filter(|it| PLUGINS.contains(&it.name.as_str())).map(|it| it.value.as_str()).collect();
-        let is_own =
-            |plugin: &&str| ["dynamic_security", "password_file", "acl_file"].iter().any(|own| plugin.contains(own));
-        let has_other_plugin = !plugins.iter().all(is_own);
-        let is_dynamic = plugins.iter().any(|plugin| plugin.contains("dynamic_security"));
-        let dynamic = text(&["plugin_opt_config_file", "auth_opt_config_file"]).filter(|_| is_dynamic);
-
-        let mut providers = Vec::new();
-        let by_certificate = [("use_identity_as_username", "commonName"), ("use_subject_as_username", "subject")];
-        let by_certificate =
-            by_certificate.iter().find_map(|(name, part)| Some((get(name).filter(|it| flag(&it.value))?, *part)));
-        match by_certificate {
-            // The roles of the plug-in apply only to users that its provider has accepted.
-            Some((setting, part)) if dynamic.is_some() => {
-                providers.push(format!("certificate: {{name: {part}, password: true}}"));
-                self.note(
-                    setting,
-                    "clients with a certificate must send their password too, because their roles are in \
-                                    the file of the plug-in",
-                );
-            }
-            Some((_, part)) => providers.push(format!("certificate: {{name: {part}}}")),
-            None => {}
-        }
-        providers.extend(dynamic.map(|path| format!("dynamicSecurity: {}", quoted(path))));
-        // Mosquitto does not use the password file on a listener where certificates have the user names.
-        let users = text(&["password_file", "plugin_opt_password_file"]).filter(|_| by_certificate.is_none());
-        let rules = text(&["acl_file", "plugin_opt_acl_file"]);
-        let is_anonymous =
-            get("listener_allow_anonymous").or(get("allow_anonymous")).map_or(is_local, |setting| flag(&setting.value));
-        let is_anonymous = is_anonymous && by_certificate.is_none();
-
-        let has_users = users.is_some() || !providers.is_empty();
-        if !has_users && !has_other_plugin {
-            let has_names = rules.and_then(|path| read(Path::new(path))).is_some_and(|text| {
-                text.lines().any(|line| line.trim_start().starts_with("user ") || line.contains("%u"))
-            });
-            if !is_anonymous || has_names {
-                return Err("Mosquitto checks no passwords here, and believes each client its user name. Hermod does \
-                            not: make a password_file with the users first"
-                    .to_owned());
-            }
-        }
-        for setting in settings {
-            match setting.name.as_str() {
-                name if PLUGINS.contains(&name) && is_own(&setting.value.as_str()) => {}
-                name if PLUGINS.contains(&name) => self.missing(setting),
-                "psk_file" | "allow_zero_length_clientid" | "auto_id_prefix" => self.missing(setting),
-                "plugin_opt_config_file" | "auth_opt_config_file" if is_dynamic => {}
-                "plugin_opt_password_file" | "plugin_opt_acl_file" => {}
-                name if is_plugin_option(name) => {
-                    self.note(setting, "belongs to a plug-in that Hermod can't load");
-                }
-                _ => {}
-            }
-        }
-        Ok(Logins {
-            // Without the plug-in, no client may connect until the operator has set other users.
-            anonymous: (is_anonymous || !has_users).then_some(is_anonymous),
-            providers,
-            users_file: users.map(str::to_owned),
-            acl_file: rules.map(str::to_owned),
-            user_is_client_id: is_on("use_username_as_clientid"),
-        })
-    }
+/// Returns the setting that takes the user name from a certificate, and Hermod's name for that part of it. Mosquitto
+/// ignores these settings without TLS.
+fn name_in_certificate<'a>(listener: &Section<'a>) -> Option<(&'a Setting, &'static str)> {
+    let parts = [("use_identity_as_username", "commonName"), ("use_subject_as_username", "subject")];
+    parts.iter().flat_map(|(name, _)| listener.all(name)).for_each(Setting::ignore);
+    listener.find("certfile")?;
+    let (setting, part) = parts.into_iter().find_map(|(name, part)| Some((listener.with(name, "true")?, part)))?;
+    setting.take();
+    Some((setting, part))
 }

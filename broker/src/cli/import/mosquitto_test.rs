@@ -1,13 +1,21 @@
 //! Tests of the conversion of a `mosquitto.conf`.
 
+use super::super::settings::read_lines;
 use super::*;
 
 const RULES: &str = "topic read news\nuser ann\ntopic a\n";
 
-fn import(text: &str, port: Option<u16>) -> Result<(String, Vec<String>), String> {
+fn converted(text: &str, port: Option<u16>) -> Result<(Imported, Vec<String>), String> {
     let read = |path: &Path| (path == Path::new("acl")).then(|| RULES.to_owned());
-    let imported = convert(&read_lines(text, Path::new("/etc/mosquitto/mosquitto.conf")), port, &read)?;
-    Ok((imported.file.to_string(), imported.notes))
+    let settings = read_lines(text, Path::new("/etc/mosquitto/mosquitto.conf"), 0)?;
+    let imported = convert(&settings, port, &Machine { host_name: "gate", read: &read })?;
+    let warning = |it: &Setting| if let Fate::Warning(why) = fate(it) { Some(it.refusal(why)) } else { None };
+    Ok((imported, settings.iter().filter_map(warning).collect()))
+}
+
+/// Returns the new file, and the warnings about single lines.
+fn import(text: &str, port: Option<u16>) -> Result<(String, Vec<String>), String> {
+    converted(text, port).map(|(imported, warnings)| (imported.file.to_string(), warnings))
 }
 
 #[test]
@@ -39,16 +47,19 @@ fn listeners_files_and_limits_have_their_counterparts() {
         ("level: info\n", 1),
         ("    tcpListener:\n      enable: true\n      host: [\"127.0.0.1\"]\n      port: 1883\n", 1),
         ("      sslConfig:\n        certFile: \"/etc/ssl/a b.pem\"\n        keyFile: /etc/ssl/key.pem\n", 1),
-        ("        trustCertsFile: /etc/ssl/ca.pem\n        clientAuth: REQUIRED\n", 1),
+        (
+            "        trustCertsFile: /etc/ssl/ca.pem\n        clientAuth: REQUIRED\n        legacyCertificates: true\n",
+            1,
+        ),
         // Mosquitto does not use the password file where certificates have the user names.
         ("      auth:\n        providers: [{certificate: {name: commonName}}]\n        aclFile: acl\n    wsL", 1),
         ("    wsListener:\n      enable: true\n      host: [\"*\"]\n      port: 9001\n", 1),
-        ("\nauth:\n  usersFile: passwd\n  aclFile: acl\n", 1),
+        ("      auth:\n        usersFile: passwd\n        aclFile: acl\n", 2),
         ("allowAnonymous", 0),
     ] {
         assert_eq!(file.matches(part).count(), count, "{part}\n{file}");
     }
-    let imported = convert(&read_lines(conf, Path::new("mosquitto.conf")), None, &|_| None).unwrap();
+    let imported = converted(conf, None).unwrap().0;
     assert_eq!(imported.database.as_deref(), Some(Path::new("mosquitto.db")));
     let (file, _) = import(conf, Some(8883)).unwrap();
     assert!(file.contains("    tcpListener:\n      enable: false\n") && !file.contains("1883"), "{file}");
@@ -56,24 +67,58 @@ fn listeners_files_and_limits_have_their_counterparts() {
 
 #[test]
 fn every_setting_without_a_counterpart_is_reported() {
-    let conf = "listener 1883\n\
-        auth_plugin /usr/lib/go-auth.so\n\
-        auth_opt_backends postgres\n\
-        connection cloud\n\
-        log_dest file /var/log/mosquitto.log\n\
-        brand_new 1\n";
-    let (file, notes) = import(conf, None).unwrap();
-    for part in [
-        "mosquitto.conf:2: auth_plugin: Hermod can't load plug-ins",
-        "mosquitto.conf:3: auth_opt_backends: belongs to a plug-in",
-        "mosquitto.conf:4: connection: the bridge has no address",
-        "mosquitto.conf:5: log_dest: Hermod writes log messages to standard error",
-        "mosquitto.conf:6: brand_new: Hermod has no such setting",
-    ] {
-        assert!(notes.iter().any(|note| note.starts_with(part)), "{part}: {notes:#?}");
+    let conf = "listener 1883\nallow_anonymous true\nlog_dest file a.log\nmax_inflight_bytes 9\nlistener 8080\nprotocol http_api\n";
+    let (file, warnings) = import(conf, None).unwrap();
+    let wanted = [
+        "mosquitto.conf:3: log_dest: Hermod writes log messages to standard error",
+        "mosquitto.conf:4: max_inflight_bytes: Hermod has no such setting",
+        "mosquitto.conf:5: listener: Hermod has an HTTP API of its own, see apiServerConfig",
+    ];
+    assert!(warnings == wanted && !file.contains("8080"), "{warnings:#?}{file}");
+    assert!(converted(conf, None).unwrap().0.notes[0].contains("begin with `$`"));
+}
+
+#[test]
+fn a_remark_ends_a_value_where_it_does_in_mosquitto() {
+    let conf = "per_listener_settings 1 # the ports differ\n\
+        retain_available true # always\n\
+        listener 1883 # plain\n\
+        protocol websockets # browsers\n\
+        certfile a.pem\n\
+        keyfile key # 1\n\
+        cafile ca.pem\n\
+        require_certificate true # devices only\n\
+        allow_anonymous true\n";
+    let (file, _) = import(conf, None).unwrap();
+    for part in ["RetainEnabled: true", "wssListener", "host: [\"*\"]", "keyFile: \"key # 1\"", "clientAuth: REQUIRED"]
+    {
+        assert!(file.contains(part), "{part}\n{file}");
     }
-    // The plug-in has checked the clients, so nobody may connect without it.
-    assert!(file.contains("allowAnonymous: false\n"), "{file}");
+}
+
+#[test]
+fn a_line_that_is_not_understood_or_would_allow_more_stops_the_import() {
+    for (lines, part) in [
+        ("require_certificate True", "3: require_certificate: \"True\" must be true or false"),
+        ("Require_certificate true", "3: Mosquitto has no setting"),
+        ("require_certificate\ttrue", "3: Mosquitto has no setting"),
+        ("ann:$7$101$secret", "3: Mosquitto has no setting that begins with \"ann\"."),
+        ("max_connections 010", "3: max_connections:"),
+        ("require_certificate true", "3: require_certificate: TLS needs"),
+        ("certfile a\nkeyfile b\ncapath c\nrequire_certificate true", "6: require_certificate: name one PEM file"),
+        ("auth_plugin /usr/lib/dynamic_security/go-auth.so", "3: auth_plugin: Hermod can't load this plug-in"),
+        ("plugin mosquitto_dynamic_security.so", "3: plugin: plugin_opt_config_file is missing"),
+        ("acl_file a\nplugin mosquitto_acl_file.so\nplugin_opt_acl_file b", "3: acl_file: Hermod can't combine"),
+        ("plugin_use roles", "3: plugin_use: no `plugin_load`"),
+        ("per_listener_settings true", "3: per_listener_settings:"),
+        ("clientid_prefixes a", "3: clientid_prefixes:"),
+        ("allow_zero_length_clientid false", "3: allow_zero_length_clientid:"),
+        ("port 1884\nmax_qos 0", "4: max_qos: Mosquitto 2.0 and 2.1"),
+        ("connection a\naddress b\ntopic c # remark", "5: topic: the direction"),
+    ] {
+        let error = import(&format!("listener 1883\nallow_anonymous true\n{lines}\n"), None).unwrap_err();
+        assert!(error.starts_with(&format!("mosquitto.conf:{part}")), "{error}");
+    }
 }
 
 #[test]
@@ -95,7 +140,6 @@ fn users_without_passwords_are_not_imported() {
 #[test]
 fn each_listener_keeps_its_own_files() {
     let conf = "per_listener_settings true\n\
-        global_plugin /usr/lib/mosquitto_acl_file.so\n\
         listener 1883 127.0.0.1\n\
         allow_anonymous true\n\
         acl_file local\n\
@@ -152,7 +196,7 @@ fn a_plug_in_belongs_to_the_listeners_that_use_it() {
     let (file, notes) = import(conf, None).unwrap();
     assert_eq!(notes, [""; 0]);
     assert_eq!(file.matches("dynamicSecurity: dynamic.json").count(), 1, "{file}");
-    assert!(file.contains("      tcp-1884:\n") && file.contains("\nallowAnonymous: true\n"), "{file}");
+    assert!(file.contains("      tcp-1884:\n") && file.matches("allowAnonymous: true").count() == 2, "{file}");
 }
 
 #[test]
@@ -168,54 +212,60 @@ fn a_listener_never_becomes_more_open() {
     for (setting, part) in [
         ("mount_point a/", "enable: false"),
         ("psk_hint sensors", "enable: false"),
+        ("tls_version tlsv1.3", "enable: false"),
         ("bind_interface eth1", "host: [\"127.0.0.1\"]"),
     ] {
         let (file, notes) = import(&format!("listener 1884\n{setting}\nallow_anonymous true\n"), None).unwrap();
         assert!(file.contains(part), "{setting}: {file}");
         assert_eq!(notes.len(), 1, "{notes:#?}");
     }
-    // Settings that Hermod has only for the whole node are imported if all listeners agree.
+    // Settings that Hermod has only for the whole node get the strictest value.
     let conf = "listener 1883\nmax_qos 1\nlistener 1884\nmax_qos 1\nallow_anonymous true\n";
     assert!(import(conf, None).unwrap().0.contains("MaximumQoS: 1\n"));
     let (file, notes) = import(&conf.replacen("max_qos 1", "max_qos 0", 1), None).unwrap();
-    assert!(!file.contains("MaximumQoS") && notes.len() == 2, "{file}{notes:#?}");
+    assert!(file.contains("MaximumQoS: 0\n") && notes.len() == 2, "{file}{notes:#?}");
 }
 
 #[test]
 fn each_bridge_gets_a_file_of_its_own() {
-    let conf = "listener 1884\n\
+    let conf = "listener 1884 127.0.0.2\n\
         allow_anonymous true\n\
-        connection cloud\n\
-        address broker.example.org:8883 other.example.org\n\
-        bridge_cafile /etc/ssl/ca.pem\n\
-        remote_username hall-7\n\
-        remote_password pass: word\n\
-        cleansession false\n\
+        connection cloud # the centre\n\
+        address broker.example.org:8883 other.example.org ::1:18 # three\n\
+        bridge_tls_use_os_certs true\n\
+        bridge_protocol_version mqttv311\n\
+        username hall-7\n\
+        remote_password pass: # word\n\
+        cleansession true\n\
+        keepalive_interval 240\n\
         topic sensors/# out 1 \"\" hall-7/\n\
-        topic commands/# in\n\
+        topic \"two words/#\" IN # commands\n\
         connection lab\n\
         address 10.0.0.7\n\
-        bridge_insecure true\n\
-        topic # both 2 a/ b/\n";
-    let settings = read_lines(conf, Path::new("/etc/mosquitto/mosquitto.conf"));
-    let imported = convert(&settings, None, &|_| None).unwrap();
-    let files: Vec<(&str, String)> =
-        imported.bridges.iter().map(|(name, file)| (name.as_str(), file.to_string())).collect();
-    let cloud = "name: cloud
+        bridge_identity hall-7\n\
+        bridge_psk 1234\n\
+        topic # both 1\n";
+    let (imported, warnings) = converted(conf, None).unwrap();
+    let files: Vec<_> = imported.bridges.iter().map(|(name, file)| (name.as_str(), file.to_string())).collect();
+    let cloud = r##"name: cloud
 local:
-  url: \"mqtt://127.0.0.1:1884\"
+  url: "mqtt://127.0.0.2:1884"
+  clientId: local.gate.cloud
+  cleanSession: true
 remote:
-  url: [\"mqtts://broker.example.org:8883\", \"mqtts://other.example.org:1883\"]
-  trustCertsFile: /etc/ssl/ca.pem
+  url: ["mqtts://broker.example.org:8883", "mqtts://other.example.org:1883", "mqtts://[::1]:18"]
+  clientId: gate.cloud
   username: hall-7
-  password: \"pass: word\"
-topics: [{topic: \"sensors/#\", remotePrefix: hall-7/}, {topic: \"commands/#\", direction: in, qos: 0}]
-";
-    assert_eq!(files[0], ("cloud", cloud.to_owned()));
-    assert!(
-        files[1].1.contains("[{topic: \"#\", direction: both, localPrefix: a/, remotePrefix: b/}]"),
-        "{}",
-        files[1].1
+  password: "pass: # word"
+  legacyCertificates: true
+  protocolVersion: 3.1.1
+  cleanSession: true
+  keepAliveSec: 240
+topics: [{topic: "sensors/#", remotePrefix: hall-7/}, {topic: "two words/#", direction: in, qos: 0}]
+"##;
+    assert_eq!(files, [("cloud", cloud.to_owned())]);
+    assert_eq!(
+        warnings,
+        ["mosquitto.conf:16: bridge_psk: Hermod has no TLS with pre-shared keys, so this bridge gets no file"]
     );
-    assert!(imported.notes.len() == 1 && imported.notes[0].contains("bridge_insecure"), "{:?}", imported.notes);
 }

@@ -35,17 +35,33 @@ impl NodeFile {
         }
     }
 
-    pub(super) fn set_text(&mut self, path: &str, text: &str) {
-        self.set(path, quoted(text));
+    /// Sets a value if there is one.
+    pub(super) fn set_some(&mut self, path: &str, yaml: Option<impl fmt::Display>) {
+        if let Some(yaml) = yaml {
+            self.set(path, yaml);
+        }
     }
 }
 
 /// Returns a text in YAML, in quotes if it needs them.
 pub(super) fn quoted(text: &str) -> String {
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic() || first == '/')
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    // A text in JSON is valid YAML.
-    if is_plain { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+        && !text.eq_ignore_ascii_case("null");
+    if is_plain {
+        return text.to_owned();
+    }
+    let escaped = text.chars().map(|c| match c {
+        '"' | '\\' => format!("\\{c}"),
+        _ if c.is_control() || c.is_whitespace() && c != ' ' => format!("\\u{:04x}", u32::from(c)),
+        _ => c.to_string(),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
+}
+
+/// Returns a list of texts in YAML.
+pub(super) fn list(texts: impl IntoIterator<Item: AsRef<str>>) -> String {
+    format!("[{}]", texts.into_iter().map(|text| quoted(text.as_ref())).collect::<Vec<_>>().join(", "))
 }
 
 impl fmt::Display for NodeFile {
@@ -63,5 +79,19 @@ impl fmt::Display for NodeFile {
             Ok(())
         }
         write(&self.0, 0, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn every_text_is_read_back_as_it_was(text in "null|Null|~|a:\u{a0}b|\\PC*|[\\x00-\\xff]*") {
+            let read = base_files::yaml::parse(&format!("key: {}", quoted(&text))).unwrap();
+            prop_assert_eq!(read.get("key").unwrap().text(), Some(&*text));
+        }
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
             let (client, waiting) = (&client_id, count(session.outgoing.len() as u64, "waiting message"));
             output::warn(format_args!(
                 "left out client {client:?} with {waiting}: its session ends with its connection. Bridges of Mosquitto \
-                 have such sessions. To keep their messages, let Mosquitto deliver them before you import the file"
+                 2.0 have such sessions. To keep their messages, let Mosquitto deliver them before you import the file"
             ));
             continue;
         }

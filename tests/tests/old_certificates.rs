@@ -1,0 +1,151 @@
+//! Tests of certificates that Mosquitto accepts and rustls alone does not. `openssl` creates them.
+
+use hermod_tests::{Daemon, Node, NodeSetup, Program, Tool, free_port, hermod, lacks, loopback, wait_until};
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, io};
+use tempfile::TempDir;
+
+/// Time limit for a test that hangs.
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// Folder with keys and certificates.
+struct Pki(TempDir);
+
+impl Pki {
+    /// Creates the authorities `ca` and `other`, which have the same name.
+    fn new() -> io::Result<Self> {
+        let pki = Self(TempDir::new()?);
+        fs::write(pki.path("index"), "")?;
+        fs::write(
+            pki.path("ca.cnf"),
+            "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ncrlnumber=number\n",
+        )?;
+        fs::write(pki.path("number"), "01\n")?;
+        for name in ["ca", "other"] {
+            pki.openssl(&format!("req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout {name}.key -out {name}.pem"))?;
+        }
+        Ok(pki)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.path().join(name).display().to_string()
+    }
+
+    fn openssl(&self, arguments: &str) -> io::Result<String> {
+        let output = Command::new("openssl").args(arguments.split(' ')).current_dir(&self.0).output()?;
+        assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Creates a certificate of version 1, or of version 3 with this extension.
+    fn issue(
+        &self,
+        name: &str,
+        subject: &str,
+        (authority, days): (&str, i32),
+        extension: Option<&str>,
+    ) -> io::Result<()> {
+        let key = format!("-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout {name}.key");
+        self.openssl(&format!("req -new {key} -subj {subject} -out request"))?;
+        fs::write(self.path("extensions"), extension.unwrap_or_default())?;
+        let extensions = if extension.is_some() { " -extfile extensions" } else { "" };
+        let signer = format!("-CA {authority}.pem -CAkey {authority}.key -CAcreateserial");
+        self.openssl(&format!("x509 -req -in request {signer} -days {days} -out {name}.pem{extensions}")).map(drop)
+    }
+}
+
+#[test]
+fn a_listener_accepts_a_valid_certificate_of_version_1_only_with_its_setting() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    for (name, signer) in
+        [("good", ("ca", 1)), ("expired", ("ca", -1)), ("forged", ("other", 1)), ("revoked", ("ca", 1))]
+    {
+        pki.issue(name, "/C=NL/organizationIdentifier=7/name=pump_7/CN=a+OU=b", signer, None)?;
+    }
+    pki.openssl("ca -config ca.cnf -cert ca.pem -keyfile ca.key -revoke revoked.pem")?;
+    pki.openssl("ca -config ca.cnf -cert ca.pem -keyfile ca.key -gencrl -crldays 1 -out crl.pem")?;
+    let (port, [certificate, key, ca, crl]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "crl.pem"].map(|it| pki.path(it)));
+    let start = |is_legacy: bool| {
+        let server = format!(
+            "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+             {key}, trustCertsFile: {ca}, crlFile: {crl}, clientAuth: REQUIRED, legacyCertificates: {is_legacy} }} }}"
+        );
+        let top = "auth: { providers: [{ certificate: { name: subject } }] }\n".to_owned();
+        Node::start(NodeSetup { server, top, ..NodeSetup::default() })
+    };
+    let publishes = |name: &str, version: &str| {
+        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
+        let line = format!("-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -m x -q 1");
+        Tool::run("mosquitto_pub", &[&line.split(' ').collect::<Vec<_>>()[..], &["--tls-version", version]].concat())
+            .is_ok()
+    };
+    let node = start(false)?;
+    assert!(!publishes("good", "tlsv1.3"));
+    wait_until("the log names the setting", LIMIT, || Ok(node.log().contains("`legacyCertificates: true`")))?;
+    drop(node);
+
+    let node = start(true)?;
+    assert_eq!(
+        ["good", "expired", "forged", "revoked"].map(|name| publishes(name, "tlsv1.3")),
+        [true, false, false, false]
+    );
+    let subject = pki.openssl("x509 -in good.pem -noout -subject -nameopt RFC2253")?;
+    let events = node.run(&["events", "--json"])?.1;
+    assert!(events.contains(subject.trim().trim_start_matches("subject=")), "{subject}{events}");
+
+    // A client with TLS 1.2 proves in another way that it has the key.
+    fs::write(pki.path("connect"), b"\x10\x0f\x00\x04MQTT\x04\x02\x00\x00\x00\x03old\xe0\x00")?;
+    let mut old = Command::new("openssl");
+    old.args(format!("s_client -quiet -tls1_2 -cert good.pem -key good.key -connect 127.0.0.1:{port}").split(' '));
+    let answer = old.current_dir(&pki.0).stdin(fs::File::open(pki.path("connect"))?).output()?.stdout;
+    assert!(answer.is_empty() || answer == [0x20, 2, 0, 0], "{answer:?}");
+    wait_until("the client has connected", LIMIT, || {
+        Ok(node.run(&["events", "--client", "old"])?.1.contains("connected"))
+    })
+}
+
+#[test]
+fn a_bridge_accepts_a_name_in_the_subject_only_with_its_setting() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::Mosquitto]) {
+        return Ok(());
+    }
+    let (pki, hall) = (Pki::new()?, Node::start_default()?);
+    for (subject, authority, extension, is_legacy, wanted) in [
+        ("/CN=127.0.0.1", "ca", None, false, "has X.509 version 1"),
+        ("/CN=127.0.0.1", "ca", Some("keyUsage=digitalSignature"), false, "has no subjectAltName"),
+        ("/CN=127.0.0.1", "ca", None, true, "the bridge connects"),
+        ("/CN=127.0.0.1", "ca", Some("keyUsage=digitalSignature"), true, "the bridge connects"),
+        ("/CN=127.0.0.1", "other", None, true, "UnknownIssuer"),
+        ("/CN=127.0.0.2", "ca", None, true, "NotValidForName"),
+        ("/CN=127.0.0.1", "ca", Some("subjectAltName=IP:127.0.0.2"), true, "not valid for name"),
+    ] {
+        pki.issue("centre", subject, (authority, 1), extension)?;
+        let port = free_port()?;
+        let conf = format!(
+            "user root\nlistener {port} 127.0.0.1\ncertfile centre.pem\nkeyfile centre.key\nallow_anonymous true\n"
+        );
+        fs::write(pki.path("mosquitto.conf"), conf)?;
+        let mut centre = Command::new("/usr/sbin/mosquitto");
+        let mut centre =
+            Daemon::spawn(centre.args(["-c", "mosquitto.conf"]).current_dir(&pki.0), pki.path("log").as_ref())?;
+        centre.wait_ready(LIMIT, || TcpStream::connect(loopback(port)).is_ok())?;
+        let file = format!(
+            "{{name: a, local: {{url: 'mqtt://{}'}}, topics: [{{topic: a}}], remote: {{url: 'mqtts://127.0.0.1:{port}', \
+             trustCertsFile: {}, legacyCertificates: {is_legacy}}}}}",
+            hall.mqtt(),
+            pki.path("ca.pem")
+        );
+        fs::write(pki.path("bridge.yml"), file)?;
+        let mut bridge = Tool::start(hermod()?, &["bridge", &pki.path("bridge.yml")])?;
+        bridge.wait_for("\n")?;
+        assert!(bridge.output()?.contains(wanted), "{wanted}: {}", bridge.output()?);
+    }
+    Ok(())
+}
