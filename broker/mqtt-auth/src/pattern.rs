@@ -30,6 +30,14 @@ impl Pattern {
         }
     }
 
+    /// Like [`Self::covers`], but treats `$` as any other character.
+    pub(crate) fn covers_levels(&self, filter: &str) -> bool {
+        match self {
+            Self::Filter(pattern) => covers_levels(pattern, filter),
+            Self::Everything => true,
+        }
+    }
+
     /// Returns whether at least one topic matches both `filter` and the pattern.
     pub(crate) fn overlaps(&self, filter: &str) -> bool {
         match self {
@@ -45,9 +53,11 @@ fn starts_with_wildcard(filter: &str) -> bool {
 
 /// Returns whether `pattern` matches every topic that `filter` matches. Both are topic filters.
 fn covers(pattern: &str, filter: &str) -> bool {
-    if starts_with_wildcard(pattern) && filter.starts_with('$') {
-        return false; // A filter that starts with a wildcard matches no `$` topic [MQTT-4.7.2-1].
-    }
+    // A filter that starts with a wildcard matches no `$` topic [MQTT-4.7.2-1].
+    !(starts_with_wildcard(pattern) && filter.starts_with('$')) && covers_levels(pattern, filter)
+}
+
+fn covers_levels(pattern: &str, filter: &str) -> bool {
     // Every topic has at least one level, so `+/#` matches the same topics as `#`.
     let (pattern, filter) = (if pattern == "+/#" { "#" } else { pattern }, filter);
     let mut levels = filter.split('/');

@@ -88,6 +88,8 @@ pub(crate) enum Filters {
     Exactly(ByteString),
     /// Filters that match nothing outside this pattern.
     Within(Pattern),
+    /// Like `Within`, but a wildcard in the first level also covers `$`, as in Mosquitto's `subscribePattern`.
+    WithinLevels(Pattern),
 }
 
 impl Filters {
@@ -97,6 +99,7 @@ impl Filters {
             Self::Wildcards => filter.contains(['+', '#']),
             Self::Exactly(text) => text == filter,
             Self::Within(pattern) => pattern.covers(filter),
+            Self::WithinLevels(pattern) => pattern.covers_levels(filter),
         }
     }
 }

@@ -79,7 +79,8 @@ impl Drawer {
         let mut listeners = Vec::new();
         for number in 0..=self.random.below(3) {
             if self.current == 0 && self.one_in(5) {
-                self.line("include_dir", "more");
+                // Mosquitto 2.0 would take further spaces for a part of the name.
+                self.files[0].1.push_str("include_dir more\n");
                 self.current = self.files.len();
                 self.files.push(("more/site.conf".to_owned(), String::new()));
             }

@@ -250,7 +250,7 @@ impl DynamicSecurity {
             );
             let patterns = of(AclKind::SubscribePattern);
             let patterns = patterns.filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
-            subscribe.extend(patterns.map(|entry| FilterEntry::new(entry.allow, Filters::Within(entry.pattern))));
+            subscribe.extend(patterns.map(|entry| FilterEntry::new(entry.allow, Filters::WithinLevels(entry.pattern))));
         }
         subscribe.push(FilterEntry::new(false, Filters::Within(control())));
         subscribe.push(FilterEntry::new(default.subscribe, Filters::All));

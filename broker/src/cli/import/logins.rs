@@ -99,6 +99,8 @@ impl Logins {
             let needs_password = dynamic.is_some() && rules.is_some();
             if needs_password {
                 setting.warn("clients with a certificate must send their password too, to get their roles");
+            } else if dynamic.is_some() {
+                setting.warn("`disabled` and `clientid` in dynamic security also apply to clients with a certificate");
             }
             providers
                 .push(format!("certificate: {{name: {part}{}}}", if needs_password { ", password: true" } else { "" }));
