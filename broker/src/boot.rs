@@ -37,7 +37,6 @@ use management::model::EventKind;
 use mqtt_auth::{Access, AccessConfig, ClusterUsers};
 use network::Network;
 use node_config::Loaded;
-pub(crate) use private::TOKEN_FILE;
 pub(crate) use running::Running;
 use sockets::NodeSockets;
 use std::pin::pin;
@@ -87,7 +86,7 @@ pub(crate) async fn start(
     let network = Network::start(me, loaded, sockets.cluster).await?;
 
     // Open the stores. In a cluster, the balancers create the missing Raft groups.
-    let metrics = Metrics::new(BuildInfo { version: env!("CARGO_PKG_VERSION"), commit: env!("HERMOD_COMMIT") });
+    let metrics = Metrics::new(BuildInfo { version: env!("CARGO_PKG_VERSION"), commit: hermod_version::COMMIT });
     counters::expect(metrics.node());
     let stores = Stores::open(config, &network, &metrics).await?;
     let membership = match &network.cluster {

@@ -36,7 +36,5 @@ pub mod sim;
 
 #[cfg(feature = "node")]
 pub use cli::{Extensions, run, start};
+pub use hermod_version::VERSION;
 pub use machine::malloc;
-
-/// Version of the program, with the Git commit if that is known: `0.1.0+1a2b3c4d5e`.
-pub const VERSION: &str = env!("HERMOD_VERSION");

@@ -51,3 +51,6 @@ pub use rename::{Rename, RenameError};
 pub use secret::{Secret, SecretError};
 pub use source::{Place, Source, Sources};
 pub use store::{BalanceConfig, StoreConfig, VoterCount};
+
+/// File in the data directory with a token that permits everything at the HTTP port of the node.
+pub const TOKEN_FILE: &str = "api-token";

@@ -1,14 +1,11 @@
 //! Keeps the data directory private, and a token in it for the programs of this machine that may read it.
 
 use mqtt_auth::random_password;
-use node_config::Secret;
+use node_config::{Secret, TOKEN_FILE};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-
-/// File in the data directory with a token that permits everything at the HTTP port of the node.
-pub(crate) const TOKEN_FILE: &str = "api-token";
 
 /// Names that a node creates in its data directory, without the endings `.json` and `.new`.
 const NAMES: [&str; 15] = [

@@ -175,7 +175,7 @@ impl Bridge {
         attempts.truncate(if broker == LOCAL { 1 } else { usize::MAX });
         let mut error = ClientError::Closed;
         for args in attempts {
-            error = match Client::connect(&args).await {
+            error = match Client::connect(args.options()?).await {
                 Ok((client, connack)) => {
                     warn_about_losses(broker, &connack);
                     self.ways[broker].sender_connected(client.version(), connack.session_present);
@@ -186,9 +186,8 @@ impl Bridge {
                     }
                     return Ok(Ok(client));
                 }
-                Err(CliError::Client(error @ ClientError::Unusable { .. })) => return Err(error.into()),
-                Err(CliError::Client(error)) => error,
-                Err(error) => return Err(error),
+                Err(error @ ClientError::Unusable { .. }) => return Err(error.into()),
+                Err(error) => error,
             };
             if !may_be_about_version(&error) {
                 break;

@@ -1,12 +1,11 @@
 //! MQTT client of `hermod pub`, `hermod sub` and `hermod bridge`. It has one connection and does not reconnect.
 
-use super::connection::ConnectionArgs;
-use super::{CliError, output, tls};
+use super::tls::{self, Tls};
 use base_types::{PacketId, QoS};
 use bytes::BytesMut;
 use mqtt_codec::{
-    Ack, ConnAck, DecodeError, Decoder, Disconnect, EncodeError, Packet, Publish, ReasonCode, Role, SubAck, Subscribe,
-    Unsubscribe, Version, encode,
+    Ack, ConnAck, Connect, DecodeError, Decoder, Disconnect, EncodeError, Packet, Publish, ReasonCode, Role, SubAck,
+    Subscribe, Unsubscribe, Version, encode,
 };
 use std::collections::BTreeSet;
 use std::io;
@@ -144,6 +143,21 @@ trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
+/// Broker to connect to, and the first packet for it.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Name or IP address of the broker.
+    pub host: String,
+    /// TCP port of the broker.
+    pub port: u16,
+    /// Certificates for TLS; `None` for plain TCP.
+    pub tls: Option<Tls>,
+    /// CONNECT of the client.
+    pub connect: Connect,
+    /// Function that gets a line for each packet that is sent or received.
+    pub debug: Option<fn(&str)>,
+}
+
 /// Connection to a broker.
 pub(super) struct Client {
     stream: Box<dyn Transport>,
@@ -158,7 +172,7 @@ pub(super) struct Client {
     ping_open: bool,
     /// Time until which the broker must accept some of the data that waits to be sent.
     write_until: Option<Instant>,
-    debug: bool,
+    debug: Option<fn(&str)>,
     window: usize,
     /// Maximum size of a packet that the broker accepts, if it has announced one.
     packet_bytes_max: Option<usize>,
@@ -198,21 +212,21 @@ pub(super) enum Incoming {
 
 impl Client {
     /// Connects and waits for CONNACK.
-    pub(super) async fn connect(args: &ConnectionArgs) -> Result<(Self, ConnAck), CliError> {
-        let connect = args.connect()?;
-        let address = format!("{}:{}", args.host, args.port);
+    pub(super) async fn connect(options: Options) -> Result<(Self, ConnAck), ClientError> {
+        let Options { host, port, tls, connect, debug } = options;
+        let address = format!("{host}:{port}");
         let silent = || ClientError::Silent { address: address.clone(), seconds: CONNECT_TIMEOUT.as_secs() };
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((args.host.as_str(), args.port)))
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port)))
             .await
             .map_err(|_| silent())?
             .map_err(|source| ClientError::Unreachable { address: address.clone(), source })?;
-        stream.set_nodelay(true).map_err(ClientError::from)?;
-        let stream: Box<dyn Transport> = if args.is_tls || args.cafile.is_some() {
-            Box::new(timeout(CONNECT_TIMEOUT, tls::handshake(stream, args)).await.map_err(|_| silent())??)
+        stream.set_nodelay(true)?;
+        let stream: Box<dyn Transport> = if let Some(tls) = &tls {
+            Box::new(timeout(CONNECT_TIMEOUT, tls::handshake(stream, &host, port, tls)).await.map_err(|_| silent())??)
         } else {
             Box::new(stream)
         };
-        let version = args.version();
+        let (version, keep_alive) = (connect.version, connect.keep_alive);
         let mut decoder = Decoder::new(Role::Client, PACKET_SIZE_MAX);
         decoder.set_version(version);
         let mut client = Self {
@@ -225,7 +239,7 @@ impl Client {
             ping_at: Instant::now(),
             ping_open: false,
             write_until: None,
-            debug: args.debug,
+            debug,
             window: WINDOW_MAX,
             packet_bytes_max: None,
             qos_max: QoS::ExactlyOnce,
@@ -237,14 +251,12 @@ impl Client {
         };
         client.send(&Packet::Connect(Box::new(connect))).await?;
         let answer = timeout(CONNECT_TIMEOUT, client.read()).await.map_err(|_| silent())??;
-        let Packet::ConnAck(connack) = answer else { return Err(unexpected(&answer).into()) };
+        let Packet::ConnAck(connack) = answer else { return Err(unexpected(&answer)) };
         if connack.reason_code.is_error() {
             let reason = explain(connack.reason_code, connack.properties.reason_string.as_deref());
-            return Err(
-                ClientError::Refused { code: connack.reason_code, reason, hint: hint(connack.reason_code) }.into()
-            );
+            return Err(ClientError::Refused { code: connack.reason_code, reason, hint: hint(connack.reason_code) });
         }
-        let seconds = connack.properties.server_keep_alive.unwrap_or(args.keepalive);
+        let seconds = connack.properties.server_keep_alive.unwrap_or(keep_alive);
         client.keep_alive = (seconds > 0).then(|| Duration::from_secs(seconds.into()));
         client.sent_something();
         if let Some(maximum) = connack.properties.receive_maximum {
@@ -416,8 +428,8 @@ impl Client {
             self.outgoing.truncate(before);
             return Err(ClientError::TooLarge { size, maximum });
         }
-        if self.debug {
-            output::note(format_args!("sent {}", name(packet)));
+        if let Some(debug) = self.debug {
+            debug(&format!("sent {}", name(packet)));
         }
         self.flush().await?;
         self.sent_something();
@@ -464,8 +476,8 @@ impl Client {
         loop {
             self.flush().await?;
             if let Some(packet) = self.decoder.decode(&mut self.incoming)? {
-                if self.debug {
-                    output::note(format_args!("received {}", name(&packet)));
+                if let Some(debug) = self.debug {
+                    debug(&format!("received {}", name(&packet)));
                 }
                 match packet {
                     Packet::PingResp => self.ping_open = false,

@@ -1,28 +1,23 @@
 use super::*;
 use base_types::TopicName;
 use bytes::Bytes;
-use clap::Parser;
 use std::collections::VecDeque;
 use tokio::net::TcpListener;
 
-#[derive(Parser)]
-struct Arguments {
-    #[command(flatten)]
-    connection: ConnectionArgs,
-}
-
-pub(in crate::cli) fn arguments(port: u16, more: &[&str]) -> ConnectionArgs {
-    let port = port.to_string();
-    let line = ["test", "-p", &port].into_iter().chain(more.iter().copied());
-    Arguments::command_line(line).connection
-}
-
-impl Arguments {
-    fn command_line<'a>(line: impl Iterator<Item = &'a str>) -> Self {
-        // `-h` means the host, as in the commands with these arguments.
-        let command = <Self as clap::CommandFactory>::command().disable_help_flag(true);
-        <Self as clap::FromArgMatches>::from_arg_matches(&command.get_matches_from(line)).unwrap()
-    }
+/// Returns the options of an MQTT 5.0 client for a broker on this machine.
+pub(in crate::cli) fn options(port: u16, keep_alive: u16) -> Options {
+    let connect = Connect {
+        version: Version::V5,
+        is_bridge: false,
+        clean_start: true,
+        keep_alive,
+        client_id: "test".into(),
+        will: None,
+        username: None,
+        password: None,
+        properties: mqtt_codec::ConnectProperties::default(),
+    };
+    Options { host: "127.0.0.1".to_owned(), port, tls: None, connect, debug: None }
 }
 
 /// Broker that sends the packets of the test and stores the received ones.
@@ -98,10 +93,10 @@ async fn a_refusal_is_told_with_what_to_do() {
         let reason_code = ReasonCode::BadUserNameOrPassword;
         Peer::accept(&listener).await.greet(ConnAck { reason_code, ..ConnAck::default() }).await;
     });
-    let error = Client::connect(&arguments(port, &["-u", "ann"])).await.err().unwrap().to_string();
+    let error = Client::connect(options(port, 60)).await.err().unwrap().to_string();
     assert!(error.contains("(0x86)") && error.contains("check -u"), "{error}");
     peer.await.unwrap();
-    let error = Client::connect(&arguments(port, &[])).await.err().unwrap().to_string();
+    let error = Client::connect(options(port, 60)).await.err().unwrap().to_string();
     assert!(error.contains(&format!("127.0.0.1:{port}")) && error.contains("hermod start"), "{error}");
 }
 
@@ -114,9 +109,9 @@ async fn a_port_for_another_protocol_is_named() {
         let peer = tokio::spawn(async move {
             let mut peer = Peer::accept(&listener).await;
             assert!(matches!(peer.next().await, Some(Packet::Connect(_))));
-            peer.stream.write_all(answer).await.unwrap();
+            peer.say_bytes(answer).await;
         });
-        let error = Client::connect(&arguments(port, &[])).await.err().unwrap().to_string();
+        let error = Client::connect(options(port, 60)).await.err().unwrap().to_string();
         assert!(error.contains(wanted), "{error}");
         peer.await.unwrap();
     }
@@ -132,7 +127,7 @@ async fn a_message_that_the_broker_would_refuse_is_not_sent() {
         peer.greet(connack).await;
         assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
     });
-    let (mut client, _) = Client::connect(&arguments(port, &[])).await.unwrap();
+    let (mut client, _) = Client::connect(options(port, 60)).await.unwrap();
     // The packet also has the topic, the packet id and the lengths.
     for (size, qos) in [(100, QoS::AtMostOnce), (96, QoS::AtLeastOnce)] {
         let large = Publish { payload: vec![b'x'; size].into(), ..message(qos, None) };
@@ -178,7 +173,7 @@ async fn no_more_messages_are_open_than_the_broker_wants() {
             }
         }
     });
-    let (mut client, _) = Client::connect(&arguments(port, &[])).await.unwrap();
+    let (mut client, _) = Client::connect(options(port, 60)).await.unwrap();
     for _ in 0..10 {
         client.publish(message(QoS::ExactlyOnce, None)).await.unwrap();
     }
@@ -203,7 +198,7 @@ async fn a_qos_2_message_that_is_sent_again_is_shown_once() {
         peer.say(Packet::Disconnect(Disconnect { reason_code: ReasonCode::ServerShuttingDown, ..Default::default() }))
             .await;
     });
-    let (mut client, _) = Client::connect(&arguments(port, &[])).await.unwrap();
+    let (mut client, _) = Client::connect(options(port, 60)).await.unwrap();
     let mut shown = 0;
     let error = loop {
         match client.step().await {
@@ -231,7 +226,7 @@ async fn an_idle_connection_pings_and_a_silent_broker_is_noticed() {
         assert_eq!(peer.next().await, Some(Packet::PingReq));
         assert_eq!(peer.next().await, None, "the client closes the connection");
     });
-    let (mut client, _) = Client::connect(&arguments(port, &["-k", "3"])).await.unwrap();
+    let (mut client, _) = Client::connect(options(port, 3)).await.unwrap();
     assert!(matches!(client.step().await, Err(ClientError::NoPingResponse(3))));
     drop(client);
     peer.await.unwrap();
@@ -245,7 +240,7 @@ async fn a_connection_that_takes_no_data_is_noticed() {
         peer.greet(ConnAck::default()).await;
         peer
     });
-    let (mut client, _) = Client::connect(&arguments(port, &["-k", "1"])).await.unwrap();
+    let (mut client, _) = Client::connect(options(port, 1)).await.unwrap();
     let _reads_nothing = peer.await.unwrap();
     let large = Publish { payload: vec![b'x'; 1 << 20].into(), ..message(QoS::AtMostOnce, None) };
     let error = loop {
@@ -265,7 +260,7 @@ async fn a_pause_between_two_messages_keeps_the_connection_alive() {
         assert_eq!(peer.next().await, Some(Packet::PingReq));
         peer
     });
-    let (mut client, _) = Client::connect(&arguments(port, &["-k", "3"])).await.unwrap();
+    let (mut client, _) = Client::connect(options(port, 3)).await.unwrap();
     tokio::select! {
         paused = client.pause(Duration::from_secs(3600)) => panic!("{paused:?}"),
         peer = peer => drop(peer.unwrap()),

@@ -1,6 +1,8 @@
 //! Arguments of `hermod pub` and `hermod sub` that describe the connection to a broker.
 
-use super::{CliError, password};
+use super::client::Options;
+use super::tls::Tls;
+use super::{CliError, output, password};
 use base_types::{QoS, TopicName};
 use bytes::Bytes;
 use clap::{ArgAction, Args, ValueEnum};
@@ -164,8 +166,19 @@ impl ConnectionArgs {
         }
     }
 
+    /// Returns the options of a client with these arguments.
+    pub(super) fn options(&self) -> Result<Options, CliError> {
+        let tls = (self.is_tls || self.cafile.is_some()).then(|| Tls {
+            trusted: self.cafile.clone(),
+            identity: self.cert.clone().zip(self.key.clone()),
+            accepts_legacy: self.legacy_certificates,
+        });
+        let debug = self.debug.then_some::<fn(&str)>(|line| output::note(line));
+        Ok(Options { host: self.host.clone(), port: self.port, tls, connect: self.connect()?, debug })
+    }
+
     /// Returns the CONNECT for these arguments.
-    pub(super) fn connect(&self) -> Result<Connect, CliError> {
+    fn connect(&self) -> Result<Connect, CliError> {
         let version = self.version();
         let password = match (&self.pw, &self.password_file) {
             (Some(password), _) => Some(Bytes::from(password.clone())),

@@ -13,7 +13,6 @@ mod settings;
 mod syntax;
 
 use crate::cli::bridge::BridgeFile;
-use crate::cli::config::check_files;
 use crate::cli::node::NodeArgs;
 use crate::cli::{CliError, ConfigSource, output};
 use clap::Args;
@@ -62,11 +61,14 @@ pub struct ImportArgs {
     node: NodeArgs,
 }
 
+/// Check of the files that a configuration names, as a node reads them when it starts.
+pub type CheckFiles = fn(&node_config::Loaded) -> Result<(), CliError>;
+
 /// Runs `hermod import`.
 ///
 /// # Errors
 /// Fails if the file can't be read or imported, or if the new file can't be written.
-pub fn run_import(args: &ImportArgs) -> Result<(), CliError> {
+pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError> {
     if is_database(&args.file) {
         return sessions::import(&args.file, &args.node.node()?.of_tenant(args.tenant.clone()));
     }
@@ -97,7 +99,7 @@ pub fn run_import(args: &ImportArgs) -> Result<(), CliError> {
     let summary = report(&settings);
     imported.notes.iter().for_each(output::warn);
     let output = args.output.display();
-    check(&files)
+    check(&files, check_files)
         .map_err(|error| CliError::Import(format!("wrote {output}, but you have to correct this: {error}")))?;
     output::line(format_args!("wrote and checked {output}; {summary}"))?;
     for NewFile { path, .. } in &files[1..] {
@@ -148,7 +150,7 @@ fn report(settings: &[Setting]) -> String {
 }
 
 /// Reads the written files as a node and its bridges do when they start.
-fn check(files: &[NewFile]) -> Result<(), CliError> {
+fn check(files: &[NewFile], check_files: CheckFiles) -> Result<(), CliError> {
     let Some((node, bridges)) = files.split_first() else { return Ok(()) };
     check_files(&ConfigSource { config: Some(node.path.clone()), define: Vec::new() }.load()?)?;
     bridges.iter().try_for_each(|bridge| BridgeFile::read(&bridge.path).map(drop))
@@ -218,14 +220,19 @@ mod tests {
         let (from, to) = (at("mosquitto.conf"), at("node.yml"));
         let arguments = Arguments::parse_from([Path::new("import"), &from, Path::new("--output"), &to]).import;
 
-        let error = run_import(&arguments).unwrap_err().to_string();
+        let error = import(&arguments, |_| Ok(())).unwrap_err().to_string();
         assert!(error.contains("bridge-b-1.yml"), "{error}");
         assert_eq!(files(), ["bridge-b-1.yml", "mosquitto.conf"]);
         assert_eq!(fs::read_to_string(at("bridge-b-1.yml")).unwrap(), "of another bridge");
 
         fs::remove_file(at("bridge-b-1.yml")).unwrap();
-        run_import(&arguments).unwrap();
+        import(&arguments, |_| Ok(())).unwrap();
         assert_eq!(files(), ["bridge-a.yml", "bridge-b-1-.yml", "bridge-b-1.yml", "mosquitto.conf", "node.yml"]);
+    }
+
+    fn rules_exist(loaded: &node_config::Loaded) -> Result<(), CliError> {
+        let missing = loaded.config.auth.acl_file.as_ref().filter(|file| !file.exists());
+        missing.map_or(Ok(()), |file| Err(CliError::File(file.display().to_string())))
     }
 
     #[test]
@@ -235,7 +242,8 @@ mod tests {
         let import = |main: &str, to: &str| {
             fs::write(at("main"), format!("listener 1883\ninclude_dir {}\n{main}", folder.path().display())).unwrap();
             let line = [Path::new("import"), &at("main"), Path::new("--output"), &at(to)].map(Path::to_owned);
-            run_import(&Arguments::parse_from(line).import).map(|()| fs::read_to_string(at(to)).unwrap())
+            super::import(&Arguments::parse_from(line).import, rules_exist)
+                .map(|()| fs::read_to_string(at(to)).unwrap())
         };
         fs::write(at("a.conf"), "allow_anonymous false\nlistener 1884\n").unwrap();
         fs::write(at("B.conf"), "allow_anonymous true\nmessage_size_limit 268435455\n").unwrap();

@@ -10,6 +10,7 @@ mod bridge;
 mod client;
 mod command;
 mod config;
+mod config_source;
 mod connection;
 mod error;
 mod evict;
@@ -34,11 +35,12 @@ pub use archive::{ArchiveArgs, run_archive};
 pub use balancer::{BalancerArgs, run_balancer};
 pub use bridge::{BridgeArgs, run_bridge};
 pub use command::{Extensions, run};
-pub use config::{ConfigArgs, ConfigSource, run_config};
+pub use config::{ConfigArgs, run_config};
+pub use config_source::ConfigSource;
 pub use error::CliError;
 pub use evict::{EvictArgs, run_evict};
 pub use health::HealthArgs;
-pub use import::{ImportArgs, run_import};
+pub use import::{CheckFiles, ImportArgs, import};
 pub use manage::{
     BackupArgs, BanArgs, CanStopArgs, ClientArgs, ClientsArgs, CompletionsArgs, DrainArgs, EventsArgs, ManualArgs,
     RebalanceArgs, RestoreArgs, RetainedArgs, SessionsArgs, SubscriptionsArgs, SupportArgs, TokenArgs, TopArgs,
@@ -50,6 +52,14 @@ pub use status::{StatusArgs, run_status};
 pub use subscribe::{SubArgs, run_sub};
 pub use upgrade_check::UpgradeCheckArgs;
 pub use user::{UserArgs, run_user};
+
+/// Runs `hermod import`.
+///
+/// # Errors
+/// Fails if the file can't be read or imported, or if the new file can't be written.
+pub fn run_import(args: &ImportArgs) -> Result<(), CliError> {
+    import(args, config::check_files)
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,13 +1,12 @@
 //! Node that a command asks over its HTTP port, and the token for that port.
 
 use super::{CliError, ConfigSource, http, output};
-use crate::boot::TOKEN_FILE;
 use base_http::Method;
 use bytes::Bytes;
 use clap::Args;
 use management::is_node;
 use management::model::Member;
-use node_config::Secret;
+use node_config::{Secret, TOKEN_FILE};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::cell::RefCell;

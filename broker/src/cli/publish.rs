@@ -109,7 +109,7 @@ pub fn run_pub(args: &PubArgs) -> Result<(), CliError> {
     let message = args.message()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(CliError::io("cannot start the runtime for network connections"))?.block_on(async {
-        let (mut client, _) = Client::connect(&args.connection).await?;
+        let (mut client, _) = Client::connect(args.connection.options()?).await?;
         let all = if args.what.stdin_line {
             send_lines(&mut client, message).await?
         } else {

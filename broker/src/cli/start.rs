@@ -1,12 +1,12 @@
 //! Runs the command `hermod start`: reads the configuration, starts a node, and stops it on a signal.
 
 use crate::boot;
-use crate::boot::{Running, StartError, TOKEN_FILE};
+use crate::boot::{Running, StartError};
 use crate::cli::{CliError, ConfigSource};
 use crate::operators::readiness::Failure;
 use base_task::Supervisor;
 use mqtt_auth::Anonymous;
-use node_config::NodeConfig;
+use node_config::{NodeConfig, TOKEN_FILE};
 use rustix::fs::Mode;
 use sd_notify::NotifyState;
 use std::io::Write;

@@ -120,10 +120,7 @@ fn render(status: &ClusterStatus) -> String {
 /// Adds a store that is spread over several ranges: how many of them serve, and one line for each.
 fn render_spread(out: &mut String, store: &StoreStatus, nodes: &[&NodeStatus]) {
     let serving = store.ranges.iter().filter(|range| range.available).count();
-    line(
-        out,
-        format_args!("{}: {serving} of {} ranges serve", store.name, store.ranges.len().max(inbox_store::RANGES)),
-    );
+    line(out, format_args!("{}: {serving} of {} ranges serve", store.name, store.ranges.len().max(inbox_api::RANGES)));
     for range in &store.ranges {
         let at = |replica: &ReplicaStatus| {
             let met = nodes.iter().find(|node| node.member.id == replica.node).map(|node| name(&node.member));

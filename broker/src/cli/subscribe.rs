@@ -111,7 +111,7 @@ pub fn run_sub(args: &SubArgs) -> Result<(), CliError> {
 
 async fn run(args: &SubArgs, mut printer: Printer, subscribe: Subscribe) -> Result<(), CliError> {
     let deadline = args.timeout.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-    let (mut client, _) = Client::connect(&args.connection).await?;
+    let (mut client, _) = Client::connect(args.connection.options()?).await?;
     if !args.unsubscribe.is_empty() {
         client.unsubscribe(&args.unsubscribe).await?;
     }

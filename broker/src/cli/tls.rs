@@ -1,33 +1,47 @@
-//! TLS handshake of `hermod pub`, `hermod sub` and `hermod bridge`.
+//! TLS handshake with a broker.
 
 use crate::cli::client::ClientError;
-use crate::cli::connection::ConnectionArgs;
 use base_tls::TrustedServers;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
-/// Performs the handshake. The certificate of the broker must be valid for the host in `-h`, and signed by an authority
-/// in `cafile`, or be in that file itself. Without the file, the authorities of the system count.
-pub(super) async fn handshake(stream: TcpStream, args: &ConnectionArgs) -> Result<TlsStream<TcpStream>, ClientError> {
-    let address = format!("{}:{}", args.host, args.port);
+/// Certificates of a connection with TLS.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// PEM file with the authorities that sign the certificate of the broker, or with that certificate itself. Without
+    /// the file, the authorities of the system count.
+    pub trusted: Option<PathBuf>,
+    /// PEM files with the certificate of the client and with its key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// Whether the certificate of the broker may have X.509 version 1, or the name of the host only in its subject.
+    pub accepts_legacy: bool,
+}
+
+/// Performs the handshake. The certificate of the broker must be valid for `host`.
+pub(super) async fn handshake(
+    stream: TcpStream,
+    host: &str,
+    port: u16,
+    tls: &Tls,
+) -> Result<TlsStream<TcpStream>, ClientError> {
+    let address = format!("{host}:{port}");
     let failed = |reason: String| ClientError::Tls { address: address.clone(), reason };
-    let trusted = args.cafile.as_deref().map(certificates).transpose()?;
+    let trusted = tls.trusted.as_deref().map(certificates).transpose()?;
     let trusted = trusted.map_or_else(TrustedServers::of_system, TrustedServers::new);
-    let builder =
-        trusted.accepting_legacy(args.legacy_certificates).config().map_err(|error| failed(error.to_string()))?;
-    let config = match (&args.cert, &args.key) {
-        (Some(cert), Some(key)) => {
+    let builder = trusted.accepting_legacy(tls.accepts_legacy).config().map_err(|error| failed(error.to_string()))?;
+    let config = match &tls.identity {
+        Some((cert, key)) => {
             let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
             let private = PrivateKeyDer::try_from(private).map_err(|error| unusable(key, &error))?;
             builder.with_client_auth_cert(certificates(cert)?, private).map_err(|error| unusable(cert, &error))?
         }
-        _ => builder.with_no_client_auth(),
+        None => builder.with_no_client_auth(),
     };
-    let name = ServerName::try_from(args.host.clone()).map_err(|error| failed(error.to_string()))?;
+    let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(error.to_string()))?;
     TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
         const LEGACY: &str = "which only a bridge with `legacyCertificates: true` accepts";
         failed(match error.to_string() {

@@ -39,7 +39,7 @@ impl UpgradeCheckArgs {
     /// Fails if the node can't be reached or refuses the request.
     pub fn run(&self) -> Result<bool, CliError> {
         let node = self.node.node_to_read()?;
-        let plan = Plan::new(&status(&node)?, crate::VERSION);
+        let plan = Plan::new(&status(&node)?, hermod_version::VERSION);
         if self.json {
             output::line(format_args!("{:#}", serde_json::to_value(&plan)?))?;
         } else if self.changes {

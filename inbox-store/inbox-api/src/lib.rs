@@ -23,3 +23,7 @@ pub use state::{
 };
 pub use view::InboxView;
 pub use will::{DEFERRED_SECS, PendingWill, WillFate};
+
+/// Number of ranges over which the sessions are spread. The number is part of the stored data: the range of a session
+/// follows from it.
+pub const RANGES: usize = 8;

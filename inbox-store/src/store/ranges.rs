@@ -3,13 +3,10 @@
 use crate::command::client_tag;
 use crate::range::SessionRange;
 use base_types::ClientId;
+pub use inbox_api::RANGES;
 use inbox_api::{InboxReceiver, Insert};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-
-/// Number of ranges over which the sessions are spread. The number is part of the stored data: the range of a session
-/// follows from it.
-pub const RANGES: usize = 8;
 
 /// Division of the sessions of a cluster into ranges. The number of a range tells to which division it belongs, so each
 /// replica of the sessions proves how its cluster divides them.

@@ -292,7 +292,7 @@ mod tests {
     use super::super::{LOCAL, REMOTE};
     use super::*;
     use crate::cli::client::Incoming;
-    use crate::cli::client::client_test::{Peer, arguments, listener, message};
+    use crate::cli::client::client_test::{Peer, listener, message, options};
     use base_types::TopicName;
     use mqtt_codec::{Ack, ConnAck, Packet, ReasonProperties};
     use mqtt_session::NOBODY_GETS_IT;
@@ -301,13 +301,12 @@ mod tests {
     /// Connects a client to a broker of the test.
     async fn connect(connack: ConnAck) -> (Client, Peer) {
         let (listener, port) = listener().await;
-        let arguments = arguments(port, &[]);
         let greet = async {
             let mut peer = Peer::accept(&listener).await;
             peer.greet(connack).await;
             peer
         };
-        let (client, peer) = tokio::join!(Client::connect(&arguments), greet);
+        let (client, peer) = tokio::join!(Client::connect(options(port, 60)), greet);
         (client.unwrap().0, peer)
     }
 

@@ -40,7 +40,7 @@ impl SupportArgs {
     /// Fails if the node can't be reached or does not accept the token, or if the file can't be written.
     pub fn run(&self) -> Result<(), CliError> {
         let node = self.access.node()?;
-        let mut report = json!({ "program": crate::VERSION });
+        let mut report = json!({ "program": hermod_version::VERSION });
         for (name, path) in PARTS {
             report[name] = match node.get(path) {
                 Ok(answer) => answer,

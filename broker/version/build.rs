@@ -25,7 +25,7 @@ fn main() {
 /// Returns the commit of the git checkout that contains this crate.
 fn commit() -> Option<String> {
     // A source archive may have been unpacked inside another repository, whose commit says nothing about this crate.
-    if git(&["rev-parse", "--show-prefix"])? != "broker/" || git(&["ls-files", "Cargo.toml"])?.is_empty() {
+    if git(&["rev-parse", "--show-prefix"])? != "broker/version/" || git(&["ls-files", "Cargo.toml"])?.is_empty() {
         return None;
     }
     // Git adds a line to this file whenever the commit changes.
