@@ -9,7 +9,17 @@ use std::path::{Path, PathBuf};
 
 /// Crates of each floor, the lowest floor first. A crate may depend only on crates of lower floors.
 const FLOORS: &[&[&str]] = &[
-    &["base-files", "base-local", "base-task", "base-tls", "base-types", "base2histogram", "bindgen", "skipped"],
+    &[
+        "base-files",
+        "base-local",
+        "base-task",
+        "base-tls",
+        "base-types",
+        "base2histogram",
+        "bindgen",
+        "hermod-version",
+        "skipped",
+    ],
     &["base-http", "base-kv-api", "base-rpc", "inbox-api", "mqtt-codec", "mqtt-transport", "telemetry", "topic-trie"],
     &[
         "backup-file",
@@ -19,10 +29,12 @@ const FLOORS: &[&[&str]] = &[
         "inbox-store",
         "management",
         "mqtt-auth",
+        "mqtt-client",
         "mqtt-session",
         "retain-store",
     ],
     &["base-kv", "base-kv-program", "node-config"],
+    &["hermod-cli"],
     &["hermod"],
     &["hermod-tests"],
     &["data-centres", "fleet-key", "own-node"],

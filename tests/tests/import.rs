@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Imports a file of Mosquitto into a node. `broker/src/cli/import/database_test.rs` describes the files.
+/// Imports a file of Mosquitto into a node. `broker/cli/src/import/database_test.rs` describes the files.
 fn import(node: &Node, file: &Path) -> io::Result<Output> {
     let token = node.scratch().join("data/api-token");
     let mut command = Command::new(hermod()?);
@@ -17,7 +17,7 @@ fn import(node: &Node, file: &Path) -> io::Result<Output> {
 /// Returns the database that this version of Mosquitto wrote. The time at which its message `expires` ends is at the
 /// byte `expiry`, and is moved to tomorrow.
 fn unexpired(version: &str, expiry: usize) -> io::Result<Vec<u8>> {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../broker/testdata/mosquitto-{version}.db"));
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../broker/cli/testdata/mosquitto-{version}.db"));
     let mut bytes = std::fs::read(file)?;
     let tomorrow = std::time::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs() + 24 * 3600;
     bytes[expiry..expiry + 8].copy_from_slice(&tomorrow.to_le_bytes());
@@ -64,7 +64,7 @@ fn clients_of_mosquitto_find_their_sessions() -> io::Result<()> {
 #[test]
 fn a_damaged_file_changes_nothing() -> io::Result<()> {
     let node = Node::start(NodeSetup::default())?;
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../broker/testdata/mosquitto-2.1.2.db");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../broker/cli/testdata/mosquitto-2.1.2.db");
     let torn = node.scratch().join("mosquitto.db");
     let bytes = std::fs::read(file)?;
     std::fs::write(&torn, &bytes[..bytes.len() - 1])?;
@@ -79,7 +79,7 @@ fn a_damaged_file_changes_nothing() -> io::Result<()> {
 #[test]
 fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
     let node = Node::start(NodeSetup::default())?;
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../broker/testdata/mosquitto-2.1.2.db");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../broker/cli/testdata/mosquitto-2.1.2.db");
     let (is_imported, shown) = node.run(&["import", &file.display().to_string(), "--tenant", "acme"])?;
     assert!(is_imported, "{shown}");
     for (command, wanted) in [("retained", "site/kept"), ("sessions", "old")] {

@@ -1,0 +1,231 @@
+//! Arguments of `hermod pub` and `hermod sub` that describe the connection to a broker.
+
+use super::{CliError, output, password};
+use base_types::{QoS, TopicName};
+use bytes::Bytes;
+use clap::{ArgAction, Args, ValueEnum};
+use mqtt_client::Options;
+use mqtt_client::Tls;
+use mqtt_codec::{Connect, ConnectProperties, Version, Will};
+use serde::Deserialize;
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+
+/// Options that describe the broker, the user and the session. The flags are those of Mosquitto's clients.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Connection")]
+pub(crate) struct ConnectionArgs {
+    /// Host name or IP address of the broker
+    #[arg(short = 'h', long, default_value = "127.0.0.1")]
+    pub(crate) host: String,
+
+    /// TCP port of the broker
+    #[arg(short = 'p', long, default_value_t = 1883)]
+    pub(crate) port: u16,
+
+    /// Use TLS (usually on port 8883), and trust the certificate authorities in this PEM file
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cafile: Option<PathBuf>,
+
+    /// PEM file with a client certificate
+    #[arg(long, value_name = "FILE", requires_all = ["cafile", "key"])]
+    pub(crate) cert: Option<PathBuf>,
+
+    /// PEM file with the private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    pub(crate) key: Option<PathBuf>,
+
+    /// Client id. Default: the broker assigns one
+    #[arg(short = 'i', long, value_name = "ID")]
+    pub(crate) id: Option<String>,
+
+    /// User name
+    #[arg(short = 'u', long)]
+    pub(crate) username: Option<String>,
+
+    /// Password. Other users of this machine can see it; --password-file avoids that
+    #[arg(short = 'P', long, value_name = "PASSWORD", requires = "username")]
+    pub(crate) pw: Option<String>,
+
+    /// File with the password
+    #[arg(long, value_name = "FILE", requires = "username", conflicts_with = "pw")]
+    pub(crate) password_file: Option<PathBuf>,
+
+    /// MQTT version
+    #[arg(short = 'V', long, value_enum, default_value = "5")]
+    pub(crate) protocol_version: ProtocolVersion,
+
+    /// Seconds without a packet before a ping is sent. 0: no pings
+    #[arg(short = 'k', long, value_name = "SECONDS", default_value_t = 60)]
+    pub(crate) keepalive: u16,
+
+    /// Keep the session after the connection ends: its subscriptions remain, and messages wait. Requires -i
+    #[arg(short = 'c', long, requires = "id")]
+    pub(crate) disable_clean_session: bool,
+
+    /// Seconds for which the broker keeps the session after the connection ends (MQTT 5.0). Default: forever if the
+    /// session is kept (-c), otherwise 0
+    #[arg(short = 'x', long, value_name = "SECONDS")]
+    session_expiry_interval: Option<u32>,
+
+    /// Topic of the will, which the broker publishes if the connection is lost
+    #[arg(long, value_name = "TOPIC")]
+    will_topic: Option<String>,
+
+    /// Payload of the will
+    #[arg(long, value_name = "TEXT", requires = "will_topic", default_value = "")]
+    will_payload: String,
+
+    /// QoS of the will
+    #[arg(long, value_name = "QOS", requires = "will_topic", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
+    will_qos: u8,
+
+    /// Retain the will
+    #[arg(long, requires = "will_topic")]
+    will_retain: bool,
+
+    /// Seconds between the loss of the connection and the will (MQTT 5.0)
+    #[arg(long, value_name = "SECONDS", requires = "will_topic", default_value_t = 0)]
+    will_delay: u32,
+
+    /// Print each sent and received packet type on standard error
+    #[arg(short = 'd', long)]
+    pub(crate) debug: bool,
+
+    /// Maximum number of unacknowledged messages that the broker may send. `None`: as many as there are packet ids.
+    #[arg(skip)]
+    receive_maximum: Option<NonZeroU16>,
+
+    /// Whether TLS is used also without `cafile`, with the certificate authorities of the system.
+    #[arg(skip)]
+    pub(crate) is_tls: bool,
+
+    /// Whether a certificate of X.509 version 1 is accepted, and one with the name of the host only in its subject.
+    #[arg(skip)]
+    pub(crate) legacy_certificates: bool,
+
+    /// Whether CONNECT has the bit by which bridges of Mosquitto identify themselves before MQTT 5.0.
+    #[arg(skip)]
+    pub(crate) is_bridge: bool,
+
+    /// Print this help
+    #[arg(long, action = ArgAction::HelpShort, global = false)]
+    help: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+pub(crate) enum ProtocolVersion {
+    #[value(name = "5", aliases = ["mqttv5", "5.0"])]
+    #[serde(rename = "5.0", alias = "5")]
+    V5,
+    #[value(name = "311", aliases = ["mqttv311", "3.1.1"])]
+    #[serde(rename = "3.1.1")]
+    V4,
+    #[value(name = "31", aliases = ["mqttv31", "3.1"])]
+    #[serde(rename = "3.1")]
+    V3,
+}
+
+impl ConnectionArgs {
+    /// Returns the arguments for a client that keeps its session for ever, and stores the messages that it has not
+    /// acknowledged.
+    pub(crate) fn persistent(host: String, port: u16, client_id: String) -> Self {
+        Self {
+            host,
+            port,
+            cafile: None,
+            cert: None,
+            key: None,
+            id: Some(client_id),
+            username: None,
+            pw: None,
+            password_file: None,
+            protocol_version: ProtocolVersion::V5,
+            keepalive: 60,
+            disable_clean_session: true,
+            session_expiry_interval: None,
+            will_topic: None,
+            will_payload: String::new(),
+            will_qos: 0,
+            will_retain: false,
+            will_delay: 0,
+            debug: false,
+            receive_maximum: NonZeroU16::new(100),
+            is_tls: false,
+            legacy_certificates: false,
+            is_bridge: false,
+            help: None,
+        }
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        match self.protocol_version {
+            ProtocolVersion::V5 => Version::V5,
+            ProtocolVersion::V4 => Version::V4,
+            ProtocolVersion::V3 => Version::V3,
+        }
+    }
+
+    /// Returns the options of a client with these arguments.
+    pub(crate) fn options(&self) -> Result<Options, CliError> {
+        let tls = (self.is_tls || self.cafile.is_some()).then(|| Tls {
+            trusted: self.cafile.clone(),
+            identity: self.cert.clone().zip(self.key.clone()),
+            accepts_legacy: self.legacy_certificates,
+        });
+        let debug = self.debug.then_some::<fn(&str)>(|line| output::note(line));
+        Ok(Options { host: self.host.clone(), port: self.port, tls, connect: self.connect()?, debug })
+    }
+
+    /// Returns the CONNECT for these arguments.
+    fn connect(&self) -> Result<Connect, CliError> {
+        let version = self.version();
+        let password = match (&self.pw, &self.password_file) {
+            (Some(password), _) => Some(Bytes::from(password.clone())),
+            (None, Some(path)) => Some(Bytes::from(password::from_file(path)?.expose().to_owned())),
+            (None, None) => None,
+        };
+        // In MQTT 3.1, the server does not assign client ids.
+        let fallback = if version == Version::V3 { format!("hermod-{}", std::process::id()) } else { String::new() };
+        let forever = self.disable_clean_session.then_some(u32::MAX);
+        let properties = ConnectProperties {
+            session_expiry_interval: self.session_expiry_interval.or(forever).filter(|_| version == Version::V5),
+            receive_maximum: self.receive_maximum,
+            ..ConnectProperties::default()
+        };
+        Ok(Connect {
+            version,
+            is_bridge: self.is_bridge,
+            clean_start: !self.disable_clean_session,
+            keep_alive: self.keepalive,
+            client_id: self.id.clone().unwrap_or(fallback).into(),
+            will: self.will()?,
+            username: self.username.clone().map(Into::into),
+            password,
+            properties,
+        })
+    }
+
+    fn will(&self) -> Result<Option<Will>, CliError> {
+        let Some(topic) = &self.will_topic else { return Ok(None) };
+        Ok(Some(Will {
+            topic: topic_name(topic)?,
+            payload: Bytes::from(self.will_payload.clone()),
+            qos: qos(self.will_qos),
+            retain: self.will_retain,
+            delay_interval: self.will_delay,
+            message_expiry_interval: None,
+            forwarded: Bytes::new(),
+            payload_is_utf8: false,
+        }))
+    }
+}
+
+pub(crate) fn topic_name(text: &str) -> Result<TopicName, CliError> {
+    TopicName::new(text.to_owned()).map_err(|error| CliError::Usage(format!("invalid topic {text:?}: {error}")))
+}
+
+/// Converts the number of a QoS, which clap has already checked.
+pub(crate) fn qos(number: u8) -> QoS {
+    QoS::try_from(number).unwrap_or_default()
+}

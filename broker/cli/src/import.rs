@@ -1,0 +1,260 @@
+//! `hermod import`: turns the configuration of Mosquitto into one of Hermod, and brings its sessions and retained
+//! messages into a running node.
+
+mod bridges;
+mod database;
+mod listeners;
+mod logins;
+mod mosquitto;
+mod node_file;
+mod sections;
+mod sessions;
+mod settings;
+mod syntax;
+
+use crate::bridge::BridgeFile;
+use crate::node::NodeArgs;
+use crate::{CliError, ConfigSource, output};
+use clap::Args;
+use management::words::count;
+use mosquitto::{Machine, convert, fate};
+use node_config::Loaded;
+use settings::{Fate, Setting};
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Import the configuration, the sessions and the retained messages of Mosquitto
+///
+/// From a mosquitto.conf, this command writes a configuration file for Hermod. The new file has the listeners,
+/// certificates, limits, users and rules of Mosquitto. Its files with passwords and rules are used as they are. Each
+/// bridge gets a file for `hermod bridge`. The command warns about every setting that Hermod does not have, and stops
+/// if Hermod would let more clients in. The end of the new file says what has become of each line.
+///
+/// From a mosquitto.db, it brings the retained messages and the persistent sessions with their subscriptions and queues
+/// into a running node or cluster. Stop Mosquitto first. Existing retained messages are not replaced, and you can
+/// repeat the command after an error.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  hermod import /etc/mosquitto/mosquitto.conf
+  hermod config check --config node.yml
+  hermod start --config node.yml
+  hermod import /var/lib/mosquitto/mosquitto.db --config node.yml")]
+pub struct ImportArgs {
+    /// File of Mosquitto: mosquitto.conf or mosquitto.db
+    file: PathBuf,
+
+    /// Name of the new configuration file. It must not exist yet
+    #[arg(short, long, value_name = "FILE", default_value = "node.yml")]
+    output: PathBuf,
+
+    /// Import only the listener with this port
+    #[arg(long)]
+    port: Option<u16>,
+
+    /// Tenant that gets the sessions and retained messages. Default: the tenant of the clients to which no login gives
+    /// another one
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<String>,
+
+    #[command(flatten, next_help_heading = "Node")]
+    node: NodeArgs,
+}
+
+/// Check of the files that a configuration names, as a node reads them when it starts.
+pub type CheckFiles = fn(&Loaded) -> Result<(), CliError>;
+
+/// Runs `hermod import`.
+///
+/// # Errors
+/// Fails if the file can't be read or imported, or if the new file can't be written.
+pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError> {
+    if is_database(&args.file) {
+        return sessions::import(&args.file, &args.node.node()?.of_tenant(args.tenant.clone()));
+    }
+    let settings = settings::read_files(&args.file).map_err(CliError::Import)?;
+    if settings.is_empty() {
+        output::warn(format_args!(
+            "{} has no settings, so the node gets the defaults of Mosquitto",
+            args.file.display()
+        ));
+    }
+    let system = rustix::system::uname();
+    let machine =
+        Machine { host_name: &system.nodename().to_string_lossy(), read: &|path| base_files::read(path).ok() };
+    let imported = convert(&settings, args.port, &machine).map_err(CliError::Import)?;
+    let content = format!("{}{}", imported.file, account(&settings));
+    let mut files = vec![NewFile { path: args.output.clone(), content, mode: 0o666 }];
+    for (name, content) in &imported.bridges {
+        let mut name: String = name.chars().map(|c| if c.is_alphanumeric() { c } else { '-' }).collect();
+        let path = |name: &str| args.output.with_file_name(format!("bridge-{name}.yml"));
+        // Bridges with different names, such as `hall/7` and `hall-7`, need different files.
+        while files.iter().any(|file| file.path == path(&name)) {
+            name.push('-');
+        }
+        // The file can contain passwords.
+        files.push(NewFile { path: path(&name), content: content.to_string(), mode: 0o600 });
+    }
+    write_all(&files)?;
+    let summary = report(&settings);
+    imported.notes.iter().for_each(output::warn);
+    let output = args.output.display();
+    check(&files, check_files)
+        .map_err(|error| CliError::Import(format!("wrote {output}, but you have to correct this: {error}")))?;
+    output::line(format_args!("wrote and checked {output}; {summary}"))?;
+    for NewFile { path, .. } in &files[1..] {
+        let path = path.display();
+        output::line(format_args!(
+            "wrote {path}; start the bridge with `hermod bridge {path}`. If Hermod requires passwords, first add the login \
+             of the bridge below `local`"
+        ))?;
+    }
+    match imported.database {
+        Some(database) => output::line(format_args!(
+            "when Mosquitto is stopped and Hermod runs, bring the sessions and retained messages over with `hermod import \
+             {} --config {output}`",
+            database.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns remarks for the new file that say what has become of each setting.
+fn account(settings: &[Setting]) -> String {
+    let line = |setting: &Setting| {
+        let fate = match fate(setting) {
+            Fate::Imported => "imported".to_owned(),
+            Fate::NoEffect => "without effect".to_owned(),
+            Fate::Warning(why) => why,
+        };
+        format!("# {}: {fate}\n", setting.place.escape_debug())
+    };
+    format!("\n# Settings of Mosquitto:\n{}", settings.iter().map(line).collect::<String>())
+}
+
+/// Prints the warnings about single settings, and returns a summary of all settings.
+fn report(settings: &[Setting]) -> String {
+    let (mut imported, mut without_effect, mut warnings) = (0, 0, 0);
+    for setting in settings {
+        match fate(setting) {
+            Fate::Imported => imported += 1,
+            Fate::NoEffect => without_effect += 1,
+            Fate::Warning(why) => {
+                warnings += 1;
+                output::warn(format_args!("{}: {why}", setting.place));
+            }
+        }
+    }
+    let all = count(settings.len() as u64, "setting");
+    format!("{all}: {imported} imported, {without_effect} without effect, {warnings} with a warning")
+}
+
+/// Reads the written files as a node and its bridges do when they start.
+fn check(files: &[NewFile], check_files: CheckFiles) -> Result<(), CliError> {
+    let Some((node, bridges)) = files.split_first() else { return Ok(()) };
+    check_files(&ConfigSource { config: Some(node.path.clone()), define: Vec::new() }.load()?)?;
+    bridges.iter().try_for_each(|bridge| BridgeFile::read(&bridge.path).map(drop))
+}
+
+/// File to write, which must not exist yet.
+struct NewFile {
+    path: PathBuf,
+    content: String,
+    /// Permissions, of which the umask removes some.
+    mode: u32,
+}
+
+/// Writes all of these files. After an error, none of them is left, so that the import can be repeated.
+fn write_all(files: &[NewFile]) -> Result<(), CliError> {
+    let mut created = Vec::new();
+    let written = files.iter().try_for_each(|NewFile { path, content, mode }| {
+        let failed = |error| CliError::Import(format!("cannot write {}: {error}", path.display()));
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(*mode).open(path).map_err(failed)?;
+        created.push(path);
+        file.write_all(content.as_bytes()).map_err(failed)
+    });
+    if written.is_err() {
+        for path in created {
+            if let Err(error) = std::fs::remove_file(path) {
+                output::warn(format_args!("remove {} before you repeat the import: {error}", path.display()));
+            }
+        }
+    }
+    written
+}
+
+/// Returns whether a file has sessions and retained messages. A damaged one is recognized by its name.
+fn is_database(path: &Path) -> bool {
+    let mut begin = [0; database::MAGIC.len()];
+    let is_one = File::open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok();
+    is_one && begin == database::MAGIC || path.extension().is_some_and(|extension| extension == "db")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+    use std::fs;
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        import: ImportArgs,
+    }
+
+    #[test]
+    fn an_import_writes_all_files_or_none() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let files = || {
+            let names =
+                fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
+            let mut names: Vec<String> = names.collect();
+            names.sort();
+            names
+        };
+        let bridge = |name: &str| format!("connection {name}\naddress broker.example.org\ntopic # out 1\n");
+        let conf = ["a", "b/1", "b-1"].map(bridge).concat();
+        fs::write(at("mosquitto.conf"), format!("listener 1883\nallow_anonymous true\n{conf}")).unwrap();
+        fs::write(at("bridge-b-1.yml"), "of another bridge").unwrap();
+        let (from, to) = (at("mosquitto.conf"), at("node.yml"));
+        let arguments = Arguments::parse_from([Path::new("import"), &from, Path::new("--output"), &to]).import;
+
+        let error = import(&arguments, |_| Ok(())).unwrap_err().to_string();
+        assert!(error.contains("bridge-b-1.yml"), "{error}");
+        assert_eq!(files(), ["bridge-b-1.yml", "mosquitto.conf"]);
+        assert_eq!(fs::read_to_string(at("bridge-b-1.yml")).unwrap(), "of another bridge");
+
+        fs::remove_file(at("bridge-b-1.yml")).unwrap();
+        import(&arguments, |_| Ok(())).unwrap();
+        assert_eq!(files(), ["bridge-a.yml", "bridge-b-1-.yml", "bridge-b-1.yml", "mosquitto.conf", "node.yml"]);
+    }
+
+    fn rules_exist(loaded: &Loaded) -> Result<(), CliError> {
+        let missing = loaded.config.auth.acl_file.as_ref().filter(|file| !file.exists());
+        missing.map_or(Ok(()), |file| Err(CliError::File(file.display().to_string())))
+    }
+
+    #[test]
+    fn included_files_are_read_in_the_order_of_mosquitto_and_the_new_file_is_checked() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let imported = |main: &str, to: &str| {
+            fs::write(at("main"), format!("listener 1883\ninclude_dir {}\n{main}", folder.path().display())).unwrap();
+            let line = [Path::new("import"), &at("main"), Path::new("--output"), &at(to)].map(Path::to_owned);
+            import(&Arguments::parse_from(line).import, rules_exist).map(|()| fs::read_to_string(at(to)).unwrap())
+        };
+        fs::write(at("a.conf"), "allow_anonymous false\nlistener 1884\n").unwrap();
+        fs::write(at("B.conf"), "allow_anonymous true\nmessage_size_limit 268435455\n").unwrap();
+        // After the included files, a setting belongs to the listener of the main file again.
+        let file = imported("max_connections 7\n", "one.yml").unwrap();
+        assert!(
+            file.contains("port: 1883\n      maxConnections: 7\n") && file.contains("allowAnonymous: true"),
+            "{file}"
+        );
+        assert!(file.contains("# a.conf:1: allow_anonymous: without effect\n"), "{file}");
+        let error = imported("acl_file /missing # rules\n", "two.yml").unwrap_err().to_string();
+        assert!(error.contains("you have to correct this") && error.contains("/missing # rules"), "{error}");
+    }
+}

@@ -1,0 +1,372 @@
+//! Sends the sessions and retained messages of Mosquitto to a running node.
+
+use super::database::{Database, Queued, Session, Stored, Subscription};
+use crate::node::{Node, read};
+use crate::{CliError, output};
+use base64ct::{Base64, Encoding};
+use bytes::BytesMut;
+use inbox_api::packet_id_of;
+use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
+use management::words::{count, now_millis};
+use mqtt_codec::{Decoder, Role, Version, has_discouraged_characters};
+use serde_json::json;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Size at which a request is sent. A single message may be larger.
+const PART_BYTES: usize = 256 << 10;
+/// Number of messages, subscriptions and sessions at which a request is sent.
+const PART_ITEMS: usize = 2000;
+/// Time between two lines about the progress.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Number of packet ids in MQTT.
+const PACKET_IDS: u64 = 65_535;
+
+/// Imports the file of a stopped Mosquitto.
+///
+/// # Errors
+/// Fails if the file is damaged or of another kind; then nothing is sent. Also fails if the node can't be reached or
+/// refuses the data.
+pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
+    let mut database = Database::open(path).map_err(|why| CliError::Import(format!("{}: {why}", path.display())))?;
+    if !database.is_final {
+        output::warn(
+            "Mosquitto was running when it wrote this file, so the latest changes are missing; stop Mosquitto first",
+        );
+    }
+    let mut sender = Sender::new(node, database.fingerprint);
+    let (retained, sessions) = (std::mem::take(&mut database.retained), std::mem::take(&mut database.sessions));
+    let (all, mut messages) = (retained.len() + sessions.len(), 0);
+    let failed = |why: String| CliError::Import(format!("{}: {why}", path.display()));
+    for number in &retained {
+        let Some(stored) = database.message(*number).map_err(failed)? else { continue };
+        if let Some(packet) = sender.publish(&stored, stored.qos, true, 1, 0) {
+            sender.retained += 1;
+            sender.add(packet.len(), |part| part.retained.push(packet))?;
+        }
+        sender.report(all);
+    }
+    // Mosquitto passes on a QoS 2 message when its client releases it, Hermod when it comes.
+    let mut unreleased = Vec::new();
+    for (number, (client_id, session)) in (1..).zip(sessions) {
+        if session.expires_at > 0 && session.expires_at <= sender.now {
+            continue;
+        }
+        if session.expiry_secs == 0 && session.incoming.is_empty() {
+            let (client, waiting) = (&client_id, count(session.outgoing.len() as u64, "waiting message"));
+            output::warn(format_args!(
+                "left out client {client:?} with {waiting}: its session ends with its connection. Bridges of Mosquitto \
+                 2.0 have such sessions. To keep their messages, let Mosquitto deliver them before you import the file"
+            ));
+            continue;
+        }
+        for queued in &session.incoming {
+            let stored = database.message(queued.message).map_err(failed)?;
+            unreleased.extend(stored.and_then(|it| sender.publish(&it, it.qos, it.retain, 1, 0)));
+        }
+        sender.sessions += 1;
+        messages += sender.session(number, &client_id, &session, &database).map_err(|error| match error {
+            Failure::File(why) => failed(why),
+            Failure::Node(error) => error,
+        })?;
+        sender.report(all);
+    }
+    sender.finish(unreleased)?;
+    let (retained, sessions) = (count(sender.retained, "retained message"), count(sender.sessions, "session"));
+    output::line(format_args!("imported {retained} and {sessions} with {}", count(messages, "waiting message")))?;
+    if sender.sessions > 0 {
+        output::note("Mosquitto does not store shared subscriptions: their clients must subscribe again");
+    }
+    Ok(())
+}
+
+enum Failure {
+    File(String),
+    Node(CliError),
+}
+
+impl From<CliError> for Failure {
+    fn from(error: CliError) -> Self {
+        Self::Node(error)
+    }
+}
+
+/// Collects data, and sends it to the node in parts.
+struct Sender<'a> {
+    node: &'a Node,
+    source: String,
+    part: ForeignData,
+    items: usize,
+    bytes: usize,
+    /// Current time in seconds since 1970.
+    now: i64,
+    retained: u64,
+    sessions: u64,
+    reported: Instant,
+}
+
+impl<'a> Sender<'a> {
+    fn new(node: &'a Node, fingerprint: u64) -> Self {
+        let source = format!("{fingerprint:016x}");
+        let part = ForeignData { source: source.clone(), ..ForeignData::default() };
+        let now = i64::try_from(now_millis() / 1000).unwrap_or(i64::MAX);
+        Self { node, source, part, items: 0, bytes: 0, now, retained: 0, sessions: 0, reported: Instant::now() }
+    }
+
+    /// Returns a PUBLISH packet in base64. Returns `None` for a message that has expired, and reports one that Hermod
+    /// refuses.
+    fn publish(&self, stored: &Stored, qos: u8, retain: bool, packet_id: u16, identifier: u32) -> Option<String> {
+        let left = stored.expires_at - self.now;
+        if stored.expires_at > 0 && left <= 0 {
+            return None;
+        }
+        let expiry = (stored.expires_at > 0).then(|| u32::try_from(left).unwrap_or(u32::MAX));
+        let packet = publish_packet(stored, qos, retain, packet_id, identifier, expiry);
+        match check(&packet, Role::Client).filter(|()| !has_discouraged_characters(&stored.topic)) {
+            Some(()) => Some(Base64::encode_string(&packet)),
+            None => {
+                output::warn(format_args!("left out an invalid message with the topic {:?}", stored.topic));
+                None
+            }
+        }
+    }
+
+    /// Adds data of `bytes` to the next request, and sends the request if it is large enough.
+    fn add(&mut self, bytes: usize, add: impl FnOnce(&mut ForeignData)) -> Result<(), CliError> {
+        add(&mut self.part);
+        (self.items, self.bytes) = (self.items + 1, self.bytes + bytes);
+        if self.items >= PART_ITEMS || self.bytes >= PART_BYTES { self.send(false) } else { Ok(()) }
+    }
+
+    /// Adds a session, and returns the number of its messages.
+    fn session(
+        &mut self,
+        number: u64,
+        client_id: &str,
+        session: &Session,
+        database: &Database,
+    ) -> Result<u64, Failure> {
+        let numbers = numbers(&session.outgoing);
+        let of = |wanted: fn(&Queued) -> bool| {
+            session.outgoing.iter().zip(&numbers).filter(move |(queued, _)| wanted(queued)).map(|(_, number)| *number)
+        };
+        let state = ForeignState {
+            user: session.user.clone(),
+            is_user_doubtful: session.is_user_doubtful,
+            port: Some(session.port).filter(|port| *port > 0),
+            expiry_seconds: session.expiry_secs,
+            asleep_since_millis: asleep_since(session),
+            next_number: numbers.last().map_or(1, |last| last + 1),
+            sent_below: of(Queued::is_sent).max().map_or(0, |last| last + 1),
+            released: of(Queued::is_released).collect(),
+            received: session.incoming.iter().map(|queued| queued.packet_id).collect(),
+        };
+        let empty = ForeignSession { number, client_id: client_id.to_owned(), ..ForeignSession::default() };
+        let with_state = ForeignSession { state: Some(state), ..empty.clone() };
+        self.add(client_id.len(), |part| part.sessions.push(with_state))?;
+        for subscription in &session.subscriptions {
+            let packet = subscribe_packet(subscription);
+            if check(&packet, Role::Server).is_none() {
+                let filter = &subscription.filter;
+                output::warn(format_args!("left out an invalid subscription of client {client_id:?}: {filter:?}"));
+                continue;
+            }
+            let packet = Base64::encode_string(&packet);
+            self.add(packet.len(), |part| last(part, &empty).subscriptions.push(packet))?;
+        }
+        let mut messages = 0;
+        for (queued, number) in session.outgoing.iter().zip(&numbers).filter(|(queued, _)| !queued.is_released()) {
+            let Some(stored) = database.message(queued.message).map_err(Failure::File)? else { continue };
+            let packet_id = packet_id_of(*number).get();
+            let packet = self.publish(&stored, queued.qos, queued.retain, packet_id, queued.identifier);
+            if let Some(packet) = packet {
+                let message = ForeignMessage { number: *number, packet };
+                self.add(message.packet.len(), |part| last(part, &empty).messages.push(message))?;
+                messages += 1;
+            }
+        }
+        Ok(messages)
+    }
+
+    fn send(&mut self, is_last: bool) -> Result<(), CliError> {
+        let next = ForeignData { source: self.source.clone(), ..ForeignData::default() };
+        let part = ForeignData { is_last, ..std::mem::replace(&mut self.part, next) };
+        (self.items, self.bytes) = (0, 0);
+        let part = json!(part);
+        loop {
+            let result: ImportResult = read(self.node.post("/api/v1/import", &part)?)?;
+            if result.is_unfinished {
+                output::note("the node is still connecting the sessions with their topics");
+                continue;
+            }
+            for why in result.left_out {
+                output::warn(format_args!("left out {why}"));
+            }
+            return Ok(());
+        }
+    }
+
+    /// Sends the last parts, and the messages that have to be published.
+    fn finish(&mut self, unreleased: Vec<String>) -> Result<(), CliError> {
+        for packet in unreleased {
+            self.add(packet.len(), |part| part.published.push(packet))?;
+        }
+        self.send(true)
+    }
+
+    fn report(&mut self, all: usize) {
+        if self.reported.elapsed() >= REPORT_EVERY {
+            self.reported = Instant::now();
+            let done = self.retained + self.sessions;
+            output::note(format_args!("sent {done} of {all} retained messages and sessions"));
+        }
+    }
+}
+
+/// Returns the session at the end of a part, to which more is added. Adds it if the part has just begun.
+fn last<'a>(part: &'a mut ForeignData, empty: &ForeignSession) -> &'a mut ForeignSession {
+    if part.sessions.last().is_none_or(|last| last.number != empty.number) {
+        part.sessions.push(empty.clone());
+    }
+    let at = part.sessions.len() - 1;
+    &mut part.sessions[at]
+}
+
+/// Returns the time at which the last connection of a client ended, in milliseconds since 1970. Mosquitto stores only
+/// when the session expires.
+fn asleep_since(session: &Session) -> Option<u64> {
+    let since = session.expires_at.checked_sub(session.expiry_secs.into()).filter(|_| session.expires_at > 0)?;
+    u64::try_from(since).ok()?.checked_mul(1000)
+}
+
+/// Returns the numbers of messages in the new queue. The packet id follows from the number, and a client knows the ids
+/// of the messages that it has begun to receive.
+fn numbers(queue: &[Queued]) -> Vec<u64> {
+    let (mut next, mut first) = (1, None);
+    let number = |queued: &Queued| {
+        let mut number = next;
+        if queued.is_sent() && queued.packet_id > 0 {
+            let wanted =
+                next + (u64::from(queued.packet_id) + PACKET_IDS - u64::from(packet_id_of(next).get())) % PACKET_IDS;
+            // A session never has two messages in flight whose numbers are further apart.
+            if wanted - *first.get_or_insert(wanted) < PACKET_IDS {
+                number = wanted;
+            }
+        }
+        next = number + 1;
+        number
+    };
+    queue.iter().map(number).collect()
+}
+
+fn put_varint(out: &mut Vec<u8>, mut value: usize) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
+/// Appends a text with its length in front. Texts in the file of Mosquitto have at most 65,535 bytes.
+fn put_text(out: &mut Vec<u8>, text: &str) {
+    out.extend(u16::try_from(text.len()).unwrap_or(u16::MAX).to_be_bytes());
+    out.extend(text.as_bytes());
+}
+
+/// Returns a packet with its fixed header.
+fn packet(first: u8, body: &[u8]) -> Vec<u8> {
+    let mut packet = Vec::with_capacity(5 + body.len());
+    packet.push(first);
+    put_varint(&mut packet, body.len());
+    packet.extend(body);
+    packet
+}
+
+fn publish_packet(
+    stored: &Stored,
+    qos: u8,
+    retain: bool,
+    packet_id: u16,
+    identifier: u32,
+    expiry: Option<u32>,
+) -> Vec<u8> {
+    let mut properties = stored.properties.clone();
+    if let Some(expiry) = expiry {
+        properties.push(0x02);
+        properties.extend(expiry.to_be_bytes());
+    }
+    if identifier > 0 {
+        properties.push(0x0b);
+        put_varint(&mut properties, identifier as usize);
+    }
+    let mut body = Vec::with_capacity(stored.payload.len() + stored.topic.len() + properties.len() + 8);
+    put_text(&mut body, &stored.topic);
+    if qos > 0 {
+        body.extend(packet_id.to_be_bytes());
+    }
+    put_varint(&mut body, properties.len());
+    body.extend(properties);
+    body.extend(&stored.payload);
+    packet(0x30 | (qos & 3) << 1 | u8::from(retain), &body)
+}
+
+fn subscribe_packet(subscription: &Subscription) -> Vec<u8> {
+    let mut properties = Vec::new();
+    if subscription.identifier > 0 {
+        properties.push(0x0b);
+        put_varint(&mut properties, subscription.identifier as usize);
+    }
+    let mut body = vec![0, 1];
+    put_varint(&mut body, properties.len());
+    body.extend(properties);
+    put_text(&mut body, &subscription.filter);
+    body.push(subscription.options);
+    packet(0x82, &body)
+}
+
+/// Returns `Some` if a packet is valid in MQTT 5.0.
+fn check(packet: &[u8], role: Role) -> Option<()> {
+    let mut decoder = Decoder::new(role, u32::MAX);
+    decoder.set_version(Version::V5);
+    decoder.decode(&mut BytesMut::from(packet)).ok()?.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::database::Queued;
+    use super::*;
+
+    #[test]
+    fn messages_that_were_sent_keep_their_packet_ids() {
+        let queue = |ids: &[(u16, bool)]| {
+            let of = |(packet_id, is_sent): &(u16, bool)| Queued::new(*packet_id, *is_sent);
+            numbers(&ids.iter().map(of).collect::<Vec<_>>())
+        };
+        assert_eq!(queue(&[]), [0; 0]);
+        assert_eq!(queue(&[(7, true), (9, true), (10, false), (0, false)]), [7, 9, 10, 11]);
+        assert_eq!(queue(&[(65_535, true), (1, true), (2, false)]), [65_535, 65_536, 65_537]);
+        // Ids in a strange order can't all be kept.
+        assert_eq!(queue(&[(5, true), (4, true), (3, true)]), [5, 65_539, 65_540]);
+    }
+
+    #[test]
+    fn packets_have_all_that_mosquitto_has_stored() {
+        let stored = Stored {
+            topic: "site/1".into(),
+            payload: vec![0, 255],
+            properties: b"\x03\x00\x04text".to_vec(),
+            ..Stored::default()
+        };
+        let packet = publish_packet(&stored, 2, true, 9, 300, Some(60));
+        let mut decoder = Decoder::new(Role::Client, u32::MAX);
+        decoder.set_version(Version::V5);
+        let decoded = decoder.decode(&mut BytesMut::from(&packet[..])).unwrap();
+        let Some(mqtt_codec::Packet::Publish(publish)) = decoded else { panic!("{decoded:?}") };
+        assert_eq!((publish.qos as u8, publish.retain, publish.packet_id.map(Into::into)), (2, true, Some(9_u16)));
+        assert_eq!((&publish.payload[..], &publish.forwarded[..]), (&stored.payload[..], &stored.properties[..]));
+        assert_eq!((publish.message_expiry_interval, publish.subscription_identifiers), (Some(60), vec![300]));
+        let filter = Subscription { filter: "a/#".into(), options: 0b1_1101, identifier: 7 };
+        assert!(check(&subscribe_packet(&filter), Role::Server).is_some());
+        assert!(check(&subscribe_packet(&Subscription { options: 0xff, ..filter }), Role::Server).is_none());
+    }
+}

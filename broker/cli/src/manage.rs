@@ -1,0 +1,114 @@
+//! Commands for operators. They use the HTTP API of any node, like the pages of the dashboard.
+
+mod access;
+mod backup;
+mod clients;
+mod complete;
+mod messages;
+mod nodes;
+mod rebalance;
+mod support;
+mod table;
+mod watch;
+
+pub use access::{BanArgs, TokenArgs};
+pub(crate) use backup::name_last_backup;
+pub use backup::{BackupArgs, RestoreArgs};
+pub use clients::{ClientArgs, ClientsArgs, SessionsArgs};
+pub use complete::{CompletionsArgs, ManualArgs};
+pub use messages::{RetainedArgs, SubscriptionsArgs};
+pub use nodes::{CanStopArgs, DrainArgs};
+pub use rebalance::RebalanceArgs;
+pub use support::SupportArgs;
+pub use watch::{EventsArgs, TopArgs, TraceArgs};
+
+use super::node::{Node, NodeArgs, escape, read, show};
+use super::{CliError, output};
+use clap::Args;
+use management::model::Missing;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::ops::Deref;
+
+/// Arguments of all commands in this module: the node to ask, and the form of the output.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Node and output")]
+pub(crate) struct Access {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Print the result as JSON
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+impl Access {
+    pub(crate) fn node(&self) -> Result<Node, CliError> {
+        self.node.node()
+    }
+
+    /// Prints the answer of a node: with `--json` as JSON, otherwise as the text that `render` makes of it.
+    pub(crate) fn print<T: DeserializeOwned>(
+        &self,
+        answer: Value,
+        render: impl FnOnce(T) -> String,
+    ) -> Result<(), CliError> {
+        show(answer, self.json, render)
+    }
+}
+
+/// Arguments of the commands about clients and messages.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Node and output")]
+struct InTenant {
+    #[command(flatten)]
+    access: Access,
+    /// Tenant of the clients and messages. Default: the tenant of the clients to which no login gives another one
+    #[arg(long, value_name = "NAME", global = true)]
+    tenant: Option<String>,
+}
+
+impl InTenant {
+    fn node(&self) -> Result<Node, CliError> {
+        Ok(self.access.node()?.of_tenant(self.tenant.clone()))
+    }
+}
+
+impl Deref for InTenant {
+    type Target = Access;
+
+    fn deref(&self) -> &Access {
+        &self.access
+    }
+}
+
+/// Returns a path of the HTTP API with its query parameters, except those without a value.
+fn path(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
+    let start = format!("/api/v1{path}?");
+    let length = start.len();
+    let mut query = form_urlencoded::Serializer::for_suffix(start, length);
+    for (name, value) in parameters {
+        if let Some(value) = value {
+            query.append_pair(name, value);
+        }
+    }
+    query.finish().trim_end_matches('?').to_owned()
+}
+
+/// Warns about each node whose data is missing in an answer.
+fn warn_of(missing: &[Missing]) {
+    for Missing { what, why } in missing {
+        output::warn(format_args!("the output lacks {what}: {why}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_of_clients_stay_one_part_of_a_path() {
+        assert_eq!(path("/clients", &[("search", Some("a&b=c")), ("node", None)]), "/api/v1/clients?search=a%26b%3Dc");
+        assert_eq!(path("/bans", &[]), "/api/v1/bans");
+        assert_eq!(escape("a b/c+d"), "a%20b%2Fc%2Bd");
+    }
+}

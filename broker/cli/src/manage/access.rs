@@ -1,0 +1,193 @@
+//! `hermod ban` and `hermod token`: bans of clients, and tokens of operators.
+
+use super::table::{Table, shown};
+use super::{Access, InTenant, escape, output, path, read};
+use crate::CliError;
+use clap::{Args, Subcommand, ValueEnum};
+use management::model::{Ban, BanKind, NewToken, Token};
+use management::words::{moment, now_millis};
+use serde_json::json;
+
+/// Ban clients, users or IP addresses from the whole cluster
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  hermod ban add client pump-17 --for 1h --why 'floods site/north'
+  hermod ban list
+  hermod ban remove client pump-17")]
+pub struct BanArgs {
+    #[command(subcommand)]
+    command: BanCommand,
+    #[command(flatten)]
+    access: InTenant,
+}
+
+#[derive(Debug, Subcommand)]
+enum BanCommand {
+    /// List the current bans
+    List,
+    /// Ban a client, a user or an address, and disconnect all clients to which the ban applies
+    Add {
+        /// Kind of ban: client (by client id), user (by user name) or address (by IP address)
+        kind: Kind,
+        /// Client id, user name or IP address
+        value: String,
+        /// Duration of the ban, such as 30s, 15m, 12h or 7d. Default: until the ban is removed
+        #[arg(long = "for", value_name = "TIME", value_parser = millis)]
+        lasts: Option<u64>,
+        /// Reason, as a note for other operators
+        #[arg(long, default_value = "")]
+        why: String,
+    },
+    /// Remove a ban
+    Remove {
+        /// Kind of ban: client (by client id), user (by user name) or address (by IP address)
+        kind: Kind,
+        /// Client id, user name or IP address
+        value: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Kind {
+    Client,
+    User,
+    Address,
+}
+
+impl From<Kind> for BanKind {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Client => Self::Client,
+            Kind::User => Self::User,
+            Kind::Address => Self::Address,
+        }
+    }
+}
+
+/// Converts a duration such as `15m` to milliseconds.
+fn millis(text: &str) -> Result<u64, String> {
+    let wrong = || "must be a number followed by s, m, h or d, such as 15m".to_owned();
+    let unit = text.chars().last().ok_or_else(wrong)?;
+    let factor = match unit {
+        's' => 1_000,
+        'm' => 60_000,
+        'h' => 3_600_000,
+        'd' => 86_400_000,
+        _ => return Err(wrong()),
+    };
+    let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
+    number.checked_mul(factor).filter(|millis| *millis > 0).ok_or_else(wrong)
+}
+
+fn end(until: Option<u64>) -> String {
+    until.map_or_else(|| "never".to_owned(), |until| moment(until, now_millis()))
+}
+
+impl BanArgs {
+    /// Runs `hermod ban`.
+    ///
+    /// # Errors
+    /// Fails if the node can't be reached or refuses the request.
+    pub fn run(&self) -> Result<(), CliError> {
+        let node = self.access.node()?;
+        match &self.command {
+            BanCommand::List => self.access.print(node.get("/api/v1/bans")?, |bans: Vec<Ban>| {
+                let mut table = Table::new(["kind", "value", "ends (UTC)", "by", "why"]);
+                for ban in bans {
+                    table.row([ban.kind.name().to_owned(), ban.value, end(ban.until_millis), ban.by, ban.why]);
+                }
+                if table.is_empty() { "there are no bans\n".to_owned() } else { table.to_string() }
+            }),
+            BanCommand::Add { kind, value, lasts, why } => {
+                let kind = BanKind::from(*kind);
+                let until_millis = lasts.map(|lasts| now_millis() + lasts);
+                let ban = Ban { kind, value: value.clone(), until_millis, why: why.clone(), by: String::new() };
+                node.post("/api/v1/bans", &json!(ban))?;
+                output::line(format_args!("the {} {} is banned", kind.name(), shown(value)))
+            }
+            BanCommand::Remove { kind, value } => {
+                let kind = BanKind::from(*kind).name();
+                node.delete(&path("/bans", &[("kind", Some(kind)), ("value", Some(value))]))?;
+                output::line(format_args!("the {kind} {} is no longer banned", shown(value)))
+            }
+        }
+    }
+}
+
+/// Manage tokens for the HTTP port and the dashboard
+///
+/// A token is valid on all nodes. The nodes store only its hash.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  hermod token add wall-display --role view
+  hermod token add night-shift --role operate --for 12h
+  hermod token list")]
+pub struct TokenArgs {
+    #[command(subcommand)]
+    command: TokenCommand,
+    #[command(flatten)]
+    access: Access,
+}
+
+#[derive(Debug, Subcommand)]
+enum TokenCommand {
+    /// List the valid tokens
+    List,
+    /// Create a token and print it. If a token with the same name exists, the new token replaces it
+    Add {
+        /// Name of the token, which the audit log shows
+        name: String,
+        /// Permissions. `view`: read only. `operate`: also manage clients and messages. `administer`: also change the
+        /// cluster
+        #[arg(long, value_parser = ["view", "operate", "administer"])]
+        role: String,
+        /// Time for which the token is valid, such as 30s, 15m, 12h or 7d. Default: until the token is removed
+        #[arg(long = "for", value_name = "TIME", value_parser = millis)]
+        lasts: Option<u64>,
+    },
+    /// Remove a token
+    Remove {
+        /// Name of the token
+        name: String,
+    },
+}
+
+impl TokenArgs {
+    /// Runs `hermod token`.
+    ///
+    /// # Errors
+    /// Fails if the node can't be reached or refuses the request.
+    pub fn run(&self) -> Result<(), CliError> {
+        let node = self.access.node()?;
+        match &self.command {
+            TokenCommand::List => self.access.print(node.get("/api/v1/tokens")?, |tokens: Vec<Token>| {
+                let mut table = Table::new(["name", "role", "ends (UTC)"]);
+                tokens.into_iter().for_each(|it| table.row([it.name, it.role, end(it.until_millis)]));
+                if table.is_empty() { "there are no tokens\n".to_owned() } else { table.to_string() }
+            }),
+            TokenCommand::Add { name, role, lasts } => {
+                let until_millis = lasts.map(|lasts| now_millis() + lasts);
+                let token = Token { name: name.clone(), role: role.clone(), until_millis };
+                let made: NewToken = read(node.post("/api/v1/tokens", &json!(token))?)?;
+                output::line(made.token)
+            }
+            TokenCommand::Remove { name } => {
+                node.delete(&format!("/api/v1/tokens/{}", escape(name)))?;
+                output::line(format_args!("the token {} was removed", shown(name)))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::millis;
+
+    #[test]
+    fn a_time_has_a_number_and_a_unit() {
+        assert_eq!(["30s", "15m", "7d"].map(millis), [Ok(30_000), Ok(900_000), Ok(604_800_000)]);
+        for wrong in ["", "5", "m", "0s", "-1h", "5 m", "99999999999999999999d", "5ü"] {
+            assert!(millis(wrong).is_err(), "{wrong:?}");
+        }
+    }
+}

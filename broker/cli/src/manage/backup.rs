@@ -1,0 +1,180 @@
+//! `hermod backup` and `hermod restore`: back up the cluster to a file, and bring the data back.
+
+mod create;
+mod file;
+mod only;
+mod restore;
+
+pub use restore::RestoreArgs;
+
+use super::table::{Table, shown};
+use super::{Access, output, read};
+use crate::CliError;
+use crate::node::Node;
+use backup_file::{FileError, Glance, Totals, glance};
+use clap::{Args, Subcommand};
+use management::model::Backup;
+use management::words::{count, date, duration, grouped, list, now_millis, size};
+use serde_json::json;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Back up the cluster to a file while it runs
+///
+/// A backup has all sessions with their subscriptions and waiting messages, the retained messages, the users, the bans
+/// and the tokens. `hermod restore` brings it into an empty cluster, or a part of it into a running one.
+///
+/// The file contains messages, and hashes of passwords and tokens. Only the user who runs this command can read it.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  hermod backup create /var/backups/hermod/monday.backup
+  hermod backup create /var/backups/hermod/tuesday.backup --since /var/backups/hermod/monday.backup
+  hermod backup create - | ssh vault 'cat > monday.backup'
+  hermod backup list /var/backups/hermod
+  hermod backup check monday.backup")]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    command: BackupCommand,
+    #[command(flatten)]
+    access: Access,
+}
+
+#[derive(Debug, Subcommand)]
+enum BackupCommand {
+    /// Make a backup
+    Create {
+        /// New file for the backup; `-` writes it to standard output
+        file: PathBuf,
+        /// Store only what differs from this earlier backup. `hermod restore` then needs both files, in one directory
+        #[arg(long, value_name = "FILE")]
+        since: Option<PathBuf>,
+    },
+    /// List the backups in a directory
+    ///
+    /// This reads only the beginning and the end of each file. `check` reads all.
+    List {
+        /// Directory with backups
+        #[arg(default_value = ".")]
+        directory: PathBuf,
+    },
+    /// Check that a backup is complete and undamaged
+    Check {
+        /// File with the backup; `-` reads it from standard input
+        file: PathBuf,
+    },
+}
+
+impl BackupArgs {
+    /// Runs `hermod backup`.
+    ///
+    /// # Errors
+    /// Fails if the node can't be reached or refuses the request, if a file can't be written or read, or if a backup is
+    /// not complete.
+    pub fn run(&self) -> Result<(), CliError> {
+        match &self.command {
+            BackupCommand::Create { file, since } => create::create(&self.access.node()?, file, since.as_deref()),
+            BackupCommand::List { directory } => self.list(directory),
+            BackupCommand::Check { file } => {
+                let (head, totals) = file::check(file)?;
+                output::line(format_args!(
+                    "{} is a complete backup of {} from {}: {}",
+                    file.display(),
+                    shown(&head.cluster),
+                    date(head.at_millis),
+                    content(&totals)
+                ))
+            }
+        }
+    }
+
+    fn list(&self, directory: &Path) -> Result<(), CliError> {
+        let failed = || CliError::io(format!("cannot read the directory {}", directory.display()));
+        let mut found: Vec<(String, Glance)> = Vec::new();
+        for entry in fs::read_dir(directory).map_err(failed())? {
+            let path = entry.map_err(failed())?.path();
+            let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+            if !path.is_file() {
+                continue;
+            }
+            match glance(&path) {
+                Ok(backup) => found.push((name, backup)),
+                // Other files are no mistake.
+                Err(FileError::Foreign | FileError::Torn { .. }) => {}
+                Err(error) => output::warn(format_args!("{}: {error}", path.display())),
+            }
+        }
+        found.sort_by(|(a, first), (b, second)| (first.head.at_millis, a).cmp(&(second.head.at_millis, b)));
+        if self.access.json {
+            let mut each = found.iter().map(|(name, Glance { head, totals, bytes })| {
+                json!({ "file": name, "head": head, "totals": totals, "bytes": bytes })
+            });
+            return each.try_for_each(output::line);
+        }
+        let titles = ["file", "made", "cluster", "release", "size", "sessions", "waiting", "retained", "needs"];
+        let mut table = Table::new(titles);
+        for (name, Glance { head, totals, bytes }) in found {
+            let number = |of: fn(&Totals) -> u64| {
+                totals.as_ref().map_or_else(|| "incomplete".to_owned(), |totals| grouped(of(totals)))
+            };
+            table.row([
+                name,
+                date(head.at_millis),
+                head.cluster,
+                head.release,
+                size(bytes),
+                number(|totals| totals.sessions),
+                number(|totals| totals.messages),
+                number(|totals| totals.retained),
+                head.needs.into_iter().map(|needed| needed.name).collect::<Vec<_>>().join(", "),
+            ]);
+        }
+        if table.is_empty() {
+            return output::line(format_args!("there are no backups in {}", directory.display()));
+        }
+        output::print(table)
+    }
+}
+
+/// Describes the content of a backup: `2 sessions with 5 waiting messages, 3 retained messages and 1 user`.
+fn content(totals: &Totals) -> String {
+    let Totals { sessions, messages, retained, users, bans, tokens } = *totals;
+    let others = [(retained, "retained message"), (users, "user"), (bans, "ban"), (tokens, "token")];
+    let others = others.into_iter().filter(|(number, _)| *number > 0).map(|(number, one)| count(number, one));
+    let mut parts: Vec<String> = others.collect();
+    if sessions > 0 || parts.is_empty() {
+        parts.insert(0, format!("{} with {}", count(sessions, "session"), count(messages, "waiting message")));
+    }
+    list(&parts)
+}
+
+/// Names the last backup of the cluster, or says that there is none, before data may be lost. A node of an earlier
+/// release knows nothing about backups.
+pub(crate) fn name_last_backup(node: &Node) {
+    let Ok(answer) = node.get("/api/v1/backup/last") else { return };
+    match read::<Option<Backup>>(answer) {
+        Ok(Some(backup)) => output::note(described(&backup, now_millis())),
+        Ok(None) => output::note("There is no backup of this cluster; `hermod backup create FILE` makes one."),
+        Err(_) => {}
+    }
+}
+
+fn described(backup: &Backup, now: u64) -> String {
+    let ago = duration(now.saturating_sub(backup.at_millis) / 1000);
+    format!("The last backup is {}, made {ago} ago ({}).", shown(&backup.name), date(backup.at_millis))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_person_sees_what_a_backup_has_and_how_old_it_is() {
+        let totals = Totals { sessions: 1, messages: 5000, retained: 2, users: 1, ..Totals::default() };
+        assert_eq!(content(&totals), "1 session with 5,000 waiting messages, 2 retained messages and 1 user");
+        assert_eq!(content(&Totals::default()), "0 sessions with 0 waiting messages");
+        assert_eq!(content(&Totals { retained: 1, ..Totals::default() }), "1 retained message");
+        let backup = Backup { name: "vault:/b/monday".into(), at_millis: 1_800_000_000_000, ..Backup::default() };
+        let text = described(&backup, 1_800_000_000_000 + 26 * 3_600_000);
+        assert!(text.starts_with("The last backup is vault:/b/monday, made 1 d 2 h ago (15 Jan 2027"), "{text}");
+    }
+}

@@ -1,0 +1,243 @@
+//! `hermod backup create`: writes the backup that a node sends to a file.
+
+use super::content;
+use super::file::{Progress, unusable};
+use crate::node::Node;
+use crate::{CliError, output};
+use backup_file::{Block, Difference, Earlier, FileError, Head, Parser, Totals};
+use management::model::Backup;
+use management::words::{list, size};
+use serde_json::json;
+use std::fs::{self, File, OpenOptions};
+use std::io::IsTerminal;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Number of bytes after which they are written to the disk. With more of them at once, a node on the same disk would
+/// have to wait.
+const SYNC_EVERY: usize = 4 << 20;
+
+/// Place for a new backup.
+struct Target {
+    place: Place,
+    /// Number of bytes that were written.
+    bytes: u64,
+}
+
+enum Place {
+    Output,
+    /// File with another name, which gets its own name when it is complete.
+    File {
+        part: PathBuf,
+        file: File,
+        unsynced: usize,
+    },
+}
+
+impl Target {
+    fn open(path: &Path) -> io::Result<Self> {
+        if path == Path::new("-") {
+            if io::stdout().is_terminal() {
+                let why = "standard output is a terminal, which would change the bytes. Redirect it to a file or a pipe, \
+                           and run `kubectl exec` or `docker exec` without -t";
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            }
+            return Ok(Self { place: Place::Output, bytes: 0 });
+        }
+        if path.exists() {
+            let why = "a file with this name exists already; choose another name, or remove the file";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+        }
+        let mut part = path.as_os_str().to_owned();
+        part.push(".part");
+        let part = PathBuf::from(part);
+        // The file of an interrupted backup is replaced. It may have been readable for others.
+        match fs::remove_file(&part) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)?;
+        Ok(Self { place: Place::File { part, file, unsynced: 0 }, bytes: 0 })
+    }
+
+    /// Makes the backup survive a power cut, and gives the file its name.
+    fn complete(&self, path: &Path) -> io::Result<()> {
+        let Place::File { part, file, .. } = &self.place else {
+            io::stdout().lock().flush()?;
+            let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            return if output.metadata()?.is_file() { output.sync_all() } else { Ok(()) };
+        };
+        file.sync_all()?;
+        fs::rename(part, path)?;
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    }
+
+    /// Removes the file of a backup that has failed.
+    fn discard(&self) {
+        if let Place::File { part, .. } = &self.place
+            && let Err(error) = fs::remove_file(part)
+        {
+            output::warn(format_args!("the incomplete backup {} can't be removed: {error}", part.display()));
+        }
+    }
+}
+
+impl Write for Target {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &mut self.place {
+            Place::Output => io::stdout().lock().write_all(bytes)?,
+            Place::File { file, unsynced, .. } => {
+                file.write_all(bytes)?;
+                *unsynced += bytes.len();
+                if *unsynced >= SYNC_EVERY {
+                    *unsynced = 0;
+                    file.sync_data()?;
+                }
+            }
+        }
+        self.bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Makes a backup. With `since`, it contains only what differs from that earlier backup.
+///
+/// # Errors
+/// Fails if the node can't be reached or refuses the request, if the earlier backup is damaged, or if the file can't be
+/// written. There is no file then.
+pub(super) fn create(node: &Node, path: &Path, since: Option<&Path>) -> Result<(), CliError> {
+    let failed = || CliError::io(format!("cannot write the backup to {}", path.display()));
+    let earlier = since.map(|since| read_earlier(since, path)).transpose()?;
+    let mut target = Target::open(path).map_err(failed())?;
+    let written = receive(node, &mut target, earlier).and_then(|received| {
+        target.complete(path).map_err(failed())?;
+        Ok(received)
+    });
+    let (head, totals) = written.inspect_err(|_| target.discard())?;
+    if !head.unconfirmed.is_empty() {
+        output::warn(format_args!(
+            "{} did not answer. After a restore, clients of this node may get some messages again that they had \
+             acknowledged just before the backup",
+            list(&head.unconfirmed)
+        ));
+    }
+    let name = if path == Path::new("-") { "standard output".to_owned() } else { full_name(path) };
+    let (Totals { sessions, messages, retained, .. }, bytes) = (totals, target.bytes);
+    let backup = Backup { id: head.id, name, at_millis: head.at_millis, bytes, sessions, messages, retained };
+    // The backup is complete, so this is no failure.
+    if let Err(error) = node.post("/api/v1/backup/last", &json!(backup)) {
+        output::warn(format_args!("the cluster does not know of this backup: {error}"));
+    }
+    output::note(format_args!("backed up {} to {} ({})", content(&totals), path.display(), size(bytes)));
+    Ok(())
+}
+
+/// Reads the earlier backup from which the one at `path` will differ.
+fn read_earlier(since: &Path, path: &Path) -> Result<Earlier, CliError> {
+    let folder = |path: &Path| path.parent().map(|folder| folder.join(".").canonicalize().ok());
+    if path != Path::new("-") && folder(since) != folder(path) {
+        let why = "the new backup must be in the same directory as the earlier one, because it needs that file";
+        return Err(CliError::Backup(why.to_owned()));
+    }
+    let mut progress = Progress::new("read the earlier backup:", since.metadata().map_or(0, |file| file.len()));
+    Earlier::read(since, |bytes| progress.report(bytes)).map_err(|error| unusable(since, &error))
+}
+
+/// Way in which a backup is written to its target.
+enum Copy<'a> {
+    Whole(&'a mut Target),
+    Difference(Difference<&'a mut Target>),
+}
+
+/// Writes the backup that a node sends to `target`, and checks it. Returns its origin and the number of its records.
+fn receive(node: &Node, target: &mut Target, earlier: Option<Earlier>) -> Result<(Head, Totals), CliError> {
+    let unwritten = || CliError::io("cannot write the backup");
+    let (mut parser, mut progress) = (Parser::default(), Progress::new("backed up", 0));
+    let (mut head, mut totals, mut bytes) = (Head::default(), Totals::default(), 0);
+    let broken = |error: FileError| CliError::Backup(format!("the node did not send a valid backup: {error}"));
+    let mut copy = match earlier {
+        None => Copy::Whole(target),
+        Some(earlier) => Copy::Difference(Difference::begin(target, earlier).map_err(unwritten())?),
+    };
+    let mut take = |data: &[u8]| -> Result<(), CliError> {
+        if let Copy::Whole(target) = &mut copy {
+            target.write_all(data).map_err(unwritten())?;
+        }
+        bytes += data.len() as u64;
+        parser.feed(data);
+        while let Some(block) = parser.read().map_err(broken)? {
+            if let Copy::Difference(difference) = &mut copy {
+                difference.add(&block).map_err(unwritten())?;
+            }
+            match block {
+                Block::Head(first) => {
+                    progress.expect(first.expected_bytes);
+                    head = first;
+                }
+                Block::Records(_) | Block::Same(_) => {}
+                Block::Totals(last) => totals = last,
+            }
+        }
+        progress.report(bytes);
+        Ok(())
+    };
+    // An error on this machine ends the download.
+    let mut own = None;
+    let sent = node.download("/api/v1/backup", |data| {
+        take(data).map_err(|error| {
+            own = Some(error);
+            String::new()
+        })
+    });
+    match (own, sent) {
+        (Some(error), _) => return Err(error),
+        (None, Err(CliError::Api { api, why })) if bytes > 0 => {
+            let why = format!("the node at {api} has stopped sending the backup; its log names the reason ({why})");
+            return Err(CliError::Backup(why));
+        }
+        (None, sent) => sent?,
+    }
+    parser.finish().map_err(broken)?;
+    Ok((head, totals))
+}
+
+/// Returns the path of a file with the name of this machine: `vault:/var/backups/monday.backup`.
+fn full_name(path: &Path) -> String {
+    let machine = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    match machine.trim() {
+        "" => path.display().to_string(),
+        machine => format!("{machine}:{}", path.display()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_backup_has_its_name_only_when_it_is_complete_and_is_private() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, part) = (folder.path().join("a"), folder.path().join("a.part"));
+        fs::write(&part, "interrupted").unwrap();
+        let mut target = Target::open(&path).unwrap();
+        target.write_all(b"x").unwrap();
+        assert!(!path.exists() && fs::read(&part).unwrap() == b"x");
+        target.complete(&path).unwrap();
+        assert!(!part.exists() && fs::read(&path).unwrap() == b"x");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        let again = Target::open(&path).map(drop).unwrap_err();
+        assert_eq!(again.kind(), io::ErrorKind::AlreadyExists);
+        let other = folder.path().join("b");
+        Target::open(&other).unwrap().discard();
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+}

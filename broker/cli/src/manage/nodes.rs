@@ -1,0 +1,171 @@
+//! `hermod can-stop` and `hermod drain`: maintenance of a node.
+
+use super::{Access, Node, escape, output, read};
+use crate::CliError;
+use crate::node::find;
+use clap::Args;
+use management::model::{Health, Member, NodeList};
+use management::words::{count, list};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// Time between two lines about the progress of a drain.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
+/// Time without progress after which `hermod drain` gives up.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
+
+/// Check whether the cluster keeps working if a node is stopped
+///
+/// The exit code is 0 if the node can be stopped, 2 if the cluster could no longer store subscriptions, sessions or
+/// retained messages without the node, and 1 after an error.
+#[derive(Args, Debug)]
+pub struct CanStopArgs {
+    /// Name or address of the node, or the first digits of its id
+    node: String,
+    #[command(flatten)]
+    access: Access,
+}
+
+impl CanStopArgs {
+    /// Runs `hermod can-stop`. Returns whether the node can be stopped.
+    ///
+    /// # Errors
+    /// Fails if the asked node can't be reached or refuses the request, or if the cluster has no such node.
+    pub fn run(&self) -> Result<bool, CliError> {
+        let health: Health = read(self.access.node()?.get("/api/v1/cluster")?)?;
+        let node = find(&health.nodes, &self.node)?;
+        let can_stop = !node.is_there() || node.stop_breaks.is_empty();
+        if self.access.json {
+            output::line(
+                serde_json::json!({ "node": node.name, "canStop": can_stop, "breaks": node.stop_breaks, "leads": node.leads }),
+            )?;
+            return Ok(can_stop);
+        }
+        output::line(match (can_stop, node.is_there(), node.leads.is_empty()) {
+            (false, ..) => {
+                format!(
+                    "no: these stores need node {} for their Raft majority: {}",
+                    node.name,
+                    node.stop_breaks.join("; ")
+                )
+            }
+            (true, false, _) => format!("node {} is already stopped", node.name),
+            (true, true, true) => {
+                format!("yes: only the clients of node {} are disconnected, and connect to other nodes", node.name)
+            }
+            (true, true, false) => {
+                format!(
+                    "yes: node {} is the Raft leader of {}, so publishers with QoS 1 and 2 wait up to 1 s for a new \
+                     leader",
+                    node.name,
+                    list(&node.leads)
+                )
+            }
+        })?;
+        Ok(can_stop)
+    }
+}
+
+/// Move the clients and Raft leaderships of a node to other nodes, for maintenance
+///
+/// Waits until the node has no clients, is not the Raft leader of any store, and can stop together with all other
+/// drained nodes. The node refuses clients until `hermod drain --undo`, or until it is restarted.
+///
+/// The exit code is 0 if the node can be stopped, 2 if it is drained but too few nodes are left to take its votes, and
+/// 1 after an error, for example if no client moves for 30 s.
+#[derive(Args, Debug)]
+pub struct DrainArgs {
+    /// Name or address of the node, or the first digits of its id
+    node: String,
+    /// End the maintenance: the node accepts clients again, and can become Raft leader again
+    #[arg(long)]
+    undo: bool,
+    #[command(flatten)]
+    access: Access,
+}
+
+impl DrainArgs {
+    /// Runs `hermod drain`. Returns false if the node is drained, but can't be stopped.
+    ///
+    /// # Errors
+    /// Fails if the asked node can't be reached or refuses the request, for example because a store would lose its Raft
+    /// majority without the drained node.
+    pub fn run(&self) -> Result<bool, CliError> {
+        let api = self.access.node()?;
+        let health: Health = read(api.get("/api/v1/cluster")?)?;
+        let node = find(&health.nodes, &self.node)?;
+        let path = format!("/api/v1/nodes/{}/drain", escape(&node.id));
+        if self.undo {
+            api.delete(&path)?;
+            return output::line(format_args!("node {} accepts clients again", node.name)).map(|()| true);
+        }
+        api.post(&path, &Value::Null)?;
+        let mut reported: Option<Instant> = None;
+        let (mut before, mut changed) = (None, Instant::now());
+        loop {
+            let (clients, leads) = left(&api, &node)?;
+            if clients == 0 && leads.is_empty() {
+                return self.wait_for_votes(&api, &node);
+            }
+            if !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+                let leads = if leads.is_empty() {
+                    String::new()
+                } else {
+                    format!(", and is the Raft leader of {}", list(&leads))
+                };
+                output::line(format_args!("node {} still has {}{leads}", node.name, count(clients, "client")))?;
+                reported = Some(Instant::now());
+            }
+            let now = Some((clients, leads));
+            if now != before {
+                (before, changed) = (now, Instant::now());
+            } else if changed.elapsed() >= PROGRESS_WITHIN {
+                return Err(CliError::Unfinished(format!(
+                    "node {} is drained, but for {} s no other node has taken its last clients and Raft leaderships; see \
+                     `hermod status`",
+                    node.name,
+                    PROGRESS_WITHIN.as_secs()
+                )));
+            }
+            std::thread::sleep(ASK_EVERY);
+        }
+    }
+
+    /// Waits until no store needs a drained node for its majority. Returns false if too few nodes are left for that.
+    fn wait_for_votes(&self, api: &Node, Member { id, name, .. }: &Member) -> Result<bool, CliError> {
+        let mut reported: Option<Instant> = None;
+        loop {
+            let health: Health = read(api.get("/api/v1/cluster")?)?;
+            let breaks = find(&health.nodes, id)?.stop_breaks;
+            if breaks.is_empty() {
+                output::line(format_args!("node {name} has no clients and is no Raft leader, so it can be stopped"))?;
+                return Ok(true);
+            }
+            let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining).count();
+            if health.ranges.iter().any(|range| staying <= range.voters().0 / 2 || !range.is_available) {
+                output::line(format_args!(
+                    "node {name} is drained, but don't stop it: {}. Start more nodes, end the maintenance of another \
+                     one, or lower the number of voters with `hermod balancer set ReplicaCntBalancer votersPerRange=N`",
+                    breaks.join("; ")
+                ))?;
+                return Ok(false);
+            }
+            if !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+                let ranges = count(breaks.len() as u64, "range");
+                output::line(format_args!("other nodes still have to take over votes of node {name}, in {ranges}"))?;
+                reported = Some(Instant::now());
+            }
+            std::thread::sleep(ASK_EVERY);
+        }
+    }
+}
+
+/// Returns the number of clients of a node, and the stores whose Raft leader the node is.
+fn left(api: &Node, node: &Member) -> Result<(u64, Vec<String>), CliError> {
+    let nodes: NodeList = read(api.get("/api/v1/nodes")?)?;
+    let found = nodes.nodes.into_iter().find(|it| it.id == node.id || it.id.is_empty() && it.address == node.address);
+    found
+        .map(|it| (it.clients, it.leads))
+        .ok_or_else(|| CliError::NotFound(format!("node {} no longer answers", node.name)))
+}

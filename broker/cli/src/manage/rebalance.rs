@@ -1,0 +1,74 @@
+//! `hermod rebalance`: moves clients to nodes with fewer clients.
+
+use super::{Access, output, read};
+use crate::CliError;
+use clap::Args;
+use management::model::{ClientsToMove, Missing, NodeList};
+use management::words::{count, list};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// Time between two lines about the progress.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
+
+/// Move clients from the nodes with most clients to the others, for example after a rolling restart
+///
+/// Each node with too many clients disconnects some of them every second, at most 100, and waits until most of them are
+/// connected again. Clients with MQTT 5.0 get the reason "Use another server" (0x9C). To clients with MQTT 3.1.1, the
+/// connection only closes; they connect again as after a network failure. Where a client connects then is the choice of
+/// the client or its load balancer. Persistent sessions and their messages are kept.
+///
+/// The command waits until the nodes are done. They go on if it is interrupted.
+#[derive(Args, Debug)]
+pub struct RebalanceArgs {
+    /// Stop a move that is under way
+    #[arg(long)]
+    stop: bool,
+    #[command(flatten)]
+    access: Access,
+}
+
+impl RebalanceArgs {
+    /// Runs `hermod rebalance`.
+    ///
+    /// # Errors
+    /// Fails if the asked node can't be reached or refuses the request, for example because it runs alone.
+    pub fn run(&self) -> Result<(), CliError> {
+        const PATH: &str = "/api/v1/rebalance";
+        let api = self.access.node()?;
+        let answer = if self.stop { api.delete(PATH)? } else { api.post(PATH, &Value::Null)? };
+        if self.access.json {
+            return output::line(answer);
+        }
+        let ClientsToMove { to_move, missing } = read(answer)?;
+        for Missing { what, why } in &missing {
+            output::warn(format_args!("{what} moves no clients: {why}"));
+        }
+        if self.stop {
+            let kept = count(to_move, "client");
+            return output::line(format_args!("stopped: {kept} stay where they are"));
+        }
+        let mut reported: Option<Instant> = None;
+        loop {
+            let mut found: NodeList = read(api.get("/api/v1/nodes")?)?;
+            found.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+            let clients = found.nodes.iter().map(|node| format!("{} on {}", count(node.clients, "client"), node.name));
+            let clients = list(&clients.collect::<Vec<_>>());
+            let to_move: Option<u64> =
+                found.nodes.iter().filter_map(|node| node.to_move).reduce(|all, more| all + more);
+            let Some(to_move) = to_move else {
+                for Missing { what, why } in &found.missing {
+                    output::warn(format_args!("{what} may still have clients to move: {why}"));
+                }
+                let done = if reported.is_some() { "done" } else { "nothing to do" };
+                return output::line(format_args!("{done}: {clients}"));
+            };
+            if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+                output::line(format_args!("{} to move: {clients}", count(to_move, "client")))?;
+                reported = Some(Instant::now());
+            }
+            std::thread::sleep(ASK_EVERY);
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! TLS handshake with a broker.
+
+use crate::ClientError;
+use base_tls::TrustedServers;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+
+/// Certificates of a connection with TLS.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// PEM file with the authorities that sign the certificate of the broker, or with that certificate itself. Without
+    /// the file, the authorities of the system count.
+    pub trusted: Option<PathBuf>,
+    /// PEM files with the certificate of the client and with its key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// Whether the certificate of the broker may have X.509 version 1, or the name of the host only in its subject.
+    pub accepts_legacy: bool,
+}
+
+/// Performs the handshake. The certificate of the broker must be valid for `host`.
+pub(crate) async fn handshake(
+    stream: TcpStream,
+    host: &str,
+    port: u16,
+    tls: &Tls,
+) -> Result<TlsStream<TcpStream>, ClientError> {
+    let address = format!("{host}:{port}");
+    let failed = |reason: String| ClientError::Tls { address: address.clone(), reason };
+    let trusted = tls.trusted.as_deref().map(certificates).transpose()?;
+    let trusted = trusted.map_or_else(TrustedServers::of_system, TrustedServers::new);
+    let builder = trusted.accepting_legacy(tls.accepts_legacy).config().map_err(|error| failed(error.to_string()))?;
+    let config = match &tls.identity {
+        Some((cert, key)) => {
+            let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
+            let private = PrivateKeyDer::try_from(private).map_err(|error| unusable(key, &error))?;
+            builder.with_client_auth_cert(certificates(cert)?, private).map_err(|error| unusable(cert, &error))?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(error.to_string()))?;
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+        const LEGACY: &str = "which only a bridge with `legacyCertificates: true` accepts";
+        failed(match error.to_string() {
+            _ if base_tls::is_about_version_1(&error) => format!("the certificate has X.509 version 1, {LEGACY}"),
+            why if why.contains("not valid for any names") => {
+                format!("the certificate has no subjectAltName, {LEGACY}")
+            }
+            why => why,
+        })
+    })
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
+    let found = base_files::certificates(path).map_err(|error| unusable(path, &error))?;
+    Ok(found.into_iter().map(CertificateDer::from).collect())
+}
+
+fn unusable(path: &Path, error: &dyn std::fmt::Display) -> ClientError {
+    ClientError::Unusable { path: path.to_owned(), reason: error.to_string() }
+}
