@@ -57,6 +57,40 @@ impl Pki {
 }
 
 #[test]
+fn a_trusted_certificate_that_is_expired_or_of_a_device_can_sign_no_client() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    let (authority, device) = (Some("basicConstraints=CA:TRUE"), Some("basicConstraints=CA:FALSE"));
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    let signers = [("valid", 1, authority), ("expired", -1, authority), ("device", 1, device)];
+    let mut trusted = String::new();
+    for (signer, days, extension) in signers {
+        pki.issue(signer, &format!("/CN={signer}"), ("ca", days), extension)?;
+        pki.issue(&format!("of-{signer}"), "/CN=admin", (signer, 1), device)?;
+        trusted += &fs::read_to_string(pki.path(&format!("{signer}.pem")))?;
+    }
+    pki.issue("cipher", "/CN=admin", ("valid", 1), Some("keyUsage=keyEncipherment"))?;
+    fs::write(pki.path("trusted.pem"), trusted)?;
+    let (port, [certificate, key, ca, trusted]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "trusted.pem"].map(|it| pki.path(it)));
+    let server = format!(
+        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+         {key}, trustCertsFile: {trusted}, clientAuth: REQUIRED }} }}"
+    );
+    let top = "auth: { providers: [certificate] }\n".to_owned();
+    let _node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
+    let publishes = |name: &str| {
+        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
+        let line = format!("-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -m x -q 1");
+        Tool::run("mosquitto_pub", &line.split(' ').collect::<Vec<_>>()).is_ok()
+    };
+    assert_eq!(["of-valid", "of-expired", "of-device", "cipher"].map(publishes), [true, false, false, false]);
+    Ok(())
+}
+
+#[test]
 fn a_listener_accepts_a_valid_certificate_of_version_1_only_with_its_setting() -> io::Result<()> {
     if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
         return Ok(());

@@ -64,7 +64,10 @@ fn a_user_logs_in_on_every_node_until_he_is_removed_on_one() -> io::Result<()> {
         assert!(client.closed()?.is_some(), "the clients of a removed user are disconnected");
     }
     cluster.launch(2)?;
-    wait_until("the node serves again", LIMIT, || serves(&cluster, 2))?;
+    wait_until("the node serves again", LIMIT, || {
+        assert!(Client::connect(cluster.mqtt(2), &named("ann", &password)).is_err(), "not even in its first moments");
+        serves(&cluster, 2)
+    })?;
     for node in [2, 0, 1] {
         is_refused(cluster.mqtt(node), "ann", &password)?;
     }

@@ -1,7 +1,7 @@
 //! HTTP client with the settings that Hermod uses for nodes and for the services of others.
 //!
-//! [`ask_node`] sends a request to a node, a [`Client`] one to a service, and [`content`] reads an answer of limited size. Errors never contain a URL, because
-//! it may have a password or a key.
+//! [`ask_node`] sends a request to a node, a [`Client`] one to a service, and [`content`] reads an answer of limited
+//! size. Errors never contain a URL, because it may have a password or a key.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 

@@ -1,12 +1,13 @@
 //! Decides which certificates of TLS peers are trusted, where the rules of rustls alone are not enough.
 //!
-//! [`TrustedServers`] checks the servers to which Hermod connects. [`LegacyClients`] lets a listener accept
-//! certificates of X.509 version 1, which the commands in the manual of Mosquitto create with OpenSSL up to 3.1.
+//! [`TrustedServers`] checks the servers to which Hermod connects. [`TrustedClients`] checks the clients of a listener,
+//! also those with certificates of X.509 version 1, which the commands in the manual of Mosquitto create with OpenSSL
+//! up to 3.1.
 
 mod clients;
 mod legacy;
 mod servers;
 
-pub use clients::LegacyClients;
+pub use clients::TrustedClients;
 pub use legacy::is_about_version_1;
 pub use servers::TrustedServers;

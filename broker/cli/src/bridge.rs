@@ -233,9 +233,10 @@ fn warn_about_losses(broker: usize, ConnAck { properties, .. }: &ConnAck) {
 async fn step(clients: &mut Clients, ways: &mut [Way; 2]) -> Result<(), Lost> {
     let ([local, remote], [out, back]) = (&mut *clients, &mut *ways);
     out.subscribe(local).await?;
+    back.give_way_to(out);
     back.subscribe(remote).await?;
-    out.send(local, remote, back.is_ready()).await?;
-    back.send(remote, local, out.is_ready()).await?;
+    out.send(local, remote, back.is_quiet()).await?;
+    back.send(remote, local, out.is_quiet()).await?;
     // Before MQTT 5.0, a broker may send any number of messages that are not acknowledged.
     let reads_remote = remote.version() == Version::V5 || !back.is_full();
     let (from, incoming) = tokio::select! {

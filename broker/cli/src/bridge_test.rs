@@ -110,3 +110,24 @@ async fn a_message_that_ends_the_connection_again_is_left_out() {
     })
     .await;
 }
+
+/// Before MQTT 5.0, each SUBSCRIBE brings the retained messages, which may be older than those that wait.
+#[tokio::test]
+async fn a_bridge_that_resumes_an_old_session_passes_waiting_messages_on_before_it_subscribes() {
+    with_bridge("{topic: a, direction: both}", async |hall, centre| {
+        let mut refusing = Peer::accept(centre).await;
+        refusing.next().await;
+        refusing.say_bytes(&[0x20, 2, 0, 1]).await;
+        let mut remote = Peer::accept(centre).await;
+        remote.greet(ConnAck { session_present: true, ..ConnAck::default() }).await;
+        let mut local = greeted(hall).await;
+        local.say(Packet::Publish(message(QoS::AtLeastOnce, Some(PacketId::MIN)))).await;
+        grant(&mut local).await;
+        let Some(Packet::Publish(Publish { packet_id: Some(id), .. })) = remote.next().await else {
+            panic!("the waiting message must come first")
+        };
+        remote.say(Packet::PubAck(Ack::new(id, ReasonCode::Success))).await;
+        assert_eq!(grant(&mut remote).await, 1);
+    })
+    .await;
+}

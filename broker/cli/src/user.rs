@@ -239,7 +239,11 @@ fn import(node: &Node, path: &Path, emqx_hash: Option<&EmqxAlgorithm>) -> Result
     for some in all.chunks(IMPORT_AT_ONCE) {
         node.post("/api/v1/users/import", &json!(some))?;
     }
-    output::line(format_args!("copied {} users of {} to the cluster", all.len(), path.display()))
+    output::line(format_args!(
+        "copied {} of {} to the cluster",
+        management::words::count(all.len() as u64, "user"),
+        path.display()
+    ))
 }
 
 /// Describes the access rules of a user.

@@ -1,5 +1,5 @@
-//! Password hashes of EMQX (`emqx_passwd.erl`). Its exports have the hash and the salt, but not the algorithm, so Hermod
-//! stores them as `$emqx$ALGORITHM$SALT$HASH`, with both in base64.
+//! Password hashes of EMQX (`emqx_passwd.erl`). Its exports have the hash and the salt, but not the algorithm, so
+//! Hermod stores them as `$emqx$ALGORITHM$SALT$HASH`, with both in base64.
 
 use crate::PasswordError;
 use base64ct::{Base64, Encoding};

@@ -89,7 +89,7 @@ impl HttpService {
         (Answer::Refuse(refusal), None)
     }
 
-    fn grant(&self, Accepted { tenant, user, acl }: Accepted) -> Result<Grant, Refusal> {
+    fn grant(&self, Accepted { tenant, user, acl, .. }: Accepted) -> Result<Grant, Refusal> {
         let user = UserName::new(&user).ok_or(Refusal::Invalid("the HTTP service names no user"))?;
         let tenant = match tenant.as_str() {
             "" | ONLY_TENANT => TenantId::default(),

@@ -88,18 +88,26 @@ pub(crate) enum Filters {
     Exactly(ByteString),
     /// Filters that match nothing outside this pattern.
     Within(Pattern),
-    /// Like `Within`, but a wildcard in the first level also covers `$`, as in Mosquitto's `subscribePattern`.
+    /// Like `Exactly`, but `$share/NAME/` counts as a part of the filter, as in Mosquitto's `subscribeLiteral`.
+    Literally(ByteString),
+    /// Like `Within`, but `$share/NAME/` counts too, and a wildcard in the first level covers `$`, as in Mosquitto's
+    /// `subscribePattern`.
     WithinLevels(Pattern),
+    /// Filters that match at least one topic of this pattern.
+    Overlapping(Pattern),
 }
 
 impl Filters {
-    fn contain(&self, filter: &str) -> bool {
+    fn contain(&self, whole: &SubscriptionFilter) -> bool {
+        let filter = whole.topic_filter().as_str();
         match self {
             Self::All => true,
             Self::Wildcards => filter.contains(['+', '#']),
             Self::Exactly(text) => text == filter,
             Self::Within(pattern) => pattern.covers(filter),
-            Self::WithinLevels(pattern) => pattern.covers_levels(filter),
+            Self::Literally(text) => *text == *whole.to_text(),
+            Self::WithinLevels(pattern) => pattern.covers_levels(&whole.to_text()),
+            Self::Overlapping(pattern) => pattern.overlaps(filter),
         }
     }
 }
@@ -230,10 +238,10 @@ impl Permissions {
     #[must_use]
     pub fn may_subscribe(&self, filter: &SubscriptionFilter, qos: QoS) -> Subscribing {
         let Some(rules) = &self.rules else { return Subscribing::Allowed { check_each: false } };
-        let filter = filter.topic_filter().as_str();
+        let (whole, filter) = (filter, filter.topic_filter().as_str());
         let Some(subscribe) = &rules.subscribe else { return rules.may_receive_all(filter) };
         let mut entries = subscribe.iter();
-        let decisive = entries.find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(filter));
+        let decisive = entries.find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(whole));
         if !decisive.is_some_and(|entry| entry.allow) {
             return Subscribing::Denied;
         }

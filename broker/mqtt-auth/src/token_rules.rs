@@ -70,7 +70,12 @@ impl TokenRules {
                 _ => None,
             };
             if rule.subscribe {
-                let filters = exact.clone().map_or_else(|| Filters::Within(pattern.clone()), Filters::Exactly);
+                let filters = match exact.clone() {
+                    Some(filter) => Filters::Exactly(filter),
+                    // The messages of a wider subscription could not be checked, because its QoS is not known then.
+                    None if !allow && rule.levels.len() < LEVELS.len() => Filters::Overlapping(pattern.clone()),
+                    None => Filters::Within(pattern.clone()),
+                };
                 let kinds = Kinds::of(&rule.levels, &[false]);
                 compiled.subscribe.get_or_insert_default().push(FilterEntry { allow, filters, kinds });
             }
@@ -250,6 +255,17 @@ mod tests {
         let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
         assert_eq!(subscribe, [true, false, false]);
         assert!(rights.may_receive(&TopicName::new("s").unwrap()), "a message for the subscription with QoS 0");
+    }
+
+    #[test]
+    fn a_wider_subscription_does_not_avoid_a_denial_for_some_qos_levels() {
+        let rights = of(&json!([
+            {"permission": "deny", "action": "subscribe", "topic": "s/secret", "qos": [1, 2]},
+            {"permission": "allow", "topic": "#"},
+        ]));
+        let filter = SubscriptionFilter::parse(&"s/#".into()).unwrap();
+        let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
+        assert_eq!(subscribe, [true, false, false]);
     }
 
     #[test]

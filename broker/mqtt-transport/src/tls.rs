@@ -7,7 +7,7 @@ use crate::TlsPeer;
 use ::ring::digest::{self, Digest};
 use arc_swap::ArcSwap;
 use base_files::{CredentialError, Validity, common_name, validity};
-use base_tls::LegacyClients;
+use base_tls::TrustedClients;
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
@@ -203,15 +203,19 @@ fn build(files: &TlsFiles) -> Result<InForce, TlsError> {
             let unusable = |error: VerifierBuilderError| match (error, crl_file) {
                 (VerifierBuilderError::InvalidCrl(reason), Some(file)) => TlsError::Crl {
                     file: file.clone(),
-                    reason: format!("the file contains an unusable revocation list: {reason:?}"),
+                    reason: format!(
+                        "the file contains an unusable revocation list ({reason:?}); it must have version 2, which `openssl ca` makes if `crlnumber` is set"
+                    ),
                 },
                 (error, _) => TlsError::Trust { file: file.clone(), reason: error.to_string() },
             };
-            let mut verifier = verifier.with_crls(lists.clone()).build().map_err(unusable)?;
-            if *legacy_certificates {
-                verifier = Arc::new(LegacyClients::new(verifier, authorities, lists));
-            }
-            builder.with_client_cert_verifier(verifier)
+            let usual = verifier.with_crls(lists.clone()).build().map_err(unusable)?;
+            builder.with_client_cert_verifier(Arc::new(TrustedClients::new(
+                usual,
+                authorities,
+                lists,
+                *legacy_certificates,
+            )))
         }
     };
     let mut config = builder.with_single_cert(chain, key).map_err(identity)?;

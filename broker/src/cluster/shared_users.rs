@@ -57,6 +57,8 @@ enum Request {
     Change(Vec<UserChange>),
     /// Asks for all changes in a part of the users.
     Part(usize),
+    /// Asks for the digests of all parts. Nodes of release 0.2.0 refuse this.
+    Digests,
 }
 
 /// Users of the cluster, as this node knows them.
@@ -140,12 +142,13 @@ impl SharedUsers {
                 compared.clear();
             }
             let mine = origin_of(&*self.origin.lock().await);
-            let mut is_current = has_joined;
+            let mut is_current = has_joined && knows_all(cluster);
             for (node, (bytes, summary)) in others {
                 if compared.get(&node) == Some(&bytes) {
                     continue;
                 }
-                if summary.origin == mine && self.fetch(node, &summary.parts).await {
+                let parts = self.digests_at_start(node).await.unwrap_or(summary.parts);
+                if summary.origin == mine && self.fetch(node, &parts).await {
                     compared.insert(node, bytes);
                 } else {
                     is_current = false;
@@ -187,6 +190,14 @@ impl SharedUsers {
             self.warn_unwritten(&error);
         }
         gives_up
+    }
+
+    /// Asks another node for its digests while this node starts. Those from gossip may lack the last change.
+    async fn digests_at_start(&self, node: NodeId) -> Option<Vec<u64>> {
+        if *self.is_current.borrow() {
+            return None;
+        }
+        serde_json::from_slice(&self.call(node, &Request::Digests).await.ok()?).ok()
     }
 
     /// Fetches the parts of the users that differ from those of another node. Returns whether this node has them now.
@@ -301,6 +312,12 @@ impl SharedUsers {
     }
 }
 
+/// Returns whether gossip has brought the facts of all live nodes.
+fn knows_all(cluster: &Cluster) -> bool {
+    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
+    members.live_peers().all(|member| facts.get(member.run.node, super::facts::ABOUT).is_some())
+}
+
 /// Returns what the other nodes share, by node.
 fn summaries(cluster: &Cluster) -> BTreeMap<NodeId, (Bytes, Summary)> {
     let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
@@ -354,6 +371,7 @@ impl Handler for Answering {
         let users = Arc::clone(&self.0);
         match request {
             Request::Part(part) => reply.send(serde_json::to_vec(&users.users.part(part)).unwrap_or_default().into()),
+            Request::Digests => reply.send(serde_json::to_vec(&users.users.digests()).unwrap_or_default().into()),
             Request::Change(changes) => {
                 base_task::isolated("request for users").spawn(async move {
                     match users.apply(changes).await {

@@ -28,7 +28,7 @@ pub(super) const PASSWORDS: [(&str, &str); 2] = [
 /// Login that no file has.
 pub(super) const STRANGER: (&str, &str) = ("eve", "wrong");
 const TOPICS: [&str; 6] = ["a/x", "A/x", "a/ann", "a/b/c", "b", "$hub/x"];
-const FILTERS: [&str; 5] = ["#", "a/+", "a/x", "b", "$hub/#"];
+const FILTERS: [&str; 6] = ["#", "a/+", "a/x", "b", "$hub/#", "$share/g/a/y"];
 
 /// Action that a broker has allowed a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

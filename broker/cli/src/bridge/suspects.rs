@@ -1,8 +1,9 @@
 //! Finds a message that the receiving broker never takes, so that it does not block the bridge for good.
 //!
 //! Many brokers refuse a message by ending the connection, and the sending broker then delivers it again. So after such
-//! an end, the bridge sends one message at a time, and sees which one fails. If the broker gives no clear reason, it may
-//! be unable to store any message. Then the bridge leaves one out only if the broker has taken another one in between.
+//! an end, the bridge sends one message at a time, and sees which one fails. If the broker gives no clear reason, it
+//! may be unable to store any message. Then the bridge leaves one out only if the broker has taken another one in
+//! between.
 
 use base_types::TopicName;
 use mqtt_client::ClientError;

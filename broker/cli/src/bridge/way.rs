@@ -23,6 +23,10 @@ const FILTERS_MAX: usize = 8;
 /// Time for which a message that has failed several times waits for another one to try first.
 const HELD_FOR: Duration = Duration::from_secs(2);
 
+/// Time without messages in the other direction after which a postponed SUBSCRIBE is sent, and the longest wait for it.
+const IDLE_FOR: Duration = Duration::from_secs(1);
+const POSTPONED_MAX: Duration = Duration::from_secs(30);
+
 /// One direction of a bridge: the topics that it passes on, and the messages that the receiving broker has not
 /// acknowledged yet. Only then the bridge acknowledges them to the sending broker, which otherwise sends them again.
 pub(super) struct Way {
@@ -45,6 +49,8 @@ pub(super) struct Way {
 struct Connected {
     /// Whether the SUBSCRIBEs were sent, or are not needed.
     has_subscribed: bool,
+    /// Time at which postponed SUBSCRIBEs are sent, and the latest such time.
+    postponed: Option<(Instant, Instant)>,
     /// SUBSCRIBEs without an answer, each with the position of its first topic.
     unanswered: HashMap<PacketId, usize>,
     /// Messages that are not sent yet.
@@ -113,11 +119,28 @@ impl Way {
     pub(super) fn sender_connected(&mut self, version: Version, has_session: bool) {
         // Before MQTT 5.0, each SUBSCRIBE brings all retained messages again.
         self.now.has_subscribed = self.was_subscribed && has_session && version < Version::V5;
+        let is_postponed = !self.was_subscribed && has_session && version < Version::V5 && !self.topics.is_empty();
+        self.now.postponed = is_postponed.then(|| (Instant::now(), Instant::now() + POSTPONED_MAX));
+    }
+
+    /// Lets postponed SUBSCRIBEs wait while the `other` direction passes messages on. Otherwise they would bring old
+    /// retained messages, which would replace the new ones that are on their way.
+    pub(super) fn give_way_to(&mut self, other: &Self) {
+        let is_busy = !other.is_ready() || !other.now.waiting.is_empty() || !other.now.open.is_empty();
+        if let Some((at, latest)) = self.now.postponed.as_mut().filter(|_| is_busy && !other.topics.is_empty()) {
+            *at = (Instant::now() + IDLE_FOR).min(*latest);
+        }
+    }
+
+    /// Returns whether no SUBSCRIBE waits for its answer.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.now.unanswered.is_empty()
     }
 
     /// Subscribes at the sending broker `from`, unless this was done already.
     pub(super) async fn subscribe(&mut self, from: &mut Client) -> Result<(), Lost> {
-        if std::mem::replace(&mut self.now.has_subscribed, true) {
+        self.now.postponed.take_if(|(at, _)| *at <= Instant::now());
+        if self.now.postponed.is_some() || std::mem::replace(&mut self.now.has_subscribed, true) {
             return Ok(());
         }
         for (number, topics) in self.topics.chunks(FILTERS_MAX).enumerate() {
@@ -180,9 +203,9 @@ impl Way {
         Ok(())
     }
 
-    /// Waits until messages that are held back may be sent. Never returns if there are none.
+    /// Waits until messages or SUBSCRIBEs that are held back may be sent. Never returns if there are none.
     pub(super) async fn wait_for_held(&self) {
-        match self.now.held_until {
+        match self.now.held_until.into_iter().chain(self.now.postponed.map(|(at, _)| at)).min() {
             Some(until) => sleep_until(until).await,
             None => std::future::pending().await,
         }

@@ -256,6 +256,7 @@ impl Listener<'_> {
         set("legacyCertificates", "true".to_owned());
         if let Some(list) = find("crlfile") {
             set("crlFile", quoted(list.take()));
+            list.warn("Hermod goes on using this list after its nextUpdate, while Mosquitto then refuses all clients");
         }
         if let Some(folder) = find("capath") {
             folder.warn("Hermod trusts only the authorities in cafile; add these to it");

@@ -112,6 +112,9 @@ pub(super) fn read_lines(text: &str, path: &Path, file: usize) -> Result<Vec<Set
         let line = line.trim_start_matches(' ');
         let (written, rest) = line.split_once(' ').unwrap_or((line, ""));
         let Some((name, scope, form)) = syntax::find(written) else {
+            if written.starts_with('\t') {
+                return Err(format!("{file_name}:{number}: Mosquitto accepts no tab before a setting"));
+            }
             // The line is not quoted, because it may be one of a password file.
             let shown: String =
                 written.chars().take_while(|c| c.is_ascii_alphanumeric() || "_#".contains(*c)).collect();

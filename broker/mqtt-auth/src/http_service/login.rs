@@ -4,7 +4,7 @@
 use crate::Refusal;
 use crate::registry::Reply;
 use serde::{Deserialize, Deserializer, de::Error};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// Client that the service has accepted.
 #[derive(Default, Deserialize)]
@@ -15,12 +15,23 @@ pub(super) struct Accepted {
     #[serde(rename = "userId", alias = "user_id", deserialize_with = "text")]
     pub(super) user: String,
     pub(super) acl: Option<Value>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
 struct Login {
     ok: Option<Accepted>,
     reject: Option<Value>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
+}
+
+/// Returns whether an unknown field looks like a limit of the client that is misspelled or in the wrong place.
+fn has_limit(others: &Map<String, Value>) -> bool {
+    let is_limit =
+        |name: &str| ["acl", "rules", "tenant", "tenantid"].contains(&&*name.to_lowercase().replace('_', ""));
+    others.iter().any(|(name, value)| is_limit(name) && !value.is_null())
 }
 
 fn text<'de, D: Deserializer<'de>>(field: D) -> Result<String, D::Error> {
@@ -43,6 +54,9 @@ pub(super) fn decision(reply: &Reply) -> Result<Result<Accepted, Refusal>, Strin
     let invalid = |why: &dyn std::fmt::Display| format!("the answer is not valid: {why}");
     match serde_json::from_slice(reply.successful()?).map_err(|error| invalid(&error))? {
         Login { reject: Some(reject), .. } => Ok(Err(refusal(&reject["code"]))),
+        Login { ok: Some(accepted), others, .. } if has_limit(&others) || has_limit(&accepted.others) => Ok(Err(
+            Refusal::Invalid("the HTTP service names a tenant or rules, but not as `tenantId` and `acl` within `ok`"),
+        )),
         Login { ok: Some(accepted), .. } => Ok(Ok(accepted)),
         _ => Err(invalid(&"it has neither `ok` nor `reject`")),
     }
@@ -83,5 +97,14 @@ mod tests {
         }
         let accepted = r#"{"ok": {"userId": "ann"}}"#;
         assert_eq!([of(401, accepted), of(500, accepted)], [Some(Err(Refusal::BadCredentials)), None]);
+    }
+
+    #[test]
+    fn a_misplaced_limit_refuses_the_client_but_other_unknown_fields_do_not() {
+        let accepts =
+            |json: &'static str| decision(&Reply { status: 200, content: json.into(), max_age: None }).unwrap().is_ok();
+        assert!(accepts(r#"{"ok": {"userId": "ann", "attrs": {}}, "traceId": 7}"#));
+        assert!(!accepts(r#"{"ok": {"userId": "ann", "tenantID": "acme"}}"#));
+        assert!(!accepts(r#"{"ok": {"userId": "ann"}, "acl": {"pub": []}}"#));
     }
 }

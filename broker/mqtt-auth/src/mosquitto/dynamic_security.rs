@@ -246,7 +246,7 @@ impl DynamicSecurity {
             let of = |kind| role.acls.iter().filter(move |acl| acl.kind == kind);
             subscribe.extend(
                 of(AclKind::SubscribeLiteral)
-                    .map(|acl| FilterEntry::new(acl.allow, Filters::Exactly(acl.topic.as_str().into()))),
+                    .map(|acl| FilterEntry::new(acl.allow, Filters::Literally(acl.topic.as_str().into()))),
             );
             let patterns = of(AclKind::SubscribePattern);
             let patterns = patterns.filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
