@@ -1,10 +1,11 @@
 //! Replicated state machine of the persistent sessions, and the handle by which its node reads it.
 
 use crate::InboxConfig;
+use crate::command;
 use crate::index::{KnownSessions, SessionIndex};
 use crate::schema::spreading::Spreading;
 use crate::state::{Notice, State};
-use crate::{adoption, command};
+use crate::transfer::adoption;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeId, Visit};
 use base_types::ClientKey;
 use bytes::Bytes;

@@ -22,35 +22,34 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 
-mod adoption;
-mod archive;
 mod command;
 mod config;
 mod coproc;
-mod export;
 mod fetched;
 mod inbox;
 mod index;
 mod ledger;
-mod question;
 mod range;
+mod remote;
 mod reply;
 mod schema;
 mod seqs;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod split;
 mod state;
 mod store;
 mod tail;
 mod timer;
+mod transfer;
 
 #[cfg(test)]
 mod testing;
 
-pub use archive::{ArchivedPart, archived_parts};
+pub use crate::transfer::archive::{ArchivedPart, archived_parts};
+pub use crate::transfer::export::{Exported, export_queues};
 pub use config::InboxConfig;
 pub use coproc::{InboxCoproc, InboxHandle};
-pub use export::{Exported, export_queues};
 pub use range::{DueWill, ImportedSession, ImportedState};
 pub use store::{Division, InboxStore, MovePhase, RANGES, RangeParts, SessionSnapshot};
 

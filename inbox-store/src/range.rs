@@ -1,33 +1,27 @@
 //! Sessions of one range on a node: proposes changes to their Raft group, and reads the node's own replica.
 
-mod answer;
-mod backup;
-mod copy;
-mod follow;
-mod import;
 mod insert;
-mod lookup;
 mod pending_attach;
 mod read_disk;
-mod reader;
-mod retry;
+pub(crate) mod reader;
+pub(crate) mod retry;
 mod view;
 
 pub(crate) use self::insert::USUAL_RECEIVERS;
 #[cfg(test)]
 pub(crate) use self::read_disk::EXPIRED_PER_READ;
 
-pub(crate) use self::copy::{Copied, Pass, RecordedChanges};
-use self::follow::{Follower, fetch_from_leader};
-pub use self::import::{DueWill, ImportedSession, ImportedState};
 use self::pending_attach::{Attaching, PendingAttach};
 use self::reader::{QueueReader, Request};
 use self::retry::{attempts, refused, repeat};
 use crate::command::{self, KnownSource};
 use crate::coproc::InboxHandle;
+use crate::remote::follow::{Follower, fetch_from_leader};
 use crate::reply;
 use crate::schema::subscription::Due;
+pub(crate) use crate::split::copy::{Copied, Pass, RecordedChanges};
 use crate::timer::{Abandoned, ExpiredEntries, TimerTask};
+pub use crate::transfer::import::{DueWill, ImportedSession, ImportedState};
 use base_kv_api::{Answerer, MutateError, RangeClient};
 use base_types::{ClientId, ClientKey, Clock, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId};
 use bytes::Bytes;
@@ -54,21 +48,21 @@ const RESUMED_AT_ONCE: u64 = if cfg!(test) { 2 } else { 4096 };
 /// Sessions of one range on a node. Its functions do for one range what those of [`crate::InboxStore`] with the same
 /// names do for all sessions. Dropping it stops its tasks.
 pub(crate) struct SessionRange {
-    range: Arc<dyn RangeClient>,
-    handle: InboxHandle,
-    clock: Arc<dyn Clock>,
-    deadline: Duration,
+    pub(crate) range: Arc<dyn RangeClient>,
+    pub(crate) handle: InboxHandle,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) deadline: Duration,
     /// Number of the range, which the numbers of new sessions contain. `None` if all sessions are in one range.
-    number: Option<u8>,
-    queues: Arc<QueueReader>,
+    pub(crate) number: Option<u8>,
+    pub(crate) queues: Arc<QueueReader>,
     attaching: Attaching,
-    abandoned: Arc<Abandoned>,
+    pub(crate) abandoned: Arc<Abandoned>,
     /// Number of the next call of `attach` or `commit`. The numbers order these calls.
-    calls: AtomicU64,
+    pub(crate) calls: AtomicU64,
     /// Number of the attempt to spread the sessions during which messages for this range are valid; 0 means always.
-    attempt: AtomicU64,
+    pub(crate) attempt: AtomicU64,
     /// Follows the leader while this node has no replica.
-    follower: Arc<Follower>,
+    pub(crate) follower: Arc<Follower>,
     tasks: [AbortHandle; 2],
 }
 

@@ -1,23 +1,20 @@
 //! Service of persistent sessions on a node. The sessions are in one range, or spread over several ones.
 
-mod backup;
-mod copy;
-mod crossing;
 mod forget;
-mod insert;
+pub(crate) mod insert;
 mod order;
-mod ranges;
+pub(crate) mod ranges;
 
-pub use self::backup::SessionSnapshot;
-pub use self::copy::MovePhase;
 pub use self::ranges::{Division, RANGES};
+pub use crate::split::mover::MovePhase;
+pub use crate::transfer::backup::SessionSnapshot;
 
-use self::crossing::{Crossing, Place};
 use self::insert::Spreader;
 use self::ranges::Ranges;
-use crate::archive::ArchivedPart;
 use crate::coproc::InboxHandle;
 use crate::range::{ImportedSession, SessionRange};
+use crate::split::redirect::{Crossing, Place};
+use crate::transfer::archive::ArchivedPart;
 use base_kv_api::{MutateError, RangeClient, RangeId};
 use base_types::TopicName;
 use base_types::{
@@ -46,13 +43,13 @@ const OTHERS_WAIT: Duration = Duration::from_secs(10);
 /// Service of persistent sessions on a node. Dropping it stops its tasks.
 pub struct InboxStore {
     /// Single range with all sessions; empty if the sessions are always spread.
-    whole: Ranges,
+    pub(crate) whole: Ranges,
     /// Ranges over which the sessions can be spread. `None` if there is always a single one.
-    spread: Option<Spread>,
+    pub(crate) spread: Option<Spread>,
     /// Division of the sessions.
-    place: Arc<Place>,
+    pub(crate) place: Arc<Place>,
     /// Way of the calls from the single range to the others, if the sessions can move there.
-    crossing: Option<Arc<Crossing>>,
+    pub(crate) crossing: Option<Arc<Crossing>>,
     /// Task that follows such a move.
     following: Option<AbortHandle>,
 }
@@ -61,8 +58,8 @@ pub struct InboxStore {
 pub type RangeParts = (Arc<dyn RangeClient>, InboxHandle);
 
 /// Several ranges with a part of the sessions each.
-struct Spread {
-    ranges: Ranges,
+pub(crate) struct Spread {
+    pub(crate) ranges: Ranges,
     spreader: Arc<Spreader>,
     /// Task that forgets messages from ended sessions in other ranges.
     forgetting: AbortHandle,
@@ -160,11 +157,11 @@ impl InboxStore {
     }
 
     /// Returns the way of the calls to the new ranges while the sessions are moving there.
-    fn moving(&self) -> Option<&Arc<Crossing>> {
+    pub(crate) fn moving(&self) -> Option<&Arc<Crossing>> {
         self.crossing.as_ref().filter(|crossing| crossing.is_on() && !self.place.is_spread())
     }
 
-    fn ranges(&self) -> &Ranges {
+    pub(crate) fn ranges(&self) -> &Ranges {
         self.spread_now().map_or(&self.whole, |spread| &spread.ranges)
     }
 
@@ -179,7 +176,7 @@ impl InboxStore {
         self.ranges().all().iter().for_each(|range| range.wake());
     }
 
-    fn range_of(&self, inbox: &ClientKey) -> &SessionRange {
+    pub(crate) fn range_of(&self, inbox: &ClientKey) -> &SessionRange {
         self.ranges().of(&inbox.client)
     }
 
@@ -766,14 +763,10 @@ impl InboxStore {
 #[cfg(test)]
 mod cluster_test;
 #[cfg(test)]
-mod copy_test;
-#[cfg(test)]
-mod import_test;
-#[cfg(test)]
 mod insert_test;
 #[cfg(test)]
 mod spread_test;
 #[cfg(test)]
-mod store_test;
+pub(crate) mod store_test;
 #[cfg(test)]
 mod view_test;

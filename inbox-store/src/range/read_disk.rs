@@ -27,7 +27,7 @@ impl QueueReader {
     /// Reads queued messages from disk into a page. Leaves out expired messages that were certainly not sent yet, and
     /// returns their numbers. After [`EXPIRED_PER_READ`] of them the read ends, although the page may have room for
     /// later messages.
-    pub(super) fn read_disk(
+    pub(crate) fn read_disk(
         &self,
         incarnation: u64,
         seqs: Range<u64>,

@@ -1,7 +1,7 @@
 //! Reads message queues for connections: from memory at once, or from disk on other threads.
 
-use super::follow::fetch_from_leader;
 use crate::coproc::Shared;
+use crate::remote::follow::fetch_from_leader;
 use crate::tail::Page;
 use crate::timer::ExpiredEntries;
 use base_kv_api::RangeClient;
@@ -23,7 +23,7 @@ const SWITCH_WAIT: Duration = Duration::from_millis(250);
 /// sessions while a command changes it. If thousands of clients return at the same moment, their queues are read in
 /// turns. The next turn begins only when the connection has taken the messages of an earlier one, so that the clients
 /// with queues can't keep a thread from serving others.
-pub(super) struct QueueReader {
+pub(crate) struct QueueReader {
     pub(super) range: Arc<dyn RangeClient>,
     pub(super) shared: Arc<Shared>,
     pub(super) clock: Arc<dyn Clock>,
@@ -35,12 +35,12 @@ pub(super) struct QueueReader {
 
 /// Request for messages of one queue, see [`crate::InboxStore::fetch`].
 #[derive(Clone)]
-pub(super) struct Request {
-    pub(super) inbox: ClientKey,
-    pub(super) version: SessionVersion,
-    pub(super) from_seq: u64,
-    pub(super) max: usize,
-    pub(super) max_bytes: usize,
+pub(crate) struct Request {
+    pub(crate) inbox: ClientKey,
+    pub(crate) version: SessionVersion,
+    pub(crate) from_seq: u64,
+    pub(crate) max: usize,
+    pub(crate) max_bytes: usize,
 }
 
 impl QueueReader {

@@ -23,7 +23,7 @@ impl SessionRange {
     /// Repeats a change of a session for a while if the Raft group refuses it for a passing reason. Use it only for
     /// changes whose order does not matter. When the disk is full, these changes may still use the reserved space,
     /// which is closed to new messages. So clients can connect and receive their queued messages, and this frees space.
-    pub(super) async fn change(&self, command: Bytes) -> Result<Bytes, InboxError> {
+    pub(crate) async fn change(&self, command: Bytes) -> Result<Bytes, InboxError> {
         let attempt = || self.range.mutate_from_reserve(command.clone());
         repeat(Instant::now() + self.deadline, false, attempt).await.map(|(reply, _)| reply)
     }
@@ -48,7 +48,7 @@ pub(super) fn attempts(
 
 /// Repeats a request until the time `until` while the Raft group refuses it for a passing reason, and also while its
 /// outcome is unknown if `repeats_unknown` is true. Also returns whether an earlier attempt may have been applied.
-pub(super) async fn repeat<T, F: Future<Output = Result<T, MutateError>>>(
+pub(crate) async fn repeat<T, F: Future<Output = Result<T, MutateError>>>(
     until: Instant,
     repeats_unknown: bool,
     mut attempt: impl FnMut() -> F,
@@ -75,7 +75,7 @@ pub(super) async fn repeat<T, F: Future<Output = Result<T, MutateError>>>(
     }
 }
 
-pub(super) fn refused(error: MutateError) -> InboxError {
+pub(crate) fn refused(error: MutateError) -> InboxError {
     match error {
         MutateError::Unknown => InboxError::Unknown,
         MutateError::Stopped { cause } if cause == MutateError::SHUTDOWN => InboxError::Unknown,

@@ -1,7 +1,6 @@
 //! Import of persistent sessions from another cluster that was joined to this one, as a change of the replicated state.
 
 use super::{Notice, State, Timer, later};
-use crate::adoption::{self, Part};
 use crate::corrupt;
 use crate::inbox::{Inbox, NewEntry, Released};
 use crate::reply;
@@ -13,6 +12,7 @@ use crate::schema::inbox::{Holder, InboxRecord};
 use crate::schema::will::{self, WillRecord};
 use crate::schema::{released, subscription};
 use crate::seqs::Seqs;
+use crate::transfer::adoption::{self, Part};
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;

@@ -19,10 +19,10 @@ use inbox_api::{
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-pub(super) type Outcomes = Vec<InsertOutcome>;
+pub(crate) type Outcomes = Vec<InsertOutcome>;
 
 /// Queues messages in several ranges.
-pub(super) struct Spreader {
+pub(crate) struct Spreader {
     pub(super) ranges: Ranges,
     pub(super) publishers: Arc<Publishers>,
     /// Runtime for the messages that can't be sent to their ranges at once.
@@ -42,7 +42,7 @@ struct Published {
 
 impl Spreader {
     /// Queues a message, see [`crate::InboxStore::insert`].
-    pub(super) fn insert(&self, insert: Insert) -> InboxFuture<Outcomes> {
+    pub(crate) fn insert(&self, insert: Insert) -> InboxFuture<Outcomes> {
         match &insert.origin {
             Origin::None | Origin::Inbound { .. } => self.publish(insert),
             Origin::Will { inbox, version } => {
@@ -243,7 +243,7 @@ fn keep_first_choice(insert: &mut Insert, chosen: Option<ChosenMembers>, first: 
 
 /// Waits until all ranges have answered. If some of them failed, but not all, the outcome is unknown, so that the
 /// message is sent again.
-pub(super) async fn joined(sent: Vec<InboxFuture<Outcomes>>) -> Result<Outcomes, InboxError> {
+pub(crate) async fn joined(sent: Vec<InboxFuture<Outcomes>>) -> Result<Outcomes, InboxError> {
     let (mut outcomes, mut failed) = (Vec::new(), Vec::new());
     let count = sent.len();
     for answer in join_all(sent).await {

@@ -47,7 +47,7 @@ impl Division {
 /// All ranges of the persistent sessions: a single one, or [`RANGES`]. The range of a session follows from a hash of
 /// its client id. The low 8 bits of the session number name it too, if there are several ranges.
 #[derive(Clone)]
-pub(super) struct Ranges(Arc<[Arc<SessionRange>]>);
+pub(crate) struct Ranges(Arc<[Arc<SessionRange>]>);
 
 impl Ranges {
     pub(super) fn new(ranges: impl IntoIterator<Item = Arc<SessionRange>>) -> Self {
@@ -55,25 +55,25 @@ impl Ranges {
     }
 
     /// Returns the single range, unless there are several.
-    pub(super) fn only(&self) -> Option<&Arc<SessionRange>> {
+    pub(crate) fn only(&self) -> Option<&Arc<SessionRange>> {
         match &*self.0 {
             [only] => Some(only),
             _ => None,
         }
     }
 
-    pub(super) fn all(&self) -> &[Arc<SessionRange>] {
+    pub(crate) fn all(&self) -> &[Arc<SessionRange>] {
         &self.0
     }
 
-    pub(super) fn index_of(&self, client: &ClientId) -> usize {
+    pub(crate) fn index_of(&self, client: &ClientId) -> usize {
         match self.0.len() {
             1 => 0,
             count => client_tag(client.as_str()) as usize % count,
         }
     }
 
-    pub(super) fn of(&self, client: &ClientId) -> &Arc<SessionRange> {
+    pub(crate) fn of(&self, client: &ClientId) -> &Arc<SessionRange> {
         &self.0[self.index_of(client)]
     }
 

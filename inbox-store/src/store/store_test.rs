@@ -56,15 +56,15 @@ impl InboxListener for Listener {
     }
 }
 
-pub(super) struct Node {
+pub(crate) struct Node {
     range: MemRange,
-    pub(super) store: Arc<InboxStore>,
+    pub(crate) store: Arc<InboxStore>,
     clock: Arc<ManualClock>,
     listener: Arc<Listener>,
 }
 
 impl Node {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with(InboxConfig::new(NODE))
     }
 
@@ -100,11 +100,11 @@ impl Node {
         Self::listening(range, store, self.clock)
     }
 
-    pub(super) async fn attach(&self, attach: Attach) -> SessionVersion {
+    pub(crate) async fn attach(&self, attach: Attach) -> SessionVersion {
         self.store.attach(attach).await.unwrap().version.unwrap()
     }
 
-    pub(super) async fn detach(&self, name: &str, version: SessionVersion, will: WillFate) {
+    pub(crate) async fn detach(&self, name: &str, version: SessionVersion, will: WillFate) {
         let detach = Detach { inbox: inbox(name), version, expiry_secs: None, will };
         self.store.detach(detach).await.unwrap();
     }
@@ -126,7 +126,7 @@ impl Node {
         std::mem::take(&mut *self.listener.0.lock())
     }
 
-    pub(super) fn pass(&self, time: Duration) {
+    pub(crate) fn pass(&self, time: Duration) {
         self.clock.advance(time);
         self.store.wake();
     }
@@ -141,7 +141,7 @@ impl Node {
     }
 }
 
-pub(super) async fn eventually<T>(mut condition: impl FnMut() -> Option<T>) -> T {
+pub(crate) async fn eventually<T>(mut condition: impl FnMut() -> Option<T>) -> T {
     let wait = async {
         loop {
             if let Some(met) = condition() {
@@ -154,13 +154,13 @@ pub(super) async fn eventually<T>(mut condition: impl FnMut() -> Option<T>) -> T
 }
 
 /// Gives the timer task time to find that nothing more is due.
-pub(super) async fn settle() {
+pub(crate) async fn settle() {
     for _ in 0..20 {
         tokio::task::yield_now().await;
     }
 }
 
-pub(super) fn payloads(entries: &[Entry]) -> Vec<Vec<u8>> {
+pub(crate) fn payloads(entries: &[Entry]) -> Vec<Vec<u8>> {
     entries.iter().map(|entry| entry.message.payload.to_vec()).collect()
 }
 
@@ -168,11 +168,11 @@ fn done(seqs: impl IntoIterator<Item = u64>) -> Commit {
     Commit { done: seqs.into_iter().collect(), ..Commit::default() }
 }
 
-pub(super) fn filter(text: &str) -> SubscriptionFilter {
+pub(crate) fn filter(text: &str) -> SubscriptionFilter {
     SubscriptionFilter::parse(&ByteString::from(text)).unwrap()
 }
 
-pub(super) fn with_will(attach: Attach, delay_secs: u32) -> Attach {
+pub(crate) fn with_will(attach: Attach, delay_secs: u32) -> Attach {
     Attach { will: Some(will(delay_secs)), ..attach }
 }
 

@@ -1,11 +1,11 @@
 //! Tests of sessions that move from a single range to eight new ones, while their clients use them, and while nodes
 //! die.
 
-use super::store_test::{eventually, filter, payloads, settle, with_will};
-use super::{Division, InboxStore, RANGES, RangeParts};
 use crate::command::{Copies, Step, client_tag};
 use crate::range::{Pass, SessionRange};
 use crate::schema::KeyKind;
+use crate::store::store_test::{eventually, filter, payloads, settle, with_will};
+use crate::store::{Division, InboxStore, RANGES, RangeParts};
 use crate::testing::{START, attach, client, inbox, insert, message, to};
 use crate::{InboxConfig, InboxCoproc, InboxHandle};
 use async_trait::async_trait;

@@ -1,11 +1,11 @@
 //! Export of persistent sessions for a backup, and of their queued messages for operators.
 
-use crate::adoption::{self, Part, read_within};
 use crate::corrupt;
 use crate::range::{DueWill, ImportedSession, ImportedState};
 use crate::schema::entry::EntryHead;
 use crate::schema::inbox;
 use crate::schema::will::WillRecord;
+use crate::transfer::adoption::{self, Part, read_within};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::WireError;
 use base_types::{ClientKey, Message};

@@ -1,9 +1,9 @@
 //! Import of sessions from an archive, the old data of a replica, into the range of each client. The archive may come
 //! from a cluster that divided its sessions into other ranges.
 
-use crate::adoption::{self, Part, read_within};
 use crate::corrupt;
 use crate::schema::inbox;
+use crate::transfer::adoption::{self, Part, read_within};
 use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::ClientKey;
 

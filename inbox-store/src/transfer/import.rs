@@ -1,13 +1,13 @@
 //! Import of persistent sessions from another broker.
 
-use super::SessionRange;
-use super::retry::{refused, repeat};
 use crate::ArchivedPart;
-use crate::adoption::{self, Part};
 use crate::command;
+use crate::range::SessionRange;
+use crate::range::retry::{refused, repeat};
 use crate::reply;
 use crate::schema::entry::EntryHead;
 use crate::schema::will::WillRecord;
+use crate::transfer::adoption::{self, Part};
 use base_kv_api::MutateError;
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{Bytes, BytesMut};

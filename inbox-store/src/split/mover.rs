@@ -4,13 +4,13 @@
 //! last changes are copied, and gives its sessions away with one command. Until that command, a failure costs nothing
 //! but the work: the new ranges are given up, and the next attempt creates others.
 
-use super::InboxStore;
-use super::ranges::{Division, Ranges};
 use crate::command::{Change, Copies, Step};
 use crate::range::{Copied, Pass, RecordedChanges, SessionRange};
 use crate::schema::body::BodyId;
 use crate::schema::spreading::{Spreading, Stage};
 use crate::state::Home;
+use crate::store::InboxStore;
+use crate::store::ranges::{Division, Ranges};
 use base_kv_api::KvError;
 use bytes::Bytes;
 use futures_util::future::try_join_all;

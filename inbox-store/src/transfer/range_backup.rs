@@ -1,8 +1,8 @@
 //! Reads the sessions of a range for a backup.
 
-use super::SessionRange;
-use super::retry::refused;
 use crate::command;
+use crate::range::SessionRange;
+use crate::range::retry::refused;
 use crate::reply;
 use base_kv_api::{KvError, KvRead};
 use inbox_api::InboxFuture;

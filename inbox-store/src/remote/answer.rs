@@ -1,10 +1,10 @@
 //! Answers the questions of nodes that have no replica of the sessions, while this node leads.
 
-use super::SessionRange;
 use crate::command;
 use crate::coproc::Shared;
 use crate::corrupt;
-use crate::question::{self, Changes, Guest, Page, Position, Question};
+use crate::range::SessionRange;
+use crate::remote::question::{self, Changes, Guest, Page, Position, Question};
 use base_kv_api::{AnswerFuture, Answerer, KvError};
 use bytes::Bytes;
 use inbox_api::InboxError;

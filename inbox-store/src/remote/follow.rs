@@ -1,11 +1,11 @@
 //! Keeps the index of all sessions up to date while this node has no replica of them: asks the leader for changes, and
 //! notifies the connections of this node.
 
-use super::SessionRange;
-use super::reader::Request;
 use crate::coproc::Shared;
 use crate::index::{KnownSessions, ListedClient, SessionIndex};
-use crate::question::{Changes, Guest, Page, Position, Question, read_fetched};
+use crate::range::SessionRange;
+use crate::range::reader::Request;
+use crate::remote::question::{Changes, Guest, Page, Position, Question, read_fetched};
 use crate::state::Notice;
 use base_kv_api::{MutateError, RangeClient, RangeId};
 use base_types::NodeId;
@@ -28,7 +28,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 const QUESTIONS_MAX: usize = 4;
 
 /// Follower of the sessions on a node without a replica.
-pub(super) struct Follower {
+pub(crate) struct Follower {
     range: Arc<dyn RangeClient>,
     shared: Arc<Shared>,
     node: NodeId,
@@ -44,7 +44,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(range: Arc<dyn RangeClient>, shared: Arc<Shared>, node: NodeId) -> Arc<Self> {
+    pub(crate) fn new(range: Arc<dyn RangeClient>, shared: Arc<Shared>, node: NodeId) -> Arc<Self> {
         let (position, answered, calls, covered) = Default::default();
         Arc::new(Self {
             range,
@@ -59,7 +59,7 @@ impl Follower {
     }
 
     /// Follows the leader whenever this node has no replica. Never returns.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.range.until_remote(true).await;
             tokio::select! {
@@ -221,7 +221,7 @@ impl Follower {
 
 impl SessionRange {
     /// Returns whether this node has no replica of the sessions.
-    pub(super) fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         self.range.is_remote() || self.handle.shared.uses_index.load(Ordering::Acquire)
     }
 
@@ -251,14 +251,14 @@ impl SessionRange {
 }
 
 /// Asks the leader for queued messages, see [`crate::InboxStore::fetch`].
-pub(super) async fn fetch_from_leader(range: Arc<dyn RangeClient>, request: Request) -> Result<Vec<Entry>, InboxError> {
+pub(crate) async fn fetch_from_leader(range: Arc<dyn RangeClient>, request: Request) -> Result<Vec<Entry>, InboxError> {
     let Request { inbox, version, from_seq, max, max_bytes } = request;
     let question = Question::Fetch { inbox, version, from_seq, max: max as u64, max_bytes: max_bytes as u64 };
     ask(&*range, &question, read_fetched).await?.ok_or(InboxError::Fenced)
 }
 
 /// Asks the leader a question, and reads the answer. Waits as long as there is no leader.
-pub(super) async fn ask<T>(
+pub(crate) async fn ask<T>(
     range: &dyn RangeClient,
     question: &Question,
     read: impl Fn(Bytes) -> Result<T, WireError>,

@@ -4,13 +4,13 @@
 //! last ones are refused, and no others. This node keeps them and all newer ones, and sends them in their order as soon
 //! as the sessions have arrived in the new ranges, or stay in the single one after all.
 
-use super::copy::PATIENCE;
-use super::insert::{Outcomes, Spreader, joined};
-use super::ranges::{Division, Ranges};
 use crate::command::Step;
 use crate::range::{SessionRange, USUAL_RECEIVERS};
 use crate::schema::spreading::{Spreading, Stage};
+use crate::split::mover::PATIENCE;
 use crate::state::Notice;
+use crate::store::insert::{Outcomes, Spreader, joined};
+use crate::store::ranges::{Division, Ranges};
 use base_types::{Chain, ClientKey};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -43,31 +43,31 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const EMPTY_AFTER: Duration = Duration::from_secs(60);
 
 /// Division of the sessions into ranges, as this node knows it.
-pub(super) struct Place {
+pub(crate) struct Place {
     is_spread: AtomicBool,
     division: watch::Sender<Option<Division>>,
 }
 
 impl Place {
-    pub(super) fn new(division: Option<Division>) -> Arc<Self> {
+    pub(crate) fn new(division: Option<Division>) -> Arc<Self> {
         let is_spread = AtomicBool::new(division == Some(Division::Spread));
         Arc::new(Self { is_spread, division: watch::Sender::new(division) })
     }
 
-    pub(super) fn set(&self, division: Division) {
+    pub(crate) fn set(&self, division: Division) {
         self.is_spread.store(division == Division::Spread, Ordering::Release);
         self.division.send_replace(Some(division));
     }
 
-    pub(super) fn division(&self) -> Option<Division> {
+    pub(crate) fn division(&self) -> Option<Division> {
         *self.division.borrow()
     }
 
-    pub(super) fn divisions(&self) -> watch::Receiver<Option<Division>> {
+    pub(crate) fn divisions(&self) -> watch::Receiver<Option<Division>> {
         self.division.subscribe()
     }
 
-    pub(super) fn is_spread(&self) -> bool {
+    pub(crate) fn is_spread(&self) -> bool {
         self.is_spread.load(Ordering::Acquire)
     }
 }
@@ -125,7 +125,7 @@ impl Queue {
 }
 
 /// Way of the calls of this node from the single range to the new ones.
-pub(super) struct Crossing {
+pub(crate) struct Crossing {
     single: Arc<SessionRange>,
     ranges: Ranges,
     spreader: Arc<Spreader>,
@@ -149,7 +149,7 @@ pub(super) struct Crossing {
 }
 
 impl Crossing {
-    pub(super) fn new(
+    pub(crate) fn new(
         single: Arc<SessionRange>,
         ranges: Ranges,
         spreader: Arc<Spreader>,
@@ -173,12 +173,12 @@ impl Crossing {
     }
 
     /// Returns whether the sessions are moving, or have moved. Cheap.
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Acquire)
     }
 
     /// Returns whether the sessions belong to the new ranges, as far as this node knows.
-    pub(super) fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.is_given.load(Ordering::Acquire)
     }
 
@@ -206,7 +206,7 @@ impl Crossing {
     }
 
     /// Forgets the move, because this node has joined another cluster.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         *self.queue.lock() = Queue { next: 1, ..Queue::default() };
         self.is_on.store(false, Ordering::Release);
         self.is_given.store(false, Ordering::Release);
@@ -215,7 +215,7 @@ impl Crossing {
     }
 
     /// Queues a message, see [`crate::InboxStore::insert`].
-    pub(super) fn insert(self: &Arc<Self>, mut insert: Insert) -> InboxFuture<Outcomes> {
+    pub(crate) fn insert(self: &Arc<Self>, mut insert: Insert) -> InboxFuture<Outcomes> {
         if insert.receivers.len() <= USUAL_RECEIVERS || insert.origin != Origin::None {
             return self.insert_at_once(insert);
         }
@@ -295,7 +295,7 @@ impl Crossing {
     }
 
     /// Stores the progress of a connection, see [`crate::InboxStore::commit`].
-    pub(super) fn commit(
+    pub(crate) fn commit(
         self: &Arc<Self>,
         inbox: &ClientKey,
         version: SessionVersion,
@@ -312,7 +312,7 @@ impl Crossing {
     }
 
     /// Repeats a call that is refused because the sessions are moving, as soon as they have moved.
-    pub(super) async fn repeat<T, E, F>(&self, call: impl Fn() -> F) -> Result<T, E>
+    pub(crate) async fn repeat<T, E, F>(&self, call: impl Fn() -> F) -> Result<T, E>
     where
         E: From<InboxError> + PartialEq,
         F: Future<Output = Result<T, E>>,
@@ -330,7 +330,7 @@ impl Crossing {
     }
 
     /// Follows the move of the sessions. Never returns.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let (mut known, mut divisions) = (self.single.follow_spreading(), self.place.divisions());
         let (mut expected, mut chosen) = (self.is_expected.subscribe(), self.chosen.subscribe());
         let (mut given_since, mut last) = (None, None);

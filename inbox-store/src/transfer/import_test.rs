@@ -1,6 +1,6 @@
 //! Tests of sessions that come from another broker.
 
-use super::store_test::{Node, eventually, with_will};
+use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
 use crate::{DueWill, Exported, ImportedSession, ImportedState};
 use base_kv_api::Visit;

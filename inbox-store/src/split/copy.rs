@@ -1,11 +1,11 @@
 //! Moves the sessions from a single range to several new ones: reads the keys of the single range for the copy, and
 //! sends copies and steps of the move to a range.
 
-use super::SessionRange;
-use super::follow::ask;
-use super::retry::repeat;
 use crate::command::{self, Change, Copies, Step};
-use crate::question::{self, Question};
+use crate::range::SessionRange;
+use crate::range::retry::repeat;
+use crate::remote::follow::ask;
+use crate::remote::question::{self, Question};
 use crate::reply;
 use crate::schema::KeyKind;
 use crate::schema::body::{self, BodyId};
@@ -159,7 +159,7 @@ impl SessionRange {
 
     /// Returns whether this range refuses all changes, because the sessions are moving or have moved. Without a
     /// replica, asks the leader, but only if this node has heard of an attempt to move the sessions of this range.
-    pub(super) async fn is_moving(&self) -> Result<bool, InboxError> {
+    pub(crate) async fn is_moving(&self) -> Result<bool, InboxError> {
         if self.has_replica() {
             return Ok(self.is_closed());
         }

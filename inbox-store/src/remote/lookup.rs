@@ -1,10 +1,10 @@
 //! Reads of subscriptions, of the messages that ended sessions have left behind, and the like: from the replica on this
 //! node or, without one, by the leader.
 
-use super::SessionRange;
-use super::follow::ask;
 use crate::corrupt;
-use crate::question::{self, Question};
+use crate::range::SessionRange;
+use crate::remote::follow::ask;
+use crate::remote::question::{self, Question};
 use crate::schema::{KeyKind, incarnation_of, subscription};
 use crate::tail::Page;
 use base_kv_api::{KvError, Visit};

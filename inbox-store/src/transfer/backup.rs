@@ -1,8 +1,8 @@
 //! Reads sessions at one moment for a backup, and restores wills.
 
-use super::InboxStore;
-use crate::export::{Exported, export_sessions};
 use crate::range::{DueWill, SessionRange};
+use crate::store::InboxStore;
+use crate::transfer::export::{Exported, export_sessions};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::ClientKey;
 use futures_util::future::join_all;

@@ -1,0 +1,15 @@
+//! Moves the sessions from a single range to eight, once in the life of a cluster (`docs/decisions/sessions-in-ranges.md`).
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `mover` | drives the move, on the leader of the single range |
+//! | `copy` | reads the single range, and writes the copies to the new ones |
+//! | `redirect` | holds the calls of each node back while the single range is frozen, and sends them on |
+//!
+//! The replicated steps are in `state/spreading.rs` and `state/copy.rs`.
+
+pub(crate) mod copy;
+pub(crate) mod mover;
+pub(crate) mod redirect;
+#[cfg(test)]
+mod split_test;
