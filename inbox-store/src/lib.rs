@@ -8,7 +8,7 @@
 //!
 //! Usually every node has a replica of all inboxes. A change may be requested on any node. The call returns when that
 //! node has applied the change. Reads use the node's own replica, which may lag. A node without a replica keeps an
-//! `index` of all sessions, and asks the leader for everything else (`range/follow.rs`, `range/answer.rs`). A decision
+//! `index` of all sessions, and asks the leader for everything else (`remote`). A decision
 //! that is based on such a read is checked again by the command that follows. Each event is reported only on the node
 //! that it concerns: messages and takeovers on the node with the connection, wills and ended sessions on the node that
 //! leads. Each new leader reports wills and ended sessions again until the broker has handled them.

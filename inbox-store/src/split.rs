@@ -2,6 +2,7 @@
 //!
 //! | file | job |
 //! | --- | --- |
+//! | `dispatch` | all that the everyday calls know of the move |
 //! | `mover` | drives the move, on the leader of the single range |
 //! | `copy` | reads the single range, and writes the copies to the new ones |
 //! | `redirect` | holds the calls of each node back while the single range is frozen, and sends them on |
@@ -9,7 +10,8 @@
 //! The replicated steps are in `state/spreading.rs` and `state/copy.rs`.
 
 pub(crate) mod copy;
+pub(crate) mod dispatch;
 pub(crate) mod mover;
-pub(crate) mod redirect;
+mod redirect;
 #[cfg(test)]
 mod split_test;

@@ -7,14 +7,13 @@ pub(crate) mod ranges;
 
 pub use self::ranges::{Division, RANGES};
 pub use crate::split::mover::MovePhase;
-pub use crate::transfer::backup::SessionSnapshot;
+pub use crate::transfer::calls::SessionSnapshot;
 
 use self::insert::Spreader;
-use self::ranges::Ranges;
+use self::ranges::{Place, Ranges};
 use crate::coproc::InboxHandle;
-use crate::range::{ImportedSession, SessionRange};
-use crate::split::redirect::{Crossing, Place};
-use crate::transfer::archive::ArchivedPart;
+use crate::range::SessionRange;
+use crate::split::dispatch::Split;
 use base_kv_api::{MutateError, RangeClient, RangeId};
 use base_types::TopicName;
 use base_types::{
@@ -48,10 +47,8 @@ pub struct InboxStore {
     pub(crate) spread: Option<Spread>,
     /// Division of the sessions.
     pub(crate) place: Arc<Place>,
-    /// Way of the calls from the single range to the others, if the sessions can move there.
-    pub(crate) crossing: Option<Arc<Crossing>>,
-    /// Task that follows such a move.
-    following: Option<AbortHandle>,
+    /// Move from the single range to the others; `None` if the store has only one kind.
+    pub(crate) split: Option<Split>,
 }
 
 /// Access of a node to a range of the sessions: the client of the range, and the state of the node's replica.
@@ -60,7 +57,7 @@ pub type RangeParts = (Arc<dyn RangeClient>, InboxHandle);
 /// Several ranges with a part of the sessions each.
 pub(crate) struct Spread {
     pub(crate) ranges: Ranges,
-    spreader: Arc<Spreader>,
+    pub(crate) spreader: Arc<Spreader>,
     /// Task that forgets messages from ended sessions in other ranges.
     forgetting: AbortHandle,
 }
@@ -87,13 +84,8 @@ impl Drop for Spread {
 impl InboxStore {
     fn new(whole: Ranges, spread: Option<Spread>, division: Option<Division>) -> Arc<Self> {
         let place = Place::new(division);
-        let crossing = whole.only().zip(spread.as_ref()).map(|(single, Spread { ranges, spreader, .. })| {
-            Crossing::new(Arc::clone(single), ranges.clone(), Arc::clone(spreader), Arc::clone(&place))
-        });
-        let following = crossing.as_ref().map(|crossing| {
-            base_task::critical("move of sessions").long_lived().spawn(Arc::clone(crossing).run()).abort_handle()
-        });
-        Arc::new(Self { whole, spread, place, crossing, following })
+        let split = Split::start(&whole, spread.as_ref(), &place);
+        Arc::new(Self { whole, spread, place, split })
     }
 
     /// Starts the service and its timer task on the current tokio runtime. Set the listener afterwards with
@@ -131,7 +123,7 @@ impl InboxStore {
             return;
         }
         let old = before.map(|_| self.ranges().clone());
-        self.crossing.iter().for_each(|crossing| crossing.forget());
+        self.split.iter().for_each(Split::forget);
         self.place.set(division);
         old.iter().flat_map(Ranges::all).for_each(|range| range.shared().interrupt_all());
     }
@@ -152,13 +144,8 @@ impl InboxStore {
         self.spread_now().is_some()
     }
 
-    fn spread_now(&self) -> Option<&Spread> {
+    pub(crate) fn spread_now(&self) -> Option<&Spread> {
         self.spread.as_ref().filter(|_| self.place.is_spread())
-    }
-
-    /// Returns the way of the calls to the new ranges while the sessions are moving there.
-    pub(crate) fn moving(&self) -> Option<&Arc<Crossing>> {
-        self.crossing.as_ref().filter(|crossing| crossing.is_on() && !self.place.is_spread())
     }
 
     pub(crate) fn ranges(&self) -> &Ranges {
@@ -188,12 +175,6 @@ impl InboxStore {
     }
 }
 
-impl Drop for InboxStore {
-    fn drop(&mut self) {
-        self.following.iter().for_each(AbortHandle::abort);
-    }
-}
-
 impl InboxStore {
     /// Connects a client to its persistent session, or creates the session. If the client has none, and the new session
     /// has neither a will nor an expiry interval, nothing is stored. Even then, the call waits until this node knows
@@ -207,10 +188,7 @@ impl InboxStore {
     /// the call fails with [`InboxError::Unavailable`] after a few seconds.
     pub async fn attach(&self, attach: Attach) -> Result<Attached, AttachError> {
         let inbox = attach.inbox.clone();
-        let attached = match self.moving() {
-            Some(moving) => moving.repeat(|| self.range_of(&inbox).attach(attach.clone())).await?,
-            None => self.range_of(&inbox).attach(attach).await?,
-        };
+        let attached = self.dispatch(attach, |attach| self.range_of(&inbox).attach(attach)).await?;
         if let Some(spread) = self.spread_now() {
             spread.spreader.publishers.begin_anew(&inbox);
         }
@@ -222,10 +200,7 @@ impl InboxStore {
     /// # Errors
     /// When another connection owns the session, or the Raft group refuses the change or does not answer.
     pub async fn detach(&self, detach: Detach) -> Result<(), InboxError> {
-        match self.moving() {
-            Some(moving) => moving.repeat(|| self.detach_once(detach.clone())).await,
-            None => self.detach_once(detach).await,
-        }
+        self.dispatch(detach, |detach| self.detach_once(detach)).await
     }
 
     async fn detach_once(&self, detach: Detach) -> Result<(), InboxError> {
@@ -262,11 +237,7 @@ impl InboxStore {
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
         marks_due: bool,
     ) -> Result<Vec<bool>, InboxError> {
-        let subscribe = |subscriptions| self.range_of(inbox).subscribe(version, subscriptions, marks_due);
-        match self.moving() {
-            Some(moving) => moving.repeat(|| subscribe(subscriptions.clone())).await,
-            None => subscribe(subscriptions).await,
-        }
+        self.dispatch(subscriptions, |all| self.range_of(inbox).subscribe(version, all, marks_due)).await
     }
 
     /// Stores that the retained messages for a new subscription are queued up to the topic `upto`, or all of them.
@@ -280,11 +251,7 @@ impl InboxStore {
         filter: &SubscriptionFilter,
         upto: Option<TopicName>,
     ) -> Result<(), InboxError> {
-        let store = || self.range_of(inbox).retained_queued(version, filter, upto.clone().map(Some));
-        match self.moving() {
-            Some(moving) => moving.repeat(store).await,
-            None => store().await,
-        }
+        self.dispatch(upto, |upto| self.range_of(inbox).retained_queued(version, filter, upto.map(Some))).await
     }
 
     /// Removes subscriptions of a persistent session. Returns for each whether it existed before.
@@ -297,10 +264,7 @@ impl InboxStore {
         version: SessionVersion,
         filters: Vec<SubscriptionFilter>,
     ) -> Result<Vec<bool>, InboxError> {
-        match self.moving() {
-            Some(moving) => moving.repeat(|| self.range_of(inbox).unsubscribe(version, filters.clone())).await,
-            None => self.range_of(inbox).unsubscribe(version, filters).await,
-        }
+        self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters)).await
     }
 
     /// Queues a message for persistent sessions. Returns an outcome for each receiver, in any order. Without receivers,
@@ -312,11 +276,7 @@ impl InboxStore {
     /// §4.3.2). A QoS 2 publisher with a persistent session sends the same packet id again, by which
     /// [`Origin::Inbound`](inbox_api::Origin::Inbound) recognizes the repetition.
     pub fn insert(&self, insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
-        match (self.spread_now(), &self.crossing) {
-            (Some(spread), _) => spread.spreader.insert(insert),
-            (None, Some(crossing)) if crossing.is_on() => crossing.insert(insert),
-            (None, _) => self.whole.all()[0].insert(insert),
-        }
+        self.dispatch_insert(insert)
     }
 
     /// Returns the queued messages (entries) of a session from number `from_seq` on: at most `max` entries and about
@@ -348,10 +308,7 @@ impl InboxStore {
     /// Stores the progress of a connection: which queued messages were sent to the client, which of them the client has
     /// acknowledged, and for which of its own QoS 2 messages the client has sent PUBREL.
     pub fn commit(&self, inbox: &ClientKey, version: SessionVersion, commit: Commit) -> InboxFuture<()> {
-        match self.moving() {
-            Some(moving) => moving.commit(inbox, version, commit),
-            None => self.range_of(inbox).commit(version, &commit),
-        }
+        self.dispatch_commit(inbox, version, commit)
     }
 
     /// Returns whether this node still has to publish a will that [`InboxListener::will_due`] has reported. The will
@@ -609,38 +566,6 @@ impl InboxStore {
         self.range_of(inbox).left_behind(incarnation, from_seq).await
     }
 
-    /// Adds a session of another broker, or a part of one. The first part must have the state of the session. A
-    /// repeated part has no further effect.
-    ///
-    /// If the client has a session here already, that one keeps its state, and gets the subscriptions and messages in
-    /// addition. Sessions of different users are not merged.
-    ///
-    /// # Errors
-    /// When the Raft group refuses the change or does not answer. Some of the data may have been imported.
-    pub async fn import(&self, session: ImportedSession) -> Result<(), InboxError> {
-        match self.moving() {
-            Some(moving) => moving.repeat(|| self.range_of(&session.inbox).import(session.clone())).await,
-            None => self.range_of(&session.inbox).import(session).await,
-        }
-    }
-
-    /// Adds parts of archived sessions, each to the range of its client. The parts of a session must come in the order
-    /// of the archive. A repeated part has no further effect.
-    ///
-    /// # Errors
-    /// When a Raft group refuses a change or does not answer. Some of the parts may have been imported.
-    pub async fn adopt(&self, archived: &[ArchivedPart]) -> Result<(), InboxError> {
-        let adopt = || {
-            let parts = archived.iter().map(|part| self.range_of(&part.client).adopt_archived(part));
-            let adopted = join_all(parts.collect::<Vec<_>>());
-            async { adopted.await.into_iter().collect() }
-        };
-        match self.moving() {
-            Some(moving) => moving.repeat(adopt).await,
-            None => adopt().await,
-        }
-    }
-
     /// Waits until this node knows everything about the sessions that was committed before the call.
     ///
     /// # Errors
@@ -655,12 +580,7 @@ impl InboxStore {
                 // The ranges of the earlier division may not exist, so that they never answer.
                 _ = divisions.changed() => continue,
             }
-            // The sessions may be in new ranges, and this node is about to learn it.
-            let has_moved = match self.whole.only().filter(|_| self.crossing.is_some() && !self.is_spread()) {
-                Some(single) => single.has_given().await.map_err(|_| MutateError::NoLeader)?,
-                None => false,
-            };
-            if !has_moved {
+            if !self.ask_is_division_outdated().await? {
                 return Ok(());
             }
             // Waiting can't fail, because the sender exists as long as `self`.
@@ -730,9 +650,7 @@ impl InboxStore {
                 () = self.ranges_are_ready() => {}
                 _ = divisions.changed() => continue,
             }
-            // The node may have learned only now that the sessions have moved.
-            let has_left = !self.is_spread() && self.crossing.as_ref().is_some_and(|crossing| crossing.is_given());
-            if !has_left {
+            if !self.is_division_outdated() {
                 return;
             }
             let _ = divisions.changed().await;

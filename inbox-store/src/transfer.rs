@@ -2,9 +2,9 @@
 
 pub(crate) mod adoption;
 pub(crate) mod archive;
-pub(crate) mod backup;
+mod backup;
+pub(crate) mod calls;
 pub(crate) mod export;
 pub(crate) mod import;
 #[cfg(test)]
 mod import_test;
-mod range_backup;

@@ -64,12 +64,12 @@ impl InboxStore {
     /// Records that the cluster has the ranges of [`super::Division::Spread`] besides its single one, because its
     /// sessions move there, or have moved.
     pub fn expect_spreading(&self) {
-        self.crossing.iter().for_each(|crossing| crossing.expect());
+        self.redirect().iter().for_each(|redirect| redirect.expect());
     }
 
     /// Returns whether the sessions have moved from a single range to several ones, as far as this node knows.
     pub fn has_moved(&self) -> bool {
-        self.is_spread() && self.crossing.as_ref().is_some_and(|crossing| crossing.is_given())
+        self.is_spread() && self.redirect().is_some_and(|redirect| redirect.is_given())
     }
 
     /// Returns which percentage of the sessions is copied while they move to new ranges. `None` if they don't.
@@ -87,7 +87,7 @@ impl InboxStore {
     /// sessions.
     pub fn phase_to_lead(&self) -> Option<MovePhase> {
         let single = self.whole.only().filter(|single| single.leads() && !self.is_spread())?;
-        self.crossing.as_ref().filter(|crossing| !crossing.is_given())?;
+        self.redirect().filter(|redirect| !redirect.is_given())?;
         let Some(spreading) = single.spreading() else { return Some(MovePhase::Undecided) };
         match (spreading.stage, single.silence(spreading)) {
             (Stage::Chosen, _) => Some(MovePhase::Chosen),
@@ -147,12 +147,12 @@ impl InboxStore {
     /// Returns the number of the new ranges if the single range has chosen others than those that this node uses. The
     /// caller discards the replicas of all other ranges, and then calls [`Self::use_chosen_ranges`].
     pub async fn newly_chosen_ranges(&self) -> Option<u64> {
-        self.crossing.as_ref()?.newly_chosen().await
+        self.redirect()?.newly_chosen().await
     }
 
     /// Records that this node has no other new ranges than those with the number `creation`.
     pub fn use_chosen_ranges(&self, creation: u64) {
-        self.crossing.iter().for_each(|crossing| crossing.use_chosen(creation));
+        self.redirect().iter().for_each(|redirect| redirect.use_chosen(creation));
     }
 
     /// Returns whether the replica of the new range `id` on this node has no sessions that clients have used there.
@@ -169,7 +169,7 @@ impl InboxStore {
     /// then given up as by [`Self::give_up_move`].
     pub async fn spread_sessions(&self, unused: u64, obstacle: impl Future<Output = String>) -> Result<(), InboxError> {
         let (single, ranges) = self.ranges_of_move()?;
-        let is_used = |chosen: &Spreading| self.crossing.as_ref().is_some_and(|it| it.uses(chosen.creation));
+        let is_used = |chosen: &Spreading| self.redirect().is_some_and(|it| it.uses(chosen.creation));
         let chosen = single.spreading().filter(|it| it.stage == Stage::Chosen).filter(is_used);
         let creation = chosen.ok_or_else(|| of_move(InboxError::Fenced))?.creation;
         let attempt = single.next_attempt(0, Step::Begin, creation).await.map_err(of_move)?;

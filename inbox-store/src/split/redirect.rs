@@ -10,7 +10,7 @@ use crate::schema::spreading::{Spreading, Stage};
 use crate::split::mover::PATIENCE;
 use crate::state::Notice;
 use crate::store::insert::{Outcomes, Spreader, joined};
-use crate::store::ranges::{Division, Ranges};
+use crate::store::ranges::{Division, Place, Ranges};
 use base_types::{Chain, ClientKey};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -41,36 +41,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time after which the single range deletes the sessions that it has given away. Until then, other nodes may still
 /// read there.
 const EMPTY_AFTER: Duration = Duration::from_secs(60);
-
-/// Division of the sessions into ranges, as this node knows it.
-pub(crate) struct Place {
-    is_spread: AtomicBool,
-    division: watch::Sender<Option<Division>>,
-}
-
-impl Place {
-    pub(crate) fn new(division: Option<Division>) -> Arc<Self> {
-        let is_spread = AtomicBool::new(division == Some(Division::Spread));
-        Arc::new(Self { is_spread, division: watch::Sender::new(division) })
-    }
-
-    pub(crate) fn set(&self, division: Division) {
-        self.is_spread.store(division == Division::Spread, Ordering::Release);
-        self.division.send_replace(Some(division));
-    }
-
-    pub(crate) fn division(&self) -> Option<Division> {
-        *self.division.borrow()
-    }
-
-    pub(crate) fn divisions(&self) -> watch::Receiver<Option<Division>> {
-        self.division.subscribe()
-    }
-
-    pub(crate) fn is_spread(&self) -> bool {
-        self.is_spread.load(Ordering::Acquire)
-    }
-}
 
 /// Message that waits, and the sender of its outcome.
 type Held = (Insert, oneshot::Sender<Result<Outcomes, InboxError>>);
@@ -124,8 +94,8 @@ impl Queue {
     }
 }
 
-/// Way of the calls of this node from the single range to the new ones.
-pub(crate) struct Crossing {
+/// Redirects the calls of this node from the single range to the new ones.
+pub(crate) struct Redirect {
     single: Arc<SessionRange>,
     ranges: Ranges,
     spreader: Arc<Spreader>,
@@ -148,7 +118,7 @@ pub(crate) struct Crossing {
     runtime: Handle,
 }
 
-impl Crossing {
+impl Redirect {
     pub(crate) fn new(
         single: Arc<SessionRange>,
         ranges: Ranges,
@@ -237,12 +207,12 @@ impl Crossing {
             Way::ToSingle => self.send(&mut queue, number, (insert, answer)),
         }
         drop(queue);
-        let crossing = Arc::clone(self);
+        let redirect = Arc::clone(self);
         Box::pin(async move {
             let outcome = match timeout(HELD_MAX, &mut answered).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
-                    crossing.refuse_held(number);
+                    redirect.refuse_held(number);
                     answered.await
                 }
             };
@@ -253,10 +223,10 @@ impl Crossing {
     /// Sends a message to the single range, and keeps it if the range refuses it because the sessions are moving.
     fn send(self: &Arc<Self>, queue: &mut Queue, number: u64, (insert, answer): Held) {
         queue.open += 1;
-        let (crossing, sent) = (Arc::clone(self), self.single.insert(insert.clone()));
+        let (redirect, sent) = (Arc::clone(self), self.single.insert(insert.clone()));
         base_task::critical("move of sessions").spawn_on(&self.runtime, async move {
             let outcome = sent.await;
-            let mut queue = crossing.queue.lock();
+            let mut queue = redirect.queue.lock();
             queue.open = queue.open.saturating_sub(1);
             if outcome == Err(InboxError::Moving) {
                 queue.way = Way::Waits;
@@ -266,7 +236,7 @@ impl Crossing {
                 let _ = answer.send(outcome);
             }
             if queue.open == 0 {
-                crossing.answered.notify_waiters();
+                redirect.answered.notify_waiters();
             }
         });
     }
@@ -304,10 +274,10 @@ impl Crossing {
         let range = self.range_of(inbox);
         let mark = range.next_call();
         let first = Mutex::new(Some(range.commit_marked(version, mark, &commit)));
-        let (crossing, inbox) = (Arc::clone(self), inbox.clone());
+        let (redirect, inbox) = (Arc::clone(self), inbox.clone());
         Box::pin(async move {
-            let again = || crossing.range_of(&inbox).commit_marked(version, mark, &commit);
-            crossing.repeat(|| first.lock().take().unwrap_or_else(again)).await
+            let again = || redirect.range_of(&inbox).commit_marked(version, mark, &commit);
+            redirect.repeat(|| first.lock().take().unwrap_or_else(again)).await
         })
     }
 
@@ -357,7 +327,7 @@ impl Crossing {
             // The sessions never return to the single range.
             self.is_given.fetch_or(given.is_some(), Ordering::AcqRel);
             match (division, given.filter(|given| self.uses(given.creation))) {
-                (Some(Division::Whole), Some(given)) => self.cross(given).await,
+                (Some(Division::Whole), Some(given)) => self.switch_over(given).await,
                 (Some(Division::Whole), None) => {
                     let serves = |it: &Spreading| it.stage == Stage::Copying || self.is_on() && !it.stage.is_closed();
                     if let Some(Spreading { attempt, .. }) = spreading.filter(serves) {
@@ -426,7 +396,7 @@ impl Crossing {
     }
 
     /// Brings the calls of this node to the new ranges.
-    async fn cross(self: &Arc<Self>, given: Spreading) {
+    async fn switch_over(self: &Arc<Self>, given: Spreading) {
         self.queue.lock().way = Way::Waits;
         self.is_on.store(true, Ordering::Release);
         self.all_answered().await;

@@ -7,6 +7,8 @@ pub use inbox_api::RANGES;
 use inbox_api::{InboxReceiver, Insert};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::watch;
 
 /// Division of the sessions of a cluster into ranges. The number of a range tells to which division it belongs, so each
 /// replica of the sessions proves how its cluster divides them.
@@ -90,5 +92,35 @@ impl Ranges {
             (index, Insert { tenant, message, receivers, origin: origin.clone(), chain: chain.clone() })
         };
         parts.map(part).collect()
+    }
+}
+
+/// Division of the sessions into ranges, as this node knows it.
+pub(crate) struct Place {
+    is_spread: AtomicBool,
+    division: watch::Sender<Option<Division>>,
+}
+
+impl Place {
+    pub(crate) fn new(division: Option<Division>) -> Arc<Self> {
+        let is_spread = AtomicBool::new(division == Some(Division::Spread));
+        Arc::new(Self { is_spread, division: watch::Sender::new(division) })
+    }
+
+    pub(crate) fn set(&self, division: Division) {
+        self.is_spread.store(division == Division::Spread, Ordering::Release);
+        self.division.send_replace(Some(division));
+    }
+
+    pub(crate) fn division(&self) -> Option<Division> {
+        *self.division.borrow()
+    }
+
+    pub(crate) fn divisions(&self) -> watch::Receiver<Option<Division>> {
+        self.division.subscribe()
+    }
+
+    pub(crate) fn is_spread(&self) -> bool {
+        self.is_spread.load(Ordering::Acquire)
     }
 }

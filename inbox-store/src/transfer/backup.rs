@@ -1,110 +1,26 @@
-//! Reads sessions at one moment for a backup, and restores wills.
+//! Reads the sessions of a range for a backup.
 
-use crate::range::{DueWill, SessionRange};
-use crate::store::InboxStore;
-use crate::transfer::export::{Exported, export_sessions};
-use base_kv_api::{KvError, KvRead, Visit};
-use base_types::ClientKey;
-use futures_util::future::join_all;
-use inbox_api::{InboxError, InboxFuture};
-use std::fmt;
-use std::sync::Arc;
+use crate::command;
+use crate::range::SessionRange;
+use crate::range::retry::refused;
+use crate::reply;
+use base_kv_api::{KvError, KvRead};
+use inbox_api::InboxFuture;
 
-/// Sessions of some ranges at one moment.
-pub struct SessionSnapshot<'a> {
-    /// Index and keys of a range, and the snapshot of the other ones. `None` if there are no ranges.
-    first: Option<(usize, &'a dyn KvRead, &'a SessionSnapshot<'a>)>,
-}
-
-impl fmt::Debug for SessionSnapshot<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SessionSnapshot").field("ranges", &self.ranges()).finish_non_exhaustive()
-    }
-}
-
-impl SessionSnapshot<'_> {
-    /// Returns the indices of the ranges whose sessions are in the snapshot. The index of the first range is 0.
-    #[must_use]
-    pub fn ranges(&self) -> Vec<usize> {
-        self.first.iter().flat_map(|(index, _, others)| others.ranges().into_iter().chain([*index])).collect()
+impl SessionRange {
+    pub(crate) fn has_replica(&self) -> bool {
+        !self.is_remote()
     }
 
-    /// Passes all sessions to `each` in parts, until it returns [`Visit::Enough`]. The parts of a session follow one
-    /// another.
-    ///
-    /// # Errors
-    /// When the stored keys can't be read.
-    pub fn each(&self, each: &mut dyn FnMut(Exported) -> Visit) -> Result<(), KvError> {
-        let Some((_, keys, others)) = self.first else { return Ok(()) };
-        let mut last = Visit::More;
-        export_sessions(keys, &mut |part| {
-            last = each(part);
-            last
-        })?;
-        if last == Visit::More { others.each(each) } else { Ok(()) }
-    }
-}
-
-/// Makes snapshots of `ranges`, and passes them to `with` together with `others`.
-fn view(
-    ranges: &[(usize, &Arc<SessionRange>)],
-    others: &SessionSnapshot<'_>,
-    with: &mut dyn FnMut(&SessionSnapshot<'_>) -> Result<(), KvError>,
-) -> Result<(), KvError> {
-    let Some(((index, first), rest)) = ranges.split_first() else { return with(others) };
-    first.snapshot(&mut |keys| view(rest, &SessionSnapshot { first: Some((*index, keys, others)) }, with))
-}
-
-impl InboxStore {
-    /// Returns the number of ranges that the sessions are divided into, and whether this node has a replica of each.
-    pub fn replicas(&self) -> (usize, bool) {
-        let ranges = self.ranges().all();
-        (ranges.len(), ranges.iter().all(|range| range.has_replica()))
-    }
-
-    /// Calls `with` with a snapshot of the sessions: of all, or of those in the ranges that this node leads. The
-    /// snapshot does not change while `with` reads it, however long that takes.
-    ///
-    /// # Errors
-    /// When the storage engine fails, when this node has no replica of a range, or when `with` returns an error.
-    pub fn snapshot(
-        &self,
-        only_led: bool,
-        with: &mut dyn FnMut(&SessionSnapshot<'_>) -> Result<(), KvError>,
-    ) -> Result<(), KvError> {
-        let wanted = self.ranges().all().iter().enumerate().filter(|(_, range)| !only_led || range.leads());
-        view(&wanted.collect::<Vec<_>>(), &SessionSnapshot { first: None }, with)
+    /// Calls `with` with a snapshot of the replica on this node.
+    pub(crate) fn snapshot(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {
+        self.range.read(with)
     }
 
     /// Waits until all changes that this node has requested before the call are committed or refused.
-    ///
-    /// The result is an error if a Raft group does not answer, or if the sessions are just moving to other ranges, so
-    /// that the changes wait.
-    pub fn settled(&self) -> InboxFuture<()> {
-        let ranges: Vec<_> = self.ranges().all().iter().map(|range| range.settled()).collect();
-        let single = self.moving().and(self.whole.only()).cloned();
-        Box::pin(async move {
-            join_all(ranges).await.into_iter().collect::<Result<(), _>>()?;
-            if single.is_some_and(|single| single.is_closed()) { Err(InboxError::Moving) } else { Ok(()) }
-        })
-    }
-
-    /// Imports the will of a client without a persistent session. The will is cancelled if the client connects before
-    /// the will is due. `origin` has the number of the import, which is the same for all of its parts, and the numbers
-    /// of the session and of the connection within the import. A repeated call has no further effect.
-    ///
-    /// # Errors
-    /// When the Raft group refuses the change or does not answer.
-    pub async fn import_will(
-        &self,
-        inbox: ClientKey,
-        origin: (u64, u64, u64),
-        will: DueWill,
-    ) -> Result<(), InboxError> {
-        let import = || self.range_of(&inbox).import_will(inbox.clone(), origin, will.clone());
-        match self.moving() {
-            Some(moving) => moving.repeat(import).await,
-            None => import().await,
-        }
+    pub(crate) fn settled(&self) -> InboxFuture<()> {
+        // Commands are applied in the order of their requests, and this one changes nothing.
+        let reply = self.range.mutate_from_reserve(command::settle_ended(&[]));
+        Box::pin(async move { reply::read_done(reply.await.map_err(refused)?) })
     }
 }

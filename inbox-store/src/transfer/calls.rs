@@ -1,0 +1,133 @@
+//! Calls of the store that read all sessions at one moment, or add sessions and wills from elsewhere.
+
+use crate::range::{DueWill, SessionRange};
+use crate::store::InboxStore;
+use crate::transfer::export::{Exported, export_sessions};
+use crate::{ArchivedPart, ImportedSession};
+use base_kv_api::{KvError, KvRead, Visit};
+use base_types::ClientKey;
+use futures_util::future::join_all;
+use inbox_api::{InboxError, InboxFuture};
+use std::fmt;
+use std::sync::Arc;
+
+/// Sessions of some ranges at one moment.
+pub struct SessionSnapshot<'a> {
+    /// Index and keys of a range, and the snapshot of the other ones. `None` if there are no ranges.
+    first: Option<(usize, &'a dyn KvRead, &'a SessionSnapshot<'a>)>,
+}
+
+impl fmt::Debug for SessionSnapshot<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SessionSnapshot").field("ranges", &self.ranges()).finish_non_exhaustive()
+    }
+}
+
+impl SessionSnapshot<'_> {
+    /// Returns the indices of the ranges whose sessions are in the snapshot. The index of the first range is 0.
+    #[must_use]
+    pub fn ranges(&self) -> Vec<usize> {
+        self.first.iter().flat_map(|(index, _, others)| others.ranges().into_iter().chain([*index])).collect()
+    }
+
+    /// Passes all sessions to `each` in parts, until it returns [`Visit::Enough`]. The parts of a session follow one
+    /// another.
+    ///
+    /// # Errors
+    /// When the stored keys can't be read.
+    pub fn each(&self, each: &mut dyn FnMut(Exported) -> Visit) -> Result<(), KvError> {
+        let Some((_, keys, others)) = self.first else { return Ok(()) };
+        let mut last = Visit::More;
+        export_sessions(keys, &mut |part| {
+            last = each(part);
+            last
+        })?;
+        if last == Visit::More { others.each(each) } else { Ok(()) }
+    }
+}
+
+/// Makes snapshots of `ranges`, and passes them to `with` together with `others`.
+fn view(
+    ranges: &[(usize, &Arc<SessionRange>)],
+    others: &SessionSnapshot<'_>,
+    with: &mut dyn FnMut(&SessionSnapshot<'_>) -> Result<(), KvError>,
+) -> Result<(), KvError> {
+    let Some(((index, first), rest)) = ranges.split_first() else { return with(others) };
+    first.snapshot(&mut |keys| view(rest, &SessionSnapshot { first: Some((*index, keys, others)) }, with))
+}
+
+impl InboxStore {
+    /// Returns the number of ranges that the sessions are divided into, and whether this node has a replica of each.
+    pub fn replicas(&self) -> (usize, bool) {
+        let ranges = self.ranges().all();
+        (ranges.len(), ranges.iter().all(|range| range.has_replica()))
+    }
+
+    /// Calls `with` with a snapshot of the sessions: of all, or of those in the ranges that this node leads. The
+    /// snapshot does not change while `with` reads it, however long that takes.
+    ///
+    /// # Errors
+    /// When the storage engine fails, when this node has no replica of a range, or when `with` returns an error.
+    pub fn snapshot(
+        &self,
+        only_led: bool,
+        with: &mut dyn FnMut(&SessionSnapshot<'_>) -> Result<(), KvError>,
+    ) -> Result<(), KvError> {
+        let wanted = self.ranges().all().iter().enumerate().filter(|(_, range)| !only_led || range.leads());
+        view(&wanted.collect::<Vec<_>>(), &SessionSnapshot { first: None }, with)
+    }
+
+    /// Waits until all changes that this node has requested before the call are committed or refused.
+    ///
+    /// The result is an error if a Raft group does not answer, or if the sessions are just moving to other ranges, so
+    /// that the changes wait.
+    pub fn settled(&self) -> InboxFuture<()> {
+        let ranges: Vec<_> = self.ranges().all().iter().map(|range| range.settled()).collect();
+        let holds_back = self.holds_back();
+        Box::pin(async move {
+            join_all(ranges).await.into_iter().collect::<Result<(), _>>()?;
+            if holds_back() { Err(InboxError::Moving) } else { Ok(()) }
+        })
+    }
+
+    /// Adds a session of another broker, or a part of one. The first part must have the state of the session. A
+    /// repeated part has no further effect.
+    ///
+    /// If the client has a session here already, that one keeps its state, and gets the subscriptions and messages in
+    /// addition. Sessions of different users are not merged.
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer. Some of the data may have been imported.
+    pub async fn import(&self, session: ImportedSession) -> Result<(), InboxError> {
+        self.dispatch(session, |session| self.range_of(&session.inbox).import(session)).await
+    }
+
+    /// Adds parts of archived sessions, each to the range of its client. The parts of a session must come in the order
+    /// of the archive. A repeated part has no further effect.
+    ///
+    /// # Errors
+    /// When a Raft group refuses a change or does not answer. Some of the parts may have been imported.
+    pub async fn adopt(&self, archived: &[ArchivedPart]) -> Result<(), InboxError> {
+        let adopt = |()| {
+            let parts = archived.iter().map(|part| self.range_of(&part.client).adopt_archived(part));
+            let adopted = join_all(parts.collect::<Vec<_>>());
+            async { adopted.await.into_iter().collect() }
+        };
+        self.dispatch((), adopt).await
+    }
+
+    /// Imports the will of a client without a persistent session. The will is cancelled if the client connects before
+    /// the will is due. `origin` has the number of the import, which is the same for all of its parts, and the numbers
+    /// of the session and of the connection within the import. A repeated call has no further effect.
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer.
+    pub async fn import_will(
+        &self,
+        inbox: ClientKey,
+        origin: (u64, u64, u64),
+        will: DueWill,
+    ) -> Result<(), InboxError> {
+        self.dispatch(will, |will| self.range_of(&inbox).import_will(inbox.clone(), origin, will)).await
+    }
+}
