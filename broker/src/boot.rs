@@ -140,11 +140,9 @@ pub(crate) async fn start(
             cluster::report_alarms(Arc::clone(&membership.status), Arc::clone(&ready) as _, stop.clone()),
         );
     }
-    if !sockets.api.is_empty() {
-        let (host, membership) = (&stores.host, membership.as_ref());
-        let parts = HttpParts { loaded, node: &node, host, membership, users: &users, ready: &ready, logs, mqtt };
-        http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
-    }
+    let (host, joined) = (&stores.host, membership.as_ref());
+    let parts = HttpParts { loaded, node: &node, host, membership: joined, users: &users, ready: &ready, logs, mqtt };
+    http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
     Ok(Running {
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,

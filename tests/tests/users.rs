@@ -76,6 +76,19 @@ fn a_user_logs_in_on_every_node_until_he_is_removed_on_one() -> io::Result<()> {
 }
 
 #[test]
+fn a_ban_applies_on_a_node_without_an_http_port() -> io::Result<()> {
+    let mut node = hermod_tests::Node::start_default()?;
+    assert!(node.run(&["ban", "add", "client", "thief"])?.0);
+    node.daemon().terminate(LIMIT)?;
+    let mut command = std::process::Command::new(hermod_tests::hermod()?);
+    command.args(["start", "--config", "node.yml", "-DapiServerConfig.enable=false"]).current_dir(node.scratch());
+    let mut quiet = hermod_tests::Daemon::spawn(&mut command, &node.scratch().join("quiet.log"))?;
+    quiet.wait_ready(LIMIT, || hermod_tests::accepts_clients(node.mqtt()))?;
+    assert_eq!(Client::refused(node.mqtt(), &Connect::clean(Level::V5, "thief"))?, 0x8a);
+    Ok(())
+}
+
+#[test]
 fn a_node_that_joins_brings_no_users() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup = ClusterSetup { voters: 1, arguments: vec![IN_USE.into()], ..ClusterSetup::of(3)? };

@@ -10,14 +10,14 @@ mod openapi;
 mod parameters;
 mod users;
 
+use crate::Ask;
 use crate::cluster::{Cluster, OfTenant};
-use crate::{Problem, Question, bifromq, pages};
+use crate::{Problem, bifromq, pages};
 use axum::Router;
 use axum::http::{StatusCode, Uri};
 pub(crate) use clients::Change;
 use openapi::{Route, RouteList};
 use parameters::{Content, Parameters};
-use serde::de::DeserializeOwned;
 use std::fmt;
 use std::sync::Arc;
 pub(crate) use telemetry::AUDIT;
@@ -52,13 +52,12 @@ impl Management {
 
     /// Sends an operator's request to this node only. This is enough for data of this node, for data that all nodes
     /// share, and for changes that any node can make.
-    pub(crate) async fn ask_here<T: DeserializeOwned>(&self, question: Question) -> Result<T, Problem> {
+    pub(crate) async fn ask_here<Q: Ask>(&self, question: Q) -> Result<Q::Answer, Problem> {
         let nodes = self.cluster.nodes();
         let here = nodes
             .first()
             .ok_or_else(|| Problem::Unavailable("this node is still starting: its name is not known yet".to_owned()))?;
-        let answer = self.cluster.ask(here, question).await?;
-        serde_json::from_value(answer).map_err(|error| Problem::Unavailable(error.to_string()))
+        Ok(self.cluster.ask_one(here, question).await?)
     }
 }
 

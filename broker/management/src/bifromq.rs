@@ -4,9 +4,10 @@
 
 use crate::access::{Operator, Viewer};
 use crate::api::{AUDIT, BODY_MAX, Change};
+use crate::ask;
 use crate::cluster::ask_all;
 use crate::model::{Client, ClientView, NotChanged, Publish, Search, SleepingSession, State as ClientState};
-use crate::{Management, Problem, Question, clients, words};
+use crate::{Management, Problem, clients, words};
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Request};
 use axum::http::request::Parts;
@@ -96,7 +97,7 @@ async fn publish(
 ) -> Result<Response, Problem> {
     let message = message(&headers, &body)?;
     let topic = message.topic.clone();
-    let matched = match management.ask_here::<bool>(Question::Publish(message)).await {
+    let matched = match management.ask_here(ask::Publish(message)).await {
         // The other parameters were checked before, so the topic is wrong.
         Err(Problem::Wrong(error)) => {
             return Ok((StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response());
@@ -114,7 +115,7 @@ async fn retain(
 ) -> Result<&'static str, Problem> {
     let message = message(&headers, &body)?;
     let topic = message.topic.clone();
-    management.ask_here::<()>(Question::Retain(message)).await?;
+    management.ask_here(ask::Retain(message)).await?;
     info!(target: AUDIT, by = %caller, topic, "stored a retained message");
     Ok(if body.is_empty() { "CLEARED" } else { "RETAINED" })
 }
@@ -242,7 +243,7 @@ async fn expire_sessions(Operator(caller): Operator, Asked(management, headers):
         // The clocks of other nodes may be ahead of this node's clock.
         0 => u64::MAX,
         seconds => {
-            let now: u64 = management.ask_here(Question::StoredTime).await?;
+            let now: u64 = management.ask_here(ask::StoredTime).await?;
             now.saturating_sub(seconds.saturating_mul(1000))
         }
     };
@@ -259,7 +260,7 @@ async fn expire_sessions(Operator(caller): Operator, Asked(management, headers):
         }
         let sessions: Vec<_> = page.clients.into_iter().filter_map(if_old).collect();
         if !sessions.is_empty() {
-            let question = Question::EndSleepingSessions { sessions };
+            let question = ask::EndSleepingSessions { sessions };
             let (ended, kept) = clients::end_sessions(&*management.cluster, &question).await;
             if let Some(why) = kept {
                 return Err(Problem::Unavailable(why));
@@ -344,8 +345,8 @@ async fn change(
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
     let client_id = view.client.client_id;
-    let question = Question::ChangeSubscription { client_id: client_id.clone(), filter: filter.clone(), qos };
-    let answers = ask_all::<Option<Result<(), NotChanged>>>(&*management.cluster, &question).await;
+    let question = ask::ChangeSubscription { client_id: client_id.clone(), filter: filter.clone(), qos };
+    let answers = ask_all(&*management.cluster, &question).await;
     match answers.all.into_iter().find_map(|(_, done)| done) {
         Some(Ok(())) => {}
         Some(Err(NotChanged::Wrong(why))) => return Err(Problem::Wrong(why)),

@@ -1,9 +1,11 @@
 //! Combines the data of all nodes about clients: each node knows its own connections, and the leader of the session
 //! store knows the persistent sessions.
 
+use crate::Ask;
+use crate::ask;
 use crate::cluster::{Answers, Cluster, ask_all};
 use crate::model::{Client, ClientPage, ClientView, EndedSessions, Missing, Order, Part, Search, State};
-use crate::{Problem, Question, words};
+use crate::{Problem, words};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -54,12 +56,12 @@ async fn look(cluster: &dyn Cluster, search: &Search) -> ClientPage {
     let of_connection = search.node.is_some() || search.mqtt.is_some();
     let (mut parts, mut missing) = (Vec::new(), Vec::new());
     if search.state != Some(State::Asleep) {
-        let Answers { all, missing: away } = ask_all::<Part>(cluster, &Question::Connections(search.clone())).await;
+        let Answers { all, missing: away } = ask_all(cluster, &ask::Connections(search.clone())).await;
         parts.extend(all.into_iter().map(|(_, part)| part));
         missing = away;
     }
     if search.state != Some(State::Connected) && !of_connection {
-        let Answers { all, missing: away } = ask_all::<Part>(cluster, &Question::Sessions(search.clone())).await;
+        let Answers { all, missing: away } = ask_all(cluster, &ask::Sessions(search.clone())).await;
         if all.iter().all(|(_, part)| !part.leads) {
             missing.push(no_leader());
         } else {
@@ -76,8 +78,11 @@ async fn look(cluster: &dyn Cluster, search: &Search) -> ClientPage {
 
 /// Sends a request to end persistent sessions to the leaders of the session store. Returns the clients whose session
 /// ended, and a reason if other sessions are kept.
-pub(crate) async fn end_sessions(cluster: &dyn Cluster, question: &Question) -> (BTreeSet<String>, Option<String>) {
-    let answers = ask_all::<Option<EndedSessions>>(cluster, question).await.all;
+pub(crate) async fn end_sessions(
+    cluster: &dyn Cluster,
+    question: &impl Ask<Answer = Option<EndedSessions>>,
+) -> (BTreeSet<String>, Option<String>) {
+    let answers = ask_all(cluster, question).await.all;
     let answers: Vec<EndedSessions> = answers.into_iter().filter_map(|(_, answer)| answer).collect();
     let mut kept = answers.is_empty().then(|| no_leader().why);
     let mut all = BTreeSet::new();
@@ -162,8 +167,8 @@ async fn complete(cluster: &dyn Cluster, page: &mut ClientPage) {
     if half.is_empty() {
         return;
     }
-    let question = Question::Clients { client_ids: half.keys().cloned().collect() };
-    for (_, found) in ask_all::<Vec<Client>>(cluster, &question).await.all {
+    let question = ask::Clients { client_ids: half.keys().cloned().collect() };
+    for (_, found) in ask_all(cluster, &question).await.all {
         for client in found {
             if let Some(known) = half.get_mut(&client.client_id) {
                 merge(known, client);
@@ -179,8 +184,8 @@ pub(crate) async fn view(
     from: u64,
     messages: usize,
 ) -> Result<ClientView, Problem> {
-    let question = Question::Client { client_id: client_id.to_owned(), from, messages };
-    let Answers { all, mut missing } = ask_all::<Option<ClientView>>(cluster, &question).await;
+    let question = ask::Client { client_id: client_id.to_owned(), from, messages };
+    let Answers { all, mut missing } = ask_all(cluster, &question).await;
     let mut known: Option<ClientView> = None;
     for found in all.into_iter().filter_map(|(_, found)| found) {
         let view = known.get_or_insert_default();
@@ -215,6 +220,7 @@ pub(crate) async fn view(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Question;
     use crate::model::{Connection, Session};
     use crate::{AskError, NodeName};
     use async_trait::async_trait;

@@ -2,12 +2,11 @@
 //! nodes.
 
 use crate::model::{Missing, OfGoneNodes};
-use crate::{Problem, Question};
+use crate::{Ask, Problem, Question, ask};
 use async_trait::async_trait;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io;
 use std::sync::Arc;
@@ -135,6 +134,13 @@ impl Cluster for OfTenant {
     }
 }
 
+impl dyn Cluster {
+    /// Sends a question to a node, and decodes its answer.
+    pub(crate) async fn ask_one<Q: Ask>(&self, node: &NodeName, question: Q) -> Result<Q::Answer, AskError> {
+        Q::decode(self.ask(node, question.into()).await?)
+    }
+}
+
 /// Answers of the nodes to an operator's request, and a list of the nodes that did not answer.
 pub(crate) struct Answers<T> {
     pub(crate) all: Vec<(NodeName, T)>,
@@ -142,12 +148,11 @@ pub(crate) struct Answers<T> {
 }
 
 /// Sends the same request to all nodes.
-pub(crate) async fn ask_all<T: DeserializeOwned>(cluster: &dyn Cluster, question: &Question) -> Answers<T> {
+pub(crate) async fn ask_all<Q: Ask>(cluster: &dyn Cluster, question: &Q) -> Answers<Q::Answer> {
+    let timeout = question.clone().into().timeout();
     let asked = cluster.nodes().into_iter().map(async |node| {
-        let answer = tokio::time::timeout(question.patience(), cluster.ask(&node, question.clone())).await;
-        let answer = match answer {
-            Ok(Ok(value)) => serde_json::from_value(value).map_err(|error| error.to_string()),
-            Ok(Err(error)) => Err(error.to_string()),
+        let answer = match tokio::time::timeout(timeout, cluster.ask_one(&node, question.clone())).await {
+            Ok(answer) => answer.map_err(|error| error.to_string()),
             Err(_) => Err("the node did not answer in time".to_owned()),
         };
         (node, answer)
@@ -164,14 +169,14 @@ pub(crate) async fn ask_all<T: DeserializeOwned>(cluster: &dyn Cluster, question
 
 /// Sends the same request about events to all nodes. For nodes that are gone, this node answers from the copies of
 /// their journals.
-pub(crate) async fn ask_all_ever<T: DeserializeOwned>(cluster: &dyn Cluster, question: &Question) -> Answers<T> {
+pub(crate) async fn ask_all_ever<Q: Ask>(cluster: &dyn Cluster, question: &Q) -> Answers<Q::Answer> {
     let of_gone = async {
         let here = cluster.nodes().into_iter().next()?;
-        let asked = cluster.ask(&here, Question::OfGoneNodes(Box::new(question.clone()))).await.ok()?;
-        let OfGoneNodes { ids, answer } = serde_json::from_value(asked).ok()?;
-        Some((here, ids, serde_json::from_value::<T>(answer).ok()?))
+        let question = ask::OfGoneNodes(Box::new(question.clone().into()));
+        let OfGoneNodes { ids, answer } = cluster.ask_one(&here, question).await.ok()?;
+        Some((here, ids, Q::decode(answer).ok()?))
     };
-    let (mut answers, of_gone) = join(ask_all::<T>(cluster, question), of_gone).await;
+    let (mut answers, of_gone) = join(ask_all(cluster, question), of_gone).await;
     if let Some((here, ids, answer)) = of_gone {
         let gone = cluster.nodes().into_iter().filter(|node| ids.contains(&node.id));
         let gone: Vec<String> = gone.map(|node| format!("node {}", node.name)).collect();

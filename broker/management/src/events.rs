@@ -1,8 +1,9 @@
 //! Combines the events of all nodes, such as lost messages and alarms, into one list.
 
+use crate::Problem;
+use crate::ask;
 use crate::cluster::{Cluster, ask_all_ever};
 use crate::model::{Event, EventPage, EventSearch};
-use crate::{Problem, Question};
 
 const LIMIT: usize = 100;
 const LIMIT_MAX: usize = 10_000;
@@ -15,7 +16,7 @@ pub(crate) async fn list(cluster: &dyn Cluster, search: EventSearch) -> Result<E
     }
     // One more event tells whether there is another page.
     let search = EventSearch { limit: Some(limit + 1), ..search };
-    let answers = ask_all_ever::<Vec<Event>>(cluster, &Question::Events(search)).await;
+    let answers = ask_all_ever(cluster, &ask::Events(search)).await;
     let mut events: Vec<Event> = answers.all.into_iter().flat_map(|(_, events)| events).collect();
     events.sort_by_key(|event| std::cmp::Reverse(event.at_millis));
     let next = end_page(&mut events, limit);

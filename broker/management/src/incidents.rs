@@ -1,7 +1,7 @@
 //! Describes problems of clients for operators in words: refused logins, lost messages, denied requests, clients that
 //! connect again and again, and topics that nobody receives.
 
-use crate::Question;
+use crate::ask;
 use crate::cluster::{Cluster, ask_all_ever};
 use crate::findings::{Finding, Grade, since};
 use crate::model::{Event, EventKind, Incidents, ReconnectLoop, UnheardTopic};
@@ -28,8 +28,8 @@ const UNHEARD_FOR: u64 = 300_000;
 
 /// Returns the problems of clients on all nodes within the last hour, the newest first.
 pub(crate) async fn collect(cluster: &dyn Cluster) -> Incidents {
-    let question = Question::Incidents { since_millis: now_millis().saturating_sub(HOUR) };
-    let answers = ask_all_ever::<Incidents>(cluster, &question).await;
+    let question = ask::Incidents { since_millis: now_millis().saturating_sub(HOUR) };
+    let answers = ask_all_ever(cluster, &question).await;
     Incidents { missing: answers.missing, ..join(answers.all.into_iter().map(|(_, found)| found)) }
 }
 

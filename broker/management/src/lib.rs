@@ -11,6 +11,7 @@
 mod access;
 #[cfg(feature = "http")]
 mod api;
+pub mod ask;
 #[cfg(feature = "http")]
 mod bifromq;
 mod clients;
@@ -29,8 +30,9 @@ pub mod words;
 
 #[cfg(feature = "http")]
 pub use api::{Management, router};
+pub use ask::Question;
 pub use cluster::{AskError, Cluster, NodeName, is_node};
 pub use findings::{Trouble, combine};
 pub use incidents::{advice, find_loops, titles};
 pub use problem::Problem;
-pub use question::Question;
+pub use question::Ask;

@@ -1,9 +1,10 @@
 //! Combines the data of all nodes about retained messages, and about the receivers of a message.
 
+use crate::Problem;
+use crate::ask;
 use crate::clients::{no_leader, not_searched};
 use crate::cluster::{Cluster, ask_all};
 use crate::model::{Receivers, RetainedPage, RetainedSearch, TopicLevel};
-use crate::{Problem, Question};
 
 /// Maximum length of the list that shows operators which clients would receive a message. The delivery of messages has
 /// no such limit.
@@ -16,8 +17,8 @@ pub(crate) async fn receivers(cluster: &dyn Cluster, topic: String) -> Result<Re
             "topic={topic:?} is not a topic name: it must not be empty or contain wildcards"
         )));
     }
-    let live = ask_all::<Receivers>(cluster, &Question::LiveReceivers { topic: topic.clone() }).await;
-    let sessions = ask_all::<Option<Receivers>>(cluster, &Question::SessionReceivers { topic }).await;
+    let live = ask_all(cluster, &ask::LiveReceivers { topic: topic.clone() }).await;
+    let sessions = ask_all(cluster, &ask::SessionReceivers { topic }).await;
     let mut joined = Receivers { missing: live.missing, ..Receivers::default() };
     let searched = || sessions.all.iter().filter_map(|(_, found)| found.as_ref());
     if searched().next().is_none() {
@@ -38,8 +39,8 @@ pub(crate) async fn receivers(cluster: &dyn Cluster, topic: String) -> Result<Re
 /// Returns the next topic levels below `under`, each with its number of retained messages. `under` is the first part of
 /// a topic and ends with `/`, or is empty.
 pub(crate) async fn topic_levels(cluster: &dyn Cluster, under: &str) -> Result<Vec<TopicLevel>, Problem> {
-    let question = Question::TopicLevels { under: under.to_owned() };
-    let answers = ask_all::<Option<Vec<TopicLevel>>>(cluster, &question).await;
+    let question = ask::TopicLevels { under: under.to_owned() };
+    let answers = ask_all(cluster, &question).await;
     answers.all.into_iter().find_map(|(_, found)| found).ok_or_else(no_retained)
 }
 
@@ -54,7 +55,7 @@ pub(crate) async fn retained(cluster: &dyn Cluster, search: RetainedSearch) -> R
         return Err(Problem::Wrong(format!("limit={limit} must be from 1 to 1000")));
     }
     let search = RetainedSearch { limit: Some(limit), ..search };
-    let mut answers = ask_all::<Option<Result<RetainedPage, String>>>(cluster, &Question::Retained(search)).await;
+    let mut answers = ask_all(cluster, &ask::Retained(search)).await;
     match answers.all.drain(..).find_map(|(_, found)| found) {
         Some(found) => found.map_err(Problem::Wrong),
         None => Err(no_retained()),

@@ -18,10 +18,11 @@ mod topics;
 mod users;
 
 use crate::access::open;
+use crate::ask;
 use crate::findings::{Grade, Verdict, verdict};
 use crate::model::{Health, Missing};
 use crate::words::{clock_of, now_millis};
-use crate::{Management, Problem, Question};
+use crate::{Management, Problem};
 use askama::Template;
 use axum::Router;
 use axum::extract::FromRequestParts;
@@ -270,7 +271,7 @@ impl Management {
         terminal: String,
         program: String,
     ) -> Result<(Frame, Health), Problem> {
-        let health: Health = self.ask_here(Question::Health).await?;
+        let health: Health = self.ask_here(ask::Health).await?;
         let Verdict { grade, says } = verdict(&health);
         let band = grade.filter(|_| !matches!(path, "/" | "/ui/cluster")).map(|grade| Band { grade, says });
         let node = self.cluster.nodes().first().map_or_else(String::new, |node| node.name.clone());

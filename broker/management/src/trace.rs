@@ -1,9 +1,10 @@
 //! Combines the packet traces of all nodes. Each node has a position of its own, up to which its trace was read. The
 //! position in the combined trace therefore consists of the positions of all nodes.
 
+use crate::ask;
 use crate::cluster::Cluster;
 use crate::model::{Missing, Trace, TraceSearch};
-use crate::{AskError, Problem, Question};
+use crate::{AskError, Problem};
 use std::collections::BTreeMap;
 
 /// Starts or continues a packet trace on all nodes, and returns the steps that the nodes have recorded since the
@@ -20,16 +21,15 @@ pub(crate) async fn go_on(cluster: &dyn Cluster, search: TraceSearch) -> Result<
     let mut joined = Trace::default();
     let mut next = places.clone();
     for node in cluster.nodes() {
-        let question = Question::Trace(TraceSearch { after: places.get(&node.id).cloned(), ..search.clone() });
-        match cluster.ask(&node, question).await.map(serde_json::from_value::<Trace>) {
-            Ok(Ok(seen)) => {
+        let question = ask::Trace(TraceSearch { after: places.get(&node.id).cloned(), ..search.clone() });
+        match cluster.ask_one(&node, question).await {
+            Ok(seen) => {
                 joined.lost += seen.lost;
                 joined
                     .steps
                     .extend(seen.steps.into_iter().map(|step| crate::model::Step { node: node.name.clone(), ..step }));
                 next.insert(node.id, seen.next);
             }
-            Ok(Err(error)) => return Err(Problem::Unavailable(error.to_string())),
             Err(AskError::Away(why) | AskError::Failed(why)) => {
                 joined.missing.push(Missing { what: format!("node {}", node.name), why });
             }

@@ -39,8 +39,8 @@ pub(super) struct HttpParts<'a> {
     pub(super) mqtt: Vec<String>,
 }
 
-/// Starts the HTTP server on all `sockets`. It runs until `stop_http` is cancelled, and its background tasks until
-/// `stop` is. If `tls` is given, all sockets accept only HTTPS.
+/// Starts the services, and the HTTP server on all `sockets`. The server runs until `stop_http` is cancelled, and the
+/// services until `stop` is. They run without sockets too: bans apply, and other nodes pass questions on. If `tls` is given, all sockets accept only HTTPS.
 pub(super) fn serve(
     sockets: Vec<(SocketAddr, TcpListener)>,
     tls: Option<Arc<Tls>>,
@@ -64,10 +64,13 @@ pub(super) fn serve(
             mqtt,
             readiness: Arc::clone(&readiness),
             logs: logs.clone(),
-            own_tokens: own_tokens(loaded),
+            own_tokens: if sockets.is_empty() { Vec::new() } else { own_tokens(loaded) },
         },
         stop,
     );
+    if sockets.is_empty() {
+        return;
+    }
     gate.accept(Arc::new(nodes.tokens()));
     let changed = Arc::clone(node);
     gate.listen(move |change| {

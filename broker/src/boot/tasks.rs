@@ -8,7 +8,6 @@ use crate::delivery::services;
 use crate::delivery::services::StoreQueues;
 use crate::machine::certificates::Certificates;
 use crate::machine::disk::run_disk;
-use crate::operators::sys_topics::run_sys;
 use crate::shard;
 use base_task::service;
 use mqtt_auth::{Access, ClusterUsers};
@@ -30,7 +29,6 @@ pub(super) fn start(
     service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
     service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));
     let cluster = membership.map(|membership| membership.cluster.clone());
-    service("$SYS topics", stop, run_sys(Arc::clone(node), cluster.clone(), stop.clone()));
     service("dead nodes", stop, cluster::run_dead_nodes(Arc::clone(node), cluster, stop.clone()));
     if let Some(membership) = membership {
         start_in_cluster(membership, node, network, stop);

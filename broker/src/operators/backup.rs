@@ -20,11 +20,15 @@ mod late;
 mod pace;
 mod restore;
 
-pub(super) use restore::keep_clients_away;
-
-use super::{Nodes, call, not_agreed};
+use super::bans::SharedBans;
+use super::errors::not_agreed;
+use super::peers;
+use super::services::Parts;
+use super::tokens::Tokens;
+use crate::cluster::SharedUsers;
 use crate::cluster::{Membership, SharedSettings};
 use crate::delivery::node::Node;
+use crate::delivery::routes::RouteSearch;
 use backup_file::{Head, Record, SettingKind, Writer};
 use base_kv_api::{KvError, Visit};
 use base_types::Message;
@@ -34,17 +38,20 @@ use elsewhere::{Elsewhere, Exports};
 use futures_util::future::{join, join_all};
 use inbox_store::SessionSnapshot;
 use late::Late;
+use management::AskError;
+use management::ask;
 use management::model::Backup;
-use management::{AskError, Question};
 use mqtt_auth::{ClusterUsers, PasswordError, random_password};
 use pace::Pace;
 use retain_store::RetainedSnapshot;
 use serde_json::{Value, json};
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Maximum number of settings about backups that the nodes share.
@@ -58,7 +65,16 @@ const BEGINS_WITHIN: Duration = Duration::from_secs(8);
 const TRY_AGAIN: Duration = Duration::from_millis(250);
 
 /// Shared settings about backups, and the backups for which this node reads data.
-pub(super) struct Backups {
+pub(crate) struct Backups {
+    node: Arc<Node>,
+    membership: Option<Arc<Membership>>,
+    /// Name of the cluster in the head of a backup.
+    cluster: String,
+    users: Arc<SharedUsers>,
+    bans: Arc<SharedSettings>,
+    tokens: Arc<SharedSettings>,
+    /// Search for missing routes at the end of a restore.
+    route_search: RouteSearch,
     /// The last backup, and the restore that is in progress.
     notes: Arc<SharedSettings>,
     /// Locked while this node makes a backup.
@@ -67,18 +83,38 @@ pub(super) struct Backups {
 }
 
 impl Backups {
-    pub(super) fn new(notes: Arc<SharedSettings>) -> Self {
-        Self { notes, turn: Arc::default(), exports: Arc::default() }
+    pub(crate) fn new(parts: Parts<'_>, notes: Arc<SharedSettings>, bans: &SharedBans, tokens: &Tokens) -> Self {
+        Self {
+            node: Arc::clone(parts.node),
+            membership: parts.membership.cloned(),
+            cluster: parts.membership.map_or(parts.name, |membership| &membership.status.env).to_owned(),
+            users: Arc::clone(parts.users),
+            bans: Arc::clone(&bans.settings),
+            tokens: tokens.created(),
+            route_search: RouteSearch::default(),
+            notes,
+            turn: Arc::default(),
+            exports: Arc::default(),
+        }
     }
 
-    pub(super) fn notes(&self) -> Arc<SharedSettings> {
-        Arc::clone(&self.notes)
+    /// Refuses clients while a whole backup is restored. With `awaits`, also refuses them from now until then. Returns
+    /// the task for this, which runs until `stop`.
+    pub(crate) fn guard_restore(&self, awaits: bool, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+        // The listeners may open before the task runs.
+        self.node.restoring.store(awaits, Ordering::Relaxed);
+        restore::keep_clients_away(Arc::clone(&self.node), Arc::clone(&self.notes), awaits, stop)
+    }
+
+    /// See [`commit_all`].
+    pub(crate) async fn commit_all(&self) -> Result<u64, AskError> {
+        commit_all(&self.node).await
     }
 }
 
 /// Commits everything that this node has requested from the stores before the call. Returns the number of sessions in
 /// the ranges that this node leads.
-pub(super) async fn commit_all(node: &Node) -> Result<u64, AskError> {
+async fn commit_all(node: &Node) -> Result<u64, AskError> {
     let (sessions, retained) = {
         // A publisher holds this lock until both stores have its message.
         let _order = node.ordering.lock();
@@ -91,20 +127,20 @@ pub(super) async fn commit_all(node: &Node) -> Result<u64, AskError> {
     Ok(if stats.leads { stats.inboxes } else { 0 })
 }
 
-impl Nodes {
+impl Backups {
     /// Begins a backup, and returns the blocks of its file as they are read.
     pub(super) async fn begin_backup(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
-        if self.node.restoring.load(std::sync::atomic::Ordering::Relaxed) {
+        if self.node.restoring.load(Ordering::Relaxed) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
-        let turn = Arc::clone(&self.backups.turn).try_lock_owned();
+        let turn = Arc::clone(&self.turn).try_lock_owned();
         let turn = turn.map_err(|_| AskError::conflict("this node is making another backup already"))?;
         let source = Source {
             node: Arc::clone(&self.node),
             membership: self.membership.clone(),
             users: self.users.users.clone(),
-            settings: [(SettingKind::Ban, Arc::clone(&self.bans)), (SettingKind::Token, self.tokens.created())],
-            cluster: self.status.as_ref().map_or_else(|| self.me.name.clone(), |status| status.env.clone()),
+            settings: [(SettingKind::Ban, Arc::clone(&self.bans)), (SettingKind::Token, Arc::clone(&self.tokens))],
+            cluster: self.cluster.clone(),
             runtime: Handle::current(),
         };
         let (parts, mut blocks) = mpsc::channel(BLOCKS_WAITING);
@@ -125,14 +161,14 @@ impl Nodes {
 
     /// Returns the last backup of the cluster, if there is one.
     pub(super) fn last_backup(&self) -> Option<Backup> {
-        serde_json::from_value(self.backups.notes.get(LAST).value).ok()
+        serde_json::from_value(self.notes.get(LAST).value).ok()
     }
 
     pub(super) async fn record_backup(&self, backup: Backup) -> Result<(), AskError> {
         if backup.name.len() > 4096 {
             return Err(AskError::Refused("the name of a backup can have up to 4096 bytes".to_owned()));
         }
-        self.backups.notes.set(LAST, json!(backup)).await.map_err(not_agreed)
+        self.notes.set(LAST, json!(backup)).await.map_err(not_agreed)
     }
 }
 
@@ -152,8 +188,8 @@ async fn commit_everywhere(node: &Node, membership: Option<&Arc<Membership>>) ->
         let Some(membership) = membership else { return Vec::new() };
         let members = membership.cluster.members().borrow().clone();
         let answers = members.live_peers().map(async |member| {
-            let answer = call(&*membership.rpc, member.run.node, &Question::CommitAll).await;
-            answer.ok().and_then(|answer| answer.as_u64()).ok_or_else(|| membership.status.shown(member.run.node))
+            let answer = peers::ask(&*membership.rpc, member.run.node, ask::CommitAll).await;
+            answer.map_err(|_| membership.status.shown(member.run.node))
         });
         join_all(answers).await
     };

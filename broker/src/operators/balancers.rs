@@ -1,6 +1,7 @@
 //! Shows and changes the balancers, which place the replicas of the stores. A node without a cluster has none.
 
-use super::{Nodes, not_agreed};
+use super::Nodes;
+use super::errors::not_agreed;
 use crate::cluster::{AgreeError, BalancerChangeError, Control};
 use axum::http::StatusCode;
 use management::AskError;

@@ -1,14 +1,16 @@
 //! Drains this node for maintenance: hands its Raft leaderships over to other nodes, then disconnects its clients in
 //! steps.
 
-use super::{Nodes, call, node_id};
+use super::peers::{self, node_id};
 use crate::cluster::Membership;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use base_kv::Host;
 use base_types::NodeId;
 use inbox_api::{DEFERRED_SECS, WillFate};
-use management::{AskError, Question};
+use management::{AskError, ask};
 use mqtt_codec::ReasonCode;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +35,7 @@ const LAST_ONE: &str =
 
 /// Nodes that this node has permitted to begin their maintenance, each with the time of the permission.
 #[derive(Default)]
-pub(super) struct Permissions(BTreeMap<NodeId, Instant>);
+struct Permissions(BTreeMap<NodeId, Instant>);
 
 impl Permissions {
     /// Removes the permissions that no longer count, because the nodes have begun their maintenance, or did not do so
@@ -60,13 +62,32 @@ impl Permissions {
     }
 }
 
-impl Nodes {
+/// Maintenance of this node.
+pub(crate) struct Drain {
+    node: Arc<Node>,
+    host: Arc<Host>,
+    membership: Option<Arc<Membership>>,
+    permitted: Mutex<Permissions>,
+    /// Notified when this node is drained and has handed over its Raft leaderships, so that its clients can leave.
+    handed_over: Arc<Notify>,
+}
+
+impl Drain {
+    pub(crate) fn new(node: Arc<Node>, host: Arc<Host>, membership: Option<Arc<Membership>>) -> Self {
+        Self { node, host, membership, permitted: Mutex::default(), handed_over: Arc::default() }
+    }
+
+    /// Returns the task that keeps this node without clients during its maintenance, until `stop`.
+    pub(crate) fn run(&self, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+        keep_empty(Arc::clone(&self.node), Arc::clone(&self.handed_over), stop)
+    }
+
     /// Starts or ends the maintenance of this node. During the maintenance, [`keep_empty`] disconnects the clients.
     ///
     /// # Errors
     /// Returns an error when the node runs alone, when no other node accepts clients, or when a store would lose its
     /// Raft majority without this node.
-    pub(super) async fn drain(&self, is_drained: bool) -> Result<(), String> {
+    pub(super) async fn set(&self, is_drained: bool) -> Result<(), String> {
         let Some(membership) = &self.membership else {
             return Err("this node runs alone, so its clients have no other node to connect to".to_owned());
         };
@@ -95,40 +116,40 @@ impl Nodes {
     async fn ask_to_drain(&self, membership: &Membership) -> Result<(), String> {
         let me = membership.cluster.me().node;
         let members = membership.cluster.members().borrow().clone();
-        let question = Question::MayDrain { node: me.to_string() };
+        let question = ask::MayDrain { node: me.to_string() };
         for node in members.nodes.values().filter(|member| member.state.is_live()).map(|member| member.run.node) {
             if node == me {
                 break;
             }
-            match call(&*membership.rpc, node, &question).await {
-                Ok(_) => return Ok(()),
+            match peers::ask(&*membership.rpc, node, question.clone()).await {
+                Ok(()) => return Ok(()),
                 Err(AskError::Refused(why)) => return Err(why),
                 Err(_) => {}
             }
         }
-        self.may_drain(&me.to_string())
+        self.permit(&me.to_string())
     }
 
     /// Permits a node to begin its maintenance, unless no other node would accept clients.
-    pub(super) fn may_drain(&self, node: &str) -> Result<(), String> {
+    pub(super) fn permit(&self, node: &str) -> Result<(), String> {
         let Some(membership) = &self.membership else { return Err(LAST_ONE.to_owned()) };
         let node = node_id(node)?;
         let members = membership.cluster.members().borrow().clone();
         let live = members.nodes.values().filter(|other| other.state.is_live());
         let others = live.map(|other| other.run.node).filter(|other| *other != node);
         let is_drained = |node| membership.status.about(node).draining;
-        let may = self.permitted_drains.lock().ask(Instant::now(), node, others, is_drained);
+        let may = self.permitted.lock().ask(Instant::now(), node, others, is_drained);
         if may { Ok(()) } else { Err(LAST_ONE.to_owned()) }
     }
 
     /// Forgets each permission as soon as the node has begun its maintenance, until `stop`. Otherwise the node would
     /// count as drained for some time after an operator has ended the maintenance.
-    pub(super) async fn follow_drains(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn follow_permissions(self: Arc<Self>, stop: CancellationToken) {
         let Some(membership) = &self.membership else { return };
         let mut facts = membership.cluster.facts();
         loop {
             facts.borrow_and_update();
-            self.permitted_drains.lock().tidy(Instant::now(), |node| membership.status.about(node).draining);
+            self.permitted.lock().tidy(Instant::now(), |node| membership.status.about(node).draining);
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = facts.changed() => if changed.is_err() { return },
@@ -139,7 +160,7 @@ impl Nodes {
 
 /// Keeps this node without clients during its maintenance, until `stop`. `handed_over` is notified when the maintenance
 /// has begun and other nodes have the Raft leaderships.
-pub(super) async fn keep_empty(node: Arc<Node>, handed_over: Arc<Notify>, stop: CancellationToken) {
+async fn keep_empty(node: Arc<Node>, handed_over: Arc<Notify>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,

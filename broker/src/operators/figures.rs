@@ -73,14 +73,14 @@ impl Nodes {
             version: crate::VERSION.to_owned(),
             uptime_seconds: node.metrics.uptime().as_secs(),
             clients: node.metrics.clients(),
-            to_move: self.to_move(),
+            to_move: self.services.rebalance.to_move(),
             memory_bytes: telemetry::resident_memory().unwrap_or(0),
             disk_used_percent: node.disk.used_percent(),
             sleeping_sessions: of_leader(sessions.leads, sessions.inboxes.saturating_sub(sessions.attached)),
             retained_messages: of_leader(retain_leads, node.retain.topic_count() as u64),
             retained_bytes: of_leader(retain_leads, node.retain.payload_bytes()),
             leads: leads.into_iter().filter(|(_, leads)| *leads).map(|(store, _)| store.to_owned()).collect(),
-            history: if with_history { self.history.moments() } else { Vec::new() },
+            history: if with_history { self.services.history.moments() } else { Vec::new() },
         }
     }
 

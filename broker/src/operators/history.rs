@@ -3,16 +3,16 @@
 //! The statistics of each node are in memory, in the resolution that the charts of an hour, a day and a week need. The
 //! journals on the disk (`records/journal.rs`) restore them after a restart.
 
-use super::Nodes;
-use super::incidents::of_events;
 use super::losses::Losses;
+use super::peers;
+use crate::cluster::Membership;
 use crate::delivery::node::Node;
 use crate::records::events::{combined, is_combined, matcher, short, summarized};
 use crate::records::journal::{Journals, KEPT_FOR, Kind};
 use base_task::{critical, isolated};
 use base_types::WallMs;
-use management::model::{Event, EventSearch, HistoryPage, JournalEnd, JournalPart, Moment, OfGoneNodes, Span};
-use management::{AskError, Cluster, Question};
+use management::ask;
+use management::model::{Event, EventSearch, HistoryPage, JournalEnd, JournalPart, Moment, Span};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -34,7 +34,7 @@ const MORE: usize = 64 << 10;
 /// only in memory.
 const WRITTEN_MAX: usize = 1000;
 /// Maximum number of events that are restored from each journal, and that a search of a journal returns.
-const READ_MAX: usize = 20_000;
+pub(crate) const READ_MAX: usize = 20_000;
 /// Time for which the result of a search in a journal is used again, because an open page of the dashboard repeats its
 /// requests every 2 s.
 const SEARCHED_FOR: Duration = Duration::from_secs(20);
@@ -45,7 +45,7 @@ const SEARCHED_MAX: usize = 1000;
 /// History of the cluster, as this node knows it.
 #[derive(Debug)]
 pub(crate) struct History {
-    journals: Journals,
+    pub(crate) journals: Journals,
     /// Id of this node.
     me: String,
     /// Statistics by the id of their node.
@@ -367,59 +367,35 @@ pub(super) fn find(node: &Node, history: &History, search: &EventSearch) -> Vec<
     combined(found, search)
 }
 
-impl Nodes {
-    /// Answers a question for the nodes that are gone, from the copies of their journals.
-    pub(super) async fn of_gone_nodes(&self, question: Question) -> Result<OfGoneNodes, AskError> {
-        let members = self.membership.as_ref().map(|membership| membership.cluster.members().borrow().clone());
-        let is_live = |id: &String| {
-            let mut live = members.iter().flat_map(|members| members.nodes.values()).filter(|it| it.state.is_live());
-            *id == self.me.id || live.any(|member| member.run.node.to_string() == *id)
-        };
-        let mut gone = self.history.journals.nodes();
-        gone.retain(|id| !is_live(id));
-        let ids = gone.clone();
-        let history = Arc::clone(&self.history);
-        let events = async move |search: EventSearch| {
-            let found = isolated("operator request").spawn_blocking(move || {
-                let mut found: Vec<Arc<Event>> = gone.iter().flat_map(|id| history.events(id, &search)).collect();
-                found.sort_by_key(|event| std::cmp::Reverse(event.at_millis));
-                (found, search)
-            });
-            found.await.unwrap_or_default()
-        };
-        let answer = match question {
-            Question::Events(search) => {
-                let (found, search) = events(search).await;
-                super::value(&combined(found, &search))?
-            }
-            Question::Incidents { since_millis } => {
-                let search = EventSearch { since_millis: Some(since_millis), ..EventSearch::default() };
-                let (found, _) = events(EventSearch { limit: Some(READ_MAX), ..search }).await;
-                super::value(&of_events(&found))?
-            }
-            question => return Err(AskError::Refused(format!("nodes that are gone don't answer {question:?}"))),
-        };
-        Ok(OfGoneNodes { ids, answer })
+impl History {
+    /// Returns the parts of the journals that another node lacks. `ends` are the ends of its copies.
+    pub(crate) async fn missing_parts(self: &Arc<Self>, ends: BTreeMap<String, JournalEnd>) -> Vec<JournalPart> {
+        let history = Arc::clone(self);
+        isolated("operator request").spawn_blocking(move || history.missing(&ends)).await.unwrap_or_default()
     }
 
     /// Copies the journals of the other nodes, until `stop` is cancelled.
-    pub(super) async fn copy_journals(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn copy_journals(
+        self: Arc<Self>,
+        node: Arc<Node>,
+        membership: Arc<Membership>,
+        stop: CancellationToken,
+    ) {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(COPY_EVERY) => {}
             }
-            if self.node.disk.warning().is_some() {
+            if node.disk.warning().is_some() {
                 continue;
             }
-            for other in self.nodes().into_iter().skip(1) {
+            let members = membership.cluster.members().borrow().clone();
+            for other in members.live_peers() {
                 for _ in 0..PARTS_AT_ONCE {
-                    let question = Question::JournalParts { ends: self.history.journals.ends() };
+                    let question = ask::JournalParts { ends: self.journals.ends() };
                     // A node of an earlier release has no journals.
-                    let Ok(answer) = self.ask(&other, question).await else { break };
-                    let Ok(parts) = serde_json::from_value::<Vec<JournalPart>>(answer) else { break };
-                    let (history, size) =
-                        (Arc::clone(&self.history), parts.iter().map(|part| part.text.len()).sum::<usize>());
+                    let Ok(parts) = peers::ask(&*membership.rpc, other.run.node, question).await else { break };
+                    let (history, size) = (Arc::clone(&self), parts.iter().map(|part| part.text.len()).sum::<usize>());
                     let is_copied =
                         critical("history copies").spawn_blocking(move || history.copy(&parts)).await.is_ok();
                     // A shorter answer has all that was missing.

@@ -1,7 +1,8 @@
 //! Adds sessions and retained messages of another broker to the stores.
 
 use super::Nodes;
-use super::messages::{not_retained, publish_message};
+use super::errors::not_retained;
+use super::messages::publish_message;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
 use bytes::BytesMut;

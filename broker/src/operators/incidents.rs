@@ -13,13 +13,18 @@ use std::sync::Arc;
 /// Maximum number of clients that are named for each cause of lost messages or refused logins.
 const CLIENTS: usize = 20;
 
+/// Returns the incidents of this node since a time, in milliseconds since 1970.
+pub(super) fn since(node: &Node, since_millis: u64) -> Incidents {
+    Incidents { unheard: unheard(node, since_millis), ..incidents(&node.events, since_millis) }
+}
+
 /// Returns the lost messages, refused logins and other problems of clients since a time.
-pub(super) fn incidents(events: &Events, since_millis: u64) -> Incidents {
+fn incidents(events: &Events, since_millis: u64) -> Incidents {
     summarize(|kind| events.recent(kind, since_millis, usize::MAX, |event| event.event == kind))
 }
 
 /// Returns the topics with messages that nobody has received since a time.
-pub(super) fn unheard(node: &Node, since_millis: u64) -> Vec<UnheardTopic> {
+fn unheard(node: &Node, since_millis: u64) -> Vec<UnheardTopic> {
     let mut topics = node.events.unheard.topics();
     for topic in &mut topics {
         (topic.since_millis, topic.at_millis) = (node.date_of(topic.since_millis), node.date_of(topic.at_millis));

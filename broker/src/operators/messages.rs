@@ -2,6 +2,7 @@
 //! retained messages.
 
 use super::clients::live_subscriptions;
+use super::errors::not_retained;
 use crate::delivery::live::SessionRef;
 use crate::delivery::node::Node;
 use crate::delivery::publish::{AtOnce, DiskFull, Publication, Publishing};
@@ -176,15 +177,6 @@ fn count_levels(node: &Node, tenant: &TenantId, under: &str, max: usize) -> Opti
 fn newest(node: &Node) -> ConnectionOrder {
     let after = WallMs(node.retain.newest_stamp().saturating_add(1));
     ConnectionOrder { incarnation: 0, number: node.client_connections.stamp(node.clock.wall().max(after)).0 }
-}
-
-/// Returns the answer to an operator whose change of a retained message failed.
-pub(super) fn not_retained(error: RetainError) -> AskError {
-    let why = error.to_string();
-    match error {
-        RetainError::Unavailable { .. } | RetainError::NoSpace { .. } | RetainError::Unknown => AskError::Failed(why),
-        RetainError::TooMany { .. } | RetainError::Outdated | RetainError::Repeated => AskError::Refused(why),
-    }
 }
 
 /// Deletes the retained messages that match a filter, and returns their number. Current subscribers are not notified.

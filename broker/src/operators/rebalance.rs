@@ -6,15 +6,15 @@
 //! list, or its load balancer does. So a client is moved at most once. The next clients are disconnected only when most
 //! of the last ones are connected again.
 
-use super::{Nodes, call};
+use super::peers;
+use crate::cluster::Membership;
 use crate::cluster::NoRoom;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use base_types::WallMs;
 use futures_util::future::join_all;
 use inbox_api::{DEFERRED_SECS, WillFate};
-use management::Question;
-use management::model::NodeFigures;
+use management::ask;
 use mqtt_codec::{ReasonCode, Version};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,17 +40,13 @@ const LOOKS: u32 = 12;
 const IDLE: u64 = u64::MAX;
 
 /// Progress of the move of clients to other nodes.
-pub(super) struct Rebalance {
+pub(crate) struct Rebalance {
+    node: Arc<Node>,
+    membership: Option<Arc<Membership>>,
     /// Number of clients that this node still has to give away, or [`IDLE`].
     left: AtomicU64,
     /// Wakes the task that moves the clients.
     begin: Notify,
-}
-
-impl Default for Rebalance {
-    fn default() -> Self {
-        Self { left: AtomicU64::new(IDLE), begin: Notify::new() }
-    }
 }
 
 /// Returns by how many clients this node has more than its share, if it should give some away. `others` are the numbers
@@ -67,20 +63,24 @@ fn is_crowded(own: u64, others: &[u64]) -> bool {
     surplus(own, others).is_some_and(|surplus| surplus > 10 && surplus > (own - surplus) / 4)
 }
 
-impl Nodes {
+impl Rebalance {
+    pub(crate) fn new(node: Arc<Node>, membership: Option<Arc<Membership>>) -> Self {
+        Self { node, membership, left: AtomicU64::new(IDLE), begin: Notify::new() }
+    }
+
     /// Returns the number of clients that this node still has to give away; `None` while it moves none.
     pub(super) fn to_move(&self) -> Option<u64> {
-        Some(self.rebalance.left.load(Ordering::Relaxed)).filter(|left| *left != IDLE)
+        Some(self.left.load(Ordering::Relaxed)).filter(|left| *left != IDLE)
     }
 
     /// Starts or stops the move of clients to other nodes. Returns how many clients this node still has to give away.
     ///
     /// # Errors
     /// Returns an error if the node runs alone, or does not know the number of clients of each other node.
-    pub(super) async fn rebalance(&self, goes_on: bool) -> Result<u64, String> {
+    pub(super) async fn set(&self, goes_on: bool) -> Result<u64, String> {
         if !goes_on {
             let left = self.to_move().unwrap_or(0);
-            self.rebalance.left.store(IDLE, Ordering::Relaxed);
+            self.left.store(IDLE, Ordering::Relaxed);
             return Ok(left);
         }
         if self.membership.is_none() {
@@ -89,26 +89,26 @@ impl Nodes {
         let others = self.clients_of_others().await;
         let others = others.ok_or("another node does not tell how many clients it has; see `hermod status`")?;
         let Some(surplus) = surplus(self.node.metrics.clients(), &others) else { return Ok(0) };
-        self.rebalance.left.store(surplus, Ordering::Relaxed);
-        self.rebalance.begin.notify_one();
+        self.left.store(surplus, Ordering::Relaxed);
+        self.begin.notify_one();
         Ok(surplus)
     }
 
     /// Moves clients when an operator asks for it. If `by_itself` is true, also moves them when this node has had too
     /// many for a while. Ends when `stop` is cancelled.
-    pub(super) async fn keep_balanced(self: Arc<Self>, by_itself: bool, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, by_itself: bool, stop: CancellationToken) {
         let mut crowded = 0;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.rebalance.begin.notified() => {}
+                () = self.begin.notified() => {}
                 () = sleep(LOOK_EVERY), if by_itself => {
                     let others = self.clients_of_others().await.unwrap_or_default();
                     crowded = if is_crowded(self.node.metrics.clients(), &others) { crowded + 1 } else { 0 };
                     if crowded < LOOKS {
                         continue;
                     }
-                    self.rebalance.left.store(0, Ordering::Relaxed);
+                    self.left.store(0, Ordering::Relaxed);
                 }
             }
             crowded = 0;
@@ -151,10 +151,10 @@ impl Nodes {
             waits = Some((all.saturating_sub(gone / 2), Instant::now() + PATIENCE));
             // An operator may have stopped the move meanwhile.
             let next = surplus.saturating_sub(gone);
-            let _ = self.rebalance.left.compare_exchange(left, next, Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self.left.compare_exchange(left, next, Ordering::Relaxed, Ordering::Relaxed);
             sleep(STEP).await;
         }
-        self.rebalance.left.store(IDLE, Ordering::Relaxed);
+        self.left.store(IDLE, Ordering::Relaxed);
     }
 
     /// Returns the numbers of clients on the other nodes that accept clients. Returns `None` if one does not answer.
@@ -165,8 +165,7 @@ impl Nodes {
         let accepts = |node| NoRoom::of(node, &facts).is_none() && !membership.status.about(node).draining;
         let asked =
             members.live_peers().map(|member| member.run.node).filter(|node| accepts(*node)).map(async |node| {
-                let figures = call(&*membership.rpc, node, &Question::CurrentFigures).await.ok()?;
-                serde_json::from_value::<NodeFigures>(figures).ok().map(|figures| figures.clients)
+                peers::ask(&*membership.rpc, node, ask::CurrentFigures).await.ok().map(|figures| figures.clients)
             });
         join_all(asked).await.into_iter().collect()
     }

@@ -3,7 +3,7 @@
 
 use super::Nodes;
 use super::lost_ranges::{LostRange, Remains, lost_ranges};
-use super::{call, node_id, value};
+use super::peers::{self, node_id};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
 use axum::http::StatusCode;
 use base_kv::ExecuteError;
@@ -14,9 +14,8 @@ use base_kv_balance::{doubt, known};
 use base_types::{NodeId, WallMs};
 use inbox_api::InboxSummary;
 use management::AskError;
-use management::Question;
 use management::model::{EventKind, Named, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover};
-use serde_json::Value;
+use management::{Ask, ask};
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
@@ -58,14 +57,13 @@ impl Nodes {
 
     /// Returns the surveys of the ranges of a store that have a replica on another node; none if it does not answer.
     async fn surveys_of(&self, node: NodeId, store: &str) -> Vec<RangeSurvey> {
-        let question = Question::OwnSurveys(Named { store_name: store.to_owned(), ..Named::default() });
-        let answer = self.ask_other(node, &question).await.ok();
-        answer.and_then(|answer| serde_json::from_value::<Surveys>(answer).ok()).unwrap_or_default().ranges
+        let question = ask::OwnSurveys(Named { store_name: store.to_owned(), ..Named::default() });
+        self.ask_other(node, question).await.unwrap_or_default().ranges
     }
 
-    async fn ask_other(&self, node: NodeId, question: &Question) -> Result<Value, AskError> {
+    async fn ask_other<Q: Ask>(&self, node: NodeId, question: Q) -> Result<Q::Answer, AskError> {
         let membership = self.membership.as_ref().ok_or_else(|| AskError::conflict("this node runs alone"))?;
-        call(&*membership.rpc, node, question).await
+        peers::ask(&*membership.rpc, node, question).await
     }
 
     /// Returns the state of each member of the ranges that have a replica on this node.
@@ -88,7 +86,7 @@ impl Nodes {
     }
 
     /// Recovers a range that has lost its majority, on the node with its most advanced replica.
-    pub(super) async fn recover(&self, chosen: ToRecover) -> Result<Value, AskError> {
+    pub(super) async fn recover(&self, chosen: ToRecover) -> Result<Recovered, AskError> {
         let store = self.store_of(&Named { store_name: chosen.store.clone(), ..Named::default() })?;
         let best = match self.own_ranges(store).into_iter().find(|range| range.to_string() == chosen.range) {
             Some(range) => {
@@ -98,9 +96,9 @@ impl Nodes {
             None => self.best_elsewhere(store, &chosen.range).await,
         };
         let Some(node) = best.filter(|node| *node != self.node.run.node) else {
-            return value(&self.recover_own(chosen).await?);
+            return self.recover_own(chosen).await;
         };
-        self.ask_other(node, &Question::RecoverOwn(chosen)).await.map_err(|error| match error {
+        self.ask_other(node, ask::RecoverOwn(chosen)).await.map_err(|error| match error {
             AskError::Away(why) => AskError::Failed(format!(
                 "its most advanced replica is on node {}, but {why}; run `hermod recover` there",
                 self.name_of(node)

@@ -1,8 +1,9 @@
 //! State of the cluster as this node sees it: nodes, replicas, and the number of nodes that can fail while all stores
 //! keep their majority. A node without a cluster is a cluster of one.
 
+use super::Nodes;
+use super::peers::node_id;
 use super::readiness::RESTORE;
-use super::{Nodes, node_id};
 use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
 use crate::sessions::SESSIONS;
 use axum::http::StatusCode;

@@ -1,6 +1,7 @@
 //! Access tokens for the HTTP port, and logins to the dashboard. The nodes store only hashes of the tokens, not the
 //! tokens themselves.
 
+use super::errors::{not_agreed, refused};
 use crate::cluster::{AgreeError, SharedSettings};
 use management::model::{NewToken, Token};
 use mqtt_auth::{PasswordError, random_password};
@@ -16,6 +17,8 @@ use tracing::warn;
 const NAME_MAX: usize = 64;
 /// Maximum number of logins to the dashboard on all nodes together.
 pub(crate) const LOGINS_MAX: usize = 200;
+/// Maximum number of tokens for the HTTP interface.
+pub(crate) const TOKENS_MAX: usize = 200;
 /// Time after which a person has to log in to the dashboard again.
 const LOGIN_KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -193,6 +196,15 @@ impl telemetry::Tokens for Tokens {
                 warn!(%error, "the end of a login to the dashboard is not known to all nodes");
             }
         })
+    }
+}
+
+impl From<TokenError> for management::AskError {
+    fn from(error: TokenError) -> Self {
+        match error {
+            TokenError::Agree(error) => not_agreed(error),
+            error => refused(error),
+        }
     }
 }
 

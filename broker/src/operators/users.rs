@@ -1,7 +1,8 @@
 //! Lists, adds, changes and removes users for operators. The users of the cluster can be changed, those in the users
 //! file of a node only be listed.
 
-use super::{Nodes, not_agreed};
+use super::Nodes;
+use super::errors::not_agreed;
 use management::AskError;
 use management::model::{Hidden, User, UserEdit};
 use mqtt_auth::{Account, HashCost, PasswordError, Users, check_random, hash_password};

@@ -2,8 +2,9 @@
 
 use super::openapi::{DELETE, Done, GET, POST, Route};
 use super::{Management, Role};
+use crate::Problem;
+use crate::ask;
 use crate::model::{Ban, BanKind, NewToken, Token};
-use crate::{Problem, Question};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use telemetry::{Caller, audit};
@@ -11,9 +12,7 @@ use telemetry::{Caller, audit};
 pub(super) fn routes() -> [Route; 7] {
     use Role::{Administer, Operate, View};
     [
-        Route::new(GET, "/bans", View, "Lists the banned clients, users and addresses")
-            .ask::<Vec<Ban>>(Question::Bans)
-            .in_tenant(),
+        Route::new(GET, "/bans", View, "Lists the banned clients, users and addresses").ask(ask::Bans).in_tenant(),
         Route::new(POST, "/bans", Operate, "Bans a client, a user or an address, and disconnects it")
             .take(async |management, caller, ban| management.ban(&caller, ban).await.map(|()| Done { count: 1 }))
             .in_tenant(),
@@ -22,8 +21,7 @@ pub(super) fn routes() -> [Route; 7] {
                 management.remove_ban(&caller, of.kind, &of.value).await.map(|()| Done { count: 1 })
             })
             .in_tenant(),
-        Route::new(GET, "/tokens", Administer, "Lists the tokens of this interface")
-            .ask::<Vec<Token>>(Question::Tokens),
+        Route::new(GET, "/tokens", Administer, "Lists the tokens of this interface").ask(ask::Tokens),
         Route::new(POST, "/tokens", Administer, "Creates a token; its secret is shown only in this response")
             .take(async |management, caller, token| management.add_token(&caller, token).await),
         Route::new(DELETE, "/tokens/{name}", Administer, "Removes a token").act(
@@ -31,7 +29,7 @@ pub(super) fn routes() -> [Route; 7] {
                 management.remove_token(&caller, &of.name).await.map(|()| Done { count: 1 })
             },
         ),
-        Route::new(GET, "/rules", View, "Shows the file with the access rules").ask::<Option<String>>(Question::Rules),
+        Route::new(GET, "/rules", View, "Shows the file with the access rules").ask(ask::Rules),
     ]
 }
 
@@ -56,7 +54,7 @@ impl Management {
     /// Bans a client, a user or an address.
     pub(crate) async fn ban(&self, caller: &Caller, ban: Ban) -> Result<(), Problem> {
         let ban = Ban { by: caller.name.clone(), ..ban };
-        self.ask_here::<()>(Question::AddBan(ban.clone())).await?;
+        self.ask_here(ask::AddBan(ban.clone())).await?;
         let Ban { kind, value, until_millis: until, why, .. } = ban;
         audit!(self.gate, caller, { until, why, }, "banned the {} {value:?}", kind.name());
         Ok(())
@@ -64,7 +62,7 @@ impl Management {
 
     /// Removes the ban of a client, a user or an address.
     pub(crate) async fn remove_ban(&self, caller: &Caller, kind: BanKind, value: &str) -> Result<(), Problem> {
-        let was_there: bool = self.ask_here(Question::RemoveBan { kind, value: value.to_owned() }).await?;
+        let was_there: bool = self.ask_here(ask::RemoveBan { kind, value: value.to_owned() }).await?;
         if !was_there {
             return Err(Problem::Absent(format!("the {} {value:?} is not banned", kind.name())));
         }
@@ -74,7 +72,7 @@ impl Management {
 
     /// Creates a token for the HTTP interface.
     pub(crate) async fn add_token(&self, caller: &Caller, token: Token) -> Result<NewToken, Problem> {
-        let made = self.ask_here(Question::AddToken(token.clone())).await?;
+        let made = self.ask_here(ask::AddToken(token.clone())).await?;
         let Token { name, role, until_millis: until } = token;
         audit!(self.gate, caller, { role, until, }, "created the token {name:?}");
         Ok(made)
@@ -82,7 +80,7 @@ impl Management {
 
     /// Removes a token for the HTTP interface.
     pub(crate) async fn remove_token(&self, caller: &Caller, name: &str) -> Result<(), Problem> {
-        let was_there: bool = self.ask_here(Question::RemoveToken { name: name.to_owned() }).await?;
+        let was_there: bool = self.ask_here(ask::RemoveToken { name: name.to_owned() }).await?;
         if !was_there {
             return Err(Problem::Absent(format!("there is no token {name:?}")));
         }

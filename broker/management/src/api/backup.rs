@@ -2,9 +2,10 @@
 
 use super::openapi::{Done, GET, POST, PUT, Route};
 use super::{Management, Parameters, Role};
+use crate::Problem;
 use crate::access::Administrator;
+use crate::ask;
 use crate::model::{Backup, Restore, RestoreEnd, ToRestore};
-use crate::{Problem, Question};
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
@@ -22,12 +23,11 @@ pub(super) fn routes() -> [Route; 6] {
     let part = "Adds records of a backup to the cluster; the request body is the content of blocks in the file";
     [
         Route::new(GET, "/backup", Administer, create).handler(back_up),
-        Route::new(GET, "/backup/last", View, "Shows the last backup of the cluster")
-            .ask::<Option<Backup>>(Question::LastBackup),
+        Route::new(GET, "/backup/last", View, "Shows the last backup of the cluster").ask(ask::LastBackup),
         Route::new(POST, "/backup/last", Administer, "Records that a backup was written to a file").take(
             async |management, caller, backup: Backup| {
                 let name = backup.name.clone();
-                management.ask_here::<()>(Question::RecordBackup(backup)).await?;
+                management.ask_here(ask::RecordBackup(backup)).await?;
                 audit!(management.gate, &caller, {}, "backed up the cluster to {name}");
                 Ok(Done { count: 1 })
             },
@@ -35,14 +35,14 @@ pub(super) fn routes() -> [Route; 6] {
         Route::new(POST, "/restore", Administer, "Begins to restore a backup, or continues after an interruption")
             .take(async |management, caller, wanted: ToRestore| {
                 let (backup, only) = (wanted.backup.clone(), wanted.only.join(" "));
-                let begun: Restore = management.ask_here(Question::BeginRestore(wanted)).await?;
+                let begun: Restore = management.ask_here(ask::BeginRestore(wanted)).await?;
                 audit!(management.gate, &caller, { backup, only, }, "began to restore a backup");
                 Ok(begun)
             }),
         Route::new(PUT, "/restore/{run}", Administer, part).handler(restore).answers::<Done>(),
         Route::new(POST, "/restore/{run}/end", Administer, "Ends a restore, so that the sessions get new messages")
             .act(async |management, caller, OneRestore { run }| {
-                let end: RestoreEnd = management.ask_here(Question::EndRestore { run }).await?;
+                let end: RestoreEnd = management.ask_here(ask::EndRestore { run }).await?;
                 if !end.is_unfinished {
                     audit!(management.gate, &caller, {}, "restored a backup");
                 }

@@ -2,9 +2,10 @@
 
 use super::openapi::{Done, GET, POST, Route};
 use super::{Management, Role};
+use crate::ask;
 use crate::cluster::{Answers, ask_all};
 use crate::model::{Missing, Search};
-use crate::{Problem, Question, clients};
+use crate::{Problem, clients};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -99,14 +100,14 @@ impl Management {
         }
         let cluster = &*self.cluster;
         let mut changed = BTreeSet::new();
-        let question = Question::Disconnect { client_ids: client_ids.clone() };
-        let Answers { all, mut missing } = ask_all::<Vec<String>>(cluster, &question).await;
+        let question = ask::Disconnect { client_ids: client_ids.clone() };
+        let Answers { all, mut missing } = ask_all(cluster, &question).await;
         changed.extend(all.into_iter().flat_map(|(_, ended)| ended));
         let (mut what, mut of) = ("connections", "connection");
         // Sessions that are kept although they should end, and the reason.
         let mut kept = None;
         if change == Change::EndSession {
-            let question = Question::EndSessions { client_ids: client_ids.clone() };
+            let question = ask::EndSessions { client_ids: client_ids.clone() };
             let (ended, why) = clients::end_sessions(cluster, &question).await;
             if why.is_none() || !ended.is_empty() {
                 (what, of) = ("sessions", "session");

@@ -3,13 +3,13 @@
 
 use super::openapi::{ANYBODY, GET, NoQuery, POST, PUT, Route};
 use super::{Management, Parameters, Role};
+use crate::Problem;
 use crate::access::{Administrator, Viewer};
+use crate::ask;
 use crate::model::{
-    ArchivePage, Archives, Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus,
-    CreatedArchives, DeletedArchive, EvictedNode, ImportedPart, Named, Recovered, Recoveries, StoreBalancers,
-    StoreLandscape, StoreStatus, Stores, Surveys,
+    Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, CreatedArchives, DeletedArchive, EvictedNode,
+    ImportedPart, Named, Recovered, Recoveries, StoreBalancers, StoreStatus, Stores,
 };
-use crate::{Problem, Question};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -23,19 +23,18 @@ use telemetry::audit;
 pub(super) fn routes() -> [Route; 20] {
     use Role::Administer;
     let switch =
-        |is_enabled| move |named| Question::ChangeBalancer { named, enabled: Some(is_enabled), options: Map::new() };
+        |is_enabled| move |named| ask::ChangeBalancer { named, enabled: Some(is_enabled), options: Map::new() };
     let recover = "Recovers a range that has lost its majority: the most advanced replica becomes its only voter";
     let join = "Archives the data of this node's cluster, and lets the cluster join another one that it has found";
     [
-        Route::new(GET, "/cluster", ANYBODY, "Shows the nodes, stores and problems of the cluster")
-            .ask::<ClusterStatus>(Question::Cluster),
+        Route::new(GET, "/cluster", ANYBODY, "Shows the nodes, stores and problems of the cluster").ask(ask::Cluster),
         Route::new(POST, "/cluster/evict", Administer, "Declares that a node will not return")
-            .change(Question::Evict, |it: &EvictedNode| format!("evicted node {}", it.name)),
+            .change(ask::Evict, |it: &EvictedNode| format!("evicted node {}", it.name)),
         Route::new(GET, "/stores", ANYBODY, "Shows the ranges of all stores, and their problems")
             .read(async |management, _: NoQuery| management.stores().await.map(|stores| Stores { stores })),
         Route::new(GET, "/store/ranges", ANYBODY, "Shows the ranges of a store, and their problems").read(store),
         Route::new(GET, "/store/landscape", ANYBODY, "Shows the replicas of a store that each node reports")
-            .ask_with::<Named, StoreLandscape>(Question::Landscape),
+            .ask_with(ask::Landscape),
         Route::new(GET, "/store/balancers", ANYBODY, "Lists the balancers with their options and current state")
             .read(balancers),
         Route::new(GET, "/store/balancer", ANYBODY, "Shows whether a balancer is disabled, and its options")
@@ -47,9 +46,7 @@ pub(super) fn routes() -> [Route; 20] {
         Route::new(PUT, "/store/balancer/disable", Administer, "Disables a balancer on all nodes")
             .change(switch(false), |it: &ChangedBalancer| format!("disabled {it}")),
         Route::new(GET, "/store/balancer/rules", ANYBODY, "Shows the options of a balancer").read(
-            async |management, named| {
-                management.ask_here::<Balancer>(Question::Balancer(named)).await.map(|balancer| balancer.options)
-            },
+            async |management, named| management.ask_here(ask::Balancer(named)).await.map(|balancer| balancer.options),
         ),
         Route::new(PUT, "/store/balancer/rules", Administer, "Changes options of a balancer on all nodes")
             .handler(set_rules)
@@ -57,26 +54,25 @@ pub(super) fn routes() -> [Route; 20] {
             .body::<Map<String, Value>>()
             .answers::<ChangedBalancer>(),
         Route::new(GET, "/recovery", ANYBODY, "Shows whether the ranges on this node have lost their majority")
-            .ask_with::<Named, Surveys>(Question::Surveys),
+            .ask_with(ask::Surveys),
         Route::new(POST, "/recovery/run", Administer, recover)
-            .change(Question::Recover, |it: &Recovered| format!("recovered range {} of store {}", it.before, it.store)),
+            .change(ask::Recover, |it: &Recovered| format!("recovered range {} of store {}", it.before, it.store)),
         Route::new(GET, "/recovery/reports", ANYBODY, "Lists the recoveries that this node has carried out")
             .handler(recoveries)
             .answers::<Recoveries>(),
-        Route::new(GET, "/recovery/archives", ANYBODY, "Lists the archives of this node")
-            .ask::<Archives>(Question::Archives),
+        Route::new(GET, "/recovery/archives", ANYBODY, "Lists the archives of this node").ask(ask::Archives),
         Route::new(GET, "/recovery/archive", Administer, "Lists the messages in an archive")
-            .ask_with::<_, ArchivePage>(Question::ArchivedMessages),
+            .ask_with(ask::ArchivedMessages),
         Route::new(POST, "/recovery/archive/create", Administer, join).change(
-            |_: NoQuery| Question::JoinOtherCluster,
+            |_: NoQuery| ask::JoinOtherCluster,
             |it: &CreatedArchives| format!("archived {} to join another cluster", it.archives.join(", ")),
         ),
         Route::new(POST, "/recovery/archive/import", Administer, "Adds a part of an archive to the data")
-            .change(Question::ImportArchive, |it: &ImportedPart| {
+            .change(ask::ImportArchive, |it: &ImportedPart| {
                 it.next.is_none().then(|| format!("imported archive {}", it.archive))
             }),
         Route::new(POST, "/recovery/archive/delete", Administer, "Deletes an archive")
-            .change(Question::DeleteArchive, |it: &DeletedArchive| format!("deleted archive {}", it.deleted)),
+            .change(ask::DeleteArchive, |it: &DeletedArchive| format!("deleted archive {}", it.deleted)),
     ]
 }
 
@@ -88,7 +84,7 @@ async fn store(management: Arc<Management>, named: Named) -> Result<StoreStatus,
 
 async fn balancers(management: Arc<Management>, named: Named) -> Result<BalancerList, Problem> {
     let mut stores: BTreeMap<String, Vec<Balancer>> = BTreeMap::new();
-    for balancer in management.ask_here::<Balancers>(Question::Balancers).await?.balancers {
+    for balancer in management.ask_here(ask::Balancers).await?.balancers {
         stores.entry(balancer.store.clone()).or_default().push(balancer);
     }
     stores.retain(|store, _| named.selects(store));
@@ -98,7 +94,7 @@ async fn balancers(management: Arc<Management>, named: Named) -> Result<Balancer
 }
 
 async fn decisions(management: Arc<Management>, named: Named) -> Result<Balancers, Problem> {
-    let mut all: Balancers = management.ask_here(Question::Balancers).await?;
+    let mut all: Balancers = management.ask_here(ask::Balancers).await?;
     all.balancers.retain(|balancer| named.selects(&balancer.store));
     all.decisions.retain(|decision| named.selects(&decision.store));
     all.decisions.sort_by_key(|decision| decision.at_millis);
@@ -111,7 +107,7 @@ async fn state(
     management: Arc<Management>,
     named: Named,
 ) -> Result<BTreeMap<String, BTreeMap<String, BalancerState>>, Problem> {
-    let balancer: Balancer = management.ask_here(Question::Balancer(named.clone())).await?;
+    let balancer: Balancer = management.ask_here(ask::Balancer(named.clone())).await?;
     let hlc = balancer.changed_at_millis.unwrap_or_default();
     let state = BalancerState { disable: !balancer.is_enabled, load_rules: balancer.options, hlc };
     let me = management.cluster.nodes().into_iter().next().map(|me| (me.id, state));
@@ -128,7 +124,7 @@ async fn set_rules(
 ) -> Result<Json<ChangedBalancer>, Problem> {
     let options: Map<String, Value> = serde_json::from_slice(&body)
         .map_err(|error| Problem::Wrong(format!("the body is no JSON object: {error}")))?;
-    let question = Question::ChangeBalancer { named, enabled: None, options: options.clone() };
+    let question = ask::ChangeBalancer { named, enabled: None, options: options.clone() };
     let changed: ChangedBalancer = management.ask_here(question).await?;
     audit!(management.gate, &caller, { ?options, }, "changed options of {changed}");
     Ok(Json(changed))
@@ -141,7 +137,7 @@ async fn recoveries(
     headers: HeaderMap,
     State(management): State<Arc<Management>>,
 ) -> Result<Json<Recoveries>, Problem> {
-    let mut all: Recoveries = management.ask_here(Question::Recoveries).await?;
+    let mut all: Recoveries = management.ask_here(ask::Recoveries).await?;
     match viewer {
         Err(denied) if headers.contains_key(AUTHORIZATION) => return Err(denied),
         Err(_) => all.recoveries.iter_mut().for_each(Recovered::hide_sessions),
@@ -152,6 +148,6 @@ async fn recoveries(
 
 impl Management {
     async fn stores(&self) -> Result<Vec<StoreStatus>, Problem> {
-        Ok(self.ask_here::<ClusterStatus>(Question::Cluster).await?.stores)
+        Ok(self.ask_here(ask::Cluster).await?.stores)
     }
 }

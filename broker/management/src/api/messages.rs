@@ -2,8 +2,9 @@
 
 use super::openapi::{DELETE, Done, GET, POST, Route};
 use super::{AUDIT, Management, Role};
+use crate::ask;
 use crate::model::{ForeignData, ImportResult, Publish};
-use crate::{Problem, Question, messages};
+use crate::{Problem, messages};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -58,14 +59,14 @@ struct Published {
 
 async fn publish(management: Arc<Management>, caller: Caller, message: Publish) -> Result<Published, Problem> {
     let (topic, retain) = (message.topic.clone(), message.retain);
-    let has_receivers = management.ask_here(Question::Publish(message)).await?;
+    let has_receivers = management.ask_here(ask::Publish(message)).await?;
     info!(target: AUDIT, by = %caller, topic, retain, "published a message");
     Ok(Published { count: 1, has_receivers })
 }
 
 async fn import(management: Arc<Management>, caller: Caller, data: ForeignData) -> Result<ImportResult, Problem> {
     let (source, is_last) = (data.source.clone(), data.is_last);
-    let result = management.ask_here(Question::Import(data)).await?;
+    let result = management.ask_here(ask::Import(data)).await?;
     if is_last {
         audit!(management.gate, &caller, { source, }, "imported sessions and retained messages of another broker");
     }
@@ -75,7 +76,7 @@ async fn import(management: Arc<Management>, caller: Caller, data: ForeignData) 
 impl Management {
     /// Deletes the retained messages that match a topic filter, and returns their number.
     pub(crate) async fn delete_retained(&self, caller: &Caller, filter: String) -> Result<usize, Problem> {
-        let count: usize = self.ask_here(Question::DeleteRetained { filter: filter.clone() }).await?;
+        let count: usize = self.ask_here(ask::DeleteRetained { filter: filter.clone() }).await?;
         audit!(self.gate, caller, { filter, count, }, "deleted {count} retained messages that match {filter:?}");
         Ok(count)
     }

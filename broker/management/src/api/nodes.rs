@@ -2,11 +2,10 @@
 
 use super::openapi::{DELETE, Done, GET, NoQuery, POST, PUT, Route};
 use super::{Management, Role};
-use crate::model::{
-    Alarm, Balancers, ClientsToMove, ConfigValue, Health, HistoryPage, HistorySearch, Moment, NodeFigures, NodeList,
-    Span,
-};
-use crate::{NodeName, Problem, Question, events, incidents, trace};
+use crate::Ask;
+use crate::ask;
+use crate::model::{Balancers, ClientsToMove, HistorySearch, Moment, NodeFigures, NodeList, Span};
+use crate::{NodeName, Problem, events, incidents, trace};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -20,9 +19,9 @@ pub(super) fn routes() -> [Route; 16] {
     [
         Route::new(GET, "/nodes", View, of_nodes).read(async |management, _: NoQuery| Ok(management.nodes().await)),
         Route::new(GET, "/history", View, "Shows statistics of the whole cluster for an hour, a day or a week")
-            .ask_with::<HistorySearch, HistoryPage>(Question::History),
+            .ask_with(ask::History),
         Route::new(GET, "/cluster", View, "Shows nodes, Raft groups, and how many more nodes may fail")
-            .ask::<Health>(Question::Health),
+            .ask(ask::Health),
         Route::new(GET, "/balancers", View, "Shows the balancers and their last decisions")
             .read(async |management, _: NoQuery| Ok(management.balancers().await)),
         Route::new(GET, "/events", View, "Lists events, the newest first")
@@ -40,14 +39,12 @@ pub(super) fn routes() -> [Route; 16] {
             .act(async |management, caller, _: NoQuery| management.rebalance(&caller, true).await),
         Route::new(DELETE, "/rebalance", Operate, "Stops the move of clients to other nodes")
             .act(async |management, caller, _: NoQuery| management.rebalance(&caller, false).await),
-        Route::new(GET, "/alarms", View, "Lists the current problems that need an operator")
-            .ask::<Vec<Alarm>>(Question::Alarms),
-        Route::new(GET, "/configuration", View, "Shows the configuration of this node")
-            .ask::<Vec<ConfigValue>>(Question::Configuration),
-        Route::new(GET, "/log", View, "Shows the last log messages of this node").ask::<Vec<String>>(Question::Log),
+        Route::new(GET, "/alarms", View, "Lists the current problems that need an operator").ask(ask::Alarms),
+        Route::new(GET, "/configuration", View, "Shows the configuration of this node").ask(ask::Configuration),
+        Route::new(GET, "/log", View, "Shows the last log messages of this node").ask(ask::Log),
         Route::new(GET, "/log-level", View, "Shows the log filter of this node").read(
             async |management, _: NoQuery| {
-                let filter = management.ask_here(Question::LogLevel { filter: None }).await?;
+                let filter = management.ask_here(ask::LogLevel { filter: None }).await?;
                 Ok(LogLevel { filter })
             },
         ),
@@ -74,7 +71,7 @@ impl Management {
     /// Returns the balancers, which decide which nodes hold and lead the replicas of the stores. Also returns the
     /// latest decisions from all nodes, the newest first.
     pub(crate) async fn balancers(&self) -> Balancers {
-        let answers = crate::cluster::ask_all::<Balancers>(&*self.cluster, &Question::Balancers).await;
+        let answers = crate::cluster::ask_all(&*self.cluster, &ask::Balancers).await;
         let mut all = Balancers::default();
         for (_, found) in answers.all {
             if all.balancers.is_empty() {
@@ -92,7 +89,7 @@ impl Management {
 
     /// Starts or stops the move of clients from the nodes with most clients to the others.
     async fn rebalance(&self, caller: &Caller, goes_on: bool) -> Result<ClientsToMove, Problem> {
-        let answers = crate::cluster::ask_all::<u64>(&*self.cluster, &Question::Rebalance { goes_on }).await;
+        let answers = crate::cluster::ask_all(&*self.cluster, &ask::Rebalance { goes_on }).await;
         if let (true, Some(missing)) = (answers.all.is_empty(), answers.missing.first()) {
             return Err(Problem::Conflict(missing.why.clone()));
         }
@@ -104,21 +101,21 @@ impl Management {
 
     /// Returns the statistics of the whole cluster for a time span.
     pub(crate) async fn history(&self, span: Span) -> Result<Vec<Moment>, Problem> {
-        self.ask_here::<HistoryPage>(Question::History(HistorySearch { span })).await.map(|page| page.moments)
+        self.ask_here(ask::History(HistorySearch { span })).await.map(|page| page.moments)
     }
 
     /// Returns the current statistics of all nodes, and their history of the last hour.
     pub(crate) async fn nodes(&self) -> NodeList {
-        self.figures(Question::Figures).await
+        self.figures(ask::Figures).await
     }
 
     /// Returns the current statistics of all nodes, without their history.
     pub(crate) async fn nodes_now(&self) -> NodeList {
-        self.figures(Question::CurrentFigures).await
+        self.figures(ask::CurrentFigures).await
     }
 
-    async fn figures(&self, question: Question) -> NodeList {
-        let answers = crate::cluster::ask_all::<NodeFigures>(&*self.cluster, &question).await;
+    async fn figures(&self, question: impl Ask<Answer = NodeFigures>) -> NodeList {
+        let answers = crate::cluster::ask_all(&*self.cluster, &question).await;
         // A node of release 0.1.0 does not tell its id and its name.
         let named = |(NodeName { id, name, .. }, figures): (NodeName, NodeFigures)| match figures.id.is_empty() {
             true => NodeFigures { id, name, ..figures },
@@ -133,10 +130,10 @@ async fn set_log_level(
     caller: Caller,
     LogLevel { filter }: LogLevel,
 ) -> Result<LogLevel, Problem> {
-    let question = Question::LogLevel { filter: Some(filter.clone()) };
+    let question = ask::LogLevel { filter: Some(filter.clone()) };
     // This node gets the new log filter first, because it refuses an invalid one before any other node changes.
     let filter: String = management.ask_here(question.clone()).await?;
-    let others = crate::cluster::ask_all::<String>(&*management.cluster, &question).await;
+    let others = crate::cluster::ask_all(&*management.cluster, &question).await;
     audit!(management.gate, &caller, { filter, }, "changed the log filter to {filter:?}");
     match others.missing.first() {
         None => Ok(LogLevel { filter }),

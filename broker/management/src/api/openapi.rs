@@ -2,7 +2,7 @@
 //! 3.1 document.
 
 use super::{BODY_MAX, Content, Management, Parameters, Problem};
-use crate::Question;
+use crate::Ask;
 use crate::access::open;
 use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::handler::Handler;
@@ -79,16 +79,16 @@ impl Route {
     }
 
     /// Answers with what this node answers to `question`.
-    pub(super) fn ask<A: Output + DeserializeOwned>(self, question: Question) -> Self {
-        self.ask_with::<NoQuery, A>(|_| question)
+    pub(super) fn ask<Q: Ask<Answer: Output>>(self, question: Q) -> Self {
+        self.ask_with(|_: NoQuery| question)
     }
 
     /// Answers with what this node answers to a question with the parameters of the request.
-    pub(super) fn ask_with<Q: Input, A: Output + DeserializeOwned>(
+    pub(super) fn ask_with<I: Input, Q: Ask<Answer: Output>>(
         self,
-        question: impl FnOnce(Q) -> Question + Clone + Send + Sync + 'static,
+        question: impl FnOnce(I) -> Q + Clone + Send + Sync + 'static,
     ) -> Self {
-        self.read(async move |management, input| management.ask_here::<A>(question(input)).await)
+        self.read(async move |management, input| management.ask_here(question(input)).await)
     }
 
     /// Answers with the result of `read`, which gets the parameters of the request.
@@ -142,13 +142,13 @@ impl Route {
 
     /// Answers like [`Self::ask_with`], and records the change in the audit log. `audit` describes the change, or
     /// returns `None` if there is nothing to record.
-    pub(super) fn change<Q: Input, A: Output + DeserializeOwned, T: Into<Option<String>> + 'static>(
+    pub(super) fn change<I: Input, Q: Ask<Answer: Output>, T: Into<Option<String>> + 'static>(
         self,
-        question: impl FnOnce(Q) -> Question + Clone + Send + Sync + 'static,
-        audit: fn(&A) -> T,
+        question: impl FnOnce(I) -> Q + Clone + Send + Sync + 'static,
+        audit: fn(&Q::Answer) -> T,
     ) -> Self {
         self.act(async move |management, caller, input| {
-            let answer: A = management.ask_here(question(input)).await?;
+            let answer = management.ask_here(question(input)).await?;
             if let Some(text) = audit(&answer).into() {
                 audit!(management.gate, &caller, {}, "{text}");
             }

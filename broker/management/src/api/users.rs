@@ -2,8 +2,9 @@
 
 use super::openapi::{DELETE, Done, GET, POST, PUT, Route};
 use super::{Management, Role};
-use crate::model::{User, UserEdit};
-use crate::{Problem, Question};
+use crate::Problem;
+use crate::ask;
+use crate::model::UserEdit;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::Arc;
@@ -13,9 +14,8 @@ pub(super) fn routes() -> [Route; 6] {
     use Role::{Administer, View};
     [
         Route::new(GET, "/users", View, "Lists the users of the cluster, and those in the users file of this node")
-            .ask::<Option<Vec<String>>>(Question::Users),
-        Route::new(GET, "/users/{name}", View, "Shows a user")
-            .ask_with::<_, User>(|OneUser { name }| Question::User { name }),
+            .ask(ask::Users),
+        Route::new(GET, "/users/{name}", View, "Shows a user").ask_with(|OneUser { name }| ask::User { name }),
         Route::new(POST, "/users", Administer, "Adds a user to the cluster").take(add),
         Route::new(PUT, "/users", Administer, "Changes the password or the access rules of a user of the cluster")
             .take(change),
@@ -34,7 +34,7 @@ struct OneUser {
 
 pub(crate) async fn add(management: Arc<Management>, caller: Caller, user: UserEdit) -> Result<Done, Problem> {
     let name = user.name.clone();
-    management.ask_here::<()>(Question::AddUser(user)).await?;
+    management.ask_here(ask::AddUser(user)).await?;
     audit!(management.gate, &caller, {}, "added the user {name:?}");
     Ok(Done { count: 1 })
 }
@@ -49,20 +49,20 @@ pub(crate) async fn change(management: Arc<Management>, caller: Caller, user: Us
         }
     };
     let name = user.name.clone();
-    management.ask_here::<()>(Question::ChangeUser(user)).await?;
+    management.ask_here(ask::ChangeUser(user)).await?;
     audit!(management.gate, &caller, {}, "changed {what} of the user {name:?}");
     Ok(Done { count: 1 })
 }
 
 async fn import(management: Arc<Management>, caller: Caller, users: Vec<UserEdit>) -> Result<Done, Problem> {
     let count = users.len();
-    management.ask_here::<()>(Question::ImportUsers(users)).await?;
+    management.ask_here(ask::ImportUsers(users)).await?;
     audit!(management.gate, &caller, { count, }, "imported {count} users");
     Ok(Done { count })
 }
 
 pub(crate) async fn remove(management: Arc<Management>, caller: Caller, name: String) -> Result<Done, Problem> {
-    management.ask_here::<()>(Question::RemoveUser { name: name.clone() }).await?;
+    management.ask_here(ask::RemoveUser { name: name.clone() }).await?;
     audit!(management.gate, &caller, {}, "removed the user {name:?}");
     Ok(Done { count: 1 })
 }

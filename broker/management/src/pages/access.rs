@@ -1,10 +1,11 @@
 //! Dashboard pages with the bans of clients, users and addresses, and with the tokens for the HTTP interface.
 
 use super::{Actor, Administrator, Failure, Frame, Visitor, link, show as page};
+use crate::ask;
 use crate::findings::Grade;
 use crate::model::{Ban, BanKind, NewToken, Token};
 use crate::words::{count, filters, now_millis};
-use crate::{Management, Problem, Question};
+use crate::{Management, Problem};
 use askama::Template;
 use axum::extract::{Form, Query, State};
 use axum::http::{HeaderValue, header};
@@ -71,7 +72,7 @@ pub(super) async fn bans(
         "remove" => Some(format!("{value} is no longer banned.")),
         _ => None,
     };
-    let bans: Vec<Ban> = management.ask_here(Question::Bans).await?;
+    let bans: Vec<Ban> = management.ask_here(ask::Bans).await?;
     let says = match bans.len() {
         0 => "Nobody is banned.".to_owned(),
         1 => "1 ban is in force.".to_owned(),
@@ -162,7 +163,7 @@ pub(super) async fn change_tokens(
 impl Management {
     async fn tokens_page(&self, visitor: &Visitor) -> Result<TokensPage, Problem> {
         let (frame, _) = self.frame(visitor, "/ui/tokens", "hermod token list".into(), "/api/v1/tokens".into()).await?;
-        let tokens: Vec<Token> = self.ask_here(Question::Tokens).await?;
+        let tokens: Vec<Token> = self.ask_here(ask::Tokens).await?;
         let says = match tokens.len() {
             0 => "There are no tokens.".to_owned(),
             1 => "1 token is valid.".to_owned(),

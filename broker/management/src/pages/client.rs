@@ -4,11 +4,12 @@
 use super::access::{BanForm, DURATIONS, ban_time};
 use super::{Actor, Failure, Frame, Visitor, link, show as page};
 use crate::api::Change;
+use crate::ask;
 use crate::findings::{Finding, Grade};
 use crate::incidents::{HOUR, advice_for_end, find_loops, is_loop, notes};
 use crate::model::{Ban, BanKind, Client, ClientView, Event, EventKind, EventSearch, Incidents, Missing};
 use crate::words::{filters, now_millis, shell};
-use crate::{Management, Problem, Question, clients, events};
+use crate::{Management, Problem, clients, events};
 use askama::Template;
 use axum::extract::{Form, Path, Query, State};
 use axum::response::{Html, Redirect};
@@ -96,7 +97,7 @@ pub(super) async fn show(
     let offline = offline.filter(|_| view.client.connection.is_none()).cloned();
     let findings = findings(&events, offline.is_none());
     events.truncate(EVENTS);
-    let mut bans: Vec<Ban> = management.ask_here(Question::Bans).await?;
+    let mut bans: Vec<Ban> = management.ask_here(ask::Bans).await?;
     bans.retain(|ban| applies(ban, &view.client, offline.as_ref()));
     Ok(page(&ClientPage {
         frame,

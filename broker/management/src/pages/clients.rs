@@ -2,11 +2,12 @@
 
 use super::{Actor, Failure, Frame, Visitor, link, show as page};
 use crate::api::Change;
+use crate::ask;
 use crate::cluster::ask_all;
 use crate::findings::Grade;
 use crate::model::{Client, Event, EventSearch, Order, Search, State as ClientState};
 use crate::words::{count, filters, shell};
-use crate::{Management, Problem, Question, clients, events};
+use crate::{Management, Problem, clients, events};
 use askama::Template;
 use axum::extract::{Query, State};
 use axum::response::{Html, Redirect};
@@ -172,7 +173,7 @@ impl Management {
         last.retain(|event| event.tenant.is_none());
         last.retain(|event| event.client_id.as_ref().is_some_and(|client| seen.insert(client.clone())));
         let client_ids: Vec<String> = seen.into_iter().collect();
-        let known = ask_all::<Vec<Client>>(&*self.cluster, &Question::Clients { client_ids }).await.all;
+        let known = ask_all(&*self.cluster, &ask::Clients { client_ids }).await.all;
         let known: BTreeSet<String> =
             known.into_iter().flat_map(|(_, clients)| clients).map(|client| client.client_id).collect();
         last.retain(|event| event.client_id.as_ref().is_some_and(|client| !known.contains(client)));

@@ -2,10 +2,11 @@
 //! hold and lead the replicas of a store.
 
 use super::{Actor, Failure, Frame, Visitor, show as page, unexpected};
+use crate::ask;
 use crate::findings::{Finding, Grade, Verdict, session_ranges, troubles, verdict};
 use crate::model::{Balancer, Decision, Health, Member, NodeFigures};
 use crate::words::{count, duration, filters, list, size};
-use crate::{Management, Problem, Question};
+use crate::{Management, Problem};
 use askama::Template;
 use axum::extract::{Form, State};
 use axum::response::{Html, Redirect};
@@ -243,7 +244,7 @@ impl Management {
             let both = format!("{} and {}", found.name, other.name);
             return Err(Problem::Wrong(format!("{node:?} means more than one node: {both}; give the id or the port")));
         }
-        let asked = self.cluster.ask(&found, Question::Drain { is_drained }).await;
+        let asked = self.cluster.ask_one(&found, ask::Drain { is_drained }).await;
         asked.map_err(|error| match Problem::from(error) {
             Problem::Wrong(why) => Problem::Conflict(why),
             other => other,

@@ -2,9 +2,10 @@
 //! browser receives them as an MQTT client over WebSocket.
 
 use super::{Actor, Failure, Frame, Visitor, show as page};
+use crate::Management;
+use crate::ask;
 use crate::findings::Grade;
 use crate::model::{ConfigValue, Publish};
-use crate::{Management, Question};
 use askama::Template;
 use axum::extract::{Form, Query, State};
 use axum::response::{Html, Redirect};
@@ -44,7 +45,7 @@ pub(super) async fn show(
         "no" => Some(format!("The message was published, but nobody received it: no client subscribes to {topic}.")),
         _ => Some("The message was published.".to_owned()),
     };
-    let values: Vec<ConfigValue> = management.ask_here(Question::Configuration).await?;
+    let values: Vec<ConfigValue> = management.ask_here(ask::Configuration).await?;
     let address = |listener: &str| {
         let of = |key: &str| {
             let key = format!("mqttServiceConfig.server.{listener}.{key}");
@@ -73,7 +74,7 @@ pub(super) async fn publish(
     let Written { topic, payload, qos, retain } = written;
     let message =
         Publish { topic: topic.clone(), payload: Some(payload), qos, retain: retain.is_some(), ..Publish::default() };
-    let has_receivers: bool = management.ask_here(Question::Publish(message)).await?;
+    let has_receivers: bool = management.ask_here(ask::Publish(message)).await?;
     info!(target: crate::api::AUDIT, by = %caller, topic, "published a message");
     let received = if has_receivers { "" } else { "no" };
     Ok(Redirect::to(&super::link("/ui/messages", &[("topic", &topic), ("received", received)])))

@@ -2,11 +2,12 @@
 
 use super::access::Did;
 use super::{Administrator, Failure, Frame, Visitor, link, show as page};
+use crate::Management;
 use crate::api::{add_user, change_user, remove_user};
+use crate::ask;
 use crate::findings::Grade;
 use crate::model::{Hidden, UserEdit};
 use crate::words::count;
-use crate::{Management, Question};
 use askama::Template;
 use axum::extract::{Form, Query, State};
 use axum::response::{Html, Redirect};
@@ -47,7 +48,7 @@ pub(super) async fn show(
         "remove" => Some(format!("The user {value} was removed.")),
         _ => None,
     };
-    let names: Option<Vec<String>> = management.ask_here(Question::Users).await?;
+    let names: Option<Vec<String>> = management.ask_here(ask::Users).await?;
     let says = match names.as_ref().map(Vec::len) {
         None => "The nodes check no user names.".to_owned(),
         Some(all) => format!("{} can log in.", count(all as u64, "user")),
@@ -78,7 +79,7 @@ pub(super) async fn change(
     if what == "remove" {
         remove_user(Arc::clone(&management), caller, name.clone()).await?;
     } else {
-        let names: Option<Vec<String>> = management.ask_here(Question::Users).await?;
+        let names: Option<Vec<String>> = management.ask_here(ask::Users).await?;
         let is_known = names.is_some_and(|names| names.contains(&name));
         let (password, is_random, password_hash, acl) = (Some(Hidden(password)), false, None, None);
         let user = UserEdit { name: name.clone(), password, is_random, password_hash, acl };

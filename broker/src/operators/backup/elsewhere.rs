@@ -5,14 +5,16 @@
 
 use super::convert::record;
 use super::pace::Pace;
-use super::{Nodes, call, failed};
+use super::{Backups, failed};
 use crate::cluster::Membership;
+use crate::operators::peers;
 use backup_file::{Record, records};
 use base_kv_api::{KvError, Visit};
 use base_types::NodeId;
 use base64ct::{Base64, Encoding};
 use futures_util::future::join_all;
-use management::{AskError, Question};
+use management::AskError;
+use management::ask;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,10 +57,10 @@ fn absent() -> AskError {
     AskError::absent("this node has no sessions for this backup: nobody has read them for a minute")
 }
 
-impl Nodes {
+impl Backups {
     /// Makes a snapshot of the sessions in the ranges that this node leads, for a backup that another node makes.
     /// Returns the indices of these ranges.
-    pub(in crate::operators) async fn open_sessions(&self, backup: String) -> Result<Vec<usize>, AskError> {
+    pub(crate) async fn open_sessions(&self, backup: String) -> Result<Vec<usize>, AskError> {
         self.node.inbox.linearize().await.map_err(|error| AskError::Failed(error.to_string()))?;
         let (out, blocks) = mpsc::channel(2);
         let (begin, begun) = oneshot::channel();
@@ -90,18 +92,14 @@ impl Nodes {
         });
         let ranges = begun.await.map_err(|_| AskError::Failed("the sessions can't be read".to_owned()))?;
         let export = Export { blocks, latest: (0, None), used: Instant::now() };
-        self.backups.exports.0.lock().insert(backup.clone(), Arc::new(tokio::sync::Mutex::new(export)));
-        base_task::isolated("backup").spawn(drop_when_idle(Arc::clone(&self.backups.exports), backup));
+        self.exports.0.lock().insert(backup.clone(), Arc::new(tokio::sync::Mutex::new(export)));
+        base_task::isolated("backup").spawn(drop_when_idle(Arc::clone(&self.exports), backup));
         Ok(ranges)
     }
 
     /// Returns a block of the sessions that this node reads for a backup.
-    pub(in crate::operators) async fn read_sessions(
-        &self,
-        backup: &str,
-        number: u64,
-    ) -> Result<Option<String>, AskError> {
-        let export = self.backups.exports.0.lock().get(backup).cloned().ok_or_else(absent)?;
+    pub(crate) async fn read_sessions(&self, backup: &str, number: u64) -> Result<Option<String>, AskError> {
+        let export = self.exports.0.lock().get(backup).cloned().ok_or_else(absent)?;
         export.lock().await.block(number).await
     }
 }
@@ -121,10 +119,10 @@ async fn drop_when_idle(exports: Arc<Exports>, backup: String) {
 /// Keeps the snapshots on other nodes while they wait for their turn. Never returns.
 async fn keep(membership: Arc<Membership>, nodes: Vec<NodeId>, backup: String) {
     // No block has the number 0, so the request only counts as a use.
-    let question = Question::ReadSessions { backup, number: 0 };
+    let question = ask::ReadSessions { backup, number: 0 };
     loop {
         tokio::time::sleep(IDLE_MAX / 3).await;
-        join_all(nodes.iter().map(|node| call(&*membership.rpc, *node, &question))).await;
+        join_all(nodes.iter().map(|node| peers::ask(&*membership.rpc, *node, question.clone()))).await;
     }
 }
 
@@ -144,10 +142,9 @@ impl Elsewhere {
     pub(super) async fn open(membership: Option<&Arc<Membership>>, backup: &str) -> Self {
         let Some(membership) = membership else { return Self::default() };
         let members = membership.cluster.members().borrow().clone();
-        let question = Question::OpenSessions { backup: backup.to_owned() };
+        let question = ask::OpenSessions { backup: backup.to_owned() };
         let opened = members.live_peers().map(async |member| {
-            let answer = call(&*membership.rpc, member.run.node, &question).await.ok()?;
-            let ranges: Vec<usize> = serde_json::from_value(answer).ok()?;
+            let ranges = peers::ask(&*membership.rpc, member.run.node, question.clone()).await.ok()?;
             (!ranges.is_empty()).then_some((member.run.node, ranges))
         });
         let nodes: Vec<_> = join_all(opened).await.into_iter().flatten().collect();
@@ -183,17 +180,15 @@ impl Elsewhere {
 
     async fn block(&self, node: NodeId, number: u64) -> Result<Option<Vec<u8>>, AskError> {
         let Some(membership) = &self.membership else { return Ok(None) };
-        let question = Question::ReadSessions { backup: self.backup.clone(), number };
+        let question = ask::ReadSessions { backup: self.backup.clone(), number };
         let mut answer = Err(absent());
         for _ in 0..TRIES {
-            answer = call(&*membership.rpc, node, &question).await;
+            answer = peers::ask(&*membership.rpc, node, question.clone()).await;
             if !matches!(answer, Err(AskError::Away(_))) {
                 break;
             }
         }
-        let block: Option<String> =
-            serde_json::from_value(answer?).map_err(|error| AskError::Failed(error.to_string()))?;
-        let bytes = block.map(|block| Base64::decode_vec(&block)).transpose();
+        let bytes = answer?.map(|block| Base64::decode_vec(&block)).transpose();
         bytes.map_err(|error| AskError::Failed(error.to_string()))
     }
 }

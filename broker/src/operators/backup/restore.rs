@@ -4,10 +4,10 @@
 //! next attempt with the same backup continues with the same number, and nothing is restored twice.
 
 use super::convert::session;
-use super::{Nodes, commit_everywhere, not_agreed, random_number};
+use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::delivery::node::Node;
-use crate::operators::messages::not_retained;
+use crate::operators::errors::{not_agreed, not_retained};
 use backup_file::{Record, SettingKind, StoredWill, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;
@@ -66,7 +66,7 @@ impl Progress {
 
 /// Refuses clients on this node while a whole backup is restored, until `stop`. With `awaits`, also refuses them
 /// before.
-pub(in crate::operators) async fn keep_clients_away(
+pub(crate) async fn keep_clients_away(
     node: Arc<Node>,
     notes: Arc<SharedSettings>,
     awaits: bool,
@@ -133,19 +133,19 @@ fn run_number(run: &str) -> Option<u64> {
     u64::from_str_radix(run, 16).ok().filter(|_| run.len() == 16)
 }
 
-impl Nodes {
+impl Backups {
     fn restoring(&self) -> Option<Progress> {
-        Progress::read(&self.backups.notes)
+        Progress::read(&self.notes)
     }
 
     /// Lets all nodes know that a restore goes on.
     async fn note_restore(&self, progress: Progress) -> Result<(), AskError> {
         let progress = Progress { active_millis: self.node.clock.wall().0, ..progress };
-        self.backups.notes.set(RESTORE, json!(progress)).await.map_err(not_agreed)
+        self.notes.set(RESTORE, json!(progress)).await.map_err(not_agreed)
     }
 
     /// Begins a restore, or continues the same one after an interruption.
-    pub(in crate::operators) async fn begin_restore(&self, wanted: ToRestore) -> Result<Restore, AskError> {
+    pub(crate) async fn begin_restore(&self, wanted: ToRestore) -> Result<Restore, AskError> {
         if let Some(progress) = self.restoring().filter(|progress| progress.wanted == wanted) {
             let run = progress.run.clone();
             self.note_restore(progress).await?;
@@ -165,7 +165,7 @@ impl Nodes {
         let is_untouched = self.users.users.names().is_empty() && self.restoring().is_none();
         let mut has_older = self.oldest_session().is_some_and(|oldest| oldest <= backup);
         let read = self.node.retain.snapshot(&mut |retained| retained.has_older(backup).map(|it| has_older |= it));
-        is_untouched && self.backups.notes.get(RESTORED).value.is_null() && read.is_ok() && !has_older
+        is_untouched && self.notes.get(RESTORED).value.is_null() && read.is_ok() && !has_older
     }
 
     /// Returns the time at which the oldest persistent session began.
@@ -223,7 +223,7 @@ impl Nodes {
     }
 
     /// Adds records of a backup to the stores.
-    pub(in crate::operators) async fn restore_records(&self, run: &str, block: Bytes) -> Result<(), AskError> {
+    pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<(), AskError> {
         let (progress, source) = self.restore_goes_on(run).await?;
         let (is_whole, now) = (progress.is_whole(), self.node.clock.wall());
         self.route_search.forget();
@@ -281,20 +281,20 @@ impl Nodes {
             self.users.change(users).await.map_err(not_agreed)?;
         }
         self.bans.add(bans).await.map_err(not_agreed)?;
-        self.tokens.created().add(tokens).await.map_err(not_agreed)
+        Arc::clone(&self.tokens).add(tokens).await.map_err(not_agreed)
     }
 
     /// Ends a restore: connects the restored sessions with their topics.
-    pub(in crate::operators) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
+    pub(crate) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
         let (progress, _) = self.restore_goes_on(run).await?;
         let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
             return Ok(RestoreEnd { is_unfinished: true });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
         if progress.is_whole() {
-            self.backups.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
+            self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }
-        self.backups.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
+        self.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
         self.node.restoring.fetch_and(!progress.is_whole(), Ordering::Relaxed);
         Ok(RestoreEnd { is_unfinished: false })

@@ -1,0 +1,253 @@
+//! All questions that a node answers for operators, each with the type of its answer.
+
+use crate::model::{self, *};
+use crate::question::{Ask, questions};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+questions! {
+    /// Requests the clients that are connected to the node.
+    Connections(Search) -> Part;
+    /// Requests persistent sessions. Only the leader of the session store returns any.
+    Sessions(Search) -> Part;
+    /// Requests the data of some clients: their connections to the node and, if the node leads the session store, their
+    /// persistent sessions.
+    Clients {
+        /// Ids of the requested clients.
+        client_ids: Vec<String>,
+    } -> Vec<model::Client>;
+    /// Requests all details of one client.
+    Client {
+        /// Id of the requested client.
+        client_id: String,
+        /// Field [`number`](crate::model::WaitingMessage::number) of the first waiting message to return.
+        from: u64,
+        /// Maximum number of waiting messages to return.
+        messages: usize,
+    } -> Option<ClientView>;
+    /// Disconnects clients from the node. The answer is a list of the clients that were connected.
+    Disconnect {
+        /// Ids of the clients to disconnect.
+        client_ids: Vec<String>,
+    } -> Vec<String>;
+    /// Ends persistent sessions. The answer is `None` if another node leads the session store.
+    EndSessions {
+        /// Ids of the clients whose sessions end.
+        client_ids: Vec<String>,
+    } -> Option<EndedSessions>;
+    /// Ends persistent sessions whose clients have not connected since the sessions were looked up. The answer is
+    /// `None` if another node leads the session store.
+    EndSleepingSessions {
+        /// Sessions to end.
+        sessions: Vec<SleepingSession>,
+    } -> Option<EndedSessions>;
+    /// Adds a subscription for a client, or removes it if `qos` is `None`. Only one node makes the change: the node to
+    /// which the client is connected or, for a disconnected client, the leader of the session store. All other nodes
+    /// answer `None`.
+    ChangeSubscription {
+        /// Id of the client whose subscription changes.
+        client_id: String,
+        /// Topic filter of the subscription.
+        filter: String,
+        /// QoS of a new subscription; `None` removes the subscription.
+        qos: Option<u8>,
+    } -> Option<Result<(), NotChanged>>;
+    /// Requests the clients without a persistent session that are connected to the node and would receive a message.
+    LiveReceivers {
+        /// Topic of the message.
+        topic: String,
+    } -> Receivers;
+    /// Requests the persistent sessions that would receive a message. The answer is `None` if another node leads the
+    /// session store.
+    SessionReceivers {
+        /// Topic of the message.
+        topic: String,
+    } -> Option<Receivers>;
+    /// Requests retained messages. The answer is `None` if another node leads the store of retained messages.
+    Retained(RetainedSearch) -> Option<Result<RetainedPage, String>>;
+    /// Traces the packets of a client or a topic, and requests the steps that the node has recorded since the previous
+    /// request. A step is an action of the node on a packet. The node stops tracing 10 s after the last request.
+    Trace(TraceSearch) -> model::Trace;
+    /// Requests the events of the node, the newest first.
+    Events(EventSearch) -> Vec<Event>;
+    /// Requests lost messages and refused logins, combined by client and cause.
+    Incidents {
+        /// Start of the time span whose events are combined, in milliseconds since 1970.
+        since_millis: u64,
+    } -> model::Incidents;
+    /// Requests the current statistics of the node, and their history of the last hour.
+    Figures -> NodeFigures;
+    /// Requests the statistics of the whole cluster for an hour, a day or a week, also of nodes that are gone.
+    History(HistorySearch) -> HistoryPage;
+    /// Requests the parts that the asking node lacks in its copies of the journals. A journal has the events and
+    /// statistics of one node for a week.
+    JournalParts {
+        /// End of each journal and copy on the asking node, by name.
+        ends: BTreeMap<String, JournalEnd>,
+    } -> Vec<JournalPart>;
+    /// Asks for events or incidents on nodes that are gone. The node answers from its copies of their journals.
+    OfGoneNodes(Box<Question>) -> model::OfGoneNodes;
+    /// Requests the current statistics of the node without their history, which would be most of the answer.
+    CurrentFigures -> NodeFigures;
+    /// Requests the present time by the clock with which the nodes store times, for example when a client disconnected.
+    /// The answer is a number of milliseconds since 1970. It differs from the date if somebody has corrected the date
+    /// since the node started.
+    StoredTime -> u64;
+    /// Requests the state of the cluster as the node sees it.
+    Health -> model::Health;
+    /// Requests the nodes, stores and problems of the cluster as the node sees them.
+    Cluster -> ClusterStatus;
+    /// Requests the replicas of a store that each node reports.
+    Landscape(Named) -> StoreLandscape;
+    /// Evicts a node: all nodes treat it as dead until it is restarted.
+    Evict(ToEvict) -> EvictedNode;
+    /// Requests the state of the members of all ranges that have a replica on the node, or have lost their majority.
+    Surveys(Named) -> model::Surveys;
+    /// Like [`Surveys`], but only for the ranges that have a replica on the node.
+    OwnSurveys(Named) -> model::Surveys;
+    /// Recovers a range that has lost its majority, on the node with the most advanced replica.
+    Recover(ToRecover) -> Recovered;
+    /// Like [`Recover`], but only if the asked node has that replica.
+    RecoverOwn(ToRecover) -> Recovered;
+    /// Requests the recoveries that the node has carried out.
+    Recoveries -> model::Recoveries;
+    /// Requests the archives of the node.
+    Archives -> model::Archives;
+    /// Requests a page of the messages in an archive.
+    ArchivedMessages(ArchivePart) -> ArchivePage;
+    /// Archives the data of the node's cluster, and lets the cluster join another one that the node has found.
+    JoinOtherCluster -> CreatedArchives;
+    /// Adds a part of an archive to the data.
+    ImportArchive(ArchivePart) -> ImportedPart;
+    /// Adds sessions and retained messages of another broker.
+    Import(ForeignData) -> ImportResult;
+    /// Deletes an archive.
+    DeleteArchive(ArchivePart) -> DeletedArchive;
+    /// Waits until the stores have committed everything that the node has requested before, such as the
+    /// acknowledgements of its clients. The answer is the number of sessions in the ranges that the node leads.
+    CommitAll -> u64;
+    /// Lets the node make a snapshot of the sessions in the ranges that it leads, for a backup that another node makes.
+    /// The answer is a list with the indices of these ranges.
+    OpenSessions {
+        /// Number of the backup.
+        backup: String,
+    } -> Vec<usize>;
+    /// Requests a block of such a snapshot. The answer is the block in base64, or `None` after the last one.
+    ReadSessions {
+        /// Number of the backup.
+        backup: String,
+        /// Number of the block, beginning with 1.
+        number: u64,
+    } -> Option<String>;
+    /// Requests the last backup of the cluster. The answer is `None` if there is none.
+    LastBackup -> Option<Backup>;
+    /// Records a backup as the last one of the cluster.
+    RecordBackup(Backup) -> ();
+    /// Begins or continues to restore a backup.
+    BeginRestore(ToRestore) -> Restore;
+    /// Ends a restore.
+    EndRestore {
+        /// Number of the restore.
+        run: String,
+    } -> RestoreEnd;
+    /// Starts or ends the maintenance of the node. When the maintenance starts, the node hands its Raft leaderships
+    /// over to other nodes and disconnects its clients, which then connect to other nodes.
+    Drain {
+        /// `true` starts the maintenance, `false` ends it.
+        is_drained: bool,
+    } -> ();
+    /// Asks whether a node may begin its maintenance: another node must go on accepting clients. All nodes ask the same
+    /// one, which permits one after the other. So they can't all begin at the same moment.
+    MayDrain {
+        /// Id of the node.
+        node: String,
+    } -> ();
+    /// Starts or stops the move of clients from the node to nodes with fewer clients. The answer is the number of
+    /// clients that the node still has to give away.
+    Rebalance {
+        /// `true` starts the move, `false` stops it.
+        goes_on: bool,
+    } -> u64;
+    /// Requests the balancers that run on the node, and their latest decisions.
+    Balancers -> model::Balancers;
+    /// Requests one balancer.
+    Balancer(Named) -> model::Balancer;
+    /// Changes a balancer on all nodes.
+    ChangeBalancer {
+        /// Balancer to change.
+        named: Named,
+        /// Whether the balancer is enabled; `None` does not change this.
+        enabled: Option<bool>,
+        /// New values of options. The value null restores the configured value.
+        options: Map<String, Value>,
+    } -> ChangedBalancer;
+    /// Requests the topic levels directly below `under` that lead to retained messages. The answer is `None` if another
+    /// node leads the store of retained messages.
+    TopicLevels {
+        /// Upper levels of the topic, each followed by `/`; empty for the first level.
+        under: String,
+    } -> Option<Vec<TopicLevel>>;
+    /// Publishes a message through the node. The answer is whether any client subscribes to the topic.
+    Publish(model::Publish) -> bool;
+    /// Stores a message as the retained message of its topic, or deletes it if the payload is empty. Current
+    /// subscribers don't receive it.
+    Retain(model::Publish) -> ();
+    /// Deletes retained messages through the node. The answer is their number.
+    DeleteRetained {
+        /// Topic filter that selects the messages.
+        filter: String,
+    } -> usize;
+    /// Requests the list of bans.
+    Bans -> Vec<Ban>;
+    /// Adds a ban.
+    AddBan(Ban) -> ();
+    /// Removes a ban. The answer is whether the ban existed.
+    RemoveBan {
+        /// Kind of the banned value: client id, user name or address.
+        kind: BanKind,
+        /// Banned client id, user name or address.
+        value: String,
+    } -> bool;
+    /// Requests the list of tokens, without their secrets.
+    Tokens -> Vec<Token>;
+    /// Creates a token. The answer contains its secret.
+    AddToken(Token) -> NewToken;
+    /// Removes a token. The answer is whether the token existed.
+    RemoveToken {
+        /// Name of the token.
+        name: String,
+    } -> bool;
+    /// Requests the current problems that need an operator, on the node itself and, as far as it knows, in the cluster.
+    Alarms -> Vec<Alarm>;
+    /// Requests the configuration of the node.
+    Configuration -> Vec<ConfigValue>;
+    /// Requests the names of all users of the cluster and in the node's users file; `None` if the node checks no user
+    /// names.
+    Users -> Option<Vec<String>>;
+    /// Requests one user.
+    User {
+        /// Name of the user.
+        name: String,
+    } -> model::User;
+    /// Adds a user to the cluster.
+    AddUser(UserEdit) -> ();
+    /// Changes the password or the access rules of a user of the cluster.
+    ChangeUser(UserEdit) -> ();
+    /// Adds users to the cluster, or replaces those with the same names.
+    ImportUsers(Vec<UserEdit>) -> ();
+    /// Removes a user from the cluster.
+    RemoveUser {
+        /// Name of the user.
+        name: String,
+    } -> ();
+    /// Requests the text of the node's file with access rules; `None` if the node has no such file.
+    Rules -> Option<String>;
+    /// Requests the last lines of the node's log.
+    Log -> Vec<String>;
+    /// Reads or changes the log filter of the node. The answer is the filter in force.
+    LogLevel {
+        /// New log filter; null changes nothing.
+        filter: Option<String>,
+    } -> String;
+}

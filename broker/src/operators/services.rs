@@ -1,0 +1,83 @@
+//! Background work of a node that operators can see or steer. Each service has a file here, and a line in
+//! [`Services::start`]. Its tasks are supervised: if one ends early, the node stops serving (`docs/decisions/tasks.md`).
+
+use super::backup::{self, Backups};
+use super::bans::{BANS_MAX, SharedBans};
+use super::drain::Drain;
+use super::history::History;
+use super::rebalance::Rebalance;
+use super::tokens::{LOGINS_MAX, OwnToken, TOKENS_MAX, Tokens};
+use super::{outlets, receivers, sys_topics};
+use crate::cluster::{Membership, SharedSettings, SharedUsers};
+use crate::delivery::node::Node;
+use base_kv::Host;
+use base_task::service;
+use node_config::Loaded;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// The services that answer operators.
+pub(crate) struct Services {
+    pub(crate) backups: Backups,
+    pub(crate) bans: SharedBans,
+    pub(crate) drain: Arc<Drain>,
+    pub(crate) history: Arc<History>,
+    pub(crate) rebalance: Arc<Rebalance>,
+    pub(crate) tokens: Tokens,
+}
+
+/// Components of this node that the services use.
+#[derive(Clone, Copy)]
+pub(crate) struct Parts<'a> {
+    pub(crate) node: &'a Arc<Node>,
+    pub(crate) host: &'a Arc<Host>,
+    pub(crate) loaded: &'a Loaded,
+    /// Membership in the cluster; `None` for a node without a cluster.
+    pub(crate) membership: Option<&'a Arc<Membership>>,
+    pub(crate) users: &'a Arc<SharedUsers>,
+    /// Name of this node for operators.
+    pub(crate) name: &'a str,
+}
+
+impl Services {
+    /// Starts all services. They end when `stop` is cancelled.
+    pub(crate) fn start(parts: Parts<'_>, own_tokens: Vec<OwnToken>, stop: &CancellationToken) -> Self {
+        let Parts { node, host, loaded, membership, .. } = parts;
+        let (config, cluster) = (&loaded.config, membership.map(|membership| membership.cluster.clone()));
+        let (own, stopped) = (|| Arc::clone(node), || stop.clone());
+        let shared = |name, max| {
+            let settings = SharedSettings::open(name, max, &config.data_dir, node.run.node, cluster.clone());
+            service("shared settings", stop, Arc::clone(&settings).run(stopped()));
+            settings
+        };
+
+        let bans = SharedBans { node: own(), settings: shared("bans", BANS_MAX) };
+        service("bans", stop, bans.clone().run(stopped()));
+        let tokens = Tokens::new(shared("tokens", TOKENS_MAX), shared("logins", LOGINS_MAX), own_tokens);
+        let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX), &bans, &tokens);
+        service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
+
+        let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));
+        service("history", stop, Arc::clone(&history).run(own(), stopped()));
+        let drain = Arc::new(Drain::new(own(), Arc::clone(host), membership.cloned()));
+        let rebalance = Arc::new(Rebalance::new(own(), membership.cloned()));
+        if let Some(membership) = membership {
+            service(
+                "history copies",
+                stop,
+                Arc::clone(&history).copy_journals(own(), Arc::clone(membership), stopped()),
+            );
+            service("rebalance", stop, Arc::clone(&rebalance).run(config.cluster.rebalance, stopped()));
+            service("drain permissions", stop, Arc::clone(&drain).follow_permissions(stopped()));
+            service("drain", stop, drain.run(stopped()));
+        }
+
+        service("$SYS topics", stop, sys_topics::run_sys(own(), cluster.clone(), stopped()));
+        receivers::start(&node.events);
+        service("event subscribers", stop, outlets::to_subscribers(own(), stopped()));
+        if let Some(url) = config.events.webhook.as_ref().and_then(|url| base_http::parse_url(url).ok()) {
+            service("webhook", stop, outlets::to_webhook(own(), url, loaded.webhook_token.clone(), stopped()));
+        }
+        Self { backups, bans, drain, history, rebalance, tokens }
+    }
+}
