@@ -1,7 +1,6 @@
 //! Brings each message from its publisher to its receivers: clients of this node, clients of other nodes, and
 //! persistent sessions.
 
-pub(crate) mod admission;
 pub(crate) mod arrival;
 pub(crate) mod batch;
 pub(crate) mod cleanup;
@@ -14,7 +13,6 @@ pub(crate) mod mailbox;
 #[cfg(test)]
 mod newest_test;
 pub(crate) mod node;
-pub(crate) mod owners;
 pub(crate) mod publish;
 #[cfg(test)]
 mod publish_test;
@@ -22,10 +20,10 @@ pub(crate) mod remote;
 pub(crate) mod rights;
 pub(crate) mod routes;
 pub(crate) mod routing;
-pub(crate) mod services;
 #[cfg(test)]
 mod spread_test;
 pub(crate) mod store_events;
+pub(crate) mod tasks;
 pub(crate) mod wills;
 #[cfg(test)]
 mod without_replica_test;

@@ -16,10 +16,13 @@ mod machine;
 #[cfg(feature = "node")]
 mod operators;
 mod records;
+#[cfg(feature = "node")]
+mod services;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports its functions"))]
 mod sessions;
 #[cfg(feature = "node")]
 mod shard;
+mod tenants;
 #[cfg(test)]
 mod testing;
 

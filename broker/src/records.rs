@@ -1,6 +1,5 @@
-//! Records for operators: events, traces of messages, reasons for refusals, counters, and bans.
+//! Records for operators: events, traces of messages, reasons for refusals, and counters.
 
-pub(crate) mod bans;
 pub(crate) mod counters;
 pub(crate) mod events;
 pub(crate) mod journal;

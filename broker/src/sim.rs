@@ -3,13 +3,13 @@
 
 use crate::delivery::confirmation;
 use crate::delivery::node::{ClientLimits, Node, NodeParts};
-use crate::delivery::owners::Owners;
 use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routes::OwnRoutes;
 use crate::delivery::routing::{DeliveryPath, Receivers};
-use crate::delivery::services::{self, StoreQueues};
 use crate::delivery::store_events::{EventQueues, StoreEvents};
+use crate::delivery::tasks::{self, StoreQueues};
 use crate::machine::disk::Disk;
+use crate::tenants::owners::Owners;
 use base_kv_api::RangeClient;
 use base_rpc::Mesh;
 use base_types::{Clock, ConnectionOrder, Message, TenantId};
@@ -100,7 +100,7 @@ impl Broker {
         });
         events.connect(&node);
         let queues = StoreQueues { events: queues, routes_lost, read_by_publish: routes };
-        services::start(&node, queues, &CancellationToken::new());
+        tasks::start(&node, queues, &CancellationToken::new());
         Ok(Self(node))
     }
 

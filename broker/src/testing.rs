@@ -9,13 +9,13 @@ use crate::boot::listener::{self, Acceptor, ConnectionRate};
 use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::{ClientLimits, Node, NodeParts};
-use crate::delivery::owners::Owners;
 use crate::delivery::routes::OwnRoutes;
-use crate::delivery::services::{self, StoreQueues};
 use crate::delivery::store_events::StoreEvents;
+use crate::delivery::tasks::{self, StoreQueues};
 use crate::machine::disk::Disk;
 use crate::machine::output::OutputMemory;
 use crate::shard;
+use crate::tenants::owners::Owners;
 use async_trait::async_trait;
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient};
@@ -310,7 +310,7 @@ impl Cluster {
             });
             events.connect(&node);
             let read_by_publish = Arc::new(routes.on(at));
-            services::start(&node, StoreQueues { events: event_queues, routes_lost, read_by_publish }, &stop);
+            tasks::start(&node, StoreQueues { events: event_queues, routes_lost, read_by_publish }, &stop);
             let shards = Arc::clone(&node.shards);
             for index in 0..shards.len() {
                 shard::spawn(index as u16, Arc::clone(&node)).unwrap();

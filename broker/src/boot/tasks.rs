@@ -4,8 +4,8 @@ use super::network::Network;
 use super::reload;
 use crate::cluster::{self, Membership, SharedUsers};
 use crate::delivery::node::Node;
-use crate::delivery::services;
-use crate::delivery::services::StoreQueues;
+use crate::delivery::tasks;
+use crate::delivery::tasks::StoreQueues;
 use crate::machine::certificates::Certificates;
 use crate::machine::disk::run_disk;
 use crate::shard;
@@ -25,7 +25,7 @@ pub(super) fn start(
     queues: StoreQueues,
     stop: &CancellationToken,
 ) {
-    services::start(node, queues, stop);
+    tasks::start(node, queues, stop);
     service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
     service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));
     let cluster = membership.map(|membership| membership.cluster.clone());

@@ -1,8 +1,8 @@
 //! Shows and changes the balancers, which place the replicas of the stores. A node without a cluster has none.
 
 use super::Nodes;
-use super::errors::not_agreed;
 use crate::cluster::{AgreeError, BalancerChangeError, Control};
+use crate::services::errors::not_agreed;
 use axum::http::StatusCode;
 use management::AskError;
 use management::model::{Balancer, Balancers, ChangedBalancer, Decision, Named};

@@ -1,10 +1,10 @@
 //! Finds events and the steps of traces for operators, also those of nodes that are gone.
 
 use super::Nodes;
-use super::errors::refused;
-use super::history::{self, READ_MAX};
 use super::incidents::of_events;
 use crate::records::events::combined;
+use crate::services::errors::refused;
+use crate::services::history::{self, READ_MAX};
 use base_task::isolated;
 use base_types::TenantId;
 use management::model::{Event, EventSearch, OfGoneNodes, Trace, TraceSearch};

@@ -1,8 +1,8 @@
 //! Adds sessions and retained messages of another broker to the stores.
 
 use super::Nodes;
-use super::errors::not_retained;
 use super::messages::publish_message;
+use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
 use bytes::BytesMut;

@@ -2,11 +2,11 @@
 //! retained messages.
 
 use super::clients::live_subscriptions;
-use super::errors::not_retained;
 use crate::delivery::live::SessionRef;
 use crate::delivery::node::Node;
 use crate::delivery::publish::{AtOnce, DiskFull, Publication, Publishing};
 use crate::delivery::routing::Receivers as Found;
+use crate::services::errors::not_retained;
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, WallMs,
 };

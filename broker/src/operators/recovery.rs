@@ -3,8 +3,8 @@
 
 use super::Nodes;
 use super::lost_ranges::{LostRange, Remains, lost_ranges};
-use super::peers::{self, node_id};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
+use crate::services::peers::{self, node_id};
 use axum::http::StatusCode;
 use base_kv::ExecuteError;
 use base_kv_api::RangeId;

@@ -2,9 +2,9 @@
 //! keep their majority. A node without a cluster is a cluster of one.
 
 use super::Nodes;
-use super::peers::node_id;
 use super::readiness::RESTORE;
 use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
+use crate::services::peers::node_id;
 use crate::sessions::SESSIONS;
 use axum::http::StatusCode;
 use base_kv_api::ReplicaId;

@@ -2,7 +2,7 @@
 //! file of a node only be listed.
 
 use super::Nodes;
-use super::errors::not_agreed;
+use crate::services::errors::not_agreed;
 use management::AskError;
 use management::model::{Hidden, User, UserEdit};
 use mqtt_auth::{Account, HashCost, PasswordError, Users, check_random, hash_password};

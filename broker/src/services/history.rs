@@ -3,12 +3,12 @@
 //! The statistics of each node are in memory, in the resolution that the charts of an hour, a day and a week need. The
 //! journals on the disk (`records/journal.rs`) restore them after a restart.
 
-use super::losses::Losses;
-use super::peers;
 use crate::cluster::Membership;
 use crate::delivery::node::Node;
 use crate::records::events::{combined, is_combined, matcher, short, summarized};
 use crate::records::journal::{Journals, KEPT_FOR, Kind};
+use crate::services::losses::Losses;
+use crate::services::peers;
 use base_task::{critical, isolated};
 use base_types::WallMs;
 use management::ask;
@@ -269,7 +269,7 @@ impl History {
     }
 
     /// Searches the events in both journals of a node. Repeated searches within some seconds return the same result.
-    pub(super) fn events(&self, node: &str, search: &EventSearch) -> Vec<Arc<Event>> {
+    pub(crate) fn events(&self, node: &str, search: &EventSearch) -> Vec<Arc<Event>> {
         let name = format!("{node} {search:?}");
         let mut searches = self.searches.lock();
         searches.retain(|searched| searched.at.elapsed() < SEARCHED_FOR);
@@ -353,7 +353,7 @@ fn since_a_week(now: WallMs) -> u64 {
 }
 
 /// Returns the events of this node that match a search, newest first: those in memory, and older ones from the journal.
-pub(super) fn find(node: &Node, history: &History, search: &EventSearch) -> Vec<Event> {
+pub(crate) fn find(node: &Node, history: &History, search: &EventSearch) -> Vec<Event> {
     let (mut found, complete_since) = node.events.find(search);
     // Repeated searches have the same limit for a minute, so that they are answered from memory.
     let before = (complete_since / 60_000 + 1) * 60_000;

@@ -1,19 +1,31 @@
 //! Background work of a node that operators can see or steer. Each service has a file here, and a line in
 //! [`Services::start`]. Its tasks are supervised: if one ends early, the node stops serving (`docs/decisions/tasks.md`).
 
-use super::backup::{self, Backups};
-use super::bans::{BANS_MAX, SharedBans};
-use super::drain::Drain;
-use super::history::History;
-use super::rebalance::Rebalance;
-use super::tokens::{LOGINS_MAX, OwnToken, TOKENS_MAX, Tokens};
-use super::{outlets, receivers, sys_topics};
+mod backup;
+mod bans;
+mod drain;
+pub(crate) mod errors;
+pub(crate) mod history;
+mod losses;
+mod outlets;
+pub(crate) mod peers;
+mod rebalance;
+pub(crate) mod receivers;
+mod sys_topics;
+pub(crate) mod tokens;
+
 use crate::cluster::{Membership, SharedSettings, SharedUsers};
 use crate::delivery::node::Node;
+use backup::Backups;
+use bans::{BANS_MAX, SharedBans};
 use base_kv::Host;
 use base_task::service;
+use drain::Drain;
+use history::History;
 use node_config::Loaded;
+use rebalance::Rebalance;
 use std::sync::Arc;
+use tokens::{LOGINS_MAX, OwnToken, TOKENS_MAX, Tokens};
 use tokio_util::sync::CancellationToken;
 
 /// The services that answer operators.

@@ -1,10 +1,10 @@
 //! Drains this node for maintenance: hands its Raft leaderships over to other nodes, then disconnects its clients in
 //! steps.
 
-use super::peers::{self, node_id};
 use crate::cluster::Membership;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use crate::services::peers::{self, node_id};
 use base_kv::Host;
 use base_types::NodeId;
 use inbox_api::{DEFERRED_SECS, WillFate};
@@ -87,7 +87,7 @@ impl Drain {
     /// # Errors
     /// Returns an error when the node runs alone, when no other node accepts clients, or when a store would lose its
     /// Raft majority without this node.
-    pub(super) async fn set(&self, is_drained: bool) -> Result<(), String> {
+    pub(crate) async fn set(&self, is_drained: bool) -> Result<(), String> {
         let Some(membership) = &self.membership else {
             return Err("this node runs alone, so its clients have no other node to connect to".to_owned());
         };
@@ -131,7 +131,7 @@ impl Drain {
     }
 
     /// Permits a node to begin its maintenance, unless no other node would accept clients.
-    pub(super) fn permit(&self, node: &str) -> Result<(), String> {
+    pub(crate) fn permit(&self, node: &str) -> Result<(), String> {
         let Some(membership) = &self.membership else { return Err(LAST_ONE.to_owned()) };
         let node = node_id(node)?;
         let members = membership.cluster.members().borrow().clone();

@@ -6,11 +6,11 @@
 //! list, or its load balancer does. So a client is moved at most once. The next clients are disconnected only when most
 //! of the last ones are connected again.
 
-use super::peers;
 use crate::cluster::Membership;
 use crate::cluster::NoRoom;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use crate::services::peers;
 use base_types::WallMs;
 use futures_util::future::join_all;
 use inbox_api::{DEFERRED_SECS, WillFate};
@@ -69,7 +69,7 @@ impl Rebalance {
     }
 
     /// Returns the number of clients that this node still has to give away; `None` while it moves none.
-    pub(super) fn to_move(&self) -> Option<u64> {
+    pub(crate) fn to_move(&self) -> Option<u64> {
         Some(self.left.load(Ordering::Relaxed)).filter(|left| *left != IDLE)
     }
 
@@ -77,7 +77,7 @@ impl Rebalance {
     ///
     /// # Errors
     /// Returns an error if the node runs alone, or does not know the number of clients of each other node.
-    pub(super) async fn set(&self, goes_on: bool) -> Result<u64, String> {
+    pub(crate) async fn set(&self, goes_on: bool) -> Result<u64, String> {
         if !goes_on {
             let left = self.to_move().unwrap_or(0);
             self.left.store(IDLE, Ordering::Relaxed);

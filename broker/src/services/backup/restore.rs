@@ -7,7 +7,7 @@ use super::convert::session;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::delivery::node::Node;
-use crate::operators::errors::{not_agreed, not_retained};
+use crate::services::errors::{not_agreed, not_retained};
 use backup_file::{Record, SettingKind, StoredWill, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;

@@ -20,15 +20,15 @@ mod late;
 mod pace;
 mod restore;
 
-use super::bans::SharedBans;
-use super::errors::not_agreed;
-use super::peers;
-use super::services::Parts;
-use super::tokens::Tokens;
 use crate::cluster::SharedUsers;
 use crate::cluster::{Membership, SharedSettings};
 use crate::delivery::node::Node;
 use crate::delivery::routes::RouteSearch;
+use crate::services::Parts;
+use crate::services::bans::SharedBans;
+use crate::services::errors::not_agreed;
+use crate::services::peers;
+use crate::services::tokens::Tokens;
 use backup_file::{Head, Record, SettingKind, Writer};
 use base_kv_api::{KvError, Visit};
 use base_types::Message;
@@ -129,7 +129,7 @@ async fn commit_all(node: &Node) -> Result<u64, AskError> {
 
 impl Backups {
     /// Begins a backup, and returns the blocks of its file as they are read.
-    pub(super) async fn begin_backup(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+    pub(crate) async fn begin_backup(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
         if self.node.restoring.load(Ordering::Relaxed) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
@@ -160,11 +160,11 @@ impl Backups {
     }
 
     /// Returns the last backup of the cluster, if there is one.
-    pub(super) fn last_backup(&self) -> Option<Backup> {
+    pub(crate) fn last_backup(&self) -> Option<Backup> {
         serde_json::from_value(self.notes.get(LAST).value).ok()
     }
 
-    pub(super) async fn record_backup(&self, backup: Backup) -> Result<(), AskError> {
+    pub(crate) async fn record_backup(&self, backup: Backup) -> Result<(), AskError> {
         if backup.name.len() > 4096 {
             return Err(AskError::Refused("the name of a backup can have up to 4096 bytes".to_owned()));
         }

@@ -7,7 +7,7 @@ use super::convert::record;
 use super::pace::Pace;
 use super::{Backups, failed};
 use crate::cluster::Membership;
-use crate::operators::peers;
+use crate::services::peers;
 use backup_file::{Record, records};
 use base_kv_api::{KvError, Visit};
 use base_types::NodeId;

@@ -1,8 +1,8 @@
 //! Access tokens for the HTTP port, and logins to the dashboard. The nodes store only hashes of the tokens, not the
 //! tokens themselves.
 
-use super::errors::{not_agreed, refused};
 use crate::cluster::{AgreeError, SharedSettings};
+use crate::services::errors::{not_agreed, refused};
 use management::model::{NewToken, Token};
 use mqtt_auth::{PasswordError, random_password};
 use ring::digest::{SHA256, digest};

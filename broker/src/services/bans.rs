@@ -1,10 +1,10 @@
 //! Changes the bans that all nodes share, and applies them to this node.
 
-use super::errors::{not_agreed, refused};
 use crate::cluster::SharedSettings;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
-use crate::records::bans;
+use crate::services::errors::{not_agreed, refused};
+use crate::tenants::bans;
 use base_types::TenantId;
 use management::AskError;
 use management::model::{Ban, BanKind};
