@@ -7,7 +7,9 @@ use crate::delivery::node::Node;
 use crate::services::peers::{self, node_id};
 use base_kv::Host;
 use base_types::NodeId;
+use futures_util::future::{join, join_all};
 use inbox_api::{DEFERRED_SECS, WillFate};
+use management::model::Health;
 use management::{AskError, ask};
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
@@ -29,6 +31,8 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// Time after which a permission to begin a maintenance no longer counts. By then, the node that got it has reported
 /// its maintenance by gossip.
 const PERMISSION_HOLDS: Duration = Duration::from_secs(10);
+/// Maximum time to wait until gossip has told the other nodes of the maintenance.
+const KNOWN_WITHIN: Duration = Duration::from_secs(5);
 /// Reason why the last node that accepts clients can't be drained.
 const LAST_ONE: &str =
     "no other node accepts clients: end the maintenance of another node first (`hermod drain NODE --undo`)";
@@ -105,7 +109,7 @@ impl Drain {
         self.node.drained.store(is_drained, Ordering::Relaxed);
         membership.set_draining(is_drained);
         if is_drained {
-            self.host.hand_over().await;
+            join(self.host.hand_over(), until_known_everywhere(membership)).await;
             self.handed_over.notify_one();
         }
         Ok(())
@@ -156,6 +160,21 @@ impl Drain {
             }
         }
     }
+}
+
+/// Waits until all live nodes know that this one is drained. Then, of two nodes that are drained at once, the later one
+/// is judged with both in mind, whichever node an operator asks whether it may stop.
+async fn until_known_everywhere(membership: &Membership) {
+    let members = membership.cluster.members().borrow().clone();
+    let me = members.me.to_string();
+    let is_told = |health: Health| health.nodes.iter().any(|node| node.id == me && node.is_draining);
+    let all = members.live_peers().map(async |peer| {
+        while peers::ask(&*membership.rpc, peer.run.node, ask::Health).await.is_ok_and(|health| !is_told(health)) {
+            tokio::time::sleep(STEP).await;
+        }
+    });
+    // A node that hangs must not prevent the maintenance.
+    let _ = tokio::time::timeout(KNOWN_WITHIN, join_all(all)).await;
 }
 
 /// Keeps this node without clients during its maintenance, until `stop`. `handed_over` is notified when the maintenance
