@@ -57,6 +57,8 @@ fn serve_one_of_each(node: &Node) -> io::Result<Vec<Client>> {
     let mut offline = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "offline"))?;
     assert_eq!([offline.subscribe("news", 1)?, offline.subscribe("$share/group/jobs", 1)?], [1, 1]);
     offline.disconnect()?;
+    Client::connect(node.mqtt(), &Connect { session_expiry: 1, ..Connect::persistent(Level::V5, "brief") })?
+        .disconnect()?;
     let mut online = Client::connect(node.mqtt(), &Connect::persistent(Level::V4, "online"))?;
     assert_eq!(online.subscribe("news", 1)?, 1);
     // The node assigns successive connections to different threads, so one of these clients has another thread than the
