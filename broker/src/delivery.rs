@@ -4,6 +4,7 @@
 pub(crate) mod arrival;
 pub(crate) mod batch;
 pub(crate) mod cleanup;
+pub(crate) mod commits;
 pub(crate) mod confirmation;
 pub(crate) mod connections;
 pub(crate) mod detach;

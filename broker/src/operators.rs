@@ -101,7 +101,8 @@ macro_rules! answer {
 }
 
 impl Nodes {
-    /// Answers the requests of operators that other nodes pass on, and starts the services. All of this ends when `stop` is cancelled.
+    /// Answers the requests of operators that other nodes pass on, and starts the services. All of this ends when
+    /// `stop` is cancelled.
     pub(crate) fn start(parts: Parts<'_>, stop: &CancellationToken) -> Arc<Self> {
         let Parts { node, host, loaded, membership, users, alone_at, mqtt, readiness, logs, own_tokens } = parts;
         let address = membership.as_ref().map_or(alone_at, |membership| {

@@ -1,5 +1,6 @@
 //! Background work of a node that operators can see or steer. Each service has a file here, and a line in
-//! [`Services::start`]. Its tasks are supervised: if one ends early, the node stops serving (`docs/decisions/tasks.md`).
+//! [`Services::start`]. Its tasks are supervised: if one ends early, the node stops serving
+//! (`docs/decisions/tasks.md`).
 
 mod backup;
 mod bans;

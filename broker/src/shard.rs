@@ -53,8 +53,8 @@ mod node_batches;
 #[cfg(test)]
 mod order_test;
 mod outbox;
+mod outcome;
 mod publish;
-mod queue;
 mod read;
 mod report;
 mod retained;

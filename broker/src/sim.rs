@@ -117,7 +117,7 @@ impl Broker {
         let publication = Publication { path: DeliveryPath::default(), origin, ..of_client };
         let nothing = || Box::pin(std::future::ready(Ok(Vec::new()))) as InboxFuture<_>;
         match self.0.publish(publication, &mut Receivers::default(), &mut AtOnce(&self.0)) {
-            Ok(publishing) => publishing.queued.unwrap_or_else(nothing),
+            Ok(mut dispatched) => dispatched.commits.take_queued().unwrap_or_else(nothing),
             Err(DiskFull) => Box::pin(std::future::ready(Err(InboxError::Unavailable { cause: DISK_FULL.to_owned() }))),
         }
     }

@@ -1,4 +1,5 @@
-//! Moves the sessions from a single range to eight, once in the life of a cluster (`docs/decisions/sessions-in-ranges.md`).
+//! Moves the sessions from a single range to eight, once in the life of a cluster
+//! (`docs/decisions/sessions-in-ranges.md`).
 //!
 //! | file | job |
 //! | --- | --- |

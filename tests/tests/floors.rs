@@ -42,7 +42,19 @@ const FLOORS: &[&[&str]] = &[
 
 /// Rooms of the crate `broker`, which are the folders of `broker/src`, the lowest one last. The files of a room may use
 /// only those of lower rooms.
-const ROOMS: &[&str] = &["cli", "boot", "operators", "services", "shard", "cluster", "sessions", "delivery", "tenants", "records", "machine"];
+const ROOMS: &[&str] = &[
+    "cli",
+    "boot",
+    "operators",
+    "services",
+    "shard",
+    "cluster",
+    "sessions",
+    "delivery",
+    "tenants",
+    "records",
+    "machine",
+];
 
 /// Dependencies that only the listed crates may have, except for tests and benchmarks.
 const ONLY: &[(&str, &[&str])] = &[("openraft", &["base-kv"]), ("rocksdb", &["base-kv"])];

@@ -2,10 +2,11 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, Tool, hermod, http, wait_until};
+use hermod_tests::{Client, Daemon, Node, NodeSetup, Tool, accepts_clients, hermod, http, wait_until};
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -77,13 +78,13 @@ fn a_user_logs_in_on_every_node_until_he_is_removed_on_one() -> io::Result<()> {
 
 #[test]
 fn a_ban_applies_on_a_node_without_an_http_port() -> io::Result<()> {
-    let mut node = hermod_tests::Node::start_default()?;
+    let mut node = Node::start_default()?;
     assert!(node.run(&["ban", "add", "client", "thief"])?.0);
     node.daemon().terminate(LIMIT)?;
-    let mut command = std::process::Command::new(hermod_tests::hermod()?);
+    let mut command = Command::new(hermod()?);
     command.args(["start", "--config", "node.yml", "-DapiServerConfig.enable=false"]).current_dir(node.scratch());
-    let mut quiet = hermod_tests::Daemon::spawn(&mut command, &node.scratch().join("quiet.log"))?;
-    quiet.wait_ready(LIMIT, || hermod_tests::accepts_clients(node.mqtt()))?;
+    let mut quiet = Daemon::spawn(&mut command, &node.scratch().join("quiet.log"))?;
+    quiet.wait_ready(LIMIT, || accepts_clients(node.mqtt()))?;
     assert_eq!(Client::refused(node.mqtt(), &Connect::clean(Level::V5, "thief"))?, 0x8a);
     Ok(())
 }

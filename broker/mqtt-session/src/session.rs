@@ -171,6 +171,12 @@ impl Session {
         }
     }
 
+    /// Replaces the settings by those of the client's tenant, which only the login tells. Call this before the outcome
+    /// of the authentication. CONNECT itself was checked against the earlier settings.
+    pub fn use_settings(&mut self, settings: Arc<Settings>) {
+        self.settings = settings;
+    }
+
     /// Handles one event and appends the resulting actions to `out`.
     pub fn handle(&mut self, now: Instant, wall: WallMs, event: Event, out: &mut Vec<Action>) {
         let result = match event {

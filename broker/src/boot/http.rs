@@ -40,7 +40,8 @@ pub(super) struct HttpParts<'a> {
 }
 
 /// Starts the services, and the HTTP server on all `sockets`. The server runs until `stop_http` is cancelled, and the
-/// services until `stop` is. They run without sockets too: bans apply, and other nodes pass questions on. If `tls` is given, all sockets accept only HTTPS.
+/// services until `stop` is. They run without sockets too: bans apply, and other nodes pass questions on. If `tls` is
+/// given, all sockets accept only HTTPS.
 pub(super) fn serve(
     sockets: Vec<(SocketAddr, TcpListener)>,
     tls: Option<Arc<Tls>>,

@@ -10,6 +10,7 @@ use crate::delivery::routes::RouteKeeper;
 use crate::machine::disk::Disk;
 use crate::records::events::Events;
 use crate::records::trace::Trace;
+use crate::tenants::Tenants;
 use crate::tenants::bans::Bans;
 use crate::tenants::owners::Owners;
 use arc_swap::ArcSwapOption;
@@ -24,7 +25,7 @@ use mqtt_session::Settings;
 use retain_store::RetainStore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use telemetry::Metrics;
 
@@ -37,7 +38,7 @@ pub(crate) struct Node {
     /// even if somebody has corrected the date of the machine since the start, and `clock` is not.
     pub(crate) calendar: Arc<dyn Clock>,
     pub(crate) limits: ClientLimits,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) tenants: Tenants,
     /// Authenticates clients, and knows their permissions.
     pub(crate) access: Arc<Access>,
     pub(crate) owners: Owners,
@@ -83,8 +84,6 @@ pub(crate) struct Node {
     /// clients.
     pub(crate) unrouted: OpenPublishes,
     pub(crate) disk: Arc<Disk>,
-    /// Number of new sessions that are not counted among the stored ones yet, see `admission.rs`.
-    pub(crate) admitted: Arc<AtomicU64>,
 }
 
 /// Arguments of [`Node::new`]: the services and settings of a node.
@@ -133,7 +132,7 @@ impl Node {
             clock,
             calendar,
             limits,
-            settings: Arc::new(settings),
+            tenants: Tenants::new(settings),
             access,
             owners,
             subscribe_denied,
@@ -161,7 +160,6 @@ impl Node {
             open: OpenPublishes::default(),
             unrouted: OpenPublishes::default(),
             disk,
-            admitted: Arc::default(),
         });
         node.other_nodes.connect(&node);
         node.client_connections.connect(&node);

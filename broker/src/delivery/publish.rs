@@ -8,13 +8,14 @@
 //! | members of a shared subscription | one of them, as above |
 
 use crate::delivery::batch::BatchTarget;
+use crate::delivery::commits::{Commit, Commits};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
 use base_types::{Chain, ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
-use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
+use inbox_api::{InboxError, Insert, Origin};
 use retain_store::api::{RetainError, RetainFuture};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,17 +69,14 @@ pub(crate) enum Reach<'a> {
 }
 
 /// Message on its way: it was passed to its connected receivers, and the stores are committing it.
-pub(crate) struct Publishing {
+pub(crate) struct Dispatched {
     /// Number of receivers. Each other node counts as one, and so do all subscribers on this node that get the message
     /// with the retained messages.
     pub(crate) receivers: usize,
     /// Whether the message has receivers besides the queues of persistent sessions: connected clients, or future
     /// subscribers if it is retained. The publisher then gets no error if all these queues refuse the message.
     pub(crate) has_other_receivers: bool,
-    /// Ready when the store of the retained messages has committed the message.
-    pub(crate) retained: Option<RetainFuture>,
-    /// Ready when the message is queued for the persistent sessions.
-    pub(crate) queued: Option<InboxFuture<Vec<InsertOutcome>>>,
+    pub(crate) commits: Commits,
 }
 
 /// Error: the disk of this node is too full to store the message. Nobody has got it.
@@ -138,7 +136,7 @@ impl Node {
         publication: Publication<'_>,
         receivers: &mut Receivers,
         courier: &mut impl Courier,
-    ) -> Result<Publishing, DiskFull> {
+    ) -> Result<Dispatched, DiskFull> {
         let Publication { tenant, message, source, reach, .. } = publication;
         let path = publication.path;
 
@@ -182,13 +180,17 @@ impl Node {
         if let Origin::Inbound { has_other_receivers: known, members, .. } = &mut origin {
             (*known, *members) = (has_other_receivers, receivers.members.take());
         }
-        let queued = (!receivers.inboxes.is_empty() || origin != Origin::None).then(|| {
+        let mut commits = Commits::default();
+        if !receivers.inboxes.is_empty() || origin != Origin::None {
             // Nobody repeats a message with QoS 0.
             let chain = if message.qos > QoS::AtMostOnce { courier.chain() } else { None };
             let (tenant, message, receivers) = (tenant.clone(), Arc::clone(message), receivers.inboxes.clone());
-            self.inbox.insert(Insert { tenant, message, receivers, origin, chain })
-        });
-        Ok(Publishing { receivers: count, has_other_receivers, retained, queued })
+            commits.push(Commit::Queued(self.inbox.insert(Insert { tenant, message, receivers, origin, chain })));
+        }
+        if let Some(retained) = retained {
+            commits.push(Commit::Retained(retained));
+        }
+        Ok(Dispatched { receivers: count, has_other_receivers, commits })
     }
 
     /// Extends the commit of a retained message: afterwards, queues it for the persistent sessions that have subscribed

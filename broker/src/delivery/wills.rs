@@ -1,7 +1,8 @@
 //! Publishes due wills: each once, those of one client in order, and those of different clients at the same time.
 
+use crate::delivery::commits::Commits;
 use crate::delivery::node::Node;
-use crate::delivery::publish::{AtOnce, DiskFull, Publication, Publishing, Reach};
+use crate::delivery::publish::{AtOnce, DiskFull, Publication, Reach};
 use crate::delivery::routing::Receivers;
 use crate::records::counters;
 use base_types::{ClientKey, Message};
@@ -191,7 +192,7 @@ impl Will<'_> {
         }
         let mut receivers = Receivers::default();
         let queued = match reach {
-            Some(reach) => self.publish(reach, &mut receivers)?.queued,
+            Some(reach) => self.publish(reach, &mut receivers)?.take_queued(),
             None => Some(self.queue(&[])),
         };
         self.settle(queued, &receivers.inboxes).await;
@@ -211,8 +212,9 @@ impl Will<'_> {
             return Err(InboxError::Unavailable { cause: error.to_string() });
         }
         let mut receivers = Receivers::default();
-        let Publishing { mut retained, queued, .. } = self.publish(Reach::All, &mut receivers)?;
-        self.settle(queued, &receivers.inboxes).await;
+        let mut commits = self.publish(Reach::All, &mut receivers)?;
+        self.settle(commits.take_queued(), &receivers.inboxes).await;
+        let mut retained = commits.take_retained();
         while let Some(change) = retained.take()
             && let Err(error) = change.await
         {
@@ -234,10 +236,10 @@ impl Will<'_> {
         self.node.retain.retain(&self.inbox.tenant, Arc::clone(&self.message), self.version.into())
     }
 
-    fn publish(&self, reach: Reach<'_>, receivers: &mut Receivers) -> Result<Publishing, InboxError> {
+    fn publish(&self, reach: Reach<'_>, receivers: &mut Receivers) -> Result<Commits, InboxError> {
         let will = Publication::in_order(&self.inbox.tenant, &self.message, self.version.into());
         let publication = Publication { reach, origin: self.origin(), ..will };
-        let published = self.node.publish(publication, receivers, &mut AtOnce(self.node));
+        let published = self.node.publish(publication, receivers, &mut AtOnce(self.node)).map(|it| it.commits);
         published.map_err(|DiskFull| InboxError::Unavailable { cause: "the disk is full".to_owned() })
     }
 

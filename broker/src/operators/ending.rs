@@ -115,6 +115,7 @@ async fn end(node: Arc<Node>, inbox: ClientKey, asleep_since: Option<WallMs>) ->
         Some(_) => (NO_NODE, 1),
         None => (node.run, node.client_connections.stamp(node.clock.wall()).0),
     };
+    let limits = node.tenants.find(&inbox.tenant).settings.queue_limits();
     let attach = Attach {
         inbox,
         clean_start: true,
@@ -124,7 +125,7 @@ async fn end(node: Arc<Node>, inbox: ClientKey, asleep_since: Option<WallMs>) ->
         node: by,
         since,
         will: None,
-        limits: node.settings.queue_limits(),
+        limits,
         expected: asleep_since.map(|_| found.summary.version),
     };
     match node.inbox.attach(attach).await {

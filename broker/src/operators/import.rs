@@ -47,7 +47,7 @@ impl Nodes {
         let mut messages = |packets: &[String], is_retained: bool| -> Result<Vec<Arc<Message>>, AskError> {
             let found: Result<Vec<_>, _> = packets.iter().map(|packet| self.publish_of(packet)).collect();
             let found = found?.into_iter().map(|(message, _)| message);
-            Ok(found.filter(|message| self.fits(message, is_retained, &mut left_out)).map(Arc::new).collect())
+            Ok(found.filter(|message| self.fits(tenant, message, is_retained, &mut left_out)).map(Arc::new).collect())
         };
         let (retained, published) = (messages(&data.retained, true)?, messages(&data.published, false)?);
         let sessions = data.sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
@@ -88,11 +88,12 @@ impl Nodes {
     }
 
     /// Returns whether this node may store a message. Otherwise adds the reason to `left_out`.
-    fn fits(&self, message: &Message, is_retained: bool, left_out: &mut Vec<String>) -> bool {
-        let (size, max) = (message.payload.len(), self.node.settings.max_user_payload_bytes as usize);
+    fn fits(&self, tenant: &TenantId, message: &Message, is_retained: bool, left_out: &mut Vec<String>) -> bool {
+        let settings = &self.node.tenants.find(tenant).settings;
+        let (size, max) = (message.payload.len(), settings.max_user_payload_bytes as usize);
         let why = if size > max {
             format!("it has {size} bytes, and MaxUserPayloadBytes allows {max}")
-        } else if is_retained && !self.node.settings.retain_enabled {
+        } else if is_retained && !settings.retain_enabled {
             "RetainEnabled is false".to_owned()
         } else {
             return true;
@@ -113,7 +114,7 @@ impl Nodes {
         let mut entries = Vec::new();
         for ForeignMessage { number: seq, packet } in messages {
             let (message, publish) = self.publish_of(&packet)?;
-            if self.fits(&message, false, left_out) {
+            if self.fits(tenant, &message, false, left_out) {
                 let (qos, retain, subscription_identifiers) =
                     (publish.qos, publish.retain, publish.subscription_identifiers);
                 entries.push(Entry { seq, message: Arc::new(message), qos, retain, subscription_identifiers });
@@ -123,14 +124,14 @@ impl Nodes {
             inbox: ClientKey { tenant: tenant.clone(), client },
             source,
             number,
-            state: state.map(|state| self.state_of(state)).transpose()?,
+            state: state.map(|state| self.state_of(tenant, state)).transpose()?,
             subscriptions: subscriptions.iter().map(|text| subscription_of(text)).collect::<Result<_, _>>()?,
             messages: entries,
         })
     }
 
-    fn state_of(&self, state: ForeignState) -> Result<ImportedState, AskError> {
-        let settings = &self.node.settings;
+    fn state_of(&self, tenant: &TenantId, state: ForeignState) -> Result<ImportedState, AskError> {
+        let settings = &self.node.tenants.find(tenant).settings;
         let access = &self.node.access;
         let (has_users, may_be_anonymous) = match state.port.and_then(|port| self.listener_at(port)) {
             Some(listener) => (access.at(listener).names_clients(), access.at(listener).accepts_anonymous()),

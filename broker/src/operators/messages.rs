@@ -2,9 +2,10 @@
 //! retained messages.
 
 use super::clients::live_subscriptions;
+use crate::delivery::commits::Commit;
 use crate::delivery::live::SessionRef;
 use crate::delivery::node::Node;
-use crate::delivery::publish::{AtOnce, DiskFull, Publication, Publishing};
+use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routing::Receivers as Found;
 use crate::services::errors::not_retained;
 use base_types::{
@@ -211,11 +212,11 @@ pub(super) async fn delete_retained(node: &Node, tenant: &TenantId, filter: &str
 }
 
 /// Checks a message of an operator, and converts it into the form in which the node publishes it.
-fn message(node: &Node, publish: Publish) -> Result<Message, AskError> {
+fn message(node: &Node, tenant: &TenantId, publish: Publish) -> Result<Message, AskError> {
     let topic = TopicName::new(publish.topic.clone());
     let topic = topic.map_err(|error| AskError::Refused(format!("topic {:?}: {error}", publish.topic)))?;
     let payload = Bytes::from(publish.bytes().map_err(AskError::Refused)?);
-    let max = node.settings.max_user_payload_bytes as usize;
+    let max = node.tenants.find(tenant).settings.max_user_payload_bytes as usize;
     if payload.len() > max {
         let why = format!("the payload has {} bytes; MaxUserPayloadBytes allows {max}", payload.len());
         return Err(AskError::TooLarge(why));
@@ -228,7 +229,7 @@ fn message(node: &Node, publish: Publish) -> Result<Message, AskError> {
 
 /// Publishes a message of an operator. Returns whether any client subscribes to the topic.
 pub(crate) async fn publish(node: &Arc<Node>, tenant: &TenantId, publish: Publish) -> Result<bool, AskError> {
-    let message = Arc::new(message(node, publish)?);
+    let message = Arc::new(message(node, tenant, publish)?);
     publish_message(node, tenant, message).await
 }
 
@@ -244,12 +245,11 @@ pub(super) async fn publish_message(
     let has_subscribers = !routed.is_empty() || !node.live_read().subscribers(tenant, &message.topic).is_empty();
     let publication = Publication::in_order(tenant, &message, newest(node));
     let published = node.publish(publication, &mut Found::default(), &mut AtOnce(node));
-    let Publishing { retained, queued, .. } = published.map_err(|DiskFull| disk_full())?;
-    if let Some(retained) = retained {
-        retained.await.map_err(not_retained)?;
-    }
-    if let Some(queued) = queued {
-        queued.await.map_err(|error| AskError::Failed(error.to_string()))?;
+    for commit in published.map_err(|DiskFull| disk_full())?.commits {
+        match commit {
+            Commit::Queued(queued) => _ = queued.await.map_err(|error| AskError::Failed(error.to_string()))?,
+            Commit::Retained(retained) => retained.await.map_err(not_retained)?,
+        }
     }
     Ok(has_subscribers)
 }
@@ -257,7 +257,7 @@ pub(super) async fn publish_message(
 /// Stores a message of an operator as the retained message of its topic, or deletes it if the payload is empty. Current
 /// subscribers don't receive it.
 pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> Result<(), AskError> {
-    let message = message(node, Publish { retain: true, ..publish })?;
+    let message = message(node, tenant, Publish { retain: true, ..publish })?;
     node.check_disk(&message)?;
     node.retain.retain(tenant, Arc::new(message), newest(node)).await.map_err(not_retained)
 }

@@ -2,6 +2,7 @@
 
 use super::connection::Conn;
 use super::isolation::CONNECTION;
+use super::read::Input;
 use super::{SHARD, Shard};
 use crate::delivery::arrival::{Arrival, ConnectionPermit};
 use crate::delivery::live::SessionRef;
@@ -67,9 +68,10 @@ impl Shard {
         self.metrics.connections_total[layer].inc();
         let now = self.node.clock.now();
         let limits = self.node.limits;
-        let session = Session::new(Arc::clone(&self.node.settings), limits.connect_timeout, now, random_seed());
-        let packet_bytes_max = limits.connect_bytes_max.min(self.node.settings.max_packet_size());
-        let conn = self.insert_conn(|me| Conn::new(me, session, transport, peer, permit, packet_bytes_max, now));
+        let tenant = Arc::clone(&self.node.tenants.default);
+        let session = Session::new(Arc::clone(&tenant.settings), limits.connect_timeout, now, random_seed());
+        let input = Input::new(limits.connect_bytes_max.min(tenant.settings.max_packet_size()));
+        let conn = self.insert_conn(|me| Conn::new(me, session, (transport, peer), permit, input, tenant, now));
         self.schedule(&mut conn.borrow_mut(), now);
         SHARD.spawn_local(Rc::clone(self).serve(conn));
     }

@@ -2,19 +2,17 @@
 
 use super::connection::Conn;
 use super::deferred::Deferred;
-use super::queue::{Known, Queued, inserted};
+use super::outcome::{BUSY, Known, Outcome};
 use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
-use crate::delivery::publish::Publishing;
+use crate::delivery::commits::{Commit, Commits};
+use crate::delivery::publish::Dispatched;
 use crate::records::counters;
 use base_types::Message;
-use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, OpId, PublishOutcome};
-use retain_store::api::{RetainError, RetainFuture};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use tracing::debug;
 
 /// Message of a client that is being committed, and then acknowledged.
 pub(super) struct Committing {
@@ -22,7 +20,7 @@ pub(super) struct Committing {
     pub(super) op: Option<OpId>,
     /// Size of the message in bytes, as [`crate::delivery::node::OpenPublishes`] counts it.
     pub(super) bytes: usize,
-    pub(super) publishing: Publishing,
+    pub(super) dispatched: Dispatched,
     /// Data for the delivery to connected clients, if that has to wait for the commit.
     pub(super) deferred: Option<Box<Deferred>>,
     /// The message, if a trace that an operator watches may include it. After the commit, the trace shows where the
@@ -61,84 +59,52 @@ impl Shard {
         let mut owner_checked = None;
         loop {
             let next = conn.borrow_mut().rare().publishing.committing.pop_front();
-            let Some(Committing { op, bytes, publishing, deferred, traced }) = next else {
+            let Some(Committing { op, bytes, dispatched, deferred, traced }) = next else {
                 let mut conn = conn.borrow_mut();
                 conn.rare().publishing.end_committing();
                 // A SUBSCRIBE may have waited for these messages.
                 conn.wake_if_needed();
                 return;
             };
-            let Publishing { receivers, has_other_receivers, mut retained, queued } = publishing;
-            let count = receivers as u64;
-            let Queued { mut outcome, known, mut inboxes } = inserted(&conn, count, queued).await;
-            if has_other_receivers && matches!(outcome, PublishOutcome::Refused(_)) {
-                outcome = PublishOutcome::Accepted { receivers: count };
-            }
-            // The session store counts the messages for which a queue is full.
-            let is_counted = matches!(outcome, PublishOutcome::Refused(_));
-            let stored_id = deferred.as_ref().and_then(|deferred| deferred.retained_id());
+            let client = || conn.borrow().session.client_id().cloned();
+            let mut outcome = Outcome::new(dispatched.receivers, dispatched.has_other_receivers);
+            outcome.wait_for(dispatched.commits, client).await;
             if let Some(deferred) = deferred {
-                match (outcome, known) {
-                    (PublishOutcome::Accepted { .. }, Known::Repeated) => {
-                        retained = self.retain_repeated(*deferred).await;
+                let stored_id = deferred.retained_id();
+                let rest = match outcome.known {
+                    known if !outcome.is_accepted() => {
+                        self.count_dropped(counters::UNAVAILABLE, deferred.missed_by(known));
+                        Commits::default()
                     }
-                    (PublishOutcome::Accepted { .. }, _) => {
-                        let late;
-                        (retained, late) = self.deliver_deferred(&conn, *deferred, &mut owner_checked).await;
-                        // If the message queue of a late subscriber is full, the publisher gets no error, because
-                        // others have the message.
-                        let late = inserted(&conn, count, late).await;
-                        inboxes += late.inboxes;
-                        if let PublishOutcome::Failed(_) = late.outcome {
-                            outcome = late.outcome;
-                        }
+                    Known::Repeated => {
+                        self.retain_repeated(*deferred).await.map(Commit::Retained).into_iter().collect()
                     }
-                    _ => self.count_dropped(counters::UNAVAILABLE, deferred.missed_by(known)),
-                }
+                    _ => self.deliver_deferred(&conn, *deferred, &mut owner_checked).await,
+                };
                 conn.borrow_mut().rare().publishing.deferred -= 1;
-            }
-            let mut is_retained = false;
-            if let (Some(retained), PublishOutcome::Accepted { .. }) = (retained, outcome) {
-                outcome = committed(&conn, count, retained).await;
-                is_retained = matches!(outcome, PublishOutcome::Accepted { .. });
-                if let (PublishOutcome::Refused(_), Some(id)) = (outcome, stored_id)
+                outcome.wait_for(rest, client).await;
+                if let (PublishOutcome::Refused(_), Some(id)) = (outcome.for_publisher, stored_id)
                     && self.free(id).await.is_err()
                 {
-                    outcome = PublishOutcome::Failed(ReasonCode::ServerBusy);
+                    outcome.for_publisher = BUSY;
                 }
             }
             if let Some(message) = traced {
-                self.trace_stored(&conn.borrow().identity.tenant, &message, inboxes, is_retained && message.retain);
+                let is_retained = outcome.is_retained && message.retain;
+                self.trace_stored(&conn.borrow().identity.tenant.id, &message, outcome.inboxes, is_retained);
             }
             self.node.open.leave(bytes);
             match op {
                 Some(op) => {
-                    if outcome == NO_SPACE {
+                    if outcome.for_publisher == NO_SPACE {
                         self.lacks_space_for(&conn);
                     }
                     let me = conn.borrow().me;
-                    self.dispatch(me, Event::PublishDone(op, outcome));
+                    self.dispatch(me, Event::PublishDone(op, outcome.for_publisher));
                 }
-                None if !is_counted && !matches!(outcome, PublishOutcome::Accepted { .. }) => {
-                    self.count_dropped(counters::UNAVAILABLE, 1)
-                }
+                None if !outcome.is_counted && !outcome.is_accepted() => self.count_dropped(counters::UNAVAILABLE, 1),
                 None => {}
             }
-        }
-    }
-}
-
-/// Waits until a message is committed as the retained message of its topic, and returns the outcome for its publisher.
-/// `count` is the number of its receivers.
-async fn committed(conn: &RefCell<Conn>, count: u64, retained: RetainFuture) -> PublishOutcome {
-    match retained.await {
-        Ok(()) => PublishOutcome::Accepted { receivers: count },
-        Err(RetainError::TooMany { .. }) => PublishOutcome::Refused(ReasonCode::QuotaExceeded),
-        Err(RetainError::NoSpace { .. }) => NO_SPACE,
-        Err(error) => {
-            let client = conn.borrow().session.client_id().cloned();
-            debug!(?client, %error, "a retained message of this client could not be stored");
-            PublishOutcome::Failed(ReasonCode::ServerBusy)
         }
     }
 }

@@ -75,7 +75,7 @@ impl Shard {
     /// Registers the client id for a connection, ends an older connection of the client, and takes over its session.
     /// Returns the outcome for the MQTT session if it is there at once. Otherwise passes it to the MQTT session later.
     pub(super) fn attach(self: &Rc<Self>, conn: &mut Conn, mut request: AttachRequest) -> Vec<Event> {
-        let id = ClientKey { tenant: conn.identity.tenant.clone(), client: request.client_id.detached() };
+        let id = ClientKey { tenant: conn.identity.tenant.id.clone(), client: request.client_id.detached() };
         let (user, accepted) = (UserName::new(&conn.identity.user), conn.identity.accepted.take());
         let principal = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted };
         conn.identity.principal = Some(principal);
@@ -155,7 +155,7 @@ impl Shard {
             node: self.node.run,
             since: stamp.0,
             will: request.will,
-            limits: self.node.settings.queue_limits(),
+            limits: self.node.tenants.find(&id.tenant).settings.queue_limits(),
             expected: None,
         };
         let result = self.node.inbox.attach(attach).await;
@@ -188,7 +188,7 @@ impl Shard {
             return Err(ReasonCode::NotAuthorized);
         }
         let is_stored = request.expiry_secs > 0 || request.will.is_some();
-        let Ok(admission) = self.node.admit_session(id, is_stored) else {
+        let Ok(admission) = conn.identity.tenant.admit_session(&self.node.inbox, id, is_stored) else {
             conn.report.refusal = Some(Reason::TooManySessions);
             return Err(ReasonCode::QuotaExceeded);
         };

@@ -133,7 +133,7 @@ impl Shard {
             return false;
         }
         let filters = Filters::parse(&conn.subscriptions.filters);
-        let (node, tenant) = (&self.node, &conn.identity.tenant);
+        let (node, tenant) = (&self.node, &conn.identity.tenant.id);
         let is_lost =
             |message: &&Arc<Message>| !filters.as_ref().is_some_and(|own| pass_on(node, tenant, own, message));
         let lost = denied.iter().filter(is_lost).count();

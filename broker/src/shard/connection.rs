@@ -13,6 +13,7 @@ use super::subscribe::Subscriptions;
 use super::write::Output;
 use crate::delivery::arrival::ConnectionPermit;
 use crate::delivery::live::SessionRef;
+use crate::tenants::Tenant;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Session, Unfinished};
 use mqtt_transport::{Peer, Transport};
@@ -85,10 +86,10 @@ impl Conn {
     pub(super) fn new(
         me: SessionRef,
         session: Session,
-        transport: Transport,
-        peer: Peer,
+        (transport, peer): (Transport, Peer),
         permit: ConnectionPermit,
-        packet_bytes_max: u32,
+        input: Input,
+        tenant: Arc<Tenant>,
         now: Instant,
     ) -> Self {
         Self {
@@ -96,10 +97,10 @@ impl Conn {
             peer: Arc::new(peer),
             phase: Phase::Open,
             session,
-            input: Input::new(packet_bytes_max),
+            input,
             output: Output::new(permit.output(), &transport, now),
             transport,
-            identity: Identity::default(),
+            identity: Identity::new(tenant),
             attachment: Attachment::default(),
             subscriptions: Subscriptions::default(),
             retained: VecDeque::new(),

@@ -6,14 +6,15 @@
 
 use super::Shard;
 use super::connection::Conn;
+use super::outcome::Known;
 use super::publish::{Batch, ShardCourier};
-use super::queue::{Inserts, Known};
 use super::unrouted::FRESH_WAIT;
 use crate::delivery::batch::BatchTarget;
+use crate::delivery::commits::{self, Commits};
 use crate::delivery::confirmation::{BOUND, CLIENT_PATIENCE};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::Target;
-use crate::delivery::publish::{DiskFull, Publication, Reach};
+use crate::delivery::publish::{Publication, Reach};
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, PacketId, QoS, TenantId, TopicName};
@@ -121,12 +122,13 @@ impl Shard {
         conn: &RefCell<Conn>,
         deferred: Deferred,
         checked: &mut Option<Instant>,
-    ) -> (Option<RetainFuture>, Inserts) {
+    ) -> Commits {
         if self.has_moved(&deferred.owner, deferred.since, checked).await {
             self.count_dropped(counters::UNAVAILABLE, deferred.receivers());
             let Deferred { tenant, message, source, path, .. } = deferred;
             let is_retained = message.retain && path.ordered;
-            return (is_retained.then(|| self.node.retain.retain(&tenant, message, source.connection)), None);
+            let retained = is_retained.then(|| self.node.retain.retain(&tenant, message, source.connection));
+            return retained.map(commits::Commit::Retained).into_iter().collect();
         }
         let Deferred { owner: (client, _), tenant, message, source, live, nodes, known, path, .. } = deferred;
         let (at, mut receivers) = (self.moment(), Receivers::connected(live, nodes));
@@ -151,10 +153,7 @@ impl Shard {
             is_traced: false,
         };
         let mut courier = ShardCourier { shard: self, conn, at, source };
-        match self.node.publish(publication, &mut receivers, &mut courier) {
-            Ok(publishing) => (publishing.retained, publishing.queued),
-            Err(DiskFull) => (None, None),
-        }
+        self.node.publish(publication, &mut receivers, &mut courier).map(|it| it.commits).unwrap_or_default()
     }
 
     /// Deletes the stored packet id of a message that the publisher gets an error for. The error ends the exchange, so

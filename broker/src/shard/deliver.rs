@@ -110,11 +110,13 @@ impl Shard {
         let mut conn_ref = conn.borrow_mut();
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {
             self.count_dropped(counters::NOT_AUTHORIZED, 1);
-            let (tenant, client) = (&conn_ref.identity.tenant, conn_ref.session.client_id());
+            let (tenant, client) = (&conn_ref.identity.tenant.id, conn_ref.session.client_id());
             self.trace_denied(at.wall, tenant, client, Some(&message.topic), "delivery");
             return;
         }
-        if target.qos == QoS::AtMostOnce && conn_ref.output.is_full(self.node.settings.out_bound_buffer_bytes, at.now) {
+        if target.qos == QoS::AtMostOnce
+            && conn_ref.output.is_full(conn_ref.identity.tenant.settings.out_bound_buffer_bytes, at.now)
+        {
             self.report_dropped(&conn_ref, counters::SLOW_RECEIVER, 1);
             return;
         }

@@ -24,7 +24,7 @@ impl Shard {
         let unfinished = unfinished.and_then(|it| Some((it, Filters::parse(&conn.subscriptions.filters)?)));
         self.remove_subscriptions(conn);
         if let Some((unfinished, filters)) = unfinished {
-            routing::leave(&self.node, &conn.identity.tenant, &filters, unfinished);
+            routing::leave(&self.node, &conn.identity.tenant.id, &filters, unfinished);
         }
         let (me, node) = (conn.me, Arc::clone(&self.node));
         if conn.attachment.inbox.is_some() && matches!(will, WillFate::Defer { .. }) && node.other_nodes.is_in_cluster()
@@ -99,13 +99,13 @@ impl Shard {
         let mut live = self.node.live_write();
         for text in filters {
             if let Ok(filter) = SubscriptionFilter::parse(&ByteString::from(text.into_string()))
-                && live.remove(&conn.identity.tenant, &filter, conn.me).last
+                && live.remove(&conn.identity.tenant.id, &filter, conn.me).last
             {
                 routes.push(filter);
             }
         }
         if !routes.is_empty() {
-            drop(self.node.routes.remove(&conn.identity.tenant, routes));
+            drop(self.node.routes.remove(&conn.identity.tenant.id, routes));
         }
     }
 }

@@ -94,7 +94,7 @@ impl Shard {
     }
 
     pub(super) fn write(&self, conn: &mut Conn, now: Instant) {
-        let bytes_per_sec = self.node.settings.out_bound_band_width;
+        let bytes_per_sec = conn.identity.tenant.settings.out_bound_band_width;
         conn.write(&mut self.spare_buffers.borrow_mut(), &self.metrics, bytes_per_sec, now);
     }
 

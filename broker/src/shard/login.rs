@@ -4,7 +4,8 @@ use super::Shard;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::records::refusals::Reason;
-use base_types::{ClientId, ClientKey, SubscriptionFilter, TenantId, TopicName, WallMs};
+use crate::tenants::Tenant;
+use base_types::{ClientId, ClientKey, SubscriptionFilter, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use futures_util::FutureExt;
@@ -22,7 +23,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Verified identity of a client, and its permissions.
 pub(super) struct Identity {
-    pub(super) tenant: TenantId,
+    /// The default tenant until the login.
+    pub(super) tenant: Arc<Tenant>,
     /// Verified user name; empty for an anonymous client. For a refused client, the name that it sent.
     pub(super) user: ByteString,
     /// User name in CONNECT, if it is not the verified one. It is only compared with bans, and gives no permissions.
@@ -52,10 +54,11 @@ enum Coverage {
     Partial,
 }
 
-impl Default for Identity {
-    fn default() -> Self {
+impl Identity {
+    /// Returns the identity of a client that has not logged in.
+    pub(super) fn new(tenant: Arc<Tenant>) -> Self {
         Self {
-            tenant: TenantId::default(),
+            tenant,
             user: ByteString::new(),
             sent_user: None,
             accepted: None,
@@ -67,9 +70,7 @@ impl Default for Identity {
             connect_info: None,
         }
     }
-}
 
-impl Identity {
     /// Returns the current permissions of the client. Compiles them again if a rule may have changed.
     pub(super) fn permissions(&mut self, access: &Access) -> &Permissions {
         if self.permissions.generation() != access.generation()
@@ -116,10 +117,10 @@ impl Shard {
         let info = match request {
             AuthRequest::Connect(connect) => {
                 let info = connect_info(conn, connect, self.node.calendar.wall());
+                conn.identity.sent_user = info.username.as_deref().map(Box::from);
                 if let Some(reason) = self.refuse_early(conn, &info) {
                     return Some(Event::Authenticated(AuthOutcome::Refuse { reason }));
                 }
-                conn.identity.sent_user = info.username.as_deref().map(Box::from);
                 conn.identity.connect_info = info.exchange.is_some().then(|| Box::new(info.clone()));
                 info
             }
@@ -181,7 +182,8 @@ impl Shard {
                 }
             }
         } else {
-            conn.identity.tenant = tenant;
+            conn.identity.tenant = self.node.tenants.find(&tenant);
+            conn.session.use_settings(Arc::clone(&conn.identity.tenant.settings));
             conn.identity.user = user.map_or_else(ByteString::new, |user| user.as_bytestring().clone());
             conn.identity.accepted = Some(acceptance);
             if conn.identity.sent_user.as_deref() == Some(&*conn.identity.user) {
@@ -208,11 +210,7 @@ impl Shard {
             conn.report.refusal = Some(Reason::Restoring);
             return Some(ReasonCode::ServerUnavailable);
         }
-        let user = info.username.as_deref().unwrap_or_default();
-        // Another tenant may have a client or a user with this name, and only the login tells the tenant.
-        let names = if self.node.access.has_tenants() { ("", "") } else { (&*info.client_id, user) };
-        let (tenant, now) = (TenantId::default(), self.node.calendar.wall());
-        if let Some(kind) = self.node.bans.find(&tenant, names.0, &[names.1], info.peer, now) {
+        if let Some(kind) = self.find_ban(conn, None) {
             conn.identity.user = info.username.clone().unwrap_or_default();
             conn.report.refusal = Some(Reason::Banned(kind));
             return Some(ReasonCode::Banned);
@@ -239,13 +237,14 @@ impl Shard {
         let client = client.or(conn.session.client_id()).map_or("", |client| client.as_str());
         let mut users = [&*conn.identity.user, conn.identity.sent_user.as_deref().unwrap_or_default()];
         let is_logged_in = conn.identity.accepted.is_some() || conn.identity.principal.is_some();
+        // Another tenant may have a client or a user with this name, and only the login tells the tenant.
         let client = if is_logged_in || !self.node.access.has_tenants() {
             client
         } else {
             users = ["", ""];
             ""
         };
-        self.node.bans.find(&conn.identity.tenant, client, &users, conn.peer.addr.ip(), self.node.calendar.wall())
+        self.node.bans.find(&conn.identity.tenant.id, client, &users, conn.peer.addr.ip(), self.node.calendar.wall())
     }
 }
 

@@ -1,15 +1,16 @@
-//! Collects the outcomes of queueing a message for persistent sessions.
+//! Combines the commits of a message into the outcome for its publisher.
 
-use super::connection::Conn;
-use base_types::{ClientKey, PacketId};
-use inbox_api::{DropCause, InboxError, InboxFuture, InsertOutcome, Origin, SessionVersion};
+use super::unanswered::NO_SPACE;
+use crate::delivery::commits::{Commit, Commits};
+use base_types::{ClientId, ClientKey, PacketId};
+use inbox_api::{DropCause, InboxError, InsertOutcome, Origin, SessionVersion};
 use mqtt_codec::ReasonCode;
 use mqtt_session::PublishOutcome;
-use std::cell::RefCell;
+use retain_store::api::RetainError;
 use tracing::debug;
 
-/// Request that queues one message for persistent sessions, and is being committed. `None` if nothing has to be stored.
-pub(super) type Inserts = Option<InboxFuture<Vec<InsertOutcome>>>;
+/// Outcome of a message that a store has refused for a passing reason.
+pub(super) const BUSY: PublishOutcome = PublishOutcome::Failed(ReasonCode::ServerBusy);
 
 /// Whether a message is a repetition: the store of the persistent sessions already had it, because the client had sent
 /// it before.
@@ -21,12 +22,88 @@ pub(super) enum Known {
     Unknown,
 }
 
-/// Result of queueing a message for persistent sessions.
-pub(super) struct Queued {
-    pub(super) outcome: PublishOutcome,
+/// Result of the commits of a message that have ended so far.
+pub(super) struct Outcome {
+    pub(super) for_publisher: PublishOutcome,
     pub(super) known: Known,
     /// Number of persistent sessions that have the message in their queue.
     pub(super) inboxes: u64,
+    /// Whether the full queues of all receivers have refused the message. The session store counts that.
+    pub(super) is_counted: bool,
+    /// Whether the store of the retained messages has committed the message.
+    pub(super) is_retained: bool,
+    receivers: u64,
+    has_other_receivers: bool,
+}
+
+impl Outcome {
+    /// Returns the outcome before any commit. The arguments are those in [`crate::delivery::publish::Dispatched`].
+    pub(super) fn new(receivers: usize, has_other_receivers: bool) -> Self {
+        let receivers = receivers as u64;
+        Self {
+            for_publisher: PublishOutcome::Accepted { receivers },
+            known: Known::New,
+            inboxes: 0,
+            is_counted: false,
+            is_retained: false,
+            receivers,
+            has_other_receivers,
+        }
+    }
+
+    pub(super) fn is_accepted(&self) -> bool {
+        matches!(self.for_publisher, PublishOutcome::Accepted { .. })
+    }
+
+    /// Waits for the commits in their order, until one fails. `client` returns the publisher, for log messages.
+    pub(super) async fn wait_for(&mut self, commits: Commits, client: impl Fn() -> Option<ClientId>) {
+        for commit in commits {
+            match commit {
+                _ if !self.is_accepted() => return,
+                Commit::Queued(queued) => self.queued(queued.await, &client),
+                Commit::Retained(retained) => self.retained(retained.await, &client),
+            }
+        }
+    }
+
+    fn queued(&mut self, result: Result<Vec<InsertOutcome>, InboxError>, client: impl Fn() -> Option<ClientId>) {
+        let outcomes = match result {
+            Ok(outcomes) => outcomes,
+            Err(error) => {
+                debug!(client = ?client(), %error, "a message of this client could not be queued for persistent sessions");
+                self.for_publisher = if matches!(error, InboxError::NoSpace { .. }) { NO_SPACE } else { BUSY };
+                if error == InboxError::Unknown {
+                    self.known = Known::Unknown;
+                }
+                return;
+            }
+        };
+        let mut refused = 0;
+        for outcome in outcomes {
+            match outcome {
+                InsertOutcome::Stored | InsertOutcome::Dropped(DropCause::QueueFullOldest) => self.inboxes += 1,
+                InsertOutcome::Dropped(DropCause::QueueFullRejected) => refused += 1,
+                InsertOutcome::Dropped(_) | InsertOutcome::NoInbox => {}
+                InsertOutcome::Repeated => self.known = Known::Repeated,
+            }
+        }
+        // The publisher gets an error only if no receiver has the message.
+        if refused > 0 && refused == self.receivers && !self.has_other_receivers {
+            (self.for_publisher, self.is_counted) = (PublishOutcome::Refused(ReasonCode::QuotaExceeded), true);
+        }
+    }
+
+    fn retained(&mut self, result: Result<(), RetainError>, client: impl Fn() -> Option<ClientId>) {
+        match result {
+            Ok(()) => self.is_retained = true,
+            Err(RetainError::TooMany { .. }) => self.for_publisher = PublishOutcome::Refused(ReasonCode::QuotaExceeded),
+            Err(RetainError::NoSpace { .. }) => self.for_publisher = NO_SPACE,
+            Err(error) => {
+                debug!(client = ?client(), %error, "a retained message of this client could not be stored");
+                self.for_publisher = BUSY;
+            }
+        }
+    }
 }
 
 /// Returns the session and packet id from which a QoS 2 message came. The command that queues the message also stores
@@ -39,43 +116,4 @@ pub(super) fn origin(owner: Option<&(ClientKey, SessionVersion)>, inbound: Optio
         }
         _ => Origin::None,
     }
-}
-
-/// Waits until a message is queued for persistent sessions, and returns the outcome for its publisher. `count` is the
-/// number of all receivers.
-pub(super) async fn inserted(conn: &RefCell<Conn>, count: u64, inserts: Inserts) -> Queued {
-    let (mut refused, mut inboxes, mut known) = (0, 0, Known::New);
-    let outcomes = match inserts {
-        Some(insert) => insert.await,
-        None => Ok(Vec::new()),
-    };
-    match outcomes {
-        Ok(outcomes) => {
-            for outcome in outcomes {
-                match outcome {
-                    InsertOutcome::Stored | InsertOutcome::Dropped(DropCause::QueueFullOldest) => inboxes += 1,
-                    InsertOutcome::Dropped(DropCause::QueueFullRejected) => refused += 1,
-                    InsertOutcome::Dropped(_) | InsertOutcome::NoInbox => {}
-                    InsertOutcome::Repeated => known = Known::Repeated,
-                }
-            }
-        }
-        Err(error) => {
-            let client = conn.borrow().session.client_id().cloned();
-            debug!(?client, %error, "a message of this client could not be queued for persistent sessions");
-            let reason = match error {
-                InboxError::NoSpace { .. } => ReasonCode::QuotaExceeded,
-                _ => ReasonCode::ServerBusy,
-            };
-            let known = if error == InboxError::Unknown { Known::Unknown } else { known };
-            return Queued { outcome: PublishOutcome::Failed(reason), known, inboxes };
-        }
-    }
-    // The publisher gets an error only if no receiver has the message.
-    let outcome = if refused > 0 && refused == count {
-        PublishOutcome::Refused(ReasonCode::QuotaExceeded)
-    } else {
-        PublishOutcome::Accepted { receivers: count }
-    };
-    Queued { outcome, known, inboxes }
 }

@@ -3,7 +3,7 @@
 
 use super::acknowledge::Committing;
 use super::connection::Conn;
-use super::queue::origin;
+use super::outcome::origin;
 use super::topic_order::TopicOrder;
 use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
@@ -136,7 +136,7 @@ impl Shard {
         Batch {
             conn,
             at,
-            tenant: conn_ref.identity.tenant.clone(),
+            tenant: conn_ref.identity.tenant.id.clone(),
             owner: conn_ref.inbox(),
             source: conn_ref.source(at.now),
             receivers: self.receivers.borrow_mut(),
@@ -198,15 +198,15 @@ impl Shard {
             is_traced,
         };
         let mut courier = ShardCourier { shard: self, conn: batch.conn, at: batch.at, source: batch.source };
-        let publishing = match self.node.publish(publication, &mut batch.receivers, &mut courier) {
-            Ok(publishing) => publishing,
+        let dispatched = match self.node.publish(publication, &mut batch.receivers, &mut courier) {
+            Ok(dispatched) => dispatched,
             Err(DiskFull) => {
                 self.lacks_space_for(batch.conn);
                 batch.done.extend(op.map(|op| (op, NO_SPACE)));
                 return;
             }
         };
-        if publishing.receivers == 0 {
+        if dispatched.receivers == 0 {
             self.metrics.unrouted.inc();
             if !message.retain {
                 self.unheard.note(&self.node.events.unheard, batch.at.wall, &message);
@@ -217,15 +217,15 @@ impl Shard {
         } else if !batch.receivers.inboxes.is_empty() {
             batch.keep_path(&message, DeliveryPath { ordered: false, queued: true });
         }
-        let is_done = publishing.retained.is_none() && publishing.queued.is_none();
-        if is_done && (!is_deferred || publishing.receivers == 0 && !path.ordered) {
-            let receivers = publishing.receivers as u64;
+        let is_done = dispatched.commits.is_empty();
+        if is_done && (!is_deferred || dispatched.receivers == 0 && !path.ordered) {
+            let receivers = dispatched.receivers as u64;
             batch.done.extend(op.map(|op| (op, PublishOutcome::Accepted { receivers })));
             return;
         }
         let deferred = if is_deferred { Self::defer(batch, inbound, &message, path) } else { None };
         self.node.open.enter(bytes);
-        batch.committing.push(Committing { op, bytes, publishing, deferred, traced: is_traced.then_some(message) });
+        batch.committing.push(Committing { op, bytes, dispatched, deferred, traced: is_traced.then_some(message) });
     }
 
     /// Records that clients of this node get messages from this connection. From then on, the node drops late messages

@@ -172,7 +172,8 @@ impl Shard {
                 self.metrics.bytes_received.add(count as u64);
                 // The incomplete packet is in the buffer now. Clearing keeps the memory for its next part.
                 conn.input.bytes.clear();
-                let delay = conn.input.throttle.record(at.now, count, self.node.settings.in_bound_band_width);
+                let delay =
+                    conn.input.throttle.record(at.now, count, conn.identity.tenant.settings.in_bound_band_width);
                 conn.input.packet_due = None;
                 // A client that sends a large packet over a slow line can't send a PINGREQ meanwhile.
                 conn.session.progress(at.now);
@@ -228,7 +229,7 @@ impl Shard {
                     self.count_received(conn, &packet);
                     self.trace_received(conn, at.wall, &packet);
                     if let Packet::Connect(_) = packet {
-                        conn.input.decoder.set_max_packet_size(self.node.settings.max_packet_size());
+                        conn.input.decoder.set_max_packet_size(conn.identity.tenant.settings.max_packet_size());
                     }
                     self.handle(conn, at, Event::Packet(packet), published);
                 }

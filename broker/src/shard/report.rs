@@ -54,7 +54,7 @@ impl Conn {
 
     fn who(&self) -> EventClient<'_> {
         EventClient {
-            tenant: Some(&self.identity.tenant),
+            tenant: Some(&self.identity.tenant.id),
             client: self.session.client_id(),
             user: &self.identity.user,
             address: Some(self.peer.addr),
@@ -151,7 +151,7 @@ impl Shard {
             }
             packet => format!("received {}", counters::kind(packet).name().to_uppercase()),
         };
-        self.node.trace.tell(wall, "received", &conn.identity.tenant, conn.session.client_id(), topic, text);
+        self.node.trace.tell(wall, "received", &conn.identity.tenant.id, conn.session.client_id(), topic, text);
     }
 
     /// Records a sent packet, except for a PUBLISH, in the traces that operators watch.
@@ -166,7 +166,7 @@ impl Shard {
                 None => format!("sent {name}"),
             }
         };
-        self.node.trace.tell(wall, "sent", &conn.identity.tenant, conn.session.client_id(), None, text);
+        self.node.trace.tell(wall, "sent", &conn.identity.tenant.id, conn.session.client_id(), None, text);
     }
 
     /// Records in the traces that operators watch that the access rules denied something to a client. `denied` begins
@@ -211,7 +211,7 @@ impl Shard {
         if self.node.trace.is_on() {
             let (client, wall) = (conn.session.client_id(), self.node.clock.wall());
             let text = || format!("dropped {count} messages: {cause}");
-            self.node.trace.tell(wall, "dropped", &conn.identity.tenant, client, None, text);
+            self.node.trace.tell(wall, "dropped", &conn.identity.tenant.id, client, None, text);
         }
         if let (Some(record), Some(client)) = (&conn.report.record, conn.identity.claimed()) {
             record.dropped.add(count);

@@ -266,7 +266,7 @@ impl Shard {
     /// Reads the next page of retained messages for the subscription that has waited longest. Returns `None` if there
     /// are no more messages for it.
     fn next_page(&self, conn: &mut Conn, room: usize) -> Option<Vec<Arc<Message>>> {
-        let limit = self.node.settings.retain_message_match_limit as usize;
+        let limit = conn.identity.tenant.settings.retain_message_match_limit as usize;
         let cursor = conn.retained.front_mut()?;
         if !conn.subscriptions.filters.contains(cursor.filter.as_str()) {
             // The client has unsubscribed meanwhile [MQTT-3.10.4-2].
@@ -289,7 +289,7 @@ impl Shard {
         let page = match cursor.first.take() {
             Some(first) => Ok(first),
             None => {
-                let tenant = &conn.identity.tenant;
+                let tenant = &conn.identity.tenant.id;
                 self.node.retain.page(tenant, &cursor.filter, cursor.after.as_ref(), room, cursor.upto)
             }
         };

@@ -134,7 +134,14 @@ impl Shard {
         if conn.is_traced(&self.node.trace) {
             let client = conn.session.client_id();
             let text = || format!("sent with QoS {}", delivery.qos as u8);
-            self.node.trace.tell(at.wall, "sent", &conn.identity.tenant, client, Some(&delivery.message.topic), text);
+            self.node.trace.tell(
+                at.wall,
+                "sent",
+                &conn.identity.tenant.id,
+                client,
+                Some(&delivery.message.topic),
+                text,
+            );
         }
         conn.send_publish(sending, at.wall, frames, &mut self.spare_buffers.borrow_mut());
         if conn.output.outbox.len() > OUTBOX_HIGH {

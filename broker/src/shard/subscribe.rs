@@ -117,7 +117,7 @@ impl Shard {
         entries: Vec<SubscribeEntry>,
         allowed: &[bool],
     ) -> (Vec<(usize, SubscribeEntry)>, Vec<SubscribeOutcome>) {
-        let tenant = conn.identity.tenant.clone();
+        let tenant = conn.identity.tenant.id.clone();
         let permissions = conn.identity.permissions(&self.node.access);
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut granted = Vec::with_capacity(entries.len());
@@ -153,7 +153,7 @@ impl Shard {
     /// above the maximum number for a session (`MaxTopicFiltersPerInbox`). Returns the filters that were not on the
     /// list yet.
     fn add_filters(&self, conn: &mut Conn, request: &mut Request) -> Vec<Box<str>> {
-        let limit = self.node.settings.max_topic_filters_per_inbox as usize;
+        let limit = conn.identity.tenant.settings.max_topic_filters_per_inbox as usize;
         let filters = &mut conn.subscriptions.filters;
         let mut added = Vec::new();
         request.granted.retain(|(index, entry)| {
@@ -175,9 +175,9 @@ impl Shard {
 
     fn subscribe_live(self: &Rc<Self>, conn: &mut Conn, request: Request) {
         let Request { me, op, mut turn, granted, mut outcomes } = request;
-        let limit = self.node.settings.max_topic_filters_per_inbox as usize;
-        let members_max = self.node.settings.max_shared_group_members as usize;
-        let tenant = conn.identity.tenant.clone();
+        let limit = conn.identity.tenant.settings.max_topic_filters_per_inbox as usize;
+        let members_max = conn.identity.tenant.settings.max_shared_group_members as usize;
+        let tenant = conn.identity.tenant.id.clone();
         let Some(principal) = &conn.identity.principal else { return };
         let filters = &mut conn.subscriptions.filters;
         let mut added = Vec::with_capacity(granted.len());
@@ -404,7 +404,7 @@ impl Shard {
         if let Some(conn) = self.find(me) {
             let mut conn = conn.borrow_mut();
             conn.subscriptions.filters.remove(&*filter.to_text());
-            self.node.live_write().remove(&conn.identity.tenant, filter, me);
+            self.node.live_write().remove(&conn.identity.tenant.id, filter, me);
             let client = conn.session.client_id();
             debug!(?client, %filter, "refused SUBSCRIBE: the route of the subscription could not be committed");
         }

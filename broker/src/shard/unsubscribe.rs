@@ -35,13 +35,13 @@ impl Shard {
             let mut live = self.node.live_write();
             let mut routes = Vec::new();
             for filter in filters {
-                let removed = live.remove(&conn.identity.tenant, filter, conn.me);
+                let removed = live.remove(&conn.identity.tenant.id, filter, conn.me);
                 outcomes.push(outcome(removed.existed));
                 if removed.last {
                     routes.push(filter.detached());
                 }
             }
-            self.node.routes.remove(&conn.identity.tenant, routes)
+            self.node.routes.remove(&conn.identity.tenant.id, routes)
         };
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
