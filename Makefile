@@ -50,10 +50,10 @@ lints: toolchain
 	cargo doc --workspace --no-deps --quiet
 
 # Each of these tests uses two processors. After a panic in a simulation, its test fails, but the test program can't end
-# (src/run.rs): `timeout` then fails too. The second command checks that the simulation finds planted faults.
+# (src/run.rs): `timeout` then fails too. The second command checks that the simulation finds mutants.
 clusters: toolchain
 	cd tests/sim && timeout 20m cargo test --locked --no-fail-fast -- --test-threads 1
-	set -o pipefail; cd tests/sim && cargo run --quiet -- --seeds 5000 --plants | grep '^planted fault'
+	set -o pipefail; cd tests/sim && cargo run --quiet -- --seeds 5000 --mutants | grep '^mutant'
 
 unpatched: toolchain ## builds Hermod without [patch.crates-io], and compares the two bindgens; needs libclang
 	scripts/unpatched.py
@@ -84,13 +84,13 @@ cluster: quick ## starts three nodes on this machine, with conf/cluster; Ctrl-C 
 	@HERMOD=target/quick/hermod scripts/cluster.sh $(ARGS)
 
 lab: tools ## injects faults into a cluster of real nodes; ARGS="run kill-leader --runs 3", ARGS=list, SEED=n; most need root
-	./target/release/hermod-lab $(or $(ARGS),$(if $(SEED),run courses --runs 1 --seed $(SEED),all))
+	./target/release/hermod-lab $(or $(ARGS),$(if $(SEED),run drawn --runs 1 --seed $(SEED),all))
 
 weeks: quick ## plays random sequences of operators' actions and faults on real nodes; ARGS="--seed 7"; needs root
 	cargo build --profile quick -p hermod-tests --bin hermod-lab
 	./target/quick/hermod-lab weeks --hermod target/quick/hermod $(or $(ARGS),--seeds 200)
 
-# With SEED alone, prints every event of one simulation. Without SEED, simulates 500 courses of events with recoveries
+# With SEED alone, prints every event of one simulation. Without SEED, simulates 500 scenarios with recoveries
 # from a lost majority, then random faults, then clusters that become one, then clusters that spread their sessions, and
 # then faults that are put into the code to test the checks.
 sim: toolchain ## simulates clusters with random faults; SEED=n, SEEDS=n
@@ -99,9 +99,9 @@ ifdef SEED
 else
 	$(SIM) --seeds $(or $(SEEDS),500) $(ARGS)
 	$(SIM) --seeds 200 --faults
-	$(SIM) --seeds 100 --halves
+	$(SIM) --seeds 100 --merge
 	$(SIM) --seeds 500 --ranges
-	$(SIM) --seeds 5000 --plants
+	$(SIM) --seeds 5000 --mutants
 endif
 
 released: tools ## adds a release to tests/released; NAME=0.3.0

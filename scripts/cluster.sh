@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 hermod="${HERMOD:-target/release/hermod}"
-patience="${PATIENCE:-60}"
+timeout="${TIMEOUT:-${PATIENCE:-60}}"
 data="${DATA:-data/cluster}"
 pids=()
 
@@ -34,7 +34,7 @@ for node in 1 2 3; do
   pids+=($!)
 done
 
-deadline=$((SECONDS + patience))
+deadline=$((SECONDS + timeout))
 for node in 1 2 3; do
   until [ "$(status_of $((8090 + node)) /ready)" = 200 ]; do
     if ! kill -0 "${pids[node - 1]}" 2>/dev/null; then
@@ -43,7 +43,7 @@ for node in 1 2 3; do
       exit 1
     fi
     if [ "$SECONDS" -ge "$deadline" ]; then
-      echo "Node $node is not ready after $patience s; its log:" >&2
+      echo "Node $node is not ready after $timeout s; its log:" >&2
       tail -n 20 "$data/node$node.log" >&2
       exit 1
     fi

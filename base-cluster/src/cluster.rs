@@ -117,7 +117,7 @@ impl Cluster {
             secrets: &secrets,
             is_certified,
             seeds: &options.seeds,
-            patience: options.patience,
+            timing_factor: options.timing_factor,
             chance: rng.random(),
             salt,
         };

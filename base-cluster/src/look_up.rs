@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// Time after which the other names don't wait for a look-up any longer. The look-up itself goes on: the C library
 /// waits 5 s for a name server that does not answer, before it asks the next one.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A name, and the look-up of it that is in progress.
 struct Name {
@@ -68,7 +68,7 @@ async fn run<F>(
     let mut names: Vec<Name> = names.into_iter().map(|name| Name { name, running: None }).collect();
     loop {
         names.iter_mut().for_each(|name| name.begin(&look_up));
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let mut seeds = Vec::with_capacity(names.len());
         for name in &mut names {
             let addresses = match name.result(until).await {

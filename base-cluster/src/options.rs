@@ -25,7 +25,7 @@ pub struct ClusterOptions {
     /// each other random secrets for gossip in such calls.
     pub is_certified: bool,
     /// Factor by which all timeouts between nodes are longer than usual; 1 unless the nodes are far apart.
-    pub patience: u32,
+    pub timing_factor: u32,
     /// Seed of all random numbers, for simulations. `None` takes random numbers from the system.
     pub seed: Option<u64>,
 }

@@ -71,7 +71,7 @@ pub(crate) struct SwimOptions<'a> {
     /// Whether `secrets` contains only a random secret of this node, which it gives to nodes with a certificate.
     pub(crate) is_certified: bool,
     pub(crate) seeds: &'a [String],
-    pub(crate) patience: u32,
+    pub(crate) timing_factor: u32,
     /// Seed of all random numbers. `salt` must differ at each start of the node.
     pub(crate) chance: u64,
     pub(crate) salt: u64,
@@ -111,7 +111,7 @@ impl Swim {
     pub(crate) fn new(options: &SwimOptions<'_>, now: Instant) -> Self {
         let me = Peer::new(options.me, options.salt, options.advertised);
         let mut rng = SmallRng::seed_from_u64(options.chance);
-        let foca = Foca::new(me, config(options.patience.max(1)), SmallRng::from_rng(&mut rng), PostcardCodec);
+        let foca = Foca::new(me, config(options.timing_factor.max(1)), SmallRng::from_rng(&mut rng), PostcardCodec);
         let myself = Member { run: options.me, addr: me.addr, state: MemberState::Alive, rpc: None };
         let mut seal = Seal::new(options.env, options.secrets, options.me, options.salt);
         if options.is_certified {

@@ -4,9 +4,9 @@
 mod chaos;
 mod damaged_database;
 mod harness;
-mod histories;
 mod in_sync;
 mod leadership;
+mod lineages;
 mod membership;
 mod old_copy;
 mod recovery;
@@ -219,7 +219,7 @@ async fn two_of_three_that_start_together_take_commands() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_from_another_history_proposes_at_once() {
+async fn who_comes_from_another_lineage_proposes_at_once() {
     let cluster = Cluster::of(3).await;
     cluster.bootstrap().await;
     cluster.execute(1, Command::Bootstrap { id: 0 }).await.unwrap();

@@ -15,14 +15,14 @@ pub(crate) type Seeded = DeterministicRng<openraft::impls::TokioRuntime>;
 
 thread_local! {
     static CHANCE: Cell<u64> = const { Cell::new(0) };
-    static PLANTED: Cell<Option<Fault>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Fault>> = const { Cell::new(None) };
     static SYNC: Cell<(u64, u64)> = const { Cell::new((300, 3_000)) };
 }
 
 /// Begins a simulation on this thread, without faults and with random numbers from `seed`.
 pub fn begin(seed: u64) {
     CHANCE.set(seed);
-    PLANTED.set(None);
+    INJECTED.set(None);
     SYNC.set((300, 3_000));
 }
 
@@ -53,12 +53,12 @@ pub enum Fault {
 }
 
 /// Puts a fault into the code of all nodes of this simulation.
-pub fn plant(fault: Fault) {
-    PLANTED.set(Some(fault));
+pub fn inject(fault: Fault) {
+    INJECTED.set(Some(fault));
 }
 
 pub(crate) fn has(fault: Fault) -> bool {
-    PLANTED.get() == Some(fault)
+    INJECTED.get() == Some(fault)
 }
 
 pub(crate) fn sync_takes() -> Duration {
@@ -86,7 +86,7 @@ impl Disk {
         self.data.crash_keeping(keep);
     }
 
-    /// Plants a fault that the simulation has to find: from now on, the disk only claims to sync.
+    /// Injects a fault that the simulation has to find: from now on, the disk only claims to sync.
     pub fn lie(&self) {
         self.log.lie();
         self.data.lie();

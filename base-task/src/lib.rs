@@ -12,7 +12,7 @@
 //! the first [`Failure`]. `clippy.toml` forbids the other ways to start a task.
 
 #[cfg(debug_assertions)]
-mod planted;
+mod injected;
 mod supervisor;
 mod task;
 

@@ -150,7 +150,7 @@ impl Task {
     fn call<T>(self, work: impl FnOnce() -> T) -> T {
         let _outer = Outer(CURRENT.replace(Some(self)));
         #[cfg(debug_assertions)]
-        crate::planted::panic_if_planted(self.name);
+        crate::injected::panic_if_injected(self.name);
         work()
     }
 

@@ -10,8 +10,8 @@
 //!    it calls [`Node::publish`], which finds the receivers.
 //! 5. `deliver` passes the message to connected clients of this node, and `node_batches` to other nodes. `deferred`
 //!    delays the delivery of a message that may be a repetition.
-//! 6. `acknowledge` answers the publisher with PUBACK or PUBREC once the stores have committed the message. `queue`
-//!    collects the outcomes of the persistent sessions.
+//! 6. `acknowledge` answers the publisher with PUBACK or PUBREC once the stores have committed the message. `outcome`
+//!    combines the commits. `unanswered` keeps the order if the disk was full.
 //! 7. `inbox` reads the message from the stored queue of a persistent session.
 //! 8. `flush` runs after the other ready tasks of the thread, and `write` passes the `outbox` of each receiver to its
 //!    transport.

@@ -161,7 +161,7 @@ pub(crate) enum Command {
         /// marked as disconnected.
         ends: bool,
     },
-    /// Imports a part of a session from another cluster that was joined to this one. `lineage` (history id of the other
+    /// Imports a part of a session from another cluster that was joined to this one. `lineage` (that of the other
     /// cluster's Raft group) and `incarnation` identify the session there.
     Adopt {
         lineage: u64,

@@ -40,7 +40,7 @@ pub(crate) struct Shared {
     pub(crate) wake: Notify,
     /// Wakes the tasks that wait for wills, after a will was published or cancelled.
     pub(crate) will_gone: Notify,
-    /// Wakes the questions of nodes without a replica that wait for changes.
+    /// Wakes the queries of nodes without a replica that wait for changes.
     pub(crate) news: Notify,
     /// Progress of this range in the move of the sessions to new ranges, as the replica on this node has it.
     pub(crate) spreading: watch::Sender<Option<Spreading>>,

@@ -172,7 +172,7 @@ impl SessionRange {
         }
         let mut pending = PendingAttach::begin(self, &attach);
         let mut command = command::attach(&attach, pending.token, self.number);
-        if let Some(at) = self.history().and_then(|range| range.recovered_at())
+        if let Some(at) = self.lineage().and_then(|range| range.recovered_at())
             && self.range.may_write(command::RESUMING_FORMAT)
         {
             command = command::after_recovery(command, at);

@@ -5,4 +5,4 @@
 pub(crate) mod answer;
 pub(crate) mod follow;
 mod lookup;
-pub(crate) mod question;
+pub(crate) mod query;

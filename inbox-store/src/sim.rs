@@ -4,7 +4,7 @@
 use std::cell::Cell;
 
 thread_local! {
-    static PLANTED: Cell<Option<Fault>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Fault>> = const { Cell::new(None) };
 }
 
 /// Fault that is put into the code on purpose.
@@ -17,10 +17,10 @@ pub enum Fault {
 }
 
 /// Puts a fault into the code of all nodes of the simulation on this thread.
-pub fn plant(fault: Fault) {
-    PLANTED.set(Some(fault));
+pub fn inject(fault: Fault) {
+    INJECTED.set(Some(fault));
 }
 
 pub(crate) fn has(fault: Fault) -> bool {
-    PLANTED.get() == Some(fault)
+    INJECTED.get() == Some(fault)
 }

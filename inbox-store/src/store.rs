@@ -600,9 +600,9 @@ impl InboxStore {
         }
     }
 
-    /// Returns the ids of the Raft groups whose sessions this node knows, see [`RangeClient::history`].
-    pub fn histories(&self) -> Vec<RangeId> {
-        self.ranges().all().iter().filter_map(|range| range.history()).collect()
+    /// Returns the ids of the Raft groups whose sessions this node knows, see [`RangeClient::lineage`].
+    pub fn lineages(&self) -> Vec<RangeId> {
+        self.ranges().all().iter().filter_map(|range| range.lineage()).collect()
     }
 
     /// Returns the number of the range with the session of this client.

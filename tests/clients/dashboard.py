@@ -30,7 +30,7 @@ PAGES = {
     "tokens": "/ui/tokens",
     "messages": "/ui/messages",
 }
-PATIENCE = 240_000
+TIMEOUT = 240_000
 # An operator must find each answer with at most so many clicks from the overview.
 CLICKS_MAX = 4
 AXE = Path(__file__).parent.parent / "node_modules/axe-core/axe.min.js"
@@ -228,8 +228,8 @@ def main() -> None:
         options = ["--no-sandbox", "--disable-dev-shm-usage"]
         browser = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=options)
         page = browser.new_page(viewport={"width": 1280, "height": 900})
-        page.set_default_timeout(PATIENCE)
-        expect.set_options(timeout=PATIENCE)
+        page.set_default_timeout(TIMEOUT)
+        expect.set_options(timeout=TIMEOUT)
         faults: list[str] = []
         host = urlsplit(URL).netloc
 

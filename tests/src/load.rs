@@ -39,7 +39,7 @@ use std::io;
 use std::time::Duration;
 
 /// Time limit for a step of the load generator whose duration is not measured.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Connects the clients `prefix-0`, `prefix-1` and so on, and waits for their CONNACKs. Returns the numbers of the
 /// clients and the smallest Receive Maximum.
@@ -65,7 +65,7 @@ fn connect(
             swarm.connect(target.address, &wire::Connect { login: target.login, ..connect })?;
         }
         let (mut connected, mut refused) = (0, None);
-        let limit = std::time::Instant::now() + PATIENCE;
+        let limit = std::time::Instant::now() + TIMEOUT;
         while connected < batch && refused.is_none() {
             swarm.turn(Duration::from_millis(50), |client, event, _| match event {
                 Event::Packet(Incoming::ConnAck { code: 0, receive_maximum: maximum, .. }) => {
@@ -79,7 +79,7 @@ fn connect(
                 Event::Packet(_) => {}
             })?;
             if std::time::Instant::now() > limit {
-                refused = Some(format!("only {connected} of {batch} clients have connected within {PATIENCE:?}"));
+                refused = Some(format!("only {connected} of {batch} clients have connected within {TIMEOUT:?}"));
             }
         }
         if let Some(refused) = refused {
@@ -134,8 +134,8 @@ fn subscribe(
         })?;
         if !answered.is_empty() {
             progress = std::time::Instant::now();
-        } else if progress.elapsed() > PATIENCE {
-            refused = Some(format!("no SUBACK for {PATIENCE:?}"));
+        } else if progress.elapsed() > TIMEOUT {
+            refused = Some(format!("no SUBACK for {TIMEOUT:?}"));
         }
         if let Some(refused) = refused {
             return Err(io::Error::other(refused));

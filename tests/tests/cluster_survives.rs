@@ -40,9 +40,9 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let setup = ClusterSetup { voters: 3, few_store_sessions: true, ..ClusterSetup::of(4)? };
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
-    let guest = (0..4).find(|node| !cluster.stores_sessions(*node));
-    let guest = guest.ok_or_else(|| io::Error::other("each node stores the sessions"))?;
-    let mut load = Load::start(vec![cluster.mqtt(guest)], ClientStates::LIGHT, 1, 1, LIMIT)?;
+    let remote_node = (0..4).find(|node| !cluster.stores_sessions(*node));
+    let remote_node = remote_node.ok_or_else(|| io::Error::other("each node stores the sessions"))?;
+    let mut load = Load::start(vec![cluster.mqtt(remote_node)], ClientStates::LIGHT, 1, 1, LIMIT)?;
     load.play(Duration::from_secs(2))?;
     for _ in 0..2 {
         let victim = cluster.wait_leader("inbox", LIMIT)?;

@@ -102,9 +102,9 @@ fn ends(to: SocketAddr, level: Level, bytes: &[u8]) -> io::Result<Option<u8>> {
     client.closed()
 }
 
-/// Returns whether the node neither answers nor closes the connection within `patience`.
-fn is_open(stream: &mut TcpStream, patience: Duration) -> bool {
-    match stream.set_read_timeout(Some(patience)).and_then(|()| stream.read(&mut [0; 64])) {
+/// Returns whether the node neither answers nor closes the connection within `timeout`.
+fn is_open(stream: &mut TcpStream, timeout: Duration) -> bool {
+    match stream.set_read_timeout(Some(timeout)).and_then(|()| stream.read(&mut [0; 64])) {
         Ok(0) => false,
         Ok(_) => panic!("the server answered an unfinished handshake"),
         Err(error) => matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
@@ -156,8 +156,8 @@ fn a_client_that_does_not_finish_connect_in_time_is_closed() -> io::Result<()> {
         }
         // The check waits 40 ms for the first connection of each kind. This limits how fast the single bytes are sent.
         for some in &mut open {
-            let mut patience = Duration::from_millis(40);
-            some.retain_mut(|stream| is_open(stream, std::mem::replace(&mut patience, Duration::from_millis(1))));
+            let mut timeout = Duration::from_millis(40);
+            some.retain_mut(|stream| is_open(stream, std::mem::replace(&mut timeout, Duration::from_millis(1))));
             if some.len() < EACH {
                 first_close.get_or_insert(start.elapsed());
             }

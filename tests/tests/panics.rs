@@ -1,5 +1,5 @@
 //! Tests of nodes in which a task panics. A debug build lets a task panic if a folder has a file with its name
-//! (`base-task/src/planted.rs`).
+//! (`base-task/src/injected.rs`).
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net, STORES};
 use hermod_tests::wire::{self, Connect, Level, Will};
@@ -13,10 +13,10 @@ use std::{fs, io};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
-const PLANTED: &str = "HERMOD_PLANTED_PANICS";
+const INJECTED: &str = "HERMOD_INJECTED_PANICS";
 
 fn node_with(panics: &TempDir, more: &[(&str, &str)]) -> io::Result<Node> {
-    let mut environment = vec![(PLANTED.to_owned(), panics.path().display().to_string())];
+    let mut environment = vec![(INJECTED.to_owned(), panics.path().display().to_string())];
     environment.extend(more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
     // All clients share one thread.
     let arguments = vec!["-DmqttServiceConfig.server.workerThreads=1".to_owned()];
@@ -24,7 +24,7 @@ fn node_with(panics: &TempDir, more: &[(&str, &str)]) -> io::Result<Node> {
 }
 
 /// Lets the task with this name panic, and calls `provoke` until it has.
-fn plant(panics: &Path, task: &str, mut provoke: impl FnMut()) -> io::Result<()> {
+fn inject(panics: &Path, task: &str, mut provoke: impl FnMut()) -> io::Result<()> {
     fs::write(panics.join(task), "")?;
     wait_until(&format!("the task {task} panics"), LIMIT, || {
         provoke();
@@ -49,11 +49,11 @@ fn a_node_that_loses_a_task_says_so_ends_its_connections_and_works_after_a_resta
         let mut bystander = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "bystander"))?;
         bystander.subscribe("kept", 1)?;
         assert_eq!(bystander.message()?.payload, "safe", "before the panic of {task}");
-        plant(panics.path(), task, || drop(connect_and_leave(&node)))?;
+        inject(panics.path(), task, || drop(connect_and_leave(&node)))?;
 
         bystander.closed()?;
         wait_until("the node accepts no clients", LIMIT, || Ok(!accepts_clients(node.mqtt())))?;
-        let cause = format!("the task \"{task}\" has panicked at base-task/src/planted.rs");
+        let cause = format!("the task \"{task}\" has panicked at base-task/src/injected.rs");
         for page in ["/health", "/ready"] {
             let (status, text) = node.get(page)?;
             assert!(status == 503 && text.replace('\\', "").contains(&cause), "{page}: {status} {text}");
@@ -89,7 +89,7 @@ fn connect_and_leave(node: &Node) -> io::Result<usize> {
 fn a_node_under_systemd_ends_when_it_loses_a_task() -> io::Result<()> {
     let panics = TempDir::new()?;
     let mut node = node_with(&panics, &[("NOTIFY_SOCKET", "/dev/null")])?;
-    plant(panics.path(), "disk space", || ())?;
+    inject(panics.path(), "disk space", || ())?;
     assert_eq!(node.daemon().wait(LIMIT)?.code(), Some(3));
     Ok(())
 }
@@ -136,7 +136,7 @@ fn a_panic_in_an_http_connection_ends_only_this_connection() -> io::Result<()> {
     let panics = TempDir::new()?;
     let node = node_with(&panics, &[])?;
     let mut client = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "client"))?;
-    plant(panics.path(), "HTTP connection", || drop(node.get("/metrics")))?;
+    inject(panics.path(), "HTTP connection", || drop(node.get("/metrics")))?;
     assert_eq!(node.get("/health")?.0, 200);
     client.drain().map(drop)
 }
@@ -146,7 +146,7 @@ fn a_leader_that_loses_a_task_passes_its_leaderships_and_clients_to_other_nodes(
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     // The third argument is the configuration file. Each node gets a folder with a similar name.
     let program = scratch.path().join("hermod");
-    fs::write(&program, format!("#!/bin/sh\n{PLANTED}=$3.panics exec {} \"$@\"\n", hermod()?.display()))?;
+    fs::write(&program, format!("#!/bin/sh\n{INJECTED}=$3.panics exec {} \"$@\"\n", hermod()?.display()))?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
     let mut cluster = Cluster::start(&net, ClusterSetup { program, ..ClusterSetup::of(3)? }, scratch.path(), LIMIT)?;
     let failing = cluster.wait_leader("inbox", LIMIT)?;
@@ -156,12 +156,12 @@ fn a_leader_that_loses_a_task_passes_its_leaderships_and_clients_to_other_nodes(
     device.subscribe("orders", 2)?;
     device.be_silent();
 
-    plant(&panics, "balancer", || ())?;
+    inject(&panics, "balancer", || ())?;
     let mut publisher = Client::connect(cluster.mqtt(failing), &Connect::clean(Level::V5, "publisher"))?;
     assert_eq!(publisher.publish("orders", "first", 2, false)?, 0, "a node serves without its balancers");
     assert_eq!(cluster.get(failing, "/health")?.0, 200);
 
-    plant(&panics, "route confirmation", || drop(publisher.publish("nobody", "", 1, false)))?;
+    inject(&panics, "route confirmation", || drop(publisher.publish("nobody", "", 1, false)))?;
     assert_eq!(device.closed()?, Some(0x9c), "the client is sent to another node");
     assert_eq!(cluster.get(failing, "/health")?.0, 503);
     let is_led_elsewhere = |store| (0..3).any(|node| node != failing && cluster.leads(node, store));

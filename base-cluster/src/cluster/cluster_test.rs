@@ -87,7 +87,7 @@ impl World {
             seeds: seeds.iter().map(|seed| at(*seed).to_string()).collect(),
             secrets,
             is_certified,
-            patience: 1,
+            timing_factor: 1,
             seed: Some(7),
         };
         let cluster = Cluster::start(options, Arc::clone(&links), socket).await.unwrap();
@@ -553,7 +553,7 @@ async fn nodes_on_real_sockets_meet_and_miss_each_other() {
             seeds: seeds.clone(),
             secrets: vec![Secret::new("s3cret")],
             is_certified: false,
-            patience: 1,
+            timing_factor: 1,
             seed: None,
         };
         let cluster = Cluster::start(options, Arc::clone(&links), socket).await.unwrap();
@@ -591,7 +591,7 @@ async fn a_socket_on_all_addresses_advertises_the_one_that_leads_to_the_seeds() 
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         secrets: vec![],
         is_certified: false,
-        patience: 1,
+        timing_factor: 1,
         seed: None,
     };
     let start = async |options| {

@@ -10,21 +10,21 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Returns the settings of the SWIM library foca. For `patience` see
-/// [`ClusterOptions::patience`](crate::ClusterOptions::patience).
-pub(super) fn config(patience: u32) -> foca::Config {
+/// Returns the settings of the SWIM library foca. For `timing_factor` see
+/// [`ClusterOptions::timing_factor`](crate::ClusterOptions::timing_factor).
+pub(super) fn config(timing_factor: u32) -> foca::Config {
     let periodic = |millis, members: usize| {
-        let frequency = Duration::from_millis(millis) * patience;
+        let frequency = Duration::from_millis(millis) * timing_factor;
         Some(PeriodicParams { frequency, num_members: NonZeroUsize::MIN.saturating_add(members - 1) })
     };
     foca::Config {
-        probe_period: Duration::from_millis(400) * patience,
-        probe_rtt: Duration::from_millis(160) * patience,
+        probe_period: Duration::from_millis(400) * timing_factor,
+        probe_rtt: Duration::from_millis(160) * timing_factor,
         num_indirect_probes: NonZeroUsize::MIN.saturating_add(2),
         // Gossip goes to three nodes every 0.2 s, so 30 transmissions take as long as a suspicion lasts. That way the
         // suspected node learns of it even if packets get lost.
         max_transmissions: NonZeroU8::MIN.saturating_add(29),
-        suspect_to_down_after: Duration::from_millis(1800) * patience,
+        suspect_to_down_after: Duration::from_millis(1800) * timing_factor,
         remove_down_after: Some(Duration::from_secs(24 * 3600)),
         max_packet_size: NonZeroUsize::MIN.saturating_add(PACKET - HEADER - TAG - 1),
         notify_down_members: true,

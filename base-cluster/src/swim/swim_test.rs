@@ -92,7 +92,7 @@ impl Sim {
             secrets,
             is_certified: false,
             seeds: &names,
-            patience: 1,
+            timing_factor: 1,
             chance: self.rng.random(),
             salt: self.rng.random(),
         };
@@ -528,7 +528,7 @@ fn a_second_process_with_the_data_of_a_running_node_stays_out_and_says_why() {
         secrets: &[Secret::new("s3cret")],
         is_certified: false,
         seeds: &[],
-        patience: 1,
+        timing_factor: 1,
         chance: 1,
         salt: 2,
     };
@@ -669,7 +669,7 @@ fn a_node_that_advertises_a_wrong_address_is_told_within_five_seconds() {
         secrets: &[Secret::new("s3cret")],
         is_certified: false,
         seeds: &[],
-        patience: 1,
+        timing_factor: 1,
         chance: 1,
         salt: 2,
     };
@@ -724,7 +724,7 @@ proptest! {
             noise[..n].copy_from_slice(&packet[..n]);
         }
         let options = SwimOptions {
-            me: run(1, 1), advertised: at(1), env: "test", secrets: &secrets, is_certified: false, seeds: &[], patience: 1,
+            me: run(1, 1), advertised: at(1), env: "test", secrets: &secrets, is_certified: false, seeds: &[], timing_factor: 1,
             chance: 1, salt: 11,
         };
         let now = Instant::now();
@@ -743,7 +743,7 @@ proptest! {
         let kind = [Kind::Hello, Kind::Welcome, Kind::Gossip][kind as usize];
         let (_, packet) = sealed(&secrets, kind, &body);
         let options = SwimOptions {
-            me: run(1, 1), advertised: at(1), env: "test", secrets: &secrets, is_certified: false, seeds: &[], patience: 1,
+            me: run(1, 1), advertised: at(1), env: "test", secrets: &secrets, is_certified: false, seeds: &[], timing_factor: 1,
             chance: 1, salt: 11,
         };
         let now = Instant::now();

@@ -180,7 +180,7 @@ pub trait RangeClient: Send + Sync + 'static {
     /// Returns the ID of the store's range, as the replica on this node has it. The ID includes the random number that
     /// the range got when it was created (`lineage`), and the number of its Raft group (`epoch`). `None` if this node
     /// has no replica, or if the implementation has no such IDs, as in tests.
-    fn history(&self) -> Option<RangeId> {
+    fn lineage(&self) -> Option<RangeId> {
         None
     }
 }

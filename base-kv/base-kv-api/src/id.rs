@@ -8,9 +8,9 @@ use std::fmt;
 pub struct RangeId {
     /// Number of the range within its store.
     pub id: u64,
-    /// Random number of the range (*history id*), drawn by the node that created its first replica. It tells apart
+    /// Random number of the range (*lineage*), drawn by the node that created its first replica. It tells apart
     /// ranges that were created separately with the same `id`, for example by two halves of a cluster. Replicas refuse
-    /// Raft messages with another history id.
+    /// Raft messages with another lineage.
     pub lineage: u64,
     /// Number of the Raft group that replicates the range: 1 at the beginning, and higher after each recovery from a
     /// lost majority. Replicas refuse messages from another Raft group.
@@ -22,7 +22,7 @@ pub struct RangeId {
 const EPOCH_RANDOM_BITS: u32 = 22;
 
 impl RangeId {
-    /// Returns the first id of the range with the number `id` that was created together with this one. The history ids
+    /// Returns the first id of the range with the number `id` that was created together with this one. The lineages
     /// of such ranges differ only in their lowest byte. So each of them tells those of the others, even if no replica
     /// of these is left.
     #[must_use]

@@ -7,8 +7,8 @@
 pub mod balance;
 mod client;
 mod coproc;
-mod history;
 mod id;
+mod lineage;
 mod log_format;
 mod overlay;
 mod promise;
@@ -18,8 +18,8 @@ pub mod testing;
 
 pub use client::{AnswerFuture, Answerer, MutateError, MutateFuture, RangeClient};
 pub use coproc::{ApplyCx, Coproc};
-pub use history::{Met, OtherHistory};
 pub use id::{RangeId, ReplicaId};
+pub use lineage::{Met, OtherLineage};
 pub use log_format::{FIRST_LOG_FORMAT, NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT};
 pub use overlay::{Layer, Overlay, Writes};
 pub use promise::{AckPolicy, Durability};

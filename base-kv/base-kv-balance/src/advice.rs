@@ -37,7 +37,7 @@ impl Problem {
                 )
             }
             ProblemKind::NotMade { why } => format!("the store has no range yet: {why}"),
-            ProblemKind::TwoHistories { other } => format!(
+            ProblemKind::TwoLineages { other } => format!(
                 "another cluster has its own data for this range, {other}. If one of the clusters has no data, it joins the \
                  other one automatically"
             ),
@@ -63,7 +63,7 @@ impl Problem {
     pub fn to_do(&self) -> Vec<String> {
         match &self.kind {
             ProblemKind::NoMajority { to_do, .. } => to_do.clone(),
-            ProblemKind::TwoHistories { .. } => vec![
+            ProblemKind::TwoLineages { .. } => vec![
                 "If both have sessions or retained messages, run `hermod archive create` on a node of the cluster whose \
                  data is to be archived"
                     .into(),

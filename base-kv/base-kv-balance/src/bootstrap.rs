@@ -29,7 +29,7 @@ use std::time::Duration;
 ///   cluster of its own.
 ///
 /// If `bootstrapTimeoutSec` is set, two halves of a cluster can each create the range. The two ranges then have
-/// different random numbers (`lineage`), so [`other_history`](crate::other_history) can tell them apart.
+/// different random numbers (`lineage`), so [`other_lineage`](crate::other_lineage) can tell them apart.
 pub struct RangeBootstrap {
     ranges: BTreeSet<u64>,
     /// Time for which a node looks for a majority of its seeds before it creates missing ranges without one. `None` if

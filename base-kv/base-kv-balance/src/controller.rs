@@ -27,7 +27,7 @@ pub struct Controller {
     in_flight: Option<usize>,
     refused: Backoff<String>,
     returns: PlacementHistory,
-    history: VecDeque<Record>,
+    decisions: VecDeque<Record>,
     /// Total number of commands from all balancers, including those that were refused.
     count: u64,
 }
@@ -40,7 +40,7 @@ struct Policy {
 }
 
 /// Number of past commands that the controller keeps.
-const HISTORY: usize = 64;
+const DECISIONS_MAX: usize = 64;
 /// Time for which a command is not repeated after it was carried out, because the known state of the cluster may not
 /// show its result yet.
 const SETTLE: Duration = Duration::from_secs(1);
@@ -97,7 +97,7 @@ impl Controller {
             in_flight: None,
             refused: Backoff::default(),
             returns: PlacementHistory::default(),
-            history: VecDeque::new(),
+            decisions: VecDeque::new(),
             count: 0,
         };
         balancers.into_iter().for_each(|balancer| controller.add(balancer));
@@ -170,17 +170,17 @@ impl Controller {
             why: policy.balancer.why().to_owned(),
             outcome: Outcome::UnderWay,
         };
-        if self.history.len() == HISTORY {
-            self.history.pop_front();
+        if self.decisions.len() == DECISIONS_MAX {
+            self.decisions.pop_front();
         }
-        self.history.push_back(record);
+        self.decisions.push_back(record);
     }
 
     /// Records the outcome of the last command that [`Controller::next`] returned, and reports the outcome to the
     /// balancer that wanted this command.
     pub fn settled(&mut self, now: Duration, outcome: Result<(), String>) {
         let Some(index) = self.in_flight.take() else { return };
-        let Some(record) = self.history.back_mut() else { return };
+        let Some(record) = self.decisions.back_mut() else { return };
         let key = key(&record.balancer, &record.command);
         let told = outcome.as_ref().copied().map_err(String::as_str);
         self.policies[index].balancer.settled(now, &record.command, told);
@@ -197,8 +197,8 @@ impl Controller {
     }
 
     /// Returns the last commands, oldest first.
-    pub fn history(&self) -> impl DoubleEndedIterator<Item = &Record> {
-        self.history.iter()
+    pub fn decisions(&self) -> impl DoubleEndedIterator<Item = &Record> {
+        self.decisions.iter()
     }
 
     /// Returns the name of each balancer, and what it does or waits for.
@@ -237,7 +237,7 @@ impl Controller {
 
     /// Returns how long a command has to wait because it was refused, or was carried out a moment ago.
     fn pause(&self, now: Duration, name: &str, command: &Command) -> Option<Duration> {
-        let just_done = self.history.iter().rev().find_map(|record| match record.outcome {
+        let just_done = self.decisions.iter().rev().find_map(|record| match record.outcome {
             Outcome::Done(at) if record.command == *command => (at + SETTLE).checked_sub(now),
             _ => None,
         });

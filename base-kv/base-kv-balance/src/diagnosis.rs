@@ -77,7 +77,7 @@ pub enum ProblemKind {
         why: String,
     },
     /// Two clusters have created the range separately, and each has its own data for it.
-    TwoHistories {
+    TwoLineages {
         /// ID of the range in the other cluster. It differs from this cluster's ID of the range in the `lineage`, a
         /// random number that a range gets when it is created.
         other: RangeId,
@@ -136,7 +136,7 @@ pub fn diagnose(landscape: &Landscape, wanted: u32) -> Diagnosis {
     }
     for range in &ranges {
         for other in ranges.iter().filter(|other| other.range.id == range.range.id && other.range < range.range) {
-            let kind = ProblemKind::TwoHistories { other: other.range };
+            let kind = ProblemKind::TwoLineages { other: other.range };
             problems.push(Problem { kind, range: Some(range.range) });
         }
     }

@@ -94,7 +94,7 @@ impl PlacementHistory {
             self.circumstances = circumstances;
         }
         let leaders = leaders(landscape);
-        // A range has no leader for a moment after each transfer of the leadership, and keeps its history.
+        // A range has no leader for a moment after each transfer of the leadership, and keeps its lineage.
         self.ranges.retain(|range, _| replicas(landscape).any(|(_, _, replica)| replica.range == *range));
         for (home, leader) in leaders.into_iter().filter(|(_, leader)| !leader.changing) {
             let past = self.ranges.entry(leader.range).or_default();

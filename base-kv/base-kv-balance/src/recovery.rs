@@ -95,7 +95,7 @@ impl Recovery {
     }
 
     /// Returns for how long the balancer still waits for a voter; `None` if the voter is not lost.
-    fn patience(&self, now: Duration, landscape: &Landscape, range: RangeId, voter: &Member) -> Option<Duration> {
+    fn waiting_time(&self, now: Duration, landscape: &Landscape, range: RangeId, voter: &Member) -> Option<Duration> {
         let lasting = self.lost.lasting(now, &(range, voter.replica))?;
         let timeout =
             if is_unmet(landscape, voter) { self.timeout.max(self.timeout_after_start) } else { self.timeout };
@@ -111,10 +111,10 @@ impl Recovery {
             return wait(SOON, "the replica on this node is new, and has received no data yet".into());
         }
         let enough = voters.len() + 1 - quorum(voters.len());
-        let mut patience: Vec<Duration> =
-            voters.iter().filter_map(|voter| self.patience(now, landscape, range, voter)).collect();
+        let mut waiting_time: Vec<Duration> =
+            voters.iter().filter_map(|voter| self.waiting_time(now, landscape, range, voter)).collect();
         let hopes: Vec<String> = voters.iter().filter_map(|voter| hope(landscape, voter)).collect();
-        if patience.len() < enough && !hopes.is_empty() {
+        if waiting_time.len() < enough && !hopes.is_empty() {
             return wait(SOON, format!("waits for its majority: {}", hopes.join(", ")));
         }
         if self.mode == RecoveryMode::Safe
@@ -131,8 +131,8 @@ impl Recovery {
         }
         // The majority counts as lost as soon as `enough` voters do. During a change of voters fewer lost voters can be
         // enough, and the survey takes that into account.
-        patience.sort_unstable();
-        let left = patience.get(enough - 1).or(patience.last()).copied().unwrap_or_default();
+        waiting_time.sort_unstable();
+        let left = waiting_time.get(enough - 1).or(waiting_time.last()).copied().unwrap_or_default();
         if !left.is_zero() {
             let unmet = voters.iter().any(|voter| is_unmet(landscape, voter));
             let why = if unmet { ", because its nodes may still be starting" } else { "" };

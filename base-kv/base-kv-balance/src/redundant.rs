@@ -20,7 +20,7 @@ use std::time::Duration;
 ///
 /// The balancer acts after it has seen a leader of the majority for two seconds. It does not handle two clusters that
 /// were created separately and have found each other. That case concerns all stores of a node together, see
-/// [`other_history`](crate::other_history).
+/// [`other_lineage`](crate::other_lineage).
 #[derive(Default)]
 pub struct RedundantRangeRemoval {
     seen: ConditionTimes<(RangeId, RangeId)>,

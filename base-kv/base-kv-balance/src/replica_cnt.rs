@@ -89,7 +89,7 @@ pub struct ReplicaCnt {
 /// the replica was created can still arrive.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 /// Time to wait for a third voter before a range gets only two.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of [`ReplicaCnt`].
 #[derive(Clone, Debug, Deserialize)]
@@ -360,7 +360,7 @@ impl ReplicaCnt {
         let third_to_come = group.homes_free_of_voters(&chosen) > 0;
         let patient = {
             let held = self.uneven.lasting(now, &group.leader.range).unwrap_or_default();
-            if !third_to_come || chosen.len() > 2 { chosen.len() == 2 } else { held >= PATIENCE }
+            if !third_to_come || chosen.len() > 2 { chosen.len() == 2 } else { held >= TIMEOUT }
         };
         if !patient && (chosen.len() > kept || chosen.len() > 2) {
             chosen.pop();

@@ -102,21 +102,21 @@ impl Process {
 
     /// Sends a question to the balancer program and returns its answer, which is one line.
     pub(crate) async fn ask(&mut self, question: &str) -> Result<String, Fault> {
-        let patience = if self.has_answered { self.timeout } else { self.timeout + STARTUP };
+        let time_limit = if self.has_answered { self.timeout } else { self.timeout + STARTUP };
         let line = format!("{question}\n");
         let asked = async {
             // A program that ends without reading is noticed by the end of its output.
             let _ = self.input.write_all(line.as_bytes()).await;
             read_line(&mut self.output).await
         };
-        match timeout(patience, asked).await {
+        match timeout(time_limit, asked).await {
             Ok(Ok(Some(answer))) => {
                 self.has_answered = true;
                 Ok(answer)
             }
             Ok(Ok(None)) => Err(self.ended().await),
             Ok(Err(fault)) => Err(fault),
-            Err(_) => Err(Fault::Late(patience, self.last_error_line())),
+            Err(_) => Err(Fault::Late(time_limit, self.last_error_line())),
         }
     }
 

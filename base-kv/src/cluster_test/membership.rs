@@ -191,7 +191,7 @@ async fn a_damaged_replica_is_left_alone_and_replaced_by_another_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_histories_of_a_range_do_not_mix_and_a_replica_that_waits_in_vain_stands_in_nobodys_way() {
+async fn two_lineages_of_a_range_do_not_mix_and_a_replica_that_waits_in_vain_stands_in_nobodys_way() {
     let cluster = Cluster::of(3).await;
     cluster.bootstrap().await;
     cluster.bootstrap().await;

@@ -197,7 +197,7 @@ async fn a_disk_that_fails_at_any_write_leaves_the_old_replica_or_the_new_one() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_majority_that_worked_all_the_time_keeps_its_history_and_the_other_one_is_archived() {
+async fn a_majority_that_worked_all_the_time_keeps_its_lineage_and_the_other_one_is_archived() {
     for damaged in [false, true] {
         let mut cluster = Cluster::of(4).await;
         cluster.grow_among(&[0, 1, 2]).await;
@@ -394,7 +394,7 @@ async fn a_leader_that_lost_its_majority_is_no_obstacle_to_its_last_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_majority_that_returned_unseen_gives_way_to_the_recovered_history() {
+async fn an_old_majority_that_returned_unseen_gives_way_to_the_recovered_lineage() {
     let (mut cluster, left, lost) = lose_majority(3).await;
     let before = cluster.view(left).range;
     let report = recover(&cluster, left).await;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// The node without a replica.
-const GUEST: usize = 3;
+const REMOTE_NODE: usize = 3;
 
 /// Starts four nodes, of which the first three have a replica.
 async fn cluster() -> Cluster {
@@ -25,9 +25,9 @@ async fn cluster_with(id: u64) -> Cluster {
     cluster.grow_among(&[0, 1, 2]).await;
     let view = cluster.view(cluster.leader_among(&[0, 1, 2]).await);
     let replicas = view.voters.iter().map(|(replica, node)| (*replica, *node)).collect();
-    cluster.node(GUEST).use_remotely(cluster.spec, RangeMembers { range: view.range, replicas });
-    soon(cluster.range(GUEST).ready()).await;
-    assert!(cluster.range(GUEST).is_remote());
+    cluster.node(REMOTE_NODE).use_remotely(cluster.spec, RangeMembers { range: view.range, replicas });
+    soon(cluster.range(REMOTE_NODE).ready()).await;
+    assert!(cluster.range(REMOTE_NODE).is_remote());
     cluster
 }
 
@@ -36,8 +36,8 @@ async fn send_entries(cluster: &Cluster, first: u64, each: u64) -> Vec<(u64, bas
     let mut replies = Vec::new();
     for entry in 0..4 {
         let numbers = first + entry * each..first + (entry + 1) * each;
-        replies.extend(numbers.map(|n| (n, cluster.range(GUEST).mutate(command(n)))));
-        until("the entry is on its way", || cluster.range(GUEST).under_way() as u64 == entry + 1).await;
+        replies.extend(numbers.map(|n| (n, cluster.range(REMOTE_NODE).mutate(command(n)))));
+        until("the entry is on its way", || cluster.range(REMOTE_NODE).under_way() as u64 == entry + 1).await;
     }
     replies
 }
@@ -53,9 +53,9 @@ async fn a_leader_dies_with_four_entries_of_a_node_without_a_replica_and_each_is
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_command_does_not_wait_long_for_the_answer_to_the_entry_before() {
     let cluster = cluster_with(8).await;
-    cluster.lose(GUEST, Loss::Unanswered, u64::MAX);
+    cluster.lose(REMOTE_NODE, Loss::Unanswered, u64::MAX);
     let replies = send_entries(&cluster, 0, 1).await;
-    cluster.lose(GUEST, Loss::Unanswered, 0);
+    cluster.lose(REMOTE_NODE, Loss::Unanswered, 0);
     for (n, reply) in replies {
         assert_eq!(soon(reply).await, Ok(command(n)));
     }
@@ -75,7 +75,7 @@ async fn leaders_die(mut cluster: Cluster, each: u64) {
             send_entries(&cluster, first, each).await
         } else {
             // All replicas apply the entries, but the answers of the leader are lost.
-            cluster.lose(GUEST, Loss::Unanswered, u64::MAX);
+            cluster.lose(REMOTE_NODE, Loss::Unanswered, u64::MAX);
             let replies = send_entries(&cluster, first, each).await;
             until("the other replicas have applied the entries", || {
                 // The last few commands may still wait.
@@ -86,7 +86,7 @@ async fn leaders_die(mut cluster: Cluster, each: u64) {
         };
         cluster.kill(leader).await;
         others.iter().for_each(|node| cluster.freeze(*node, false));
-        cluster.lose(GUEST, Loss::Unanswered, 0);
+        cluster.lose(REMOTE_NODE, Loss::Unanswered, 0);
         for (n, reply) in replies {
             assert_eq!(soon(reply).await, Ok(command(n)));
         }
@@ -103,11 +103,11 @@ async fn leaders_die(mut cluster: Cluster, each: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_gets_a_replica_while_it_sends_commands_and_all_are_answered() {
     let cluster = cluster().await;
-    let guest = cluster.range(GUEST);
+    let remote_node = cluster.range(REMOTE_NODE);
     let mut sent = 0;
     let mut send = async |count: u64| {
         for _ in 0..count {
-            let replies: Vec<_> = (sent..sent + 5).map(|n| (n, guest.mutate(command(n)))).collect();
+            let replies: Vec<_> = (sent..sent + 5).map(|n| (n, remote_node.mutate(command(n)))).collect();
             sent += 5;
             for (n, reply) in replies {
                 assert_eq!(soon(reply).await, Ok(command(n)));
@@ -116,16 +116,16 @@ async fn a_node_gets_a_replica_while_it_sends_commands_and_all_are_answered() {
     };
     // The Raft log keeps about 20 entries, so the new replica begins with a snapshot.
     send(50).await;
-    cluster.lead(&[0, 1, 2], with_learner(GUEST)).await;
-    while guest.is_remote() {
+    cluster.lead(&[0, 1, 2], with_learner(REMOTE_NODE)).await;
+    while remote_node.is_remote() {
         send(1).await;
     }
     send(5).await;
-    soon(guest.linearize()).await.unwrap();
-    assert_eq!(cluster.journal(GUEST), (0..sent).collect::<Vec<_>>());
+    soon(remote_node.linearize()).await.unwrap();
+    assert_eq!(cluster.journal(REMOTE_NODE), (0..sent).collect::<Vec<_>>());
     let leader = cluster.lead(&[0, 1, 2], without_learners).await;
-    soon(guest.until_remote(true)).await;
-    assert_eq!(soon(guest.mutate(command(sent))).await, Ok(command(sent)));
+    soon(remote_node.until_remote(true)).await;
+    assert_eq!(soon(remote_node.mutate(command(sent))).await, Ok(command(sent)));
     soon(cluster.range(leader).linearize()).await.unwrap();
     assert_eq!(cluster.journal(leader), (0..=sent).collect::<Vec<_>>());
     cluster.shutdown().await;
@@ -134,41 +134,41 @@ async fn a_node_gets_a_replica_while_it_sends_commands_and_all_are_answered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_loses_its_replica_before_it_has_applied_its_own_commands_and_all_are_answered() {
     let cluster = cluster().await;
-    let guest = cluster.range(GUEST);
-    let leader = cluster.lead(&[0, 1, 2], with_learner(GUEST)).await;
-    soon(guest.until_remote(false)).await;
+    let remote_node = cluster.range(REMOTE_NODE);
+    let leader = cluster.lead(&[0, 1, 2], with_learner(REMOTE_NODE)).await;
+    soon(remote_node.until_remote(false)).await;
     // The replica on the node applies nothing more, because its first write of data never ends.
-    cluster.freeze_data(GUEST, true);
+    cluster.freeze_data(REMOTE_NODE, true);
     for n in 0..20 {
         soon(cluster.range(leader).mutate(command(n))).await.unwrap();
     }
-    until("the replica is stuck", || cluster.holds_up_data(GUEST)).await;
-    let replies: Vec<_> = (20..24).map(|n| (n, guest.mutate(command(n)))).collect();
+    until("the replica is stuck", || cluster.holds_up_data(REMOTE_NODE)).await;
+    let replies: Vec<_> = (20..24).map(|n| (n, remote_node.mutate(command(n)))).collect();
     until("the leader has applied the commands", || cluster.journal(leader).len() == 24).await;
     cluster.lead(&[0, 1, 2], without_learners).await;
     for (n, reply) in replies {
         assert_eq!(soon(reply).await, Ok(command(n)));
     }
-    cluster.freeze_data(GUEST, false);
+    cluster.freeze_data(REMOTE_NODE, false);
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_loses_its_replica_before_it_hears_that_its_command_was_applied_and_gets_the_reply() {
     let cluster = cluster().await;
-    let guest = cluster.range(GUEST);
-    cluster.lead(&[0, 1, 2], with_learner(GUEST)).await;
-    soon(guest.until_remote(false)).await;
-    let voter = cluster.view(GUEST).replica;
+    let remote_node = cluster.range(REMOTE_NODE);
+    cluster.lead(&[0, 1, 2], with_learner(REMOTE_NODE)).await;
+    soon(remote_node.until_remote(false)).await;
+    let voter = cluster.view(REMOTE_NODE).replica;
     let lets_another_lead = |view: &ReplicaView| {
         let to = *view.voters.keys().find(|other| **other != voter)?;
         (view.replica == voter).then_some(Command::TransferLeader { range: view.range, to })
     };
     let leader = cluster.lead(&cluster.all_up(), |view| with_all_votes(view).or_else(|| lets_another_lead(view))).await;
-    soon(guest.linearize()).await.unwrap();
+    soon(remote_node.linearize()).await.unwrap();
     let term = cluster.view(leader).term;
-    (0..3).for_each(|other| cluster.cut(other, GUEST));
-    let reply = guest.mutate(command(1));
+    (0..3).for_each(|other| cluster.cut(other, REMOTE_NODE));
+    let reply = remote_node.mutate(command(1));
     // If a busy machine elects another leader, the command may not arrive.
     until("the command is applied", || cluster.journal(leader).len() == 1 || cluster.view(leader).term != term).await;
     cluster.lead(&[0, 1, 2], without_vote(voter)).await;
@@ -181,53 +181,53 @@ async fn a_voter_loses_its_replica_before_it_hears_that_its_command_was_applied_
 async fn a_replica_that_never_became_a_member_is_deleted_so_that_its_node_can_use_the_range() {
     let mut cluster = cluster_with(8).await;
     // The leader does not learn that the node has created the replica.
-    (0..3).for_each(|voter| cluster.cut(GUEST, voter));
+    (0..3).for_each(|voter| cluster.cut(REMOTE_NODE, voter));
     let view = loop {
         let leader = cluster.leader_among(&[0, 1, 2]).await;
         let view = cluster.view(leader);
-        cluster.execute(leader, with_learner(GUEST)(&view).unwrap()).await.unwrap_err();
-        if cluster.range(GUEST).replica_id().is_some() {
+        cluster.execute(leader, with_learner(REMOTE_NODE)(&view).unwrap()).await.unwrap_err();
+        if cluster.range(REMOTE_NODE).replica_id().is_some() {
             break view;
         }
     };
-    cluster.stop(GUEST).await;
+    cluster.stop(REMOTE_NODE).await;
     cluster.hub.heal();
-    cluster.start(GUEST).await;
+    cluster.start(REMOTE_NODE).await;
     let replicas = view.voters.iter().map(|(replica, node)| (*replica, *node)).collect();
-    cluster.node(GUEST).use_remotely(cluster.spec, RangeMembers { range: view.range, replicas });
-    soon(cluster.range(GUEST).ready()).await;
-    assert_eq!(soon(cluster.range(GUEST).mutate(command(1))).await, Ok(command(1)));
-    assert_eq!(cluster.range(GUEST).replica_id(), None);
+    cluster.node(REMOTE_NODE).use_remotely(cluster.spec, RangeMembers { range: view.range, replicas });
+    soon(cluster.range(REMOTE_NODE).ready()).await;
+    assert_eq!(soon(cluster.range(REMOTE_NODE).mutate(command(1))).await, Ok(command(1)));
+    assert_eq!(cluster.range(REMOTE_NODE).replica_id(), None);
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_replica_follows_a_recovery_only_if_the_majority_was_really_lost() {
     let mut cluster = cluster_with(8).await;
-    let guest = cluster.range(GUEST).clone();
+    let remote_node = cluster.range(REMOTE_NODE).clone();
     cluster.isolate(0);
-    soon(guest.mutate(command(1))).await.unwrap();
+    soon(remote_node.mutate(command(1))).await.unwrap();
     alone(&cluster, 0).await;
     let range = recover(&cluster, 0).await.after;
     cluster.hub.heal();
     soon(cluster.range(0).ready()).await;
     let view = cluster.view(0);
     let recovered = RangeMembers { range, replicas: vec![(view.replica, NodeId(1))] };
-    cluster.node(GUEST).use_remotely(cluster.spec, recovered.clone());
-    let refused = cluster.execute(0, with_learner(GUEST)(&view).unwrap()).await;
-    assert!(refused.is_err() && guest.replica_id().is_none(), "{refused:?}");
-    soon(guest.mutate(command(2))).await.unwrap();
+    cluster.node(REMOTE_NODE).use_remotely(cluster.spec, recovered.clone());
+    let refused = cluster.execute(0, with_learner(REMOTE_NODE)(&view).unwrap()).await;
+    assert!(refused.is_err() && remote_node.replica_id().is_none(), "{refused:?}");
+    soon(remote_node.mutate(command(2))).await.unwrap();
     assert_eq!(cluster.journal(cluster.leader_among(&[1, 2]).await), [1, 2]);
 
     cluster.kill(1).await;
     cluster.kill(2).await;
     // No command may overtake an earlier one that the lost voters took with them.
-    let waiting: Vec<_> = (3..100).map(|n| guest.mutate(command(n))).collect();
-    cluster.node(GUEST).use_remotely(cluster.spec, recovered);
+    let waiting: Vec<_> = (3..100).map(|n| remote_node.mutate(command(n))).collect();
+    cluster.node(REMOTE_NODE).use_remotely(cluster.spec, recovered);
     for reply in waiting {
         soon(reply).await.unwrap_err();
     }
-    soon(guest.mutate(command(100))).await.unwrap();
+    soon(remote_node.mutate(command(100))).await.unwrap();
     assert_eq!(cluster.journal(0), [100]);
     cluster.shutdown().await;
 }
@@ -253,8 +253,8 @@ async fn the_leader_answers_questions_with_everything_that_was_committed_before(
         cluster.range(node).answer_with(answerer);
     }
     for count in 1..=20 {
-        soon(cluster.range(GUEST).mutate(command(count))).await.unwrap();
-        let answer = soon(cluster.range(GUEST).ask(Bytes::from_static(b"how many?"), true)).await.unwrap();
+        soon(cluster.range(REMOTE_NODE).mutate(command(count))).await.unwrap();
+        let answer = soon(cluster.range(REMOTE_NODE).ask(Bytes::from_static(b"how many?"), true)).await.unwrap();
         assert_eq!(u64::from(answer[1]), count);
     }
     let old = cluster.leader_among(&[0, 1, 2]).await;
@@ -265,7 +265,7 @@ async fn the_leader_answers_questions_with_everything_that_was_committed_before(
         answerers.push(answerer);
     }
     cluster.kill(old).await;
-    let answer = soon(cluster.range(GUEST).ask(Bytes::from_static(b"how many?"), true)).await.unwrap();
+    let answer = soon(cluster.range(REMOTE_NODE).ask(Bytes::from_static(b"how many?"), true)).await.unwrap();
     assert!(usize::from(answer[0]) != old && answer[1] == 20);
     drop(answerers);
     cluster.shutdown().await;
@@ -274,19 +274,19 @@ async fn the_leader_answers_questions_with_everything_that_was_committed_before(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_replica_learns_that_the_disks_of_the_others_are_full() {
     let cluster = cluster().await;
-    let guest = cluster.range(GUEST);
+    let remote_node = cluster.range(REMOTE_NODE);
     [0, 1, 2].into_iter().for_each(|node| cluster.leave_free(node, 60));
     let refused = loop {
-        if let Err(error) = soon(guest.mutate(command(1))).await {
+        if let Err(error) = soon(remote_node.mutate(command(1))).await {
             break error;
         }
     };
     assert_eq!(refused, MutateError::NoSpace { free: 60, needed: 100 });
-    assert_eq!(soon(guest.mutate_from_reserve(command(2))).await, Ok(command(2)));
+    assert_eq!(soon(remote_node.mutate_from_reserve(command(2))).await, Ok(command(2)));
     // The disk of the node itself does not matter.
-    cluster.leave_free(GUEST, 0);
+    cluster.leave_free(REMOTE_NODE, 0);
     [0, 1, 2].into_iter().for_each(|node| cluster.leave_free(node, 1 << 30));
-    while soon(guest.mutate(command(3))).await.is_err() {
+    while soon(remote_node.mutate(command(3))).await.is_err() {
         tokio::task::yield_now().await;
     }
     cluster.shutdown().await;

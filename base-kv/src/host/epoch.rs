@@ -177,7 +177,7 @@ fn is_missing(answer: &MemberAnswer) -> bool {
 /// Returns how long the members that answer have to wait for the missing ones before they may elect a leader. `crashed`
 /// is the time for which they wait if none of them would know of a recovery of the range. `own` says whether the asking
 /// replica would.
-fn patience(own: bool, answers: &[MemberAnswer], crashed: Duration) -> Duration {
+fn timeout(own: bool, answers: &[MemberAnswer], crashed: Duration) -> Duration {
     let misses_voter = answers.iter().any(|answer| answer.member.votes && is_missing(answer));
     let would_know = own || answers.iter().any(|answer| answer.standing().is_some() && answer.would_know);
     if misses_voter && !would_know { crashed.max(GRACE) } else { GRACE }
@@ -253,14 +253,14 @@ impl Inner {
             if has_all(&inner.standing(&replica).0, &answers) {
                 replica.majority_clock.has_all(asked);
             }
-            let patience = patience(inner.would_know(&replica), &answers, inner.shared.config.wait_for_voters);
+            let timeout = timeout(inner.would_know(&replica), &answers, inner.shared.config.wait_for_voters);
             let own = replica.majority_clock.since().filter(|_| promise.is_none());
             replica.majority_clock.abandon(is_abandoned(&replica, &answers));
             let deserted = is_deserted(&replica, &answers);
             #[cfg(feature = "sim")]
             let deserted = deserted && !crate::sim::has(crate::sim::Fault::IgnoreSuspensions);
-            let verdict = conclude(replica.range, promise, own, &answers, deserted, majority > patience);
-            let waits = verdict == EpochVerdict::Unclear && promise.is_none() && answers_enough && patience > GRACE;
+            let verdict = conclude(replica.range, promise, own, &answers, deserted, majority > timeout);
+            let waits = verdict == EpochVerdict::Unclear && promise.is_none() && answers_enough && timeout > GRACE;
             let missing = answers.iter().filter(|answer| waits && answer.member.votes && is_missing(answer));
             replica.wait_for(missing.map(|answer| answer.member.node).collect());
             match verdict {
@@ -448,12 +448,12 @@ mod tests {
         let missing = member(3, Answer::Unreachable, false);
         for (own, other, patient) in [(false, false, true), (true, false, false), (false, true, false)] {
             let answers = [member(2, here(None, None), other), missing.clone()];
-            assert_eq!(patience(own, &answers, crashed) == crashed, patient, "{own} {other}");
+            assert_eq!(timeout(own, &answers, crashed) == crashed, patient, "{own} {other}");
         }
         let mut learner = missing;
         learner.member.votes = false;
         let answers = [member(2, here(None, None), false), learner];
-        assert_eq!(patience(false, &answers, crashed), GRACE, "a learner alone can't continue the range");
+        assert_eq!(timeout(false, &answers, crashed), GRACE, "a learner alone can't continue the range");
     }
 
     #[test]

@@ -314,7 +314,7 @@ impl Inner {
         let mut body = address.head(kind::MAKE, 256);
         put_prefixed(&mut body, store.as_bytes());
         put_proof(&mut body, &leader.machine);
-        put_lineages(&mut body, &leader.machine.histories().contained);
+        put_lineages(&mut body, &leader.machine.lineages().contained);
         if let Some(origin) = Origin::find(&*self.shared.log, Slot(leader.id.counter))? {
             let mut note = Vec::new();
             Origin { parent: None, ..origin }.put(&mut note);

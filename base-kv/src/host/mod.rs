@@ -9,7 +9,7 @@ mod epoch;
 mod execute;
 mod give_back;
 mod notes;
-mod other_history;
+mod other_lineage;
 mod own_writes;
 mod record;
 mod recover;
@@ -194,7 +194,7 @@ impl Host {
             budgets: Arc::default(),
             node,
             store,
-            life: run << 32 | random()? >> 33,
+            series: run << 32 | random()? >> 33,
             has_crashed,
             log,
             data,
@@ -348,14 +348,14 @@ impl Host {
             replica.stop(WHY).await;
         }
         self.inner.clients.lock().values().for_each(|client| client.close(WHY));
-        let Shared { log, data, writer, life, .. } = self.inner.shared.clone();
+        let Shared { log, data, writer, series, .. } = self.inner.shared.clone();
         let flushed = crate::off_thread::off_thread(move || {
             writer.close();
             log.flush().and(data.flush())?;
             // A node that has crashed, and now stops again before it has met the others, still may have missed a
             // recovery.
             if would_know {
-                log.write(Sync::Now, &mut |batch| batch.put(&global_key(SHUT_DOWN), &(life >> 32).to_be_bytes()))?;
+                log.write(Sync::Now, &mut |batch| batch.put(&global_key(SHUT_DOWN), &(series >> 32).to_be_bytes()))?;
             }
             Ok(())
         });
@@ -439,8 +439,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns a random history id (lineage) for a new range. If two clusters meet, and both or neither of them have
-    /// data, the cluster with the smaller history ids continues. All history ids of a cluster have the same upper 32
+    /// Returns a random lineage for a new range. If two clusters meet, and both or neither of them have
+    /// data, the cluster with the smaller lineages continues. All lineages of a cluster have the same upper 32
     /// bits, so that the same cluster has the smaller id for every store.
     fn new_lineage(&self, slots: &Slots) -> Result<u64, KvError> {
         const SIDE: u64 = 0xffff_ffff << 32;

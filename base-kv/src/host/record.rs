@@ -32,7 +32,7 @@ pub(super) enum State {
     Archived,
 }
 
-/// Format of records that were written by a node without a cluster. They have no history id.
+/// Format of records that were written by a node without a cluster. They have no lineage.
 const FORMAT_ALONE: u8 = 1;
 const FORMAT: u8 = 2;
 
@@ -75,8 +75,8 @@ impl Record {
         out
     }
 
-    /// Decodes a record. A record of a node without a cluster has no history id. The random ID of the disk then serves
-    /// as history id, because no other node has it.
+    /// Decodes a record. A record of a node without a cluster has no lineage. The random ID of the disk then serves
+    /// as lineage, because no other node has it.
     fn decode(counter: u64, bytes: Bytes, disk: u64) -> Result<Self, WireError> {
         let mut r = Reader::new(bytes);
         let (state, range) = match r.u8()? {

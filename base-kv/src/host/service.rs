@@ -81,8 +81,8 @@ fn raft(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> 
             append(inner, opened(heartbeat)?.1, AppendReply::Gathered(sender))?;
         }
         // The leader waits for the reply to a heartbeat for 3/4 of its lease.
-        let patience = inner.shared.config.lease() * 2 / 3;
-        base_task::critical("heartbeat replies").spawn(async move { reply.send(gather(replies, patience).await) });
+        let timeout = inner.shared.config.lease() * 2 / 3;
+        base_task::critical("heartbeat replies").spawn(async move { reply.send(gather(replies, timeout).await) });
         return Ok(());
     }
     if what == kind::APPEND {
@@ -209,7 +209,7 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
             });
             reply.send(wire::reply(told));
         }
-        kind::HISTORIES => answer(reply, async move { inner.answer_sides().await }),
+        kind::LINEAGES => answer(reply, async move { inner.answer_sides().await }),
         kind::ROOM => {
             let bytes = r.u64()?;
             answer(reply, async move {

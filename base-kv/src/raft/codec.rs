@@ -1,6 +1,6 @@
 //! Encoding of votes, log ids and memberships, written by hand. On disk, each value begins with a format version.
 
-use super::{Histories, Host, LeaderId, LogId, Membership, Proposers, StoredMembership, Vote};
+use super::{Host, LeaderId, Lineages, LogId, Membership, Proposers, StoredMembership, Vote};
 use base_kv_api::ReplicaId;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{NodeId, WallMs};
@@ -142,30 +142,30 @@ pub(crate) struct Applied {
     /// Last applied entry of each node that proposes entries.
     pub(crate) proposers: Proposers,
     /// Other clusters whose data was merged with that of this range, which only the first release did.
-    pub(crate) histories: Histories,
+    pub(crate) lineages: Lineages,
 }
 
 /// Format version that adds the last applied entry of each proposer.
 const FORMAT_WITH_PROPOSERS: u8 = 2;
 /// Format version that also adds the merges with the data of other clusters.
-const FORMAT_WITH_HISTORIES: u8 = 3;
+const FORMAT_WITH_LINEAGES: u8 = 3;
 
 impl Applied {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT_WITH_HISTORIES];
+        let mut out = vec![FORMAT_WITH_LINEAGES];
         put_log_id(&mut out, self.log_id.as_ref());
         put_log_id(&mut out, self.membership.log_id().as_ref());
         put_membership(&mut out, self.membership.membership());
         out.put_u64(self.stamped.0);
         self.proposers.encode_to(&mut out);
-        self.histories.encode_to(&mut out);
+        self.lineages.encode_to(&mut out);
         out
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut r = Reader::new(bytes);
         let format = r.u8()?;
-        if !(FORMAT..=FORMAT_WITH_HISTORIES).contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_LINEAGES).contains(&format) {
             return Err(WireError::UnknownFormat(format));
         }
         let log_id = read_log_id(&mut r)?;
@@ -173,8 +173,8 @@ impl Applied {
         let membership = StoredMembership::new(at, read_membership(&mut r)?);
         let stamped = WallMs(r.u64()?);
         let proposers = if format < FORMAT_WITH_PROPOSERS { Proposers::default() } else { Proposers::decode(&mut r)? };
-        let histories = if format < FORMAT_WITH_HISTORIES { Histories::default() } else { Histories::decode(&mut r)? };
-        r.finish().map(|()| Self { log_id, membership, stamped, proposers, histories })
+        let lineages = if format < FORMAT_WITH_LINEAGES { Lineages::default() } else { Lineages::decode(&mut r)? };
+        r.finish().map(|()| Self { log_id, membership, stamped, proposers, lineages })
     }
 }
 
@@ -197,7 +197,7 @@ mod tests {
             membership: StoredMembership::new(Some(log_id_), members.clone()),
             stamped: WallMs(5),
             proposers: Proposers::default(),
-            histories: Histories {
+            lineages: Lineages {
                 successor: Some(RangeId { id: 1, lineage: 2, epoch: 3 }),
                 contained: BTreeSet::from([4, 5]),
             },

@@ -113,10 +113,10 @@ pub(crate) fn heartbeats(mut frame: Reader) -> Result<Vec<Bytes>, WireError> {
 /// Waits for the replies of the replicas to the heartbeats of one network message, and joins them into one message, in
 /// the same order.
 ///
-/// A replica that does not answer within `patience` gets no reply in this message. For example, a replica that installs
+/// A replica that does not answer within `timeout` gets no reply in this message. For example, a replica that installs
 /// a snapshot may not answer for minutes, and must not delay the replies of the others.
-pub(crate) async fn gather(replies: Vec<oneshot::Receiver<Bytes>>, patience: Duration) -> Bytes {
-    let until = Instant::now() + patience;
+pub(crate) async fn gather(replies: Vec<oneshot::Receiver<Bytes>>, timeout: Duration) -> Bytes {
+    let until = Instant::now() + timeout;
     let mut gathered = Vec::with_capacity(replies.len());
     for reply in replies {
         // A reply that has arrived already counts even after `until`.
@@ -153,9 +153,9 @@ mod tests {
         let mut answers = answers.into_iter();
         let busy = answers.next();
         answers.for_each(|answer| answer.send(Bytes::from_static(b"here")).unwrap());
-        let (began, patience) = (Instant::now(), Duration::from_millis(250));
-        let replies = split(gather(replies, patience).await, 3).unwrap();
-        assert!(busy.is_some() && began.elapsed() < 2 * patience);
+        let (began, timeout) = (Instant::now(), Duration::from_millis(250));
+        let replies = split(gather(replies, timeout).await, 3).unwrap();
+        assert!(busy.is_some() && began.elapsed() < 2 * timeout);
         assert_eq!(replies, ["", "here", "here"].map(|reply| Ok(Bytes::from(reply))));
     }
 }

@@ -91,9 +91,9 @@ impl InSync {
         }
     }
 
-    /// Returns the voters with the shortest log, if the others have waited for them longer than `patience`. Must be
+    /// Returns the voters with the shortest log, if the others have waited for them longer than `timeout`. Must be
     /// called regularly.
-    pub(crate) fn late(&self, patience: Duration) -> BTreeSet<ReplicaId> {
+    pub(crate) fn late(&self, timeout: Duration) -> BTreeSet<ReplicaId> {
         let mut state = self.0.lock();
         let furthest = state.has.iter().filter(|(id, _)| state.voters.contains(id)).map(|(_, has)| *has).max();
         let Some(furthest) = furthest else { return BTreeSet::new() };
@@ -101,7 +101,7 @@ impl InSync {
         match state.mark {
             Some((mark, at)) if least < mark => {
                 let last = |voter: &&ReplicaId| state.has.get(*voter).copied().unwrap_or(0) == least;
-                let late = if at.elapsed() < patience { None } else { Some(state.voters.iter().filter(last)) };
+                let late = if at.elapsed() < timeout { None } else { Some(state.voters.iter().filter(last)) };
                 late.into_iter().flatten().copied().collect()
             }
             _ => {
@@ -116,7 +116,7 @@ impl InSync {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
 
     fn ids(ids: &[u64]) -> BTreeSet<ReplicaId> {
         ids.iter().map(|id| ReplicaId::from(*id)).collect()
@@ -133,14 +133,14 @@ mod tests {
         gate.has(3.into(), 7);
         assert_eq!(gate.allowed(2.into(), &cx), 7);
 
-        assert!(gate.late(PATIENCE).is_empty());
-        tokio::time::advance(PATIENCE / 2).await;
+        assert!(gate.late(TIMEOUT).is_empty());
+        tokio::time::advance(TIMEOUT / 2).await;
         gate.has(2.into(), 10);
-        assert!(gate.late(PATIENCE).is_empty());
-        tokio::time::advance(PATIENCE / 2).await;
-        assert_eq!(gate.late(PATIENCE), ids(&[3]));
+        assert!(gate.late(TIMEOUT).is_empty());
+        tokio::time::advance(TIMEOUT / 2).await;
+        assert_eq!(gate.late(TIMEOUT), ids(&[3]));
         gate.has(3.into(), 10);
-        assert!(gate.late(PATIENCE).is_empty(), "it caught up");
+        assert!(gate.late(TIMEOUT).is_empty(), "it caught up");
 
         gate.has(1.into(), 12);
         gate.has(2.into(), 11);

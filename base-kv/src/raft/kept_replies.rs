@@ -20,10 +20,10 @@ pub(crate) const ENTRIES_KEPT: usize = 4;
 pub(super) struct KeptReplies(BTreeMap<u64, Series>);
 
 /// Replies to the latest log entries of one proposer, each with the number of the entry. All entries belong to the same
-/// series (`life`).
+/// series.
 #[derive(Default)]
 struct Series {
-    life: u64,
+    series: u64,
     replies: VecDeque<(u64, Vec<Bytes>)>,
 }
 
@@ -34,8 +34,8 @@ impl KeptReplies {
             self.0.retain(|proposer, _| known.last(*proposer).is_some());
         }
         let series = self.0.entry(origin.proposer).or_default();
-        if series.life != origin.life {
-            *series = Series { life: origin.life, ..Series::default() };
+        if series.series != origin.series {
+            *series = Series { series: origin.series, ..Series::default() };
         }
         if series.replies.len() == ENTRIES_KEPT {
             series.replies.pop_front();
@@ -45,7 +45,7 @@ impl KeptReplies {
 
     /// Returns the replies to the commands of an entry, unless they were lost or are too old.
     pub(super) fn get(&self, origin: &Origin) -> Option<Vec<Bytes>> {
-        let series = self.0.get(&origin.proposer).filter(|series| series.life == origin.life)?;
+        let series = self.0.get(&origin.proposer).filter(|series| series.series == origin.series)?;
         series.replies.iter().find(|(seq, _)| *seq == origin.seq).map(|(_, replies)| replies.clone())
     }
 }
@@ -99,8 +99,8 @@ mod tests {
     use crate::raft::wire::read_reply;
     use base_types::WallMs;
 
-    fn origin(life: u64, seq: u64) -> Origin {
-        Origin { proposer: 7, life, seq }
+    fn origin(series: u64, seq: u64) -> Origin {
+        Origin { proposer: 7, series, seq }
     }
 
     #[test]
@@ -117,7 +117,7 @@ mod tests {
         kept.keep(&origin(2, 1), reply(1), &known);
         assert_eq!((kept.get(&origin(1, 6)), kept.get(&origin(2, 1))), (None, Some(reply(1))));
         // The range has forgotten proposer 7 when another one comes.
-        kept.keep(&Origin { proposer: 8, life: 1, seq: 1 }, reply(1), &Proposers::default());
+        kept.keep(&Origin { proposer: 8, series: 1, seq: 1 }, reply(1), &Proposers::default());
         assert_eq!(kept.get(&origin(2, 1)), None);
     }
 

@@ -10,7 +10,7 @@ use super::log_writer::entry_cost;
 use super::outgoing::KeptSnapshot;
 use super::proposers::{Last, Verdict};
 use super::unwritten_state::UnwrittenState;
-use super::{Histories, LogId, Origin, Proposal, SnapshotMeta, StoredMembership, Types, io_error};
+use super::{Lineages, LogId, Origin, Proposal, SnapshotMeta, StoredMembership, Types, io_error};
 use crate::budget::Share;
 use crate::engine::{Engine, NO_SPACE_WAIT, Sync, is_no_space};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, Layer, Overlay, RangeId, Visit, Writes};
@@ -177,7 +177,7 @@ impl Machine {
     }
 
     fn note_successor(&self, applied: &Applied) {
-        if let Some(successor) = applied.histories.successor {
+        if let Some(successor) = applied.lineages.successor {
             self.successor.get_or_init(|| successor);
         }
     }
@@ -189,8 +189,8 @@ impl Machine {
     }
 
     /// Returns the other clusters whose data the first release merged with that of this range.
-    pub(crate) fn histories(&self) -> Histories {
-        self.applied.lock().histories.clone()
+    pub(crate) fn lineages(&self) -> Lineages {
+        self.applied.lock().lineages.clone()
     }
 
     /// Checks whether this replica, which belongs to `range`, contains data that can't be created again, such as
@@ -233,9 +233,9 @@ impl Machine {
     pub(crate) fn outcome_of(&self, origin: &Origin) -> Outcome {
         let applied = self.applied.lock();
         match applied.proposers.last(origin.proposer) {
-            _ if applied.histories.successor.is_some() => Outcome::Refused(Verdict::Superseded),
-            Some(last) if last.life > origin.life => Outcome::Refused(Verdict::Superseded),
-            Some(last) if last.life == origin.life && last.seq >= origin.seq => {
+            _ if applied.lineages.successor.is_some() => Outcome::Refused(Verdict::Superseded),
+            Some(last) if last.series > origin.series => Outcome::Refused(Verdict::Superseded),
+            Some(last) if last.series == origin.series && last.seq >= origin.seq => {
                 Outcome::Applied(self.kept_replies.lock().get(origin).unwrap_or_default())
             }
             _ => Outcome::Refused(Verdict::Gap),
@@ -397,7 +397,7 @@ impl Machine {
                 EntryPayload::Normal(proposal) => {
                     applied.stamped = applied.stamped.max(proposal.stamped().map_err(damaged)?);
                     match proposal.decree().map_err(damaged)? {
-                        Some(decree) => applied.histories.follow(decree),
+                        Some(decree) => applied.lineages.follow(decree),
                         None => {
                             let mut at = ApplyCx { index: entry.log_id.index, position: 0, stamped: applied.stamped };
                             for part in proposal.parts() {
@@ -434,7 +434,7 @@ impl Machine {
     ) -> Result<Option<(Origin, Outcome)>, KvError> {
         let origin = proposal.origin().map_err(damaged)?;
         let verdict = match &origin {
-            _ if applied.histories.successor.is_some() => Verdict::Superseded,
+            _ if applied.lineages.successor.is_some() => Verdict::Superseded,
             Some(origin) => applied.proposers.admit(origin, applied.stamped),
             None => Verdict::Apply,
         };

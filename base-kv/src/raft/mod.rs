@@ -6,7 +6,6 @@ mod codec;
 mod copy;
 mod fence;
 mod heartbeats;
-mod histories;
 mod image;
 mod in_sync;
 mod incoming;
@@ -14,6 +13,7 @@ mod kept_replies;
 mod keys;
 mod large_file;
 mod leaders;
+mod lineages;
 mod links;
 mod log_store;
 mod log_writer;
@@ -35,7 +35,6 @@ pub(crate) use codec::{
 pub(crate) use copy::{copy_data, copy_log};
 pub(crate) use fence::{Fence, Promise};
 pub(crate) use heartbeats::{Heartbeats, gather, heartbeats};
-pub(crate) use histories::{Decree, Histories, put_lineages, read_lineages};
 pub(crate) use image::{Image, read_image};
 pub(crate) use in_sync::InSync;
 pub(crate) use incoming::Incoming;
@@ -44,6 +43,7 @@ pub(crate) use keys::{ARCHIVED, ESTIMATE, ORIGIN, PROMISE, RECORD, REPORT};
 #[cfg(test)]
 pub(crate) use keys::{COMMITTED, entry_start};
 pub(crate) use keys::{Keys, Slot, applied_key, data_slot_span, global_key, slot_key};
+pub(crate) use lineages::{Decree, Lineages, put_lineages, read_lineages};
 #[cfg(fuzzing)]
 pub(crate) use log_store::read_entry;
 pub(crate) use log_store::{LogStore, OLDER_COPY, Progress};

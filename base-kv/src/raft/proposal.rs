@@ -27,7 +27,7 @@ pub(crate) struct Origin {
     pub(crate) proposer: u64,
     /// Number of the series that the entry belongs to. A proposer begins a new series when its process starts, and
     /// whenever it stops repeating an entry whose outcome it does not know.
-    pub(crate) life: u64,
+    pub(crate) series: u64,
     /// Number of the entry within its series, from 1.
     pub(crate) seq: u64,
 }
@@ -70,7 +70,7 @@ impl Gathering {
 
     pub(crate) fn finish(mut self, stamped: WallMs, origin: &Origin) -> Proposal {
         let mut header = &mut self.bytes[1..HEADER];
-        for n in [stamped.0, origin.proposer, origin.life, origin.seq] {
+        for n in [stamped.0, origin.proposer, origin.series, origin.seq] {
             header.put_u64(n);
         }
         header.put_u32(self.count);
@@ -156,7 +156,7 @@ impl Proposal {
         if self.count_at()? == 9 {
             return Ok(None);
         }
-        Ok(Some(Origin { proposer: self.u64_at(9)?, life: self.u64_at(17)?, seq: self.u64_at(25)? }))
+        Ok(Some(Origin { proposer: self.u64_at(9)?, series: self.u64_at(17)?, seq: self.u64_at(25)? }))
     }
 
     /// Returns whether the proposer has no replica of the range, so that the leader has to answer the commands.
@@ -293,7 +293,7 @@ mod tests {
         let proposal = |proposer, commands: &[&str]| {
             let mut gathering = Gathering::new(0);
             commands.iter().for_each(|command| _ = gathering.push(command.as_bytes()));
-            gathering.finish(WallMs(1), &Origin { proposer, life: 1, seq: 1 })
+            gathering.finish(WallMs(1), &Origin { proposer, series: 1, seq: 1 })
         };
         let parts = [proposal(1, &["a", "b"]), proposal(2, &[]), proposal(3, &["c"])];
         let merged = Proposal::merged(&parts, WallMs(2)).restamped(WallMs(3));
@@ -314,7 +314,7 @@ mod tests {
             for (command, n) in commands.iter().zip(0..) {
                 prop_assert_eq!(gathering.push(command), n);
             }
-            let origin = Origin { proposer: 1, life: 2, seq: stamp };
+            let origin = Origin { proposer: 1, series: 2, seq: stamp };
             let proposal = gathering.finish(WallMs(1), &origin).restamped(WallMs(stamp));
             prop_assert_eq!(proposal.stamped().unwrap(), WallMs(stamp));
             prop_assert_eq!(proposal.origin().unwrap(), Some(origin));

@@ -18,7 +18,7 @@ pub(crate) struct Proposers(BTreeMap<u64, Last>);
 /// Last applied entry of one proposer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Last {
-    pub(crate) life: u64,
+    pub(crate) series: u64,
     pub(crate) seq: u64,
     stamped: WallMs,
 }
@@ -47,8 +47,8 @@ impl Proposers {
     pub(crate) fn admit(&mut self, origin: &Origin, stamped: WallMs) -> Verdict {
         let last = self.0.get(&origin.proposer);
         let follows = match last {
-            Some(last) if origin.life < last.life => return Verdict::Superseded,
-            Some(last) if origin.life == last.life => last.seq,
+            Some(last) if origin.series < last.series => return Verdict::Superseded,
+            Some(last) if origin.series == last.series => last.seq,
             _ => 0,
         };
         if origin.seq <= follows {
@@ -60,7 +60,7 @@ impl Proposers {
         if last.is_none() {
             self.forget(stamped);
         }
-        self.0.insert(origin.proposer, Last { life: origin.life, seq: origin.seq, stamped });
+        self.0.insert(origin.proposer, Last { series: origin.series, seq: origin.seq, stamped });
         Verdict::Apply
     }
 
@@ -82,14 +82,14 @@ impl Proposers {
     /// Checks whether the last applied entry of a proposer is a later one here than in `other`. If so, `other` can't be
     /// a later state of the same range, because the last applied entry of a proposer never goes back.
     pub(crate) fn exceed(&self, other: &Self) -> bool {
-        let number = |last: &Last| (last.life, last.seq);
+        let number = |last: &Last| (last.series, last.seq);
         self.0.iter().any(|(proposer, last)| other.0.get(proposer).is_some_and(|there| number(there) < number(last)))
     }
 
     pub(super) fn encode_to(&self, out: &mut impl BufMut) {
         put_varint(out, self.0.len() as u64);
         for (proposer, last) in &self.0 {
-            for n in [*proposer, last.life, last.seq, last.stamped.0] {
+            for n in [*proposer, last.series, last.seq, last.stamped.0] {
                 out.put_u64(n);
             }
         }
@@ -99,7 +99,7 @@ impl Proposers {
         let mut all = BTreeMap::new();
         for _ in 0..r.varint()? {
             let proposer = r.u64()?;
-            all.insert(proposer, Last { life: r.u64()?, seq: r.u64()?, stamped: WallMs(r.u64()?) });
+            all.insert(proposer, Last { series: r.u64()?, seq: r.u64()?, stamped: WallMs(r.u64()?) });
         }
         Ok(Self(all))
     }
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn origin(proposer: u64, life: u64, seq: u64) -> Origin {
-        Origin { proposer, life, seq }
+    fn origin(proposer: u64, series: u64, seq: u64) -> Origin {
+        Origin { proposer, series, seq }
     }
 
     proptest! {
@@ -123,16 +123,16 @@ mod tests {
         ) {
             let mut proposers = Proposers::default();
             let mut applied = Vec::new();
-            for (life, seq) in entries {
-                if proposers.admit(&origin(7, life, seq), WallMs(1)) == Verdict::Apply {
-                    applied.push((life, seq));
+            for (series, seq) in entries {
+                if proposers.admit(&origin(7, series, seq), WallMs(1)) == Verdict::Apply {
+                    applied.push((series, seq));
                 }
             }
             let mut before = (0, 0);
-            for (life, seq) in applied {
-                prop_assert_eq!((life > before.0, seq), if life > before.0 { (true, 1) } else { (false, before.1 + 1) });
-                prop_assert!(life >= before.0);
-                before = (life, seq);
+            for (series, seq) in applied {
+                prop_assert_eq!((series > before.0, seq), if series > before.0 { (true, 1) } else { (false, before.1 + 1) });
+                prop_assert!(series >= before.0);
+                before = (series, seq);
             }
             let mut bytes = Vec::new();
             proposers.encode_to(&mut bytes);

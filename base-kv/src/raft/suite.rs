@@ -129,7 +129,7 @@ fn id(index: u64) -> LogId {
 fn entry(index: u64, commands: &[&str]) -> Entry {
     let mut gathering = Gathering::new(0);
     commands.iter().for_each(|command| _ = gathering.push(command.as_bytes()));
-    let origin = Origin { proposer: 1, life: index + 1, seq: 1 };
+    let origin = Origin { proposer: 1, series: index + 1, seq: 1 };
     // Some timestamps are earlier than the previous one, as after a change of leaders.
     Entry { log_id: id(index), payload: EntryPayload::Normal(gathering.finish(WallMs(100 - index % 3), &origin)) }
 }

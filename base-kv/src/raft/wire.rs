@@ -61,7 +61,7 @@ pub(crate) mod kind {
     /// conclude from the leader's heartbeats that there is a majority. Has no reply.
     pub(crate) const NO_MAJORITY: u8 = 12;
     /// Asks a node which replicas it uses, and which ones it gave up when it joined another cluster.
-    pub(crate) const HISTORIES: u8 = 13;
+    pub(crate) const LINEAGES: u8 = 13;
     /// Asks a node whether it has room for a snapshot of this size.
     pub(crate) const ROOM: u8 = 32;
 }
@@ -385,7 +385,7 @@ mod tests {
             Membership::new(vec![BTreeSet::from([3.into()])], BTreeMap::from([(3.into(), Default::default())]));
         let payloads = [
             EntryPayload::Blank,
-            EntryPayload::Normal(gathering.finish(WallMs(7), &Origin { proposer: 1, life: 2, seq: 3 })),
+            EntryPayload::Normal(gathering.finish(WallMs(7), &Origin { proposer: 1, series: 2, seq: 3 })),
             EntryPayload::Membership(members.unwrap()),
         ];
         let entries = payloads.into_iter().zip(6..).map(|(payload, index)| Entry { log_id: id(index), payload });

@@ -60,7 +60,7 @@ impl Client {
             entry_commands: config.entry_commands,
             entry_bytes: config.entry_bytes,
         });
-        let session = Session::new(shared.store, shared.life, spec.store, Arc::clone(&shared.observer));
+        let session = Session::new(shared.store, shared.series, spec.store, Arc::clone(&shared.observer));
         let client = Arc::new(Self {
             spec,
             queue,
@@ -154,7 +154,7 @@ impl Client {
         let lacks = full_disk.map(|(free, needed)| (free, if from_reserve { needed / 2 } else { needed }));
         let pushed = if let Some((free, needed)) = lacks.filter(|(free, needed)| free < needed) {
             Err(MutateError::NoSpace { free, needed })
-        } else if self.place.borrow().as_ref().is_some_and(|replica| replica.winning_history().is_some()) {
+        } else if self.place.borrow().as_ref().is_some_and(|replica| replica.winning_lineage().is_some()) {
             Err(MutateError::Joining)
         } else if !self.shared.log_format.may_write(OLDEST_LOG_FORMAT) {
             Err(MutateError::OldNodes)
@@ -177,7 +177,7 @@ impl Client {
     }
 
     pub(super) async fn linearize(self: &Arc<Self>) -> Result<(), MutateError> {
-        match self.catch_up().await?.winning_history() {
+        match self.catch_up().await?.winning_lineage() {
             None => Ok(()),
             // The data of another cluster or of a recovery replaces that of this replica, and may contain newer writes.
             Some(_) => Err(MutateError::NoLeader),

@@ -280,8 +280,8 @@ impl Replica {
     /// Checks whether a majority answers this leader. `decides` means that it is the only voter and needs no answers.
     fn count_majority(&self, decides: bool) -> bool {
         let metrics = self.raft.metrics();
-        let patience = self.stretch(MAJORITY_LOST);
-        let acked = metrics.borrow_watched().last_quorum_acked.map(|acked| acked.elapsed() < patience);
+        let time_limit = self.stretch(MAJORITY_LOST);
+        let acked = metrics.borrow_watched().last_quorum_acked.map(|acked| acked.elapsed() < time_limit);
         let answered = decides || acked.unwrap_or(true);
         if (decides || acked == Some(true)) && !self.fence.is_closed() {
             self.works();

@@ -71,8 +71,8 @@ pub(super) async fn follow(replica: Arc<Replica>) {
             }
         }
         if led_in.is_none() && leads.is_some() {
-            let patience = replica.stretch(MAJORITY_LOST);
-            let sure = timeout(patience, replica.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await;
+            let time_limit = replica.stretch(MAJORITY_LOST);
+            let sure = timeout(time_limit, replica.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await;
             if matches!(sure, Ok(Ok(_))) {
                 led_in = leads;
                 replica.machine.on_leader(true);

@@ -18,7 +18,7 @@ mod requests;
 mod resend;
 mod session;
 mod suspend;
-mod winning_history;
+mod winning_lineage;
 
 pub(crate) use client::Client;
 pub(crate) use majority_clock::worked_before;
@@ -135,7 +135,7 @@ impl RangeClient for Range {
         self.client.shared.log_format.may_write(log_format)
     }
 
-    fn history(&self) -> Option<RangeId> {
+    fn lineage(&self) -> Option<RangeId> {
         self.id()
     }
 }

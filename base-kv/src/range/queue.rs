@@ -198,7 +198,7 @@ mod tests {
         let mut seen = Vec::new();
         while let Some(entry) = queue.take() {
             assert!(entry.gathering.count() <= 2);
-            let origin = crate::raft::Origin { proposer: 0, life: 0, seq: 0 };
+            let origin = crate::raft::Origin { proposer: 0, series: 0, seq: 0 };
             let proposal = entry.gathering.finish(base_types::WallMs(0), &origin);
             seen.extend(proposal.commands().unwrap().map(|c| c.unwrap()[0]));
         }

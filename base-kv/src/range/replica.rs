@@ -99,7 +99,7 @@ pub(crate) struct Shared {
     /// number 1. A node begins a new series when its process starts, and whenever it gives up an entry without a known
     /// outcome. Each later series has a higher number. The upper 32 bits count how often the disk was opened. The lower
     /// ones begin at random, so that two processes that use copies of the same disk don't use the same numbers.
-    pub(crate) life: u64,
+    pub(crate) series: u64,
     /// The process that used the disk before this one did not shut down normally.
     pub(crate) has_crashed: bool,
     pub(crate) log: Arc<dyn Engine>,
@@ -254,7 +254,7 @@ impl Replica {
         let state_machine = StateMachine::new(Arc::clone(&machine), writer);
         let raft = start_raft(shared, id, start, peers, log.clone(), state_machine).await?;
         let (requests, waiting) = RequestQueues::new();
-        let seed = id.store ^ id.counter.rotate_left(32) ^ shared.life | 1;
+        let seed = id.store ^ id.counter.rotate_left(32) ^ shared.series | 1;
         let replica = Arc::new(Self {
             store,
             range,
@@ -472,7 +472,7 @@ impl Replica {
             },
             unready: match phase {
                 Phase::Stopped(cause) => Some(cause),
-                _ if self.winning_history().is_some() => self.why_it_yields(),
+                _ if self.winning_lineage().is_some() => self.why_it_yields(),
                 Phase::Following(_) if waits.is_some() => waits,
                 Phase::Following(None) => Some("no leader is known, or this replica has not caught up yet".into()),
                 Phase::Following(Some((_, node))) if self.has_lost_leader() => {

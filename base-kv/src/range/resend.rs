@@ -15,7 +15,7 @@ const DOUBTS_MAX: u32 = 3;
 
 /// Record of which entries were sent to the present leader, and when those without an outcome are sent again.
 pub(super) struct Resend {
-    life: u64,
+    series: u64,
     settled: u64,
     /// Sequence number of the last log entry that was sent to the present leader.
     pub(super) cursor: u64,
@@ -37,7 +37,7 @@ impl Resend {
     pub(super) fn new(config: &KvConfig) -> Self {
         let quiet = config.stretch(QUIET.0);
         Self {
-            life: 0,
+            series: 0,
             settled: 0,
             cursor: 0,
             sent: Instant::now(),
@@ -71,8 +71,8 @@ impl Resend {
             self.quiet = (self.moved.elapsed() * 2).clamp(config.stretch(QUIET.0), config.stretch(QUIET.1));
             self.moved = Instant::now();
         }
-        if progress.life != self.life {
-            (self.life, self.cursor) = (progress.life, 0);
+        if progress.series != self.series {
+            (self.series, self.cursor) = (progress.series, 0);
         }
         if progress.gap || refused {
             self.try_again();

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Log entries that this node has proposed to a range and that have no outcome yet. They are numbered, and stay here in
 /// order until the replica on this node has applied them.
 ///
-/// Each entry carries the id of its proposer, the number of its series (`life`) and its number in the series. The range
+/// Each entry carries the id of its proposer, the number of its series and its number in the series. The range
 /// applies the entries of a series in order and only once. Therefore an entry without an outcome can be sent again, to
 /// any leader. A node that gives up an entry begins a new series. Once the range has applied an entry of the new
 /// series, it never applies one of an older series.
@@ -29,7 +29,7 @@ pub(crate) struct Session {
 
 /// Progress of the entries that this node has proposed to a range.
 pub(crate) struct Progress {
-    pub(crate) life: u64,
+    pub(crate) series: u64,
     /// Number of proposed log entries whose outcome is unknown.
     pub(crate) unsettled: usize,
     /// Number of proposed log entries whose outcome is known.
@@ -39,7 +39,7 @@ pub(crate) struct Progress {
 }
 
 struct State {
-    life: u64,
+    series: u64,
     /// Sequence number for the next log entry that this node proposes.
     next: u64,
     unsettled: VecDeque<Unsettled>,
@@ -65,9 +65,9 @@ struct Unsettled {
 const NEW_LIFE_AFTER: std::time::Duration = std::time::Duration::from_secs(3600);
 
 impl Session {
-    pub(crate) fn new(proposer: u64, life: u64, store: &'static str, observer: Arc<dyn KvObserver>) -> Self {
+    pub(crate) fn new(proposer: u64, series: u64, store: &'static str, observer: Arc<dyn KvObserver>) -> Self {
         let (unsettled, used) = (VecDeque::new(), Instant::now());
-        let state = State { life, next: 1, unsettled, gap: false, settled: 0, is_remote: false, used };
+        let state = State { series, next: 1, unsettled, gap: false, settled: 0, is_remote: false, used };
         Self { proposer, store, observer, state: Mutex::new(state), changed: Notify::new() }
     }
 
@@ -85,7 +85,7 @@ impl Session {
     pub(crate) fn progress(&self) -> Progress {
         let mut state = self.state.lock();
         let gap = std::mem::take(&mut state.gap);
-        Progress { life: state.life, unsettled: state.unsettled.len(), settled: state.settled, gap }
+        Progress { series: state.series, unsettled: state.unsettled.len(), settled: state.settled, gap }
     }
 
     /// Returns the number of proposed log entries whose outcome is unknown.
@@ -104,7 +104,7 @@ impl Session {
         let seq = state.next;
         state.next += 1;
         let commands = entry.gathering.count() as u64;
-        let origin = Origin { proposer: self.proposer, life: state.life, seq };
+        let origin = Origin { proposer: self.proposer, series: state.series, seq };
         let proposal = entry.gathering.finish(stamped, &origin);
         let (answers, since) = (entry.answers, entry.since);
         state.unsettled.push_back(Unsettled { seq, proposal: proposal.clone(), answers, since, commands });
@@ -150,7 +150,7 @@ impl State {
     /// Begins a new series of log entries, and returns the entries of the old series that have no outcome. As soon as
     /// the range has applied an entry of the new series, it never applies any of these.
     fn new_life(&mut self) -> VecDeque<Unsettled> {
-        self.life += 1;
+        self.series += 1;
         self.next = 1;
         self.gap = false;
         std::mem::take(&mut self.unsettled)
@@ -167,7 +167,7 @@ impl OutcomeReceiver for Session {
         {
             let mut state = self.state.lock();
             for (origin, outcome) in entries {
-                if origin.life != state.life {
+                if origin.series != state.series {
                     continue;
                 }
                 match outcome {
@@ -189,7 +189,7 @@ impl OutcomeReceiver for Session {
                     Outcome::Refused(Verdict::Superseded) => {
                         // Another process has used a copy of this disk, and has started more often. The next series
                         // gets a number like those after the next start.
-                        state.life |= u64::from(u32::MAX);
+                        state.series |= u64::from(u32::MAX);
                         lost.extend(state.new_life());
                     }
                 }
@@ -206,12 +206,12 @@ impl OutcomeReceiver for Session {
     fn skipped(&self, last: Last) {
         let lost = {
             let mut state = self.state.lock();
-            if last.life < state.life {
+            if last.series < state.series {
                 return;
             }
-            if last.life > state.life {
+            if last.series > state.series {
                 // The range has a series that this process never began, so another process uses a copy of this disk.
-                state.life = last.life;
+                state.series = last.series;
                 state.new_life()
             } else if state.is_remote {
                 // The new replica of this node lacks the replies, but the leader has them.

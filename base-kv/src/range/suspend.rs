@@ -17,28 +17,28 @@ use tokio::time::timeout;
 const CAUGHT_UP: u64 = 1_000;
 /// Maximum time that acknowledgements wait for a voter. A voter that answers no heartbeats for this time is demoted,
 /// too.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Checks whether a learner can become a voter now: it answers, and has nearly all log entries. Under `ackPolicy:
     /// insync`, it must receive all entries that the leader has now, because commits are about to wait for it.
     /// Otherwise returns what is wrong with it.
     pub(crate) async fn may_vote(&self, learner: ReplicaId) -> Result<(), &'static str> {
-        let patience = self.stretch(PATIENCE);
+        let time_limit = self.stretch(TIMEOUT);
         let mut metrics = self.raft.metrics();
         // A new learner may not have answered yet.
         let answers = metrics.wait_until(|now| {
             let answered = now.heartbeat.as_ref().and_then(|all| all.get(&learner).copied().flatten());
-            answered.is_some_and(|at| at.elapsed() < patience)
+            answered.is_some_and(|at| at.elapsed() < time_limit)
         });
-        let Ok(Ok(now)) = timeout(patience, answers).await else { return Err("does not answer") };
+        let Ok(Ok(now)) = timeout(time_limit, answers).await else { return Err("does not answer") };
         let last = now.last_log_index.unwrap_or(0);
         let lacks = if self.in_sync.is_some() { 0 } else { CAUGHT_UP };
         let caught_up = metrics.wait_until(|now| {
             let matched = now.replication.as_ref().and_then(|all| all.get(&learner).copied().flatten());
             matched.is_some_and(|matched| matched.index + lacks >= last)
         });
-        let waits = if self.in_sync.is_some() { patience } else { Duration::ZERO };
+        let waits = if self.in_sync.is_some() { time_limit } else { Duration::ZERO };
         match timeout(waits, caught_up).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err("has not caught up"),
@@ -50,7 +50,7 @@ impl Replica {
     /// heartbeat timer fires.
     pub(crate) fn suspend_late(self: &Arc<Self>) {
         let Some(in_sync) = &self.in_sync else { return };
-        let patience = self.stretch(PATIENCE);
+        let time_limit = self.stretch(TIMEOUT);
         let (late, remaining, unchanged) = {
             let metrics = self.raft.metrics();
             let now = metrics.borrow_watched();
@@ -65,9 +65,9 @@ impl Replica {
                 return;
             }
             let silent = now.heartbeat.iter().flatten().filter(|(id, at)| {
-                **id != self.id && voters.contains(*id) && at.is_some_and(|at| at.elapsed() >= patience)
+                **id != self.id && voters.contains(*id) && at.is_some_and(|at| at.elapsed() >= time_limit)
             });
-            let late: BTreeSet<_> = silent.map(|(id, _)| *id).chain(in_sync.late(patience)).collect();
+            let late: BTreeSet<_> = silent.map(|(id, _)| *id).chain(in_sync.late(time_limit)).collect();
             let remaining: BTreeSet<_> = voters.difference(&late).copied().collect();
             let dispensable = remaining.len() * 2 > voters.len() && remaining.contains(&self.id);
             let late = if dispensable { late } else { BTreeSet::new() };

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 /// The node without a replica.
-const GUEST: usize = 3;
+const REMOTE_NODE: usize = 3;
 /// Number of messages before each death of a leader.
 const AT_ONCE: u32 = 500;
 
@@ -158,34 +158,34 @@ async fn receive(inbox: Arc<InboxStore>, listener: Arc<Listener>, version: Sessi
 async fn a_client_of_a_node_without_a_replica_gets_each_message_once_and_in_order_while_leaders_die() {
     let (hub, disks) = (MemHub::default(), tempfile::tempdir().unwrap());
     let mut nodes = Vec::new();
-    for node in 0..GUEST {
+    for node in 0..REMOTE_NODE {
         nodes.push(start(&hub, disks.path(), run(node, 1)).await);
     }
     let view = grow(&nodes).await;
-    let guest = start(&hub, disks.path(), run(GUEST, 1)).await;
+    let remote_node = start(&hub, disks.path(), run(REMOTE_NODE, 1)).await;
     let replicas = view.voters.iter().map(|(replica, node)| (*replica, *node)).collect();
-    guest.host.use_remotely(range(), RangeMembers { range: view.range, replicas });
-    guest.inbox.ready().await;
-    assert_eq!(guest.inbox.serves_without_replica(), Ok(true));
+    remote_node.host.use_remotely(range(), RangeMembers { range: view.range, replicas });
+    remote_node.inbox.ready().await;
+    assert_eq!(remote_node.inbox.serves_without_replica(), Ok(true));
     let attach = Attach {
         inbox: client(),
         clean_start: false,
         expiry_secs: 3600,
         owner: "ann".into(),
         adopts: Adopts::default(),
-        node: run(GUEST, 1),
+        node: run(REMOTE_NODE, 1),
         since: 0,
         will: None,
         limits: QueueLimits { messages: 100_000, bytes: 1 << 30, when_full: FullPolicy::DropOldest },
         expected: None,
     };
-    let version = guest.inbox.attach(attach).await.unwrap().version.unwrap();
-    assert!(guest.inbox.owns(&client(), version));
-    let (inbox, listener) = (guest.inbox.clone(), guest.listener.clone());
+    let version = remote_node.inbox.attach(attach).await.unwrap().version.unwrap();
+    assert!(remote_node.inbox.owns(&client(), version));
+    let (inbox, listener) = (remote_node.inbox.clone(), remote_node.listener.clone());
     let received = tokio::spawn(receive(inbox, listener, version, 3 * AT_ONCE as usize));
     for round in 0..3 {
         let numbers = round * AT_ONCE..(round + 1) * AT_ONCE;
-        let inserts: Vec<_> = numbers.map(|n| guest.inbox.insert(insert(n, version))).collect();
+        let inserts: Vec<_> = numbers.map(|n| remote_node.inbox.insert(insert(n, version))).collect();
         let (victim, _) = leader(&nodes).await;
         hub.leave(NodeId(victim as u64 + 1));
         nodes.remove(victim).host.shutdown().await.unwrap();

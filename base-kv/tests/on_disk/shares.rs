@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 const SUBSCRIBERS: usize = 16;
 /// No node fails in this test, so that no replica has to find out quickly that another one is gone.
-const PATIENCE: u32 = 4;
+const TIMING_FACTOR: u32 = 4;
 /// Number of messages that are under way at the same time.
 const WINDOW: usize = 20;
 
@@ -129,7 +129,7 @@ struct Running {
 
 impl Running {
     async fn start(cluster: &Arc<Cluster>, hub: &MemHub, disks: &std::path::Path, at: usize) -> Self {
-        let node = Arc::new(start(hub, disks, run(at, 1), PATIENCE).await);
+        let node = Arc::new(start(hub, disks, run(at, 1), TIMING_FACTOR).await);
         let (stop, member) = (Arc::new(AtomicBool::new(false)), Member { node: Arc::clone(&node), draining: false });
         cluster.members.lock().insert(at, member);
         let balancing = tokio::spawn(Arc::clone(cluster).balance(at, Arc::clone(&node), Arc::clone(&stop)));

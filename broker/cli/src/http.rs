@@ -13,7 +13,7 @@ const ANSWER_MAX: usize = 64 << 20;
 const DEADLINE: Duration = Duration::from_secs(10);
 /// Time limit for a change, and for the silence of a node that reads or writes a backup. A node waits up to 30 s for
 /// the others to make a change.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a request to `api` (`host:port`, with or without `http://`), and returns the answer, which must be JSON.
 ///
@@ -27,7 +27,7 @@ pub(crate) async fn ask(
     content: Option<&Value>,
 ) -> Result<Value, CliError> {
     let content = content.map_or_else(Bytes::new, |content| content.to_string().into());
-    let limit = if method == Method::GET { DEADLINE } else { PATIENCE };
+    let limit = if method == Method::GET { DEADLINE } else { TIMEOUT };
     let (api, body) = answer(api, method, path, token, content, limit).await?;
     let invalid = |error| CliError::Api { api, why: format!("the answer to {path} is not valid JSON: {error}") };
     serde_json::from_slice(&body).map_err(invalid)
@@ -38,7 +38,7 @@ pub(crate) async fn ask(
 /// # Errors
 /// Fails if the node can't be reached or refuses the request.
 pub(crate) async fn put_bytes(api: &str, path: &str, token: Option<&str>, content: Bytes) -> Result<(), CliError> {
-    answer(api, Method::PUT, path, token, content, PATIENCE).await.map(drop)
+    answer(api, Method::PUT, path, token, content, TIMEOUT).await.map(drop)
 }
 
 /// Gets a long content from a node, and passes it to `take` as it comes.
@@ -52,13 +52,13 @@ pub(crate) async fn download(
     take: &mut dyn FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), CliError> {
     let url = parse(api)?;
-    let mut response = within(PATIENCE, &url, ask_node(&url, Method::GET, path, token, Bytes::new())).await?;
+    let mut response = within(TIMEOUT, &url, ask_node(&url, Method::GET, path, token, Bytes::new())).await?;
     let status = response.status();
     if !status.is_success() {
-        let body = within(PATIENCE, &url, base_http::content(response, ANSWER_MAX)).await?;
+        let body = within(TIMEOUT, &url, base_http::content(response, ANSWER_MAX)).await?;
         return Err(refused(&url, path, token, status, &body));
     }
-    while let Some(chunk) = within(PATIENCE, &url, async { Ok(response.chunk().await?) }).await? {
+    while let Some(chunk) = within(TIMEOUT, &url, async { Ok(response.chunk().await?) }).await? {
         take(&chunk).map_err(|why| CliError::Api { api: authority(&url), why })?;
     }
     Ok(())

@@ -6,7 +6,7 @@
 const ROWS = 200;
 const KEEP_ALIVE = 60;
 /** Time limit for each step until the broker has accepted the subscription, in milliseconds. */
-const PATIENCE = 15000;
+const TIMEOUT = 15000;
 const text = new TextEncoder();
 
 /**
@@ -155,7 +155,7 @@ function subscribe(event) {
   const waitFor = (doing, advice) => {
     says.textContent = `${doing}…`;
     clearTimeout(late);
-    late = setTimeout(() => fail(`${url} does not answer (${doing.toLowerCase()}). ${advice}`), PATIENCE);
+    late = setTimeout(() => fail(`${url} does not answer (${doing.toLowerCase()}). ${advice}`), TIMEOUT);
   };
   waitFor("Connecting", "Check that this browser can reach the port, and that it is for MQTT over WebSocket.");
   const reader = new Reader();

@@ -177,12 +177,12 @@ impl Running {
         let join = move || threads.into_iter().for_each(|thread| drop(thread.join()));
         let joined = critical("end of shards").spawn_blocking(join);
         // The rest of the grace period remains for closing the stores.
-        let patience = self.grace.mul_f32(0.8);
-        if tokio::time::timeout(patience, joined).await.is_err() {
+        let timeout = self.grace.mul_f32(0.8);
+        if tokio::time::timeout(timeout, joined).await.is_err() {
             warn!(
                 "some clients have not disconnected within {:.1} s, so their connections are closed; raise \
                  `shutdownGraceSec` to give them more time",
-                patience.as_secs_f32()
+                timeout.as_secs_f32()
             );
             self.node.shards.iter().for_each(|shard| shard.send(ShardCommand::End));
         }

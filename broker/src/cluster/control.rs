@@ -227,10 +227,10 @@ impl Control {
     /// Logs the decisions of the balancers since the last call, each with its outcome.
     fn log_decisions(&self) {
         let controller = self.controller.lock();
-        let last = controller.history().last().map_or(0, |record| record.number);
+        let last = controller.decisions().last().map_or(0, |record| record.number);
         let logged = self.logged.swap(last, Ordering::Relaxed);
         let new: Vec<String> =
-            controller.history().filter(|record| record.number > logged).map(ToString::to_string).collect();
+            controller.decisions().filter(|record| record.number > logged).map(ToString::to_string).collect();
         drop(controller);
         if !new.is_empty() {
             let names = names(&self.landscape());

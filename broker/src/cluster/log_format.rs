@@ -219,7 +219,7 @@ mod tests {
             seeds: seeds.iter().map(ToString::to_string).collect(),
             secrets: Vec::new(),
             is_certified: false,
-            patience: 1,
+            timing_factor: 1,
             seed: None,
         };
         Cluster::start(options, rpc, udp).await.unwrap()

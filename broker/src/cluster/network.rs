@@ -108,7 +108,7 @@ pub(crate) async fn start_gossip(
         seeds: seeds.into_iter().collect(),
         secrets: secrets.map(|secret| Secret::new(secret.expose().as_bytes())).collect(),
         is_certified: config.protection.tls.is_some(),
-        patience: config.timing_factor,
+        timing_factor: config.timing_factor,
         seed: None,
     };
     Ok(Cluster::start(options, Arc::clone(rpc), udp).await?)

@@ -5,7 +5,7 @@
 //! clusters have such data, an operator chooses which cluster's data is archived.
 
 use super::status::Status;
-use base_kv_api::{Met, OtherHistory};
+use base_kv_api::{Met, OtherLineage};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -22,18 +22,18 @@ const REMIND_EVERY: Duration = Duration::from_secs(60);
 /// Checks regularly whether gossip has found another cluster. Joins that cluster if this cluster has no data, or if an
 /// operator has chosen to archive the data of this cluster. Ends when `stop` is cancelled.
 pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
-    let mut seen: Option<(OtherHistory, Instant)> = None;
+    let mut seen: Option<(OtherLineage, Instant)> = None;
     let mut reminded: Option<Instant> = None;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = sleep(LOOK_EVERY) => {}
         }
-        let Some(other) = status.other_history() else {
+        let Some(other) = status.other_lineage() else {
             (seen, reminded) = (None, None);
             continue;
         };
-        let same = |seen: &(OtherHistory, Instant)| (seen.0.mine, seen.0.range) == (other.mine, other.range);
+        let same = |seen: &(OtherLineage, Instant)| (seen.0.mine, seen.0.range) == (other.mine, other.range);
         let since = seen.as_ref().filter(|seen| same(seen)).map_or_else(Instant::now, |(_, since)| *since);
         seen = Some((other.clone(), since));
         if since.elapsed() < STABLE {

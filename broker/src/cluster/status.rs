@@ -14,8 +14,8 @@ use base_cluster::{Cluster, EvictError, Member, MemberState, Problem};
 use base_kv::Host;
 use base_kv_api::balance::Liveness;
 use base_kv_api::recovery::RecoveryReport;
-use base_kv_api::{KvError, OtherHistory};
-use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_history};
+use base_kv_api::{KvError, OtherLineage};
+use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage};
 use base_rpc::{Lane, Mesh, Rpc};
 use base_types::{Incarnation, NodeId, NodeRun};
 use std::collections::BTreeMap;
@@ -281,8 +281,8 @@ impl Status {
 
     /// Returns a Raft group (range) that another cluster also has, but with different data. Returns `None` if gossip
     /// has found no such cluster.
-    pub(crate) fn other_history(&self) -> Option<OtherHistory> {
-        self.controls.iter().find_map(|control| other_history(&control.landscape()))
+    pub(crate) fn other_lineage(&self) -> Option<OtherLineage> {
+        self.controls.iter().find_map(|control| other_lineage(&control.landscape()))
     }
 
     /// Lists the ranges (Raft groups of the stores) that need `node` for their majority, if all drained nodes stop too.

@@ -30,7 +30,7 @@
 
 mod repairs;
 
-use self::repairs::{Histories, Repairs};
+use self::repairs::{Lineages, Repairs};
 use super::wills::FRESH_WAIT;
 use crate::delivery::node::Node;
 use base_kv_api::RangeClient;
@@ -67,14 +67,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Shortest time after which a client that gets no answer may give up and connect to another node. If an operation took
 /// longer, its client may already have continued there.
-pub(crate) const CLIENT_PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Result of a successful request.
 struct Confirmed {
     /// Time of the request, see [`Confirmation::ms`].
     at: u64,
     round_trip: Duration,
-    histories: Histories,
+    lineages: Lineages,
     /// Count of [`Resets`] when the request began.
     resets: u64,
 }
@@ -96,7 +96,7 @@ pub(crate) struct Confirmation {
     /// Whether messages need a confirmation. False on a node without a cluster, because its replicas are always
     /// complete.
     needed: bool,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Confirmation {
@@ -114,15 +114,15 @@ impl Confirmation {
             wanted: Notify::new(),
             confirmed: Notify::new(),
             needed,
-            patience: CLIENT_PATIENCE * timing_factor,
+            timeout: CLIENT_TIMEOUT * timing_factor,
         })
     }
 
     /// Returns the age at which the answer of a leader proves nothing, because a client that waits for it may have
-    /// continued on another node. This is [`CLIENT_PATIENCE`], or longer if the nodes are far apart: their clients have
+    /// continued on another node. This is [`CLIENT_TIMEOUT`], or longer if the nodes are far apart: their clients have
     /// to wait for several round trips.
-    pub(crate) fn patience(&self) -> Duration {
-        self.patience
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// Returns a time as milliseconds since the start of this node plus 1, so that 0 can mean never.
@@ -156,11 +156,11 @@ impl Confirmation {
 
     /// Returns whether a message that arrived at `since` can be acknowledged. This requires a confirmation that is at
     /// most [`BOUND`] old, or was requested after the arrival. A confirmation that is older than
-    /// [`Confirmation::patience`] does not count.
+    /// [`Confirmation::timeout`] does not count.
     pub(crate) fn covers(&self, now: Instant, since: Instant) -> bool {
         self.is_confirmed(now) || {
             let confirmed_at = self.latest();
-            confirmed_at >= self.ms(since) && self.ms(now).saturating_sub(confirmed_at) <= millis(self.patience)
+            confirmed_at >= self.ms(since) && self.ms(now).saturating_sub(confirmed_at) <= millis(self.timeout)
         }
     }
 
@@ -199,16 +199,16 @@ impl Confirmation {
             tokio::select! {
                 () = stop.cancelled() => return,
                 Some(request) = requests.join_next() => {
-                    let Ok(Some(Confirmed { at, round_trip, histories, resets })) = request else { continue };
+                    let Ok(Some(Confirmed { at, round_trip, lineages, resets })) = request else { continue };
                     interval = (round_trip / REQUESTS_PER_TRIP).clamp(EVERY, BOUND);
-                    if repairs.are_done(&histories) {
+                    if repairs.are_done(&lineages) {
                         self.confirmed_resets.fetch_max(resets, Ordering::AcqRel);
                         self.confirm(at, round_trip);
                         continue;
                     }
                     // Earlier requests confirm nothing about the routes that are added now.
                     requests = JoinSet::new();
-                    repairs.repair(&node, histories).await;
+                    repairs.repair(&node, lineages).await;
                 }
                 Some(range) = repairs.answered() => {
                     requests = JoinSet::new();
@@ -231,7 +231,7 @@ impl Confirmation {
     /// Records a confirmation that was requested at the time `at`. A very late one ends a pause too: after a short cut
     /// of the network, all requests are answered without a gap.
     fn confirm(&self, at: u64, round_trip: Duration) {
-        if at.saturating_sub(self.confirmed_at.load(Ordering::Acquire)) > millis(PAUSE) || round_trip > self.patience {
+        if at.saturating_sub(self.confirmed_at.load(Ordering::Acquire)) > millis(PAUSE) || round_trip > self.timeout {
             // `resumed_at` is stored first, so that a connection which sees the new confirmation also sees the pause.
             self.resumed_at.fetch_max(at, Ordering::AcqRel);
         }
@@ -254,14 +254,14 @@ async fn request(
     // A node that has just started may not know yet whether there is a single range.
     inboxes.until_divided().await;
     let is_spread = inboxes.is_spread();
-    let histories = || Histories { routes: routes.history(), sessions: inboxes.histories() };
-    let before = histories();
+    let lineages = || Lineages { routes: routes.lineage(), sessions: inboxes.lineages() };
+    let before = lineages();
     let sessions = async { if is_spread { Ok(()) } else { inboxes.linearize().await } };
     let confirmed = tokio::join!(routes.linearize(), sessions);
-    let after = histories();
+    let after = lineages();
     let is_same = if is_spread { before.routes == after.routes } else { before == after };
     let is_whole = matches!(confirmed, (Ok(()), Ok(()))) && is_same;
-    is_whole.then(|| Confirmed { at, round_trip: began.elapsed(), histories: before, resets })
+    is_whole.then(|| Confirmed { at, round_trip: began.elapsed(), lineages: before, resets })
 }
 
 impl Node {
@@ -334,9 +334,9 @@ mod tests {
     #[test]
     fn a_confirmation_that_took_longer_than_a_client_waits_ends_a_pause() {
         let confirmation = Confirmation::new(Instant::now(), true, 1, Resets::default());
-        confirmation.confirm(20, CLIENT_PATIENCE);
+        confirmation.confirm(20, CLIENT_TIMEOUT);
         assert_eq!(confirmation.resumed(), 0);
-        confirmation.confirm(40, CLIENT_PATIENCE + EVERY);
+        confirmation.confirm(40, CLIENT_TIMEOUT + EVERY);
         assert_eq!(confirmation.resumed(), 40);
     }
 

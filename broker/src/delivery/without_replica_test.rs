@@ -5,12 +5,12 @@ use base_types::{PacketId, QoS, TopicName};
 use mqtt_codec::{Ack, Connect, Packet, Publish, ReasonCode, Version, Will};
 
 /// The node without a replica.
-const GUEST: usize = 2;
+const REMOTE_NODE: usize = 2;
 
 async fn cluster() -> Cluster {
     let cluster = Cluster::start(3).await;
-    cluster.inboxes.set_remote(GUEST, true);
-    let inbox = &cluster.members[GUEST].node.inbox;
+    cluster.inboxes.set_remote(REMOTE_NODE, true);
+    let inbox = &cluster.members[REMOTE_NODE].node.inbox;
     until("the node knows all sessions", || inbox.serves_without_replica() == Ok(true)).await;
     cluster
 }
@@ -23,7 +23,7 @@ fn ack(id: u16) -> Ack {
 async fn a_client_finds_its_queue_and_gets_new_messages() {
     let cluster = cluster().await;
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
-    let mut subscriber = cluster.connect(GUEST, persistent(Version::V5, "subscriber")).await;
+    let mut subscriber = cluster.connect(REMOTE_NODE, persistent(Version::V5, "subscriber")).await;
     subscriber.subscribe("t", QoS::AtLeastOnce).await;
     publisher.publish(publish("t", "live", QoS::AtLeastOnce, 1)).await;
     assert_eq!(subscriber.payload().await, "live");
@@ -31,11 +31,11 @@ async fn a_client_finds_its_queue_and_gets_new_messages() {
     for (payload, id) in ["1", "2", "3"].into_iter().zip(2..) {
         publisher.publish(publish("t", payload, QoS::AtLeastOnce, id)).await;
     }
-    for (node, payloads) in [(GUEST, ["1", "2"]), (1, ["3", "4"]), (GUEST, ["5", "6"])] {
+    for (node, payloads) in [(REMOTE_NODE, ["1", "2"]), (1, ["3", "4"]), (REMOTE_NODE, ["5", "6"])] {
         let mut subscriber = cluster.connect(node, persistent(Version::V5, "subscriber")).await;
         assert!(subscriber.session_present);
         // The next publisher is on the node without a replica too.
-        let mut other = cluster.connect(GUEST, clean(Version::V5, "other")).await;
+        let mut other = cluster.connect(REMOTE_NODE, clean(Version::V5, "other")).await;
         for payload in payloads {
             if payload > "3" {
                 other.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
@@ -50,9 +50,9 @@ async fn a_client_finds_its_queue_and_gets_new_messages() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_with_qos_2_arrives_once_although_its_publisher_changes_over() {
     let cluster = cluster().await;
-    let mut subscriber = cluster.connect(GUEST, persistent(Version::V5, "subscriber")).await;
+    let mut subscriber = cluster.connect(REMOTE_NODE, persistent(Version::V5, "subscriber")).await;
     subscriber.subscribe("t", QoS::ExactlyOnce).await;
-    for (from, to) in [(GUEST, 0), (0, GUEST)] {
+    for (from, to) in [(REMOTE_NODE, 0), (0, REMOTE_NODE)] {
         let message = || publish("t", "once", QoS::ExactlyOnce, 7);
         let mut publisher = cluster.connect(from, persistent(Version::V5, "publisher")).await;
         assert!(matches!(publisher.publish(message()).await, Some(Packet::PubRec(_))));
@@ -73,7 +73,7 @@ async fn a_message_with_qos_2_arrives_once_although_its_publisher_changes_over()
 async fn a_session_has_one_connection_and_a_will_is_published_once() {
     let cluster = cluster().await;
     let mut watchers = Vec::new();
-    for (node, id) in [(0, "watcher-0"), (GUEST, "watcher-2")] {
+    for (node, id) in [(0, "watcher-0"), (REMOTE_NODE, "watcher-2")] {
         let mut watcher = cluster.connect(node, persistent(Version::V5, id)).await;
         watcher.subscribe("state", QoS::AtLeastOnce).await;
         watchers.push(watcher);
@@ -89,10 +89,10 @@ async fn a_session_has_one_connection_and_a_will_is_published_once() {
         payload_is_utf8: false,
     };
     let device = || Connect { will: Some(will.clone()), ..persistent(Version::V5, "device") };
-    let mut old = cluster.connect(GUEST, device()).await;
+    let mut old = cluster.connect(REMOTE_NODE, device()).await;
     let mut new = cluster.connect(0, device()).await;
     old.closed().await;
-    let newest = cluster.connect(GUEST, device()).await;
+    let newest = cluster.connect(REMOTE_NODE, device()).await;
     new.closed().await;
     // Each of the three connections ends without DISCONNECT.
     drop(newest);
@@ -101,7 +101,7 @@ async fn a_session_has_one_connection_and_a_will_is_published_once() {
             assert_eq!(watcher.payload().await, "gone");
         }
     }
-    let mut device = cluster.connect(GUEST, persistent(Version::V5, "device")).await;
+    let mut device = cluster.connect(REMOTE_NODE, persistent(Version::V5, "device")).await;
     device.publish(publish("state", "back", QoS::AtLeastOnce, 1)).await;
     for watcher in &mut watchers {
         assert_eq!(watcher.payload().await, "back");

@@ -79,13 +79,13 @@ impl Nodes {
     /// Archives the data of this node's cluster, and lets this cluster join a second one, which this node has found by
     /// gossip.
     pub(super) async fn join_other_cluster(&self) -> Result<CreatedArchives, AskError> {
-        let found = self.status.as_ref().and_then(|status| Some((status, status.other_history()?)));
+        let found = self.status.as_ref().and_then(|status| Some((status, status.other_lineage()?)));
         let Some((status, other)) = found else {
             return Err(AskError::conflict(
                 "this node has found no other cluster that it could join, so nothing was archived",
             ));
         };
-        let archives = self.host.leave_history(&other).await.map_err(AskError::conflict)?;
+        let archives = self.host.leave_lineage(&other).await.map_err(AskError::conflict)?;
         let archives = archives.iter().map(ToString::to_string).collect();
         Ok(CreatedArchives { archives, joins: status.name_of(other.leader.1) })
     }
@@ -117,7 +117,7 @@ impl Nodes {
         // A range that began anew without a replica has no log entry in common with the archive.
         let began_anew =
             archive.fork.is_none() && archive.successor.is_some_and(|later| later.succeeds(&archive.range));
-        if !began_anew && self.node.inbox.histories().iter().any(|range| range.lineage == archive.range.lineage) {
+        if !began_anew && self.node.inbox.lineages().iter().any(|range| range.lineage == archive.range.lineage) {
             let why = "the archive has its first log entries in common with the present data, so an import would duplicate \
                        most of them: use `hermod archive export`";
             return Err(AskError::conflict(why));

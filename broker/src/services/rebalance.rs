@@ -31,7 +31,7 @@ const AT_ONCE: u64 = 100;
 /// Number of steps in which the surplus is disconnected, unless these would be more than [`AT_ONCE`] clients in a step.
 const STEPS: u64 = 20;
 /// Time after which the next clients are disconnected although the last ones have not connected again.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two checks whether this node has too many clients, if it moves them by itself.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Number of checks in a row that must find too many clients. The nodes may be restarting one after the other.
@@ -148,7 +148,7 @@ impl Rebalance {
             }
             moved += gone;
             // Half of the disconnected clients must be back.
-            waits = Some((all.saturating_sub(gone / 2), Instant::now() + PATIENCE));
+            waits = Some((all.saturating_sub(gone / 2), Instant::now() + TIMEOUT));
             // An operator may have stopped the move meanwhile.
             let next = surplus.saturating_sub(gone);
             let _ = self.left.compare_exchange(left, next, Ordering::Relaxed, Ordering::Relaxed);

@@ -11,7 +11,7 @@ use super::publish::{Batch, ShardCourier};
 use super::unrouted::FRESH_WAIT;
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::commits::{self, Commits};
-use crate::delivery::confirmation::{BOUND, CLIENT_PATIENCE};
+use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::Target;
 use crate::delivery::publish::{Publication, Reach};
@@ -176,7 +176,7 @@ impl Shard {
 
     /// Returns whether the publisher has connected to another node while its message waited here. Newer messages from
     /// that node may already have been delivered. Returns false without a check if the message waited for at most
-    /// [`CLIENT_PATIENCE`]. Returns true if no leader confirms in time where the publisher is connected.
+    /// [`CLIENT_TIMEOUT`]. Returns true if no leader confirms in time where the publisher is connected.
     async fn has_moved(
         &self,
         (inbox, version): &(ClientKey, SessionVersion),
@@ -184,7 +184,7 @@ impl Shard {
         checked: &mut Option<Instant>,
     ) -> bool {
         let now = self.node.clock.now();
-        if now.saturating_duration_since(since) <= CLIENT_PATIENCE {
+        if now.saturating_duration_since(since) <= CLIENT_TIMEOUT {
             return false;
         }
         // This process may have been suspended, so its knowledge of the session may be old. One answer serves all

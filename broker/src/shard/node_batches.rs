@@ -2,7 +2,7 @@
 
 use super::Shard;
 use crate::delivery::batch::{BatchTarget, NodeBatch};
-use crate::delivery::confirmation::CLIENT_PATIENCE;
+use crate::delivery::confirmation::CLIENT_TIMEOUT;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::remote::NODE_BATCH_BYTES;
@@ -123,7 +123,7 @@ impl Shard {
         self.outgoing.next_send.set(Some(now + BATCHES_EVERY));
         // If the process was suspended meanwhile, the publishers may have continued on another node by now.
         let oldest = self.outgoing.oldest.take();
-        let is_late = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest) > CLIENT_PATIENCE);
+        let is_late = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest) > CLIENT_TIMEOUT);
         let mut batches = self.outgoing.batches.borrow_mut();
         for (node, batch) in batches.iter_mut().filter(|(_, batch)| !batch.is_empty()) {
             if is_late {

@@ -7,7 +7,7 @@ use super::retained::Cursor;
 use super::subscribe_order::{SubscribeOrder, Turn};
 use super::takeover::taken_over;
 use super::unrouted::FRESH_WAIT;
-use crate::delivery::confirmation::{BOUND, CLIENT_PATIENCE};
+use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
@@ -328,7 +328,7 @@ impl Shard {
         began: Instant,
     ) -> Result<(), String> {
         let added = self.node.dist.add(routes.clone()).await;
-        if self.node.clock.now().saturating_duration_since(began) > CLIENT_PATIENCE {
+        if self.node.clock.now().saturating_duration_since(began) > CLIENT_TIMEOUT {
             // SUBACK does not wait for this check, which may take long.
             let (shard, id) = (Rc::clone(self), id.clone());
             super::SHARD.spawn_local(async move { shard.remove_late_routes(&id, version, routes).await });

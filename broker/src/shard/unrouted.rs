@@ -160,7 +160,7 @@ impl Shard {
             let Some((inbox, version)) = owned else { return };
             self.node.learn_owner(&inbox).await;
             // The client waits at least that long before it continues on another node.
-            let is_quick = self.node.clock.now().saturating_duration_since(began) < self.node.confirmation.patience();
+            let is_quick = self.node.clock.now().saturating_duration_since(began) < self.node.confirmation.timeout();
             // Without another pause, this node has followed the changes of the sessions since the answer.
             if is_quick || resumed == self.node.confirmation.resumed() {
                 // Otherwise `is_owner` ends the connection.

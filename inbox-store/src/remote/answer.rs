@@ -1,10 +1,10 @@
-//! Answers the questions of nodes that have no replica of the sessions, while this node leads.
+//! Answers the queries of nodes that have no replica of the sessions, while this node leads.
 
 use crate::command;
 use crate::coproc::Shared;
 use crate::corrupt;
 use crate::range::SessionRange;
-use crate::remote::question::{self, Changes, Guest, Page, Position, Question};
+use crate::remote::query::{self, Changes, Page, Position, Query, RemoteNode};
 use base_kv_api::{AnswerFuture, Answerer, KvError};
 use bytes::Bytes;
 use inbox_api::InboxError;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum time that a question for changes waits until there is one.
+/// Maximum time that a query for changes waits until there is one.
 const NEWS_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of clients in one answer.
 const CLIENTS_MAX: usize = if cfg!(test) { 3 } else { 4096 };
@@ -22,13 +22,13 @@ fn failed(error: InboxError) -> KvError {
 }
 
 impl Answerer for SessionRange {
-    fn answer(self: Arc<Self>, question: Bytes) -> AnswerFuture {
+    fn answer(self: Arc<Self>, query: Bytes) -> AnswerFuture {
         Box::pin(async move {
-            Ok(match Question::decode(question).map_err(corrupt("read a question about sessions"))? {
-                Question::Changes { since, guest } => self.changes(since, guest).await?.encode(),
-                Question::List { after } => {
+            Ok(match Query::decode(query).map_err(corrupt("read a query about sessions"))? {
+                Query::Changes { since, remote_node } => self.changes(since, remote_node).await?.encode(),
+                Query::List { after } => {
                     self.begin_journal().await?;
-                    let range = self.range.history();
+                    let range = self.range.lineage();
                     let state = self.shared().state.lock();
                     let position = Position { range, index: state.applied_upto().unwrap_or(0) };
                     let clients = state.list_all(after.as_ref(), CLIENTS_MAX);
@@ -36,26 +36,26 @@ impl Answerer for SessionRange {
                     let is_last = clients.len() < CLIENTS_MAX;
                     Page { position, clients, is_last }.encode()
                 }
-                Question::Fetch { inbox, version, from_seq, max, max_bytes } => {
+                Query::Fetch { inbox, version, from_seq, max, max_bytes } => {
                     let size = |size| usize::try_from(size).unwrap_or(usize::MAX);
                     match self.fetch(&inbox, version, from_seq, size(max), size(max_bytes)).await {
-                        Ok(entries) => question::fetched(Some(&entries)),
-                        Err(InboxError::Fenced) => question::fetched(None),
+                        Ok(entries) => query::fetched(Some(&entries)),
+                        Err(InboxError::Fenced) => query::fetched(None),
                         Err(error) => return Err(failed(error)),
                     }
                 }
-                Question::HasSubscription { incarnation, filter } => {
-                    question::flag(self.read_subscription(incarnation, &filter)?)
+                Query::HasSubscription { incarnation, filter } => {
+                    query::flag(self.read_subscription(incarnation, &filter)?)
                 }
-                Question::Subscriptions { after, max } => {
+                Query::Subscriptions { after, max } => {
                     let max = usize::try_from(max).unwrap_or(usize::MAX);
-                    question::subscriptions(&self.read_subscriptions(after, max)?)
+                    query::subscriptions(&self.read_subscriptions(after, max)?)
                 }
-                Question::Left { incarnation, from_seq } => question::left(&self.read_left(incarnation, from_seq)?),
-                Question::Finished { incarnations } => question::flags(&self.know_finished(&incarnations)),
-                Question::Received { inbox, packet_id } => question::time(self.know_received(&inbox, packet_id)),
-                Question::HasWill { version } => question::flag(self.shared().state.lock().has_will(version)),
-                Question::Spreading => question::spreading(self.shared().state.lock().spreading().as_ref()),
+                Query::Left { incarnation, from_seq } => query::left(&self.read_left(incarnation, from_seq)?),
+                Query::Finished { incarnations } => query::flags(&self.know_finished(&incarnations)),
+                Query::Received { inbox, packet_id } => query::time(self.know_received(&inbox, packet_id)),
+                Query::HasWill { version } => query::flag(self.shared().state.lock().has_will(version)),
+                Query::Spreading => query::spreading(self.shared().state.lock().spreading().as_ref()),
             })
         })
     }
@@ -75,9 +75,9 @@ impl SessionRange {
         Ok(())
     }
 
-    async fn changes(&self, since: Position, guest: Option<Guest>) -> Result<Changes, KvError> {
+    async fn changes(&self, since: Position, remote_node: Option<RemoteNode>) -> Result<Changes, KvError> {
         self.begin_journal().await?;
-        let range = self.range.history();
+        let range = self.range.lineage();
         if range != since.range {
             return Ok(Changes::default());
         }
@@ -89,14 +89,16 @@ impl SessionRange {
             {
                 let mut state = self.shared().state.lock();
                 // Another node may lead meanwhile, and reports new messages then.
-                let guest = guest.filter(|_| state.leads());
+                let remote_node = remote_node.filter(|_| state.leads());
                 let Some(changed) = state.changed_after(since.index, CLIENTS_MAX) else {
                     return Ok(Changes::default());
                 };
-                let has_queued = guest.is_some_and(|guest| state.has_queued_for(guest.node, guest.heard));
-                if guest.is_none() || !changed.clients.is_empty() || has_queued || now >= until {
-                    let (number, queued) =
-                        guest.map(|guest| state.take_queued_for(guest.node, guest.heard, now)).unwrap_or_default();
+                let has_queued =
+                    remote_node.is_some_and(|remote_node| state.has_queued_for(remote_node.node, remote_node.heard));
+                if remote_node.is_none() || !changed.clients.is_empty() || has_queued || now >= until {
+                    let (number, queued) = remote_node
+                        .map(|remote_node| state.take_queued_for(remote_node.node, remote_node.heard, now))
+                        .unwrap_or_default();
                     return Ok(Changes {
                         position: Some(Position { range, index: changed.upto }),
                         is_all: changed.is_all,

@@ -5,7 +5,7 @@ use crate::coproc::Shared;
 use crate::index::{KnownSessions, ListedClient, SessionIndex};
 use crate::range::SessionRange;
 use crate::range::reader::Request;
-use crate::remote::question::{Changes, Guest, Page, Position, Question, read_fetched};
+use crate::remote::query::{Changes, Page, Position, Query, RemoteNode, read_fetched};
 use crate::state::Notice;
 use base_kv_api::{MutateError, RangeClient, RangeId};
 use base_types::NodeId;
@@ -19,13 +19,13 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-/// Pause after the leader has refused a question.
+/// Pause after the leader has refused a query.
 const AGAIN: Duration = Duration::from_millis(20);
 /// Time without an answer of the leader after which this node can't serve clients with persistent sessions.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Maximum number of simultaneous questions of [`Follower::catch_up`]. With a single one, a call would wait for two
+/// Maximum number of simultaneous queries of [`Follower::catch_up`]. With a single one, a call would wait for two
 /// round trips to the leader.
-const QUESTIONS_MAX: usize = 4;
+const QUERIES_MAX: usize = 4;
 
 /// Follower of the sessions on a node without a replica.
 pub(crate) struct Follower {
@@ -39,23 +39,14 @@ pub(crate) struct Follower {
     calls: AtomicU64,
     /// Number of these calls that the answers so far cover.
     covered: AtomicU64,
-    /// Permits to ask a question for these calls. The calls that wait for one share the next question.
-    questions: Semaphore,
+    /// Permits to ask a query for these calls. The calls that wait for one share the next query.
+    queries: Semaphore,
 }
 
 impl Follower {
     pub(crate) fn new(range: Arc<dyn RangeClient>, shared: Arc<Shared>, node: NodeId) -> Arc<Self> {
         let (position, answered, calls, covered) = Default::default();
-        Arc::new(Self {
-            range,
-            shared,
-            node,
-            position,
-            answered,
-            calls,
-            covered,
-            questions: Semaphore::new(QUESTIONS_MAX),
-        })
+        Arc::new(Self { range, shared, node, position, answered, calls, covered, queries: Semaphore::new(QUERIES_MAX) })
     }
 
     /// Follows the leader whenever this node has no replica. Never returns.
@@ -70,7 +61,7 @@ impl Follower {
     }
 
     /// Returns the range whose sessions the index has.
-    pub(super) fn history(&self) -> Option<RangeId> {
+    pub(super) fn lineage(&self) -> Option<RangeId> {
         self.position.lock().and_then(|position| position.range)
     }
 
@@ -95,8 +86,8 @@ impl Follower {
             let followed = match since {
                 None => self.list().await,
                 Some(since) => {
-                    let guest = Some(Guest { node: self.node, heard });
-                    self.ask_changes(since, guest, false).await.map(|changes| heard = changes.number)
+                    let remote_node = Some(RemoteNode { node: self.node, heard });
+                    self.ask_changes(since, remote_node, false).await.map(|changes| heard = changes.number)
                 }
             };
             match followed {
@@ -110,8 +101,13 @@ impl Follower {
     }
 
     /// Asks for the sessions that have changed since a position, and updates the index.
-    async fn ask_changes(&self, since: Position, guest: Option<Guest>, is_fresh: bool) -> Result<Changes, MutateError> {
-        let answer = self.range.ask(Question::Changes { since, guest }.encode(), is_fresh).await?;
+    async fn ask_changes(
+        &self,
+        since: Position,
+        remote_node: Option<RemoteNode>,
+        is_fresh: bool,
+    ) -> Result<Changes, MutateError> {
+        let answer = self.range.ask(Query::Changes { since, remote_node }.encode(), is_fresh).await?;
         let mut changes = Changes::decode(answer).map_err(|error| MutateError::Stopped { cause: error.to_string() })?;
         let mut notices = Vec::new();
         {
@@ -151,9 +147,9 @@ impl Follower {
     async fn list(&self) -> Result<(), MutateError> {
         let (mut index, mut position, mut after) = (SessionIndex::new(self.node), None, None);
         loop {
-            let answer = self.range.ask(Question::List { after }.encode(), position.is_none()).await?;
+            let answer = self.range.ask(Query::List { after }.encode(), position.is_none()).await?;
             let page = Page::decode(answer).map_err(|error| MutateError::Stopped { cause: error.to_string() })?;
-            // Changes of the clients on earlier pages come with the next question for changes.
+            // Changes of the clients on earlier pages come with the next query for changes.
             let begin: Position = *position.get_or_insert(page.position);
             if page.position.range != begin.range {
                 return Err(MutateError::Joining);
@@ -200,7 +196,7 @@ impl Follower {
     pub(super) async fn catch_up(&self) -> Result<(), MutateError> {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         // Waiting can't fail, because the semaphore is never closed.
-        let _permit = self.questions.acquire().await;
+        let _permit = self.queries.acquire().await;
         if self.covered.load(Ordering::Acquire) > call {
             return Ok(());
         }
@@ -231,8 +227,8 @@ impl SessionRange {
         if is_remote == self.is_remote() { known } else { Err(MutateError::NoLeader) }
     }
 
-    pub(crate) fn history(&self) -> Option<RangeId> {
-        if self.is_remote() { self.follower.history() } else { self.range.history() }
+    pub(crate) fn lineage(&self) -> Option<RangeId> {
+        if self.is_remote() { self.follower.lineage() } else { self.range.lineage() }
     }
 
     pub(crate) fn serves_without_replica(&self) -> Result<bool, &'static str> {
@@ -253,18 +249,18 @@ impl SessionRange {
 /// Asks the leader for queued messages, see [`crate::InboxStore::fetch`].
 pub(crate) async fn fetch_from_leader(range: Arc<dyn RangeClient>, request: Request) -> Result<Vec<Entry>, InboxError> {
     let Request { inbox, version, from_seq, max, max_bytes } = request;
-    let question = Question::Fetch { inbox, version, from_seq, max: max as u64, max_bytes: max_bytes as u64 };
-    ask(&*range, &question, read_fetched).await?.ok_or(InboxError::Fenced)
+    let query = Query::Fetch { inbox, version, from_seq, max: max as u64, max_bytes: max_bytes as u64 };
+    ask(&*range, &query, read_fetched).await?.ok_or(InboxError::Fenced)
 }
 
-/// Asks the leader a question, and reads the answer. Waits as long as there is no leader.
+/// Asks the leader a query, and reads the answer. Waits as long as there is no leader.
 pub(crate) async fn ask<T>(
     range: &dyn RangeClient,
-    question: &Question,
+    query: &Query,
     read: impl Fn(Bytes) -> Result<T, WireError>,
 ) -> Result<T, InboxError> {
     loop {
-        let cause = match range.ask(question.encode(), false).await {
+        let cause = match range.ask(query.encode(), false).await {
             Ok(answer) => match read(answer) {
                 Ok(read) => return Ok(read),
                 Err(error) => error.to_string(),

@@ -4,7 +4,7 @@
 use crate::corrupt;
 use crate::range::SessionRange;
 use crate::remote::follow::ask;
-use crate::remote::question::{self, Question};
+use crate::remote::query::{self, Query};
 use crate::schema::{KeyKind, incarnation_of, subscription};
 use crate::tail::Page;
 use base_kv_api::{KvError, Visit};
@@ -23,8 +23,8 @@ fn unavailable(error: KvError) -> InboxError {
 impl SessionRange {
     pub(crate) async fn subscriptions(&self, after: Option<Bytes>, max: usize) -> Result<SubscriptionPage, InboxError> {
         if self.range.is_remote() {
-            let question = Question::Subscriptions { after, max: max as u64 };
-            return ask(&*self.range, &question, question::read_subscriptions).await;
+            let query = Query::Subscriptions { after, max: max as u64 };
+            return ask(&*self.range, &query, query::read_subscriptions).await;
         }
         self.read_subscriptions(after, max).map_err(unavailable)
     }
@@ -59,8 +59,8 @@ impl SessionRange {
         filter: &SubscriptionFilter,
     ) -> Result<bool, InboxError> {
         if self.range.is_remote() {
-            let question = Question::HasSubscription { incarnation, filter: filter.clone() };
-            return ask(&*self.range, &question, question::read_flag).await;
+            let query = Query::HasSubscription { incarnation, filter: filter.clone() };
+            return ask(&*self.range, &query, query::read_flag).await;
         }
         self.read_subscription(incarnation, filter).map_err(unavailable)
     }
@@ -73,7 +73,7 @@ impl SessionRange {
 
     /// Asks the leader whether a will still waits to be published.
     pub(crate) async fn ask_will(&self, version: SessionVersion) -> Result<bool, InboxError> {
-        ask(&*self.range, &Question::HasWill { version }, question::read_flag).await
+        ask(&*self.range, &Query::HasWill { version }, query::read_flag).await
     }
 
     pub(super) fn read_subscription(&self, incarnation: u64, filter: &SubscriptionFilter) -> Result<bool, KvError> {
@@ -91,8 +91,8 @@ impl SessionRange {
         packet_id: PacketId,
     ) -> Result<Option<WallMs>, InboxError> {
         if self.range.is_remote() {
-            let question = Question::Received { inbox: inbox.clone(), packet_id };
-            return ask(&*self.range, &question, question::read_time).await;
+            let query = Query::Received { inbox: inbox.clone(), packet_id };
+            return ask(&*self.range, &query, query::read_time).await;
         }
         Ok(self.know_received(inbox, packet_id))
     }
@@ -103,7 +103,7 @@ impl SessionRange {
 
     pub(crate) async fn left_behind(&self, incarnation: u64, from_seq: u64) -> Result<LeftBehind, InboxError> {
         if self.range.is_remote() {
-            return ask(&*self.range, &Question::Left { incarnation, from_seq }, question::read_left).await;
+            return ask(&*self.range, &Query::Left { incarnation, from_seq }, query::read_left).await;
         }
         self.read_left(incarnation, from_seq).map_err(unavailable)
     }
@@ -111,7 +111,7 @@ impl SessionRange {
     /// Returns whether these sessions have ended, and nothing is left of them from which messages may come.
     pub(crate) async fn are_finished(&self, incarnations: Vec<u64>) -> Result<Vec<bool>, InboxError> {
         if self.range.is_remote() {
-            return ask(&*self.range, &Question::Finished { incarnations }, question::read_flags).await;
+            return ask(&*self.range, &Query::Finished { incarnations }, query::read_flags).await;
         }
         Ok(self.know_finished(&incarnations))
     }

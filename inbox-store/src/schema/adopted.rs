@@ -1,7 +1,7 @@
 //! Record of what was imported from another cluster that was joined to this one, so that a repeated import changes
 //! nothing.
 //!
-//! Key: kind (1 byte), history id of the other cluster's Raft group (`lineage`, 8 bytes), number that the session had
+//! Key: kind (1 byte), lineage of the other cluster's Raft group (8 bytes), number that the session had
 //! there (8 bytes), and number of the connection whose will was imported (8 bytes; 0 in the record of a session).
 //! Value: format version (1 byte), then the fields of [`Adopted`], with numbers as varints.
 //!
@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 
 const FORMAT: u8 = 1;
 
-/// History id of the record that covers all restores of a session from backups.
+/// lineage of the record that covers all restores of a session from backups.
 pub(crate) const ANY_RESTORE: u64 = 0;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

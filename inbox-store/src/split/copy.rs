@@ -5,7 +5,7 @@ use crate::command::{self, Change, Copies, Step};
 use crate::range::SessionRange;
 use crate::range::retry::repeat;
 use crate::remote::follow::ask;
-use crate::remote::question::{self, Question};
+use crate::remote::query::{self, Query};
 use crate::reply;
 use crate::schema::KeyKind;
 use crate::schema::body::{self, BodyId};
@@ -82,7 +82,7 @@ impl SessionRange {
 
     /// Returns the same as [`Self::follow_spreading`] at this moment. Without a replica on this node, the leader knows.
     pub(crate) async fn ask_spreading(&self) -> Result<Option<Spreading>, InboxError> {
-        ask(&*self.range, &Question::Spreading, question::read_spreading).await
+        ask(&*self.range, &Query::Spreading, query::read_spreading).await
     }
 
     /// Reads the next keys of this range after the key `after`. Also returns the last key unless there are no more.
@@ -216,7 +216,7 @@ impl SessionRange {
     /// Returns the progress of this new range if its replica on this node serves sessions that it has got in a move.
     pub(crate) fn serving(&self) -> Option<Spreading> {
         let spreading = self.spreading().filter(|it| it.stage == Stage::Serving && self.has_replica())?;
-        let creation = self.range.history().map_or(spreading.creation, RangeId::creation);
+        let creation = self.range.lineage().map_or(spreading.creation, RangeId::creation);
         Some(Spreading { creation, ..spreading })
     }
 

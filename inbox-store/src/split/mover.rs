@@ -23,17 +23,17 @@ use tokio::time::{Instant, sleep, timeout};
 /// Size of the copies in one command.
 const BATCH_BYTES: usize = if cfg!(test) { 4096 } else { 256 << 10 };
 /// Factor for the time limits. Tests must pass on a machine of any speed.
-pub(super) const PATIENCE: u64 = if cfg!(test) { 1000 } else { 1 };
+pub(super) const SLOWDOWN: u64 = if cfg!(test) { 1000 } else { 1 };
 /// Time in which the latest changes are copied if there are hardly any. Then the single range is frozen.
 const BRIEF: Duration = Duration::from_millis(50);
 /// Maximum time for copying the latest changes before the single range is frozen. Under load, there are always new
 /// ones.
-const SHORT: Duration = Duration::from_millis(500 * PATIENCE);
+const SHORT: Duration = Duration::from_millis(500 * SLOWDOWN);
 /// Time after which an attempt ends if the sessions change faster than they can be copied.
-const CATCH_UP_MAX: Duration = Duration::from_secs(60 * PATIENCE);
+const CATCH_UP_MAX: Duration = Duration::from_secs(60 * SLOWDOWN);
 /// Maximum time for which the single range is frozen. If the last changes can't be copied in this time, it serves its
 /// sessions again. Messages wait longer than this, see `HELD_MAX`.
-const FROZEN_MAX: Duration = Duration::from_secs(4 * PATIENCE);
+const FROZEN_MAX: Duration = Duration::from_secs(4 * SLOWDOWN);
 /// Maximum pause after each page of copies. Together with the read of the next page, the pause takes half as long as
 /// sending the page. So the clients have the Raft groups for themselves for at least a third of the time.
 const REST_MAX: Duration = Duration::from_millis(200);

@@ -7,7 +7,7 @@
 use crate::command::Step;
 use crate::range::{SessionRange, USUAL_RECEIVERS};
 use crate::schema::spreading::{Spreading, Stage};
-use crate::split::mover::PATIENCE;
+use crate::split::mover::SLOWDOWN;
 use crate::state::Notice;
 use crate::store::insert::{Outcomes, Spreader, joined};
 use crate::store::ranges::{Division, Place, Ranges};
@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
 /// Maximum time for which a message waits until its sessions have moved. Then this node refuses it and all newer ones,
 /// so that their publishers send them again in their order.
-const HELD_MAX: Duration = Duration::from_secs(10 * PATIENCE);
+const HELD_MAX: Duration = Duration::from_secs(10 * SLOWDOWN);
 /// Maximum size of the waiting messages. If there are more, this node refuses them in the same way.
 const HELD_BYTES: usize = 64 << 20;
 /// Time after which a refused call is repeated even if this node has not heard that the sessions have moved.

@@ -225,7 +225,7 @@ impl State {
             if let Some(inbox) = self.inboxes.get_mut(&target) {
                 inbox.save_cursor(space);
                 if let Holder::Attached(run) = inbox.record.holder
-                    && (run.node == self.config.node || self.guests.contains(run.node))
+                    && (run.node == self.config.node || self.remote_nodes.contains(run.node))
                 {
                     self.dirty.push(target);
                 }

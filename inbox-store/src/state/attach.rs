@@ -102,7 +102,7 @@ impl State {
             }
         };
         self.journal.record(&inbox.id);
-        if attach.node.node == self.config.node || self.guests.contains(attach.node.node) {
+        if attach.node.node == self.config.node || self.remote_nodes.contains(attach.node.node) {
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
         }
         inbox.save_record(space);

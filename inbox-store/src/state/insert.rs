@@ -106,7 +106,7 @@ impl State {
             // Only the node with the connection reads the entry for sending, so the other nodes don't keep it in
             // memory. If that node has no replica, it reads the entry from the leader.
             if let Holder::Attached(run) = inbox.record.holder
-                && (run.node == self.config.node || self.guests.contains(run.node))
+                && (run.node == self.config.node || self.remote_nodes.contains(run.node))
             {
                 if !inbox.notified {
                     self.dirty.push(receiver.incarnation);

@@ -6,13 +6,13 @@ mod attach;
 mod changes;
 mod commit;
 mod copy;
-mod guests;
 mod housekeeping;
 mod inbound;
 mod insert;
 mod journal;
 mod load;
 mod read;
+mod remote_nodes;
 mod reset;
 mod resume;
 mod sources;
@@ -41,9 +41,9 @@ use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, NodeRun, SubscriptionFilter, TenantId, WallMs};
 use bytes::Bytes;
 use changes::Changes;
-use guests::Guests;
 use inbox_api::{PendingWill, SessionVersion};
 use journal::Journal;
+use remote_nodes::RemoteNodes;
 use sources::Seen;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,7 +82,7 @@ pub(crate) struct State {
     /// Clients whose sessions or wills have changed lately.
     journal: Journal,
     /// Nodes without a replica that ask this node for news.
-    guests: Guests,
+    remote_nodes: RemoteNodes,
     /// Progress of this range in the move of the sessions to new ranges; `None` if there is no such move.
     spreading: Option<Spreading>,
     /// Sessions that are copied to this new range, loaded before it serves them, so that their clients need not wait
@@ -161,7 +161,7 @@ impl State {
             timers: BTreeSet::new(),
             ledger: Ledger::default(),
             journal: Journal::default(),
-            guests: Guests::default(),
+            remote_nodes: RemoteNodes::default(),
             spreading: None,
             arriving: None,
             changes: None,
@@ -293,7 +293,7 @@ impl State {
     pub(crate) fn set_leads(&mut self, leads: bool) {
         self.ledger.leads = leads;
         if !leads {
-            self.dismiss_guests();
+            self.dismiss_remote_nodes();
         }
         // Report all due wills and ended sessions again, because reports of the previous leader may have been lost.
         for (&version, will) in &mut self.wills {

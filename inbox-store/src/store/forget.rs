@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Time between two rounds. A message is forgotten only after a whole round without news from its session, so that no
 /// repetition is under way any more.
 const EVERY: Duration = Duration::from_secs(3600);
-/// Maximum number of sessions in one question and one command.
+/// Maximum number of sessions in one query and one command.
 const AT_ONCE: usize = 4096;
 
 /// Messages that each range knew in the last round.

@@ -1,7 +1,7 @@
 //! Record of a simulation: the packets of its clients and the leaders of its Raft groups. The invariants read only this
 //! record, which also contains the final state of the replicas.
 
-use crate::course::Mode;
+use crate::scenario::Mode;
 use base_kv_api::balance::{ReplicaView, Role};
 use base_kv_api::recovery::RecoveryReport;
 use base_kv_api::{RangeId, ReplicaId};

@@ -1,7 +1,7 @@
 //! `hermod-sim` simulates clusters with the given seeds, and prints the invariants that were violated.
 
 use clap::Parser;
-use hermod_sim::{Kind, Plan, Plant, Report, run};
+use hermod_sim::{Kind, Mutant, Plan, Report, run};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -20,18 +20,18 @@ struct Args {
     #[arg(long, default_value_t = 1)]
     seeds: u64,
     /// Puts this fault into the code on purpose, and succeeds if a simulation finds it.
-    #[arg(long)]
-    plant: Option<Plant>,
+    #[arg(long, alias = "plant")]
+    mutant: Option<Mutant>,
     /// Puts each known fault into the code, one after another, and succeeds if the simulations find all of them.
-    #[arg(long)]
-    plants: bool,
-    /// Injects random faults for some seconds, instead of a course of events that can lead to recoveries from a lost
+    #[arg(long, alias = "plants")]
+    mutants: bool,
+    /// Injects random faults for some seconds, instead of a scenario that can lead to recoveries from a lost
     /// majority.
     #[arg(long)]
     faults: bool,
     /// Lets two halves of the nodes each begin a cluster, and joins them during random faults.
-    #[arg(long)]
-    halves: bool,
+    #[arg(long, alias = "halves")]
+    merge: bool,
     /// Lets the cluster get more nodes and spread its sessions over eight ranges during random faults.
     #[arg(long)]
     ranges: bool,
@@ -54,9 +54,9 @@ struct Args {
 
 impl Args {
     fn kind(&self) -> Kind {
-        match (self.ranges, self.halves, self.faults) {
+        match (self.ranges, self.merge, self.faults) {
             (true, ..) => Kind::Ranges,
-            (_, true, _) => Kind::Halves,
+            (_, true, _) => Kind::Merge,
             (.., true) => Kind::Faults,
             _ => Kind::Recovery,
         }
@@ -76,17 +76,17 @@ fn main() -> ExitCode {
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
         tracing_subscriber::registry().with(lines).with(levels).init();
     }
-    let plants: Vec<Option<Plant>> = match args.plant {
-        _ if args.plants => Plant::ALL.into_iter().map(Some).collect(),
-        plant => vec![plant],
+    let mutants: Vec<Option<Mutant>> = match args.mutant {
+        _ if args.mutants => Mutant::ALL.into_iter().map(Some).collect(),
+        mutant => vec![mutant],
     };
-    let bad = plants.into_iter().filter(|plant| !campaign(&args, *plant)).count();
+    let bad = mutants.into_iter().filter(|mutant| !campaign(&args, *mutant)).count();
     if bad == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Simulates all seeds. Returns true if no invariant was violated, or if the fault that was put into the code was
 /// found.
-fn campaign(args: &Args, plant: Option<Plant>) -> bool {
+fn campaign(args: &Args, mutant: Option<Mutant>) -> bool {
     let (next, bad, began) = (AtomicU64::new(args.seed), AtomicU64::new(0), Instant::now());
     let end = args.seed + args.seeds;
     let ran = AtomicU64::new(0);
@@ -96,15 +96,15 @@ fn campaign(args: &Args, plant: Option<Plant>) -> bool {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    // One simulation that violates an invariant is enough to show that the planted fault is found.
-                    if seed >= end || (plant.is_some() && bad.load(Ordering::Relaxed) > 0) {
+                    // One simulation that violates an invariant is enough to show that the mutant is found.
+                    if seed >= end || (mutant.is_some() && bad.load(Ordering::Relaxed) > 0) {
                         return;
                     }
-                    if plant.is_some_and(|plant| !plant.can_show(seed)) {
+                    if mutant.is_some_and(|mutant| !mutant.can_show(seed)) {
                         continue;
                     }
-                    let kind = plant.map_or(args.kind(), Plant::kind);
-                    let plan = Plan { seed, plant, kind, aloud: args.aloud };
+                    let kind = mutant.map_or(args.kind(), Mutant::kind);
+                    let plan = Plan { seed, mutant, kind, aloud: args.aloud };
                     let report = run(plan);
                     let done = ran.fetch_add(1, Ordering::Relaxed) + 1;
                     if done.is_multiple_of(50) && done < args.seeds {
@@ -123,12 +123,9 @@ fn campaign(args: &Args, plant: Option<Plant>) -> bool {
     tell_worst(worst.into_inner().unwrap_or_else(PoisonError::into_inner), args.worst);
     let (ran, bad, took) = (ran.into_inner(), bad.into_inner(), began.elapsed().as_secs_f64());
     let rate = ran as f64 / took;
-    match plant {
-        Some(plant) => {
-            println!(
-                "planted fault {plant:?}: {} in {ran} seeds ({took:.1} s)",
-                if bad > 0 { "found" } else { "NOT FOUND" }
-            );
+    match mutant {
+        Some(mutant) => {
+            println!("mutant {mutant:?}: {} in {ran} seeds ({took:.1} s)", if bad > 0 { "found" } else { "NOT FOUND" });
             bad > 0
         }
         None => {
@@ -175,7 +172,7 @@ fn tell(report: &Report, args: &Args) {
     if !findings.is_empty() && args.seeds > 1 {
         let kind = match args.kind() {
             Kind::Ranges => " ARGS=--ranges",
-            Kind::Halves => " ARGS=--halves",
+            Kind::Merge => " ARGS=--merge",
             Kind::Faults => " ARGS=--faults",
             Kind::Recovery => "",
         };

@@ -4,7 +4,7 @@
 use crate::clock::SimClock;
 use crate::ears::Ears;
 use crate::history::Sum;
-use crate::plant::Plant;
+use crate::mutant::Mutant;
 use crate::policy::{Policy, meet};
 use crate::world::{Desk, World};
 use base_cluster::{Advertise, Cluster, ClusterOptions, Secret};
@@ -35,7 +35,7 @@ pub(crate) const STORES: [&str; 3] = ["dist", SESSIONS, "retain"];
 pub(crate) const SESSIONS: &str = "inbox";
 const PORT: u16 = 7000;
 /// Time for which a message waits until its node has confirmed that it knows all subscription routes, as in the broker.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval at which the leader of a store looks for routes and sessions that dead nodes left behind.
 const REAP_EVERY: Duration = Duration::from_millis(500);
 const OBSERVE_EVERY: Duration = Duration::from_millis(20);
@@ -99,7 +99,7 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
         seeds: world.side(index).map(|seed| format!("{}:{PORT}", name(seed))).collect(),
         secrets: vec![Secret::new("simulated")],
         is_certified: false,
-        patience: 1,
+        timing_factor: 1,
         seed: Some(world.seed),
     };
     let cluster = Cluster::start(options, Arc::clone(&rpc), udp).await?;
@@ -175,12 +175,12 @@ impl Node {
     /// Publishes a message as the broker does for a client, and returns when the message is stored in the queues of the
     /// persistent sessions.
     pub(crate) async fn publish(&self, message: Message, origin: Origin) -> Result<Vec<InsertOutcome>, InboxError> {
-        if self.world.plant != Some(Plant::StaleRoutes)
-            && timeout(PATIENCE, self.broker.confirm_routes()).await.is_err()
+        if self.world.mutant != Some(Mutant::StaleRoutes)
+            && timeout(TIMEOUT, self.broker.confirm_routes()).await.is_err()
         {
             return Err(InboxError::Unavailable { cause: "the routes were not confirmed in time".to_owned() });
         }
-        if self.world.plant == Some(Plant::AcknowledgeBeforeCommit) {
+        if self.world.mutant == Some(Mutant::AcknowledgeBeforeCommit) {
             drop(self.broker.publish(message, origin));
             return Ok(Vec::new());
         }

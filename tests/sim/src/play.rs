@@ -1,9 +1,9 @@
-//! Plays a [`Course`] with simulated nodes.
+//! Plays a [`Scenario`] with simulated nodes.
 
-use crate::course::{Course, Event};
 use crate::faults::both_ways;
 use crate::node::name;
 use crate::run::step;
+use crate::scenario::{Event, Scenario};
 use crate::world::World;
 use simulated_net::{Outcome, Sim, cut, mend};
 use std::cell::Cell;
@@ -44,10 +44,10 @@ impl Ends {
     }
 }
 
-/// Plays all steps of a course. At the end, all nodes run and the network works.
-pub(crate) fn play(world: &Rc<World>, sim: &mut Sim, course: &Course) -> Outcome {
+/// Plays all steps of a scenario. At the end, all nodes run and the network works.
+pub(crate) fn play(world: &Rc<World>, sim: &mut Sim, scenario: &Scenario) -> Outcome {
     let mut ends = Ends::default();
-    for (pause, event) in &course.steps {
+    for (pause, event) in &scenario.steps {
         let next = world.now() + *pause;
         while world.now() < next {
             step(world, sim)?;

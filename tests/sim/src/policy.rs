@@ -1,15 +1,15 @@
 //! Runs the balancers of a store (policies that place its replicas) and carries out their commands, as the broker does.
 
-use crate::course::Mode;
 use crate::node::SESSIONS;
+use crate::scenario::Mode;
 use crate::world::World;
 use base_cluster::{Cluster, Joined, MemberState};
 use base_kv::{ExecuteError, Host};
 use base_kv_api::balance::{self, Command, Decision, Landscape, Liveness, NodeView};
 use base_kv_api::recovery::{Recovery, Survey};
-use base_kv_api::{Met, OtherHistory};
+use base_kv_api::{Met, OtherLineage};
 use base_kv_balance::{
-    BalancerError, BalancerSpec, Controller, ProblemKind, Registry, StoreSetup, diagnose, other_history,
+    BalancerError, BalancerSpec, Controller, ProblemKind, Registry, StoreSetup, diagnose, other_lineage,
 };
 use base_types::NodeId;
 use hermod::sim::execute_for_sessions;
@@ -51,18 +51,18 @@ pub(crate) struct Policy {
 }
 
 fn controller(world: &World, store: &str) -> Result<Controller, BalancerError> {
-    let course = world.course.as_ref();
-    let after = course.map_or(REPLACE_DEAD_AFTER_SECS, |course| course.replace_dead_after_secs);
+    let scenario = world.scenario.as_ref();
+    let after = scenario.map_or(REPLACE_DEAD_AFTER_SECS, |scenario| scenario.replace_dead_after_secs);
     let mut specs = vec![
         BalancerSpec { name: "ReplicaCntBalancer".into(), options: json!({ "replaceDeadAfterSec": after }) },
         BalancerSpec::named("RangeLeaderBalancer"),
     ];
-    if let Some((course, mode)) = course.and_then(|course| Some((course, course.recovery?))) {
+    if let Some((scenario, mode)) = scenario.and_then(|scenario| Some((scenario, scenario.recovery?))) {
         let mode = if mode == Mode::Safe { "safe" } else { "lossy" };
         let options = json!({
             "mode": mode,
-            "timeoutMillis": course.recovery_timeout_secs * 1_000,
-            "timeoutAfterStartMillis": course.recovery_timeout_after_start_secs * 1_000,
+            "timeoutMillis": scenario.recovery_timeout_secs * 1_000,
+            "timeoutAfterStartMillis": scenario.recovery_timeout_after_start_secs * 1_000,
         });
         specs.push(BalancerSpec { name: "RecoveryBalancer".into(), options });
     }
@@ -77,7 +77,7 @@ fn controller(world: &World, store: &str) -> Result<Controller, BalancerError> {
 /// Joins the two Raft groups that separate halves of the cluster created for the same store, as the broker does.
 pub(crate) async fn meet(stores: Vec<Policy>) {
     let start = Instant::now();
-    let found = |store: &Policy| -> Option<OtherHistory> { other_history(&store.landscape(start)) };
+    let found = |store: &Policy| -> Option<OtherLineage> { other_lineage(&store.landscape(start)) };
     loop {
         sleep(MEET_EVERY).await;
         let Some((store, other)) = stores.iter().find_map(|store| Some((store, found(store)?))) else { continue };

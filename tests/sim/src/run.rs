@@ -1,15 +1,15 @@
 //! Runs a simulation: a cluster forms, gets load and faults, recovers, and is then checked.
 
 use crate::chance::Chance;
-use crate::course::Course;
 use crate::devices::{ClientWithWill, Keeper, Publisher, Subscriber, WILLS, supervise};
 use crate::faults::Faults;
 use crate::growth::{Growth, Onset};
 use crate::history::History;
 use crate::invariants::{self, Finding};
+use crate::mutant::Mutant;
 use crate::node::{self, SESSIONS, STORES, name};
-use crate::plant::Plant;
 use crate::play::play;
+use crate::scenario::Scenario;
 use crate::world::{Phase, World};
 use base_kv::{AckPolicy, RangeSpec};
 use base_kv_api::balance::Role;
@@ -30,7 +30,7 @@ pub struct Plan {
     /// Seed from which all random choices follow.
     pub seed: u64,
     /// Fault that is put into the code on purpose.
-    pub plant: Option<Plant>,
+    pub mutant: Option<Mutant>,
     /// Kind of events that happen to the cluster.
     pub kind: Kind,
     /// Whether every event is printed to standard output.
@@ -43,10 +43,10 @@ pub enum Kind {
     /// Faults at random for some seconds, of which each leaves the majority of the nodes intact or is short.
     Faults,
     /// The same, while two halves of the nodes, which have each begun a cluster, become one.
-    Halves,
+    Merge,
     /// The same, while the cluster gets more nodes and spreads its persistent sessions over eight ranges.
     Ranges,
-    /// A [`Course`] of some minutes in which the cluster may lose its majority and recover from that, several times.
+    /// A [`Scenario`] of some minutes in which the cluster may lose its majority and recover from that, several times.
     Recovery,
 }
 
@@ -79,7 +79,7 @@ const FORMS: Duration = Duration::from_secs(40);
 const STORM: (u64, u64) = (8_000, 16_000);
 /// Time limit for the cluster to recover after the last fault.
 const HEALS: Duration = Duration::from_secs(10);
-/// Time limit for the cluster to recover after a course, if its halves began separately and must be joined first, or
+/// Time limit for the cluster to recover after a scenario, if its halves began separately and must be joined first, or
 /// with `ackPolicy: insync`: a voter that was late several times gets its vote back only after 30 s.
 const JOINS: Duration = Duration::from_secs(60);
 const CALM: Duration = Duration::from_secs(2);
@@ -142,19 +142,19 @@ fn tell_panic(panic: &std::panic::PanicHookInfo<'_>) -> bool {
 
 fn run_here(plan: Plan) -> Report {
     base_kv::sim::begin(plan.seed);
-    plan.plant.into_iter().for_each(Plant::begin);
+    plan.mutant.into_iter().for_each(Mutant::begin);
     let mut chance = Chance::new(plan.seed, "run");
-    let course = (plan.kind == Kind::Recovery).then(|| Course::new(plan.seed));
+    let scenario = (plan.kind == Kind::Recovery).then(|| Scenario::new(plan.seed));
     let growth = (plan.kind == Kind::Ranges).then(|| Growth::new(plan.seed));
     let size = match (chance.one_in(5), plan.kind) {
-        (_, Kind::Recovery) => course.as_ref().map_or(3, |course| course.nodes),
+        (_, Kind::Recovery) => scenario.as_ref().map_or(3, |scenario| scenario.nodes),
         (_, Kind::Ranges) => growth.map_or(3, |growth| growth.nodes),
         (true, _) => 5,
-        (false, Kind::Halves) => 4,
+        (false, Kind::Merge) => 4,
         (false, Kind::Faults) => 3,
     };
-    let halves = (plan.kind == Kind::Halves).then(|| chance.one_in(2));
-    let world = match World::new(plan.seed, size, halves, course, growth, plan.plant, plan.aloud) {
+    let halves = (plan.kind == Kind::Merge).then(|| chance.one_in(2));
+    let world = match World::new(plan.seed, size, halves, scenario, growth, plan.mutant, plan.aloud) {
         Ok(world) => world,
         Err(error) => return Report::broken(plan.seed, format!("can't create the directories of the nodes: {error}")),
     };
@@ -191,18 +191,18 @@ fn drive(world: &Rc<World>, plan: Plan, chance: &mut Chance, count: &mut u64) ->
 
     until(world, &mut sim, FORMS, Goal::Well)?.map_err(|why| format!("the cluster does not form: {why}"))?;
     world.enter(Phase::Storm);
-    if let Some(course) = &world.course {
-        world.trace(format_args!("{course}"));
-        play(world, &mut sim, course)?;
-        *count = course.steps.len() as u64;
+    if let Some(scenario) = &world.scenario {
+        world.trace(format_args!("{scenario}"));
+        play(world, &mut sim, scenario)?;
+        *count = scenario.steps.len() as u64;
     } else {
         storm(world, &mut sim, chance, count)?;
     }
     world.enter(Phase::Calm);
     let healing = world.now();
     let is_quick = plan.kind == Kind::Faults && world.ack_policy() == AckPolicy::Majority;
-    let patience = if is_quick { HEALS } else { JOINS };
-    let healed = until(world, &mut sim, patience, Goal::Well)?;
+    let timeout = if is_quick { HEALS } else { JOINS };
+    let healed = until(world, &mut sim, timeout, Goal::Well)?;
     let took = world.now() - healing;
     world.history.borrow_mut().healed = healed.clone().map(|()| took);
     if healed.is_ok() {
@@ -373,8 +373,8 @@ where
             let answered = ask(node).await;
             *mine.borrow_mut() = Some(answered);
         });
-        let patience = world.now() + Duration::from_secs(3);
-        while asked && answer.borrow().is_none() && world.now() < patience {
+        let timeout = world.now() + Duration::from_secs(3);
+        while asked && answer.borrow().is_none() && world.now() < timeout {
             step(world, sim)?;
         }
         let answered = answer.borrow_mut().take();
@@ -396,10 +396,10 @@ where
 /// Runs the simulated clients until the simulation is over.
 async fn devices(world: Rc<World>) -> Outcome {
     let topics = |from: &[usize]| from.iter().map(|n| format!("t/{n}")).collect::<Vec<_>>();
-    let patience = Duration::from_secs(5);
+    let timeout = Duration::from_secs(5);
     for (number, qos) in [(1, QoS::AtLeastOnce), (2, QoS::ExactlyOnce), (3, QoS::AtLeastOnce)] {
         let publisher = Publisher::new(&world, number, qos, topics(&[1, 2])).ok_or("invalid client name")?;
-        tokio::task::spawn_local(supervise(Rc::clone(&world), publisher, patience));
+        tokio::task::spawn_local(supervise(Rc::clone(&world), publisher, timeout));
     }
     let subscribers = [
         ("s1", QoS::AtLeastOnce, topics(&[1, 2]), None),
@@ -409,7 +409,7 @@ async fn devices(world: Rc<World>) -> Outcome {
     ];
     for (name, qos, topics, other) in subscribers {
         let subscriber = Subscriber::new(&world, name, qos, topics, other).ok_or("invalid client name")?;
-        tokio::task::spawn_local(supervise(Rc::clone(&world), subscriber, patience * 2));
+        tokio::task::spawn_local(supervise(Rc::clone(&world), subscriber, timeout * 2));
     }
     for (name, qos) in
         [("s4", QoS::AtLeastOnce), ("s5", QoS::ExactlyOnce)].into_iter().filter(|_| world.growth.is_some())
@@ -421,12 +421,12 @@ async fn devices(world: Rc<World>) -> Outcome {
         // One client uses the first client id. Two clients compete for the second.
         for hand in 0..number {
             let mortal = ClientWithWill::new(&world, number, hand).ok_or("invalid client name")?;
-            tokio::task::spawn_local(supervise(Rc::clone(&world), mortal, patience));
+            tokio::task::spawn_local(supervise(Rc::clone(&world), mortal, timeout));
         }
     }
     for topic in ["r/1", "r/2"] {
         for reads in [false, true] {
-            tokio::task::spawn_local(supervise(Rc::clone(&world), Keeper::new(&world, topic, reads), patience));
+            tokio::task::spawn_local(supervise(Rc::clone(&world), Keeper::new(&world, topic, reads), timeout));
         }
     }
     while world.phase() != Phase::Over {

@@ -1,12 +1,12 @@
 //! State that the nodes, clients and faults of a simulation share, such as its phase, its disks, and the record of its
 //! packets.
 
-use crate::course::Course;
 use crate::disk::NodeDisk;
 use crate::growth::Growth;
 use crate::history::History;
+use crate::mutant::Mutant;
 use crate::node::{Node, name};
-use crate::plant::Plant;
+use crate::scenario::Scenario;
 use base_kv::{AckPolicy, KvConfig};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::recovery::RecoveryReport;
@@ -51,14 +51,14 @@ pub(crate) struct World {
     pub(crate) size: usize,
     /// Set if two halves of the nodes each begin a cluster. `true` means that the clients first use the second half.
     pub(crate) halves: Option<bool>,
-    /// Course of events that the simulation plays, if it does not inject faults at random.
-    pub(crate) course: Option<Course>,
+    /// Scenario that the simulation plays, if it does not inject faults at random.
+    pub(crate) scenario: Option<Scenario>,
     /// Set if the cluster gets more nodes, and spreads its sessions over eight ranges.
     pub(crate) growth: Option<Growth>,
     /// Highest percentage of the sessions that any node has reported as copied to eight ranges.
     copied: Cell<Option<u64>>,
     met: Cell<bool>,
-    pub(crate) plant: Option<Plant>,
+    pub(crate) mutant: Option<Mutant>,
     pub(crate) disks: Vec<NodeDisk>,
     pub(crate) wrong_clocks: Vec<Arc<AtomicI64>>,
     pub(crate) history: RefCell<History>,
@@ -81,49 +81,49 @@ struct Trace {
 const LINES: usize = 2_000_000;
 
 impl World {
-    /// Returns which voters must have a command on disk before it is acknowledged. Without a course, every third seed
+    /// Returns which voters must have a command on disk before it is acknowledged. Without a scenario, every third seed
     /// uses the stricter policy.
     pub(crate) fn ack_policy(&self) -> AckPolicy {
-        let in_sync = self.course.as_ref().map_or(self.seed.is_multiple_of(3), |course| course.in_sync);
+        let in_sync = self.scenario.as_ref().map_or(self.seed.is_multiple_of(3), |scenario| scenario.in_sync);
         if in_sync { AckPolicy::InSync } else { AckPolicy::Majority }
     }
 
-    /// Returns how long voters that have crashed wait for a missing one. Without a course, a simulation is short, and a
-    /// voter whose disk was replaced never returns.
+    /// Returns how long voters that have crashed wait for a missing one. Without a scenario, a simulation is short, and
+    /// a voter whose disk was replaced never returns.
     pub(crate) fn wait_for_voters(&self) -> Duration {
-        if self.course.is_some() { KvConfig::default().wait_for_voters } else { Duration::from_secs(5) }
+        if self.scenario.is_some() { KvConfig::default().wait_for_voters } else { Duration::from_secs(5) }
     }
 
     /// Returns the largest number of voters that a store wants.
     pub(crate) fn voters(&self) -> u32 {
-        if self.course.is_some() { 5 } else { 3 }
+        if self.scenario.is_some() { 5 } else { 3 }
     }
 
-    /// Returns the pause of a client between two packets. During a course, which takes minutes, clients send less.
+    /// Returns the pause of a client between two packets. During a scenario, which takes minutes, clients send less.
     pub(crate) fn pause(&self, millis: u64) -> Duration {
-        Duration::from_millis(if self.course.is_some() { 6 * millis } else { millis })
+        Duration::from_millis(if self.scenario.is_some() { 6 * millis } else { millis })
     }
 
     pub(crate) fn new(
         seed: u64,
         size: usize,
         halves: Option<bool>,
-        course: Option<Course>,
+        scenario: Option<Scenario>,
         growth: Option<Growth>,
-        plant: Option<Plant>,
+        mutant: Option<Mutant>,
         aloud: bool,
     ) -> std::io::Result<Rc<Self>> {
-        let lies = plant == Some(Plant::SkipFsync);
-        let recovery = course.as_ref().and_then(|course| course.recovery);
+        let lies = mutant == Some(Mutant::SkipFsync);
+        let recovery = scenario.as_ref().and_then(|scenario| scenario.recovery);
         Ok(Rc::new(Self {
             seed,
             size,
             halves,
-            course,
+            scenario,
             growth,
             copied: Cell::new(None),
             met: Cell::new(false),
-            plant,
+            mutant,
             disks: (0..size).map(|place| NodeDisk::new(place, lies)).collect::<Result<_, _>>()?,
             wrong_clocks: (0..size).map(|_| Arc::default()).collect(),
             history: RefCell::new(History { halves: halves.is_some(), recovery, ..History::default() }),

@@ -32,7 +32,7 @@ async fn node(id: u64, incarnation: u64, began: Instant, told: Told, nodes: Node
         seeds: NODES.iter().map(|name| format!("{name}:{PORT}")).collect(),
         secrets: vec![Secret::new("s")],
         is_certified: false,
-        patience: 1,
+        timing_factor: 1,
         seed: Some(id),
     };
     let cluster = Cluster::start(options, links, UdpSocket::bind(any).await?).await?;

@@ -2,13 +2,13 @@
 //! simulates many more clusters.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure here is the finding")]
 
-use hermod_sim::course::Course;
+use hermod_sim::scenario::Scenario;
 use hermod_sim::{Kind, Plan, Report, run};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-const PLAIN: Plan = Plan { seed: 0, plant: None, kind: Kind::Faults, aloud: false };
+const PLAIN: Plan = Plan { seed: 0, mutant: None, kind: Kind::Faults, aloud: false };
 
 /// Simulates a cluster for each seed, two at a time, until `look` returns something for one of them.
 fn simulate<T: Send>(
@@ -57,19 +57,19 @@ fn clusters_that_lose_their_majority_recover_without_loss_unless_that_is_accepte
     assert!(recoveries.into_inner() > 0, "no cluster has recovered from a lost majority");
 }
 
-/// Returns the seeds of courses that last for a minute at most, and in which the majority is away for long enough for a
-/// recovery.
+/// Returns the seeds of scenarios that last for a minute at most, and in which the majority is away for long enough for
+/// a recovery.
 fn short_recoveries() -> impl Iterator<Item = u64> {
     (1..).filter(|seed| {
-        let course = Course::new(*seed);
-        let length: Duration = course.steps.iter().map(|(pause, _)| *pause).sum();
-        length <= Duration::from_secs(60) && course.lost_majorities() > 0
+        let scenario = Scenario::new(*seed);
+        let length: Duration = scenario.steps.iter().map(|(pause, _)| *pause).sum();
+        length <= Duration::from_secs(60) && scenario.lost_majorities() > 0
     })
 }
 
 #[test]
 fn clusters_that_become_one_under_faults_lose_nothing() {
-    let found = simulate(1..=5, Plan { kind: Kind::Halves, ..PLAIN }, findings);
+    let found = simulate(1..=5, Plan { kind: Kind::Merge, ..PLAIN }, findings);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 

@@ -134,8 +134,8 @@ struct Options {
     #[arg(long)]
     fresh: bool,
     /// Seconds that a cluster may take to form, and that clients may take to receive all their messages at the end.
-    #[arg(long, default_value_t = 30)]
-    patience: u64,
+    #[arg(long, alias = "patience", default_value_t = 30)]
+    timeout: u64,
     /// Number of nodes, instead of the scenario's own. With a single node, no other node can hide the effect of a
     /// fault.
     #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
@@ -320,11 +320,11 @@ fn play(sandbox: &Sandbox, chosen: &[&Scenario], options: &Options) -> io::Resul
         program: program.clone(),
         runs: options.runs,
         seconds: options.seconds,
-        course: options.seed,
+        drawn: options.seed,
         seed,
         released: options.released.as_ref().map(std::path::absolute).transpose()?,
         keep: std::env::current_exe()?.with_file_name("lab"),
-        patience: Duration::from_secs(options.patience),
+        timeout: Duration::from_secs(options.timeout),
         arguments: options.set.iter().flat_map(|set| ["-D".to_owned(), set.clone()]).collect(),
         fresh: options.fresh,
         nodes: options.nodes,

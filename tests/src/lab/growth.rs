@@ -25,7 +25,7 @@ pub struct Growth {
     pub stored: Vec<u64>,
 }
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which the clients are measured while nothing changes.
 const QUIET: Duration = Duration::from_secs(10);
 /// Time over which the use of the processors is averaged.
@@ -44,7 +44,7 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
     // A single session gets all messages that are published during the changes.
     let arguments = vec!["-DtenantSettings.SessionInboxSize=1000000".to_owned()];
     let setup = ClusterSetup { moves_sessions: true, arguments, ..ClusterSetup::plain(program.to_owned(), 3) };
-    let mut cluster = Cluster::start(&net, setup, directory, PATIENCE)?;
+    let mut cluster = Cluster::start(&net, setup, directory, TIMEOUT)?;
     sleep(&cluster)?;
     publish(&cluster, Queueing { messages, payload: 1024, window: 10 })?;
     let status = |cluster: &Cluster<'_>| Ok::<_, io::Error>(cluster.run(0, &["status"])?.1);

@@ -60,7 +60,7 @@ pub struct ClientStates {
     pub reads_in_faults: bool,
     /// Milliseconds that a client waits for an acknowledgement before it tries another node. For a CONNACK it waits
     /// twice as long.
-    pub patience: u64,
+    pub timeout: u64,
 }
 
 impl Default for ClientStates {
@@ -87,7 +87,7 @@ impl ClientStates {
         returning: (0, 0),
         hasty: true,
         reads_in_faults: true,
-        patience: 1_500,
+        timeout: 1_500,
     };
 
     /// Load that is small enough for a debug build.
@@ -107,7 +107,7 @@ impl ClientStates {
         returning: (0, 0),
         hasty: true,
         reads_in_faults: true,
-        patience: 3_000,
+        timeout: 3_000,
     };
 }
 
@@ -128,7 +128,7 @@ pub struct Load {
     restless: bool,
     last_fault: Option<Instant>,
     /// Nanoseconds that a client waits for an answer before it tries another node.
-    patience: u64,
+    timeout: u64,
     leaving: Option<usize>,
     /// See [`Self::hurry`].
     is_hurried: bool,
@@ -163,7 +163,7 @@ impl Load {
             isolated: Vec::new(),
             restless: false,
             last_fault: None,
-            patience: millis(cast.patience),
+            timeout: millis(cast.timeout),
             leaving: None,
             is_hurried: false,
         };

@@ -21,7 +21,7 @@ pub struct Returning {
     pub outdated: usize,
 }
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time at which the last clients connect again. Some programs try to connect every 10 s.
 const SECOND_TRY: Duration = Duration::from_secs(10);
 
@@ -59,7 +59,7 @@ pub fn returning(program: &Path, clients: usize, is_killed: bool) -> io::Result<
     if is_killed {
         node.daemon().kill()?;
     } else {
-        node.daemon().terminate(PATIENCE)?;
+        node.daemon().terminate(TIMEOUT)?;
     }
     (0..clients).for_each(|client| swarm.close(client));
     node.restart()?;
@@ -72,7 +72,7 @@ pub fn returning(program: &Path, clients: usize, is_killed: bool) -> io::Result<
     let [mut at_once, mut later] = [0, 1].map(|first| (first..clients).step_by(3));
     // After the last expected message, the test waits for further ones.
     while last.elapsed() < Duration::from_secs(3) || !is_complete(&seen) {
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > TIMEOUT {
             break;
         }
         let back = if began.elapsed() < SECOND_TRY { &mut at_once } else { &mut later };
@@ -102,7 +102,7 @@ pub fn returning(program: &Path, clients: usize, is_killed: bool) -> io::Result<
             _ => {}
         })?;
     }
-    let mut found = Returning { waited: first.map_or(PATIENCE, |first| first - began), ..Returning::default() };
+    let mut found = Returning { waited: first.map_or(TIMEOUT, |first| first - began), ..Returning::default() };
     for (client, Seen { wills, is_back }) in seen.into_iter().enumerate() {
         match client % 3 {
             2 => found.wrong += usize::from(wills != 1),

@@ -2,8 +2,8 @@
 //! `list.rs` lists all scenarios, and `runner.rs` runs them.
 
 mod clients;
-mod courses;
 mod crash;
+mod drawn;
 mod links;
 mod list;
 mod lost;
@@ -64,8 +64,8 @@ pub struct Scenario {
     pub links: bool,
     /// Whether each node needs a disk of its own.
     pub disks: bool,
-    /// Whether the number of nodes and their settings follow from the seed of each run, as the course of events does.
-    pub courses: bool,
+    /// Whether the number of nodes and their settings follow from the seed of each run, as the drawn scenario does.
+    pub is_drawn: bool,
     play: fn(&mut ScenarioRun<'_, '_>) -> io::Result<()>,
 }
 
@@ -120,8 +120,8 @@ pub struct Plan {
     pub runs: Option<u64>,
     /// Seconds that a fault lasts, instead of the scenario's own.
     pub seconds: Option<f64>,
-    /// Seed of the first course of events, instead of the scenario's own; see `courses.rs`.
-    pub course: Option<u64>,
+    /// Seed of the first drawn scenario, instead of the scenario's own; see `drawn.rs`.
+    pub drawn: Option<u64>,
     /// Seed of the random choices. The same seed gives the same choices, but the kernel may still schedule the
     /// processes in another order.
     pub seed: u64,
@@ -130,7 +130,7 @@ pub struct Plan {
     /// Folder for the logs of failed runs.
     pub keep: PathBuf,
     /// Time limit for a cluster to form, and for the clients to receive everything at the end.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Additional arguments for each node.
     pub arguments: Vec<String>,
     /// Whether each run gets a new cluster. Otherwise the runs of a scenario share a cluster until one of them fails.
@@ -170,5 +170,11 @@ impl Run {
 /// Returns the scenario called `name`.
 #[must_use]
 pub fn scenario(name: &str) -> Option<&'static Scenario> {
+    // Names in release 0.2.0.
+    let name = match name {
+        "courses" => "drawn",
+        "kill-leader-of-guests" => "kill-leader-of-remote-nodes",
+        name => name,
+    };
     SCENARIOS.iter().find(|scenario| scenario.name == name)
 }

@@ -37,7 +37,7 @@ const SESSIONS: usize = 10_000;
 /// Number of sessions that connect at the same time.
 const AT_ONCE: usize = 200;
 const PUBLISHERS: usize = 90;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time without a message after which a queue counts as empty.
 const SILENCE: Duration = Duration::from_secs(20);
 /// Time limit for the replicas to move to their nodes. They move one after the other.
@@ -53,7 +53,7 @@ pub fn spread(program: &Path, directory: &Path, nodes: usize, queueing: Queueing
     let net = Net::loopback(nodes);
     let setup =
         ClusterSetup { voters: 3, spreads_sessions: nodes > 3, ..ClusterSetup::plain(program.to_owned(), nodes) };
-    let cluster = Cluster::start(&net, setup, directory, PATIENCE)?;
+    let cluster = Cluster::start(&net, setup, directory, TIMEOUT)?;
     wait_until("each node has its share of the sessions", BALANCED, || Ok(cluster.shares_sessions()))?;
     sleep(&cluster)?;
     let (time, used) = publish(&cluster, queueing)?;
@@ -84,7 +84,7 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
         let is_connected = matches!(event, Event::Packet(Incoming::ConnAck { code: 0, .. }));
         connected.set(connected.get() + usize::from(is_connected));
     };
-    publishers.turn_until("the publishers are connected", PATIENCE, count, || connected.get() == PUBLISHERS)?;
+    publishers.turn_until("the publishers are connected", TIMEOUT, count, || connected.get() == PUBLISHERS)?;
     // The other nodes need a moment until they know the routes to the sessions.
     std::thread::sleep(Duration::from_secs(1));
 
@@ -117,7 +117,7 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
             Event::Closed => closed = true,
             Event::Packet(_) => {}
         })?;
-        if closed || last.elapsed() > PATIENCE {
+        if closed || last.elapsed() > TIMEOUT {
             return Err(io::Error::other(format!("only {acked} of {messages} messages were acknowledged")));
         }
     }
@@ -139,7 +139,7 @@ pub(super) fn sleep(cluster: &Cluster<'_>) -> io::Result<()> {
             let is_granted = matches!(event, Event::Packet(Incoming::SubAck(_, [..0x80])));
             subscribed.set(subscribed.get() + usize::from(is_granted));
         };
-        swarm.turn_until("the sessions are subscribed", PATIENCE, count, || subscribed.get() == AT_ONCE)?;
+        swarm.turn_until("the sessions are subscribed", TIMEOUT, count, || subscribed.get() == AT_ONCE)?;
     }
     Ok(())
 }

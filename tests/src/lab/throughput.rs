@@ -42,7 +42,7 @@ const PAIRS: usize = 30;
 const WINDOW: u64 = 20;
 const PAYLOAD: usize = 256;
 const WARM_UP: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Measures each throughput for `time`, with `rate` QoS 0 messages per second. The nodes use loopback addresses, so
 /// that the network costs nothing.
@@ -53,7 +53,7 @@ pub fn throughput(program: &Path, directory: &Path, time: Duration, rate: u64) -
     let net = Net::loopback(3);
     let open = |nodes: usize| {
         let setup = ClusterSetup::plain(program.to_owned(), nodes);
-        Cluster::start(&net, setup, &directory.join(format!("nodes-{nodes}")), PATIENCE)
+        Cluster::start(&net, setup, &directory.join(format!("nodes-{nodes}")), TIMEOUT)
     };
     let one = open(1)?;
     let durable_one = durable(&one, time)?;
@@ -173,7 +173,7 @@ impl Pairs {
         let mut ready = 0;
         let start = Instant::now();
         while ready < 3 * PAIRS {
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > TIMEOUT {
                 return Err(io::Error::other("some clients are not connected and subscribed in time"));
             }
             pairs.swarm.turn(Duration::from_millis(20), |_, event, _| {

@@ -36,7 +36,7 @@ pub struct Wills {
     pub missing: usize,
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of clients that connect at the same time. The backlog of a listener is limited, and so is the rate at which a
 /// node accepts connections.
 pub(super) const CONNECTED_AT_ONCE: usize = 100;
@@ -59,7 +59,7 @@ pub fn wills(
         arguments: vec!["-D".into(), "mqttServiceConfig.server.maxConnPerSec=100000".into()],
         ..ClusterSetup::plain(program.to_owned(), 3)
     };
-    let mut cluster = Cluster::start(&net, setup, directory, PATIENCE)?;
+    let mut cluster = Cluster::start(&net, setup, directory, TIMEOUT)?;
     let leader = cluster.leader("inbox").ok_or_else(|| io::Error::other("the persistent sessions have no leader"))?;
     let [watched, connected] = if fate.is_some() { [(leader + 1) % 3, (leader + 2) % 3] } else { [0, 2] };
     let mut swarm = Swarm::new(true)?;
@@ -87,7 +87,7 @@ pub fn wills(
     let (mut first, mut last) = (None, ended);
     // After the last will, the test waits longer for wills that arrive twice.
     let for_repeated = if fate.is_some() { 3 * HANGS } else { Duration::from_secs(1) };
-    while last.elapsed() < if missing > 0 { PATIENCE } else { for_repeated } {
+    while last.elapsed() < if missing > 0 { TIMEOUT } else { for_repeated } {
         match fate.take_if(|_| first.is_some()) {
             Some(LeaderFate::Hang) => {
                 cluster.stop(leader)?;
@@ -121,7 +121,7 @@ pub(super) fn wait(swarm: &mut Swarm, count: usize, is_it: impl Fn(&Event<'_>) -
     let (start, mut seen) = (Instant::now(), 0);
     while seen < count {
         swarm.turn(Duration::from_millis(20), |_, event, _| seen += usize::from(is_it(&event)))?;
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > TIMEOUT {
             return Err(io::Error::other(format!("only {seen} of {count} clients got an answer")));
         }
     }

@@ -1,6 +1,6 @@
 //! Clients that measure how long others wait while a broker has a lot of work.
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::wire::{self, Connect, Incoming, Level};
 use crate::{Client, Event, Histogram, Swarm};
 use std::collections::VecDeque;
@@ -42,7 +42,7 @@ impl Bystanders {
             wire::subscribe(swarm.out(client), Level::V4, id, &[(topic, 0)]);
         }
         let mut subscribed = 0;
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TIMEOUT;
         while subscribed < Self::CLIENTS {
             let subscribe = |_, event: Event<'_>, _: &mut Vec<u8>| {
                 subscribed += usize::from(matches!(event, Event::Packet(Incoming::SubAck(..))));

@@ -1,7 +1,7 @@
 //! Measures connecting and disconnecting.
 
 use super::figures::Span;
-use super::{Figures, PATIENCE, Target, connect};
+use super::{Figures, TIMEOUT, Target, connect};
 use crate::wire::{self, Connect, Incoming};
 use crate::{Event, Swarm, Usage, raise_file_limit, wait_until};
 use mio::net::TcpStream;
@@ -22,7 +22,7 @@ pub(super) fn one_by_one(target: &Target, clients: usize) -> io::Result<Figures>
     clients.for_each(|client| wire::disconnect(swarm.out(client)));
     until_closed(&mut swarm, count)?;
     // A broker may end a connection first, and close its socket later. Meanwhile it may open a few other files.
-    wait_until("the broker has closed its sockets", PATIENCE, || Ok(open_files(target)? <= files + 10))?;
+    wait_until("the broker has closed its sockets", TIMEOUT, || Ok(open_files(target)? <= files + 10))?;
     let mut figures = Figures { unit: "connected", rss_before: before.rss, ..Figures::default() };
     span.end(&mut figures, count)?;
     Ok(figures)
@@ -37,7 +37,7 @@ fn until_closed(swarm: &mut Swarm, mut open: u64) -> io::Result<()> {
     let start = Instant::now();
     while open > 0 {
         swarm.turn(Duration::from_millis(20), |_, event, _| open -= u64::from(matches!(event, Event::Closed)))?;
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > TIMEOUT {
             return Err(io::Error::other(format!("the broker kept {open} connections open after DISCONNECT")));
         }
     }
@@ -85,7 +85,7 @@ pub(super) fn at_once(target: &Target, clients: usize) -> io::Result<Figures> {
             Event::Closed => closed.push(client),
             other => failed = Some(format!("client {client} got {other:?} instead of CONNACK")),
         })?;
-        if last.elapsed() > PATIENCE {
+        if last.elapsed() > TIMEOUT {
             failed = Some(format!("only {connected} of {clients} clients have connected"));
         }
         if let Some(failed) = failed {

@@ -2,7 +2,7 @@
 
 use super::figures::Span;
 use super::flow::PAYLOAD;
-use super::{Figures, PATIENCE, Target, connect, subscribe};
+use super::{Figures, TIMEOUT, Target, connect, subscribe};
 use crate::wire::{self, AckKind, Incoming};
 use crate::{Event, Histogram, Swarm, Tracker, Usage};
 use std::fs::File;
@@ -47,7 +47,7 @@ pub(super) fn create_sessions(swarm: &mut Swarm, target: &Target, count: usize, 
     }
     let mut open = sessions.len();
     let start = Instant::now();
-    while open > 0 && start.elapsed() < PATIENCE {
+    while open > 0 && start.elapsed() < TIMEOUT {
         swarm.turn(Duration::from_millis(20), |_, event, _| open -= usize::from(matches!(event, Event::Closed)))?;
     }
     Ok(())
@@ -98,8 +98,8 @@ pub(super) fn publish(
             Event::Closed => refused = Some("the broker closed a connection".to_owned()),
             Event::Packet(_) => {}
         })?;
-        if progress.elapsed() > PATIENCE {
-            refused = Some(format!("no acknowledgement for {PATIENCE:?}"));
+        if progress.elapsed() > TIMEOUT {
+            refused = Some(format!("no acknowledgement for {TIMEOUT:?}"));
         }
         if let Some(refused) = refused {
             return Err(io::Error::other(refused));

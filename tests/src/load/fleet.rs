@@ -3,7 +3,7 @@
 use super::bystanders::{Bystanders, in_background};
 use super::durable::{create_sessions, publish};
 use super::figures::Span;
-use super::{Figures, PATIENCE, Target, connect};
+use super::{Figures, TIMEOUT, Target, connect};
 use crate::wire::{Connect, Incoming};
 use crate::{Event, Swarm, Tracker, Usage};
 use std::io;
@@ -100,7 +100,7 @@ impl<'a> Fleet<'a> {
                     other => failed = Some(format!("device {device} got {other:?} instead of a message")),
                 }
             })?;
-            if progress.elapsed() > PATIENCE {
+            if progress.elapsed() > TIMEOUT {
                 failed = Some(format!("the devices got {delivered} of {all} messages, and then nothing more"));
             }
             if let Some(failed) = failed {

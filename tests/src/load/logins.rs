@@ -1,7 +1,7 @@
 //! Measures how fast thousands of devices with passwords can log in at once: after a restart of the node, and when the
 //! node already knows their passwords.
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use super::bystanders::{Bystanders, in_background};
 use crate::wire::{Connect, Incoming, Level};
 use crate::{Event, Node, NodeSetup, Swarm, Usage, login_service, raise_file_limit};
@@ -160,7 +160,7 @@ fn storm(swarm: &mut Swarm, to: SocketAddr, accounts: Accounts, devices: usize) 
             Event::Packet(Incoming::ConnAck { code: 0, .. }) => admitted += 1,
             _ => refused = true,
         })?;
-        if refused || start.elapsed() > PATIENCE * 5 {
+        if refused || start.elapsed() > TIMEOUT * 5 {
             let why = if refused { "the broker refused or closed the next one" } else { "the others wait too long" };
             return Err(io::Error::other(format!("{admitted} of {devices} devices are logged in; {why}")));
         }

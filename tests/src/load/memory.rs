@@ -2,7 +2,7 @@
 
 use super::figures::Span;
 use super::flow::PAYLOAD;
-use super::{Figures, PATIENCE, Target, connect, subscribe};
+use super::{Figures, TIMEOUT, Target, connect, subscribe};
 use crate::wire::{self, Incoming};
 use crate::{Event, Found, Histogram, Swarm, Tracker, Usage, raise_file_limit};
 use std::io;
@@ -122,7 +122,7 @@ fn settled(target: &Target) -> io::Result<u64> {
         looks.rotate_left(1);
         looks[2] = Usage::of(target.pid)?.rss;
         let (low, high) = (looks.iter().min().copied().unwrap_or(0), looks.iter().max().copied().unwrap_or(0));
-        if high - low <= 65_536 || start.elapsed() > PATIENCE {
+        if high - low <= 65_536 || start.elapsed() > TIMEOUT {
             return Ok(looks[2]);
         }
         thread::sleep(Duration::from_millis(250));

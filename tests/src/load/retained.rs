@@ -2,7 +2,7 @@
 
 use super::figures::Span;
 use super::flow::PAYLOAD;
-use super::{Figures, PATIENCE, Target, connect};
+use super::{Figures, TIMEOUT, Target, connect};
 use crate::wire::{self, AckKind, Incoming};
 use crate::{Event, Found, Swarm, Usage};
 use std::io;
@@ -83,7 +83,7 @@ fn publish(swarm: &mut Swarm, target: &Target, topics: usize) -> io::Result<()> 
         if acked > before {
             progress = Instant::now();
         }
-        if closed || progress.elapsed() > PATIENCE {
+        if closed || progress.elapsed() > TIMEOUT {
             return Err(io::Error::other("the broker refused a retained message, or did not acknowledge it in time"));
         }
     }

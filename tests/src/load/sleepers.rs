@@ -1,6 +1,6 @@
 //! Measures how fast a node lists many sessions whose clients are offline, page by page.
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::wire::{Connect, Incoming, Level};
 use crate::{Event, Node, Swarm, Usage, http_get};
 use serde_json::Value;
@@ -40,7 +40,7 @@ pub fn list_sleepers(sessions: usize) -> io::Result<ListFigures> {
     let mut after = String::new();
     loop {
         let asked = Instant::now();
-        let (status, body) = http_get(node.http(), &format!("/api/v1/clients?limit=1000{after}"), PATIENCE)?;
+        let (status, body) = http_get(node.http(), &format!("/api/v1/clients?limit=1000{after}"), TIMEOUT)?;
         slowest = slowest.max(asked.elapsed());
         rss_peak = rss_peak.max(Usage::of(node.pid())?.rss);
         let page: Value = serde_json::from_str(&body)?;
@@ -66,7 +66,7 @@ fn make(node: &Node, sessions: usize) -> io::Result<()> {
             swarm.dial(client, node.mqtt(), &Connect::persistent(Level::V5, &client_id))?;
         }
         let (mut connected, mut refused) = (0, None);
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TIMEOUT;
         while connected < count && refused.is_none() && Instant::now() < limit {
             swarm.turn(Duration::from_millis(50), |_, event, _| match event {
                 Event::Packet(Incoming::ConnAck { code: 0, .. }) => connected += 1,

@@ -15,7 +15,7 @@ pub struct CoprocHarness<C> {
     make: Box<dyn Fn() -> C>,
     first: Replica<C>,
     second: Replica<C>,
-    history: Vec<(WallMs, Vec<Bytes>)>,
+    applied: Vec<(WallMs, Vec<Bytes>)>,
 }
 
 struct Replica<C> {
@@ -57,7 +57,7 @@ impl<C: Coproc> CoprocHarness<C> {
     #[must_use]
     pub fn new(make: impl Fn() -> C + 'static) -> Self {
         let fresh = |coproc| Replica::over(MemSpace::default(), coproc);
-        Self { first: fresh(make()), second: fresh(make()), history: Vec::new(), make: Box::new(make) }
+        Self { first: fresh(make()), second: fresh(make()), applied: Vec::new(), make: Box::new(make) }
     }
 
     /// Applies one command as a log entry of its own and returns its reply.
@@ -68,13 +68,13 @@ impl<C: Coproc> CoprocHarness<C> {
     /// Applies several commands as one log entry and returns their replies.
     pub fn batch(&mut self, stamped: WallMs, commands: Vec<Bytes>) -> Vec<Bytes> {
         let entry = [(stamped, commands)];
-        let index = self.history.len() as u64 + 1;
+        let index = self.applied.len() as u64 + 1;
         let space = std::mem::take(&mut self.second.space);
         self.second = Replica::over(space, (self.make)());
         let replies = self.first.apply(index, &entry);
         assert_eq!(replies, self.second.apply(index, &entry), "replies differ at entry {index}");
         self.same(&self.second.space, "a replica recreated from its keys");
-        self.history.extend(entry);
+        self.applied.extend(entry);
         replies
     }
 
@@ -83,7 +83,7 @@ impl<C: Coproc> CoprocHarness<C> {
         for size in [1, 3, usize::MAX] {
             let mut replica = Replica::over(MemSpace::default(), (self.make)());
             let mut index = 1;
-            for entries in self.history.chunks(size) {
+            for entries in self.applied.chunks(size) {
                 replica.apply(index, entries);
                 index += entries.len() as u64;
             }

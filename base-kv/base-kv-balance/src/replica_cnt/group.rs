@@ -188,9 +188,9 @@ impl<'a> Group<'a> {
             // other cluster, that cluster may have given up its data in favour of this one while the node was away. The
             // node finds that out when it is asked to create the replica.
             let foreign = |other: &ReplicaView| {
-                let history = other.range.lineage != range.lineage
+                let lineage = other.range.lineage != range.lineage
                     && leaders(self.landscape).iter().any(|(_, leader)| leader.range == other.range);
-                other.range.id == range.id && (history || other.range.epoch > range.epoch)
+                other.range.id == range.id && (lineage || other.range.epoch > range.epoch)
             };
             self.members.iter().any(member)
                 || self.landscape.nodes.get(&node).is_some_and(|node| node.replicas.iter().any(foreign))

@@ -11,7 +11,7 @@ mod outcome;
 mod raft;
 mod recovery;
 
-use crate::{BalancerSpec, Controller, Registry, StoreSetup, other_history};
+use crate::{BalancerSpec, Controller, Registry, StoreSetup, other_lineage};
 use base_kv_api::balance::{Balancer, Command, NodeView, ReplicaView, Role};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::{NodeId, WallMs};
@@ -384,7 +384,7 @@ impl World {
     /// number (`lineage`), and the node knows of it. In this simulation no cluster has data, so no operator has to
     /// choose.
     fn meet(&mut self, index: usize) {
-        let Some(other) = other_history(&self.landscape(index)) else { return };
+        let Some(other) = other_lineage(&self.landscape(index)) else { return };
         if other.mine.lineage < other.range.lineage || self.rng.chance(80) {
             return;
         }

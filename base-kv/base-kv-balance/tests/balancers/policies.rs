@@ -3,11 +3,11 @@
 use base_kv_api::balance::Room;
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Recovery, Survey};
-use base_kv_api::{OtherHistory, RangeId, ReplicaId};
+use base_kv_api::{OtherLineage, RangeId, ReplicaId};
 use base_kv_balance::{
     BalancerError, BalancerKind, BalancerSpec, Controller, OtherSetting, Outcome, ProblemKind, RangeBootstrap,
     RangeBootstrapOptions, RangeLeader, RangeSplit, RedundantRangeRemoval, Registry, ReplicaCnt, ReplicaCntOptions,
-    StoreSetup, UnreachableReplicaRemoval, diagnose, lacks_room, leader_elsewhere, objection, other_history,
+    StoreSetup, UnreachableReplicaRemoval, diagnose, lacks_room, leader_elsewhere, objection, other_lineage,
     other_settings,
 };
 use base_types::{Incarnation, NodeId, NodeRun};
@@ -703,17 +703,17 @@ fn a_node_that_refuses_is_left_alone_for_a_while() {
 }
 
 #[test]
-fn each_of_two_histories_sees_the_other_one_and_no_balancer_touches_it() {
+fn each_of_two_lineages_sees_the_other_one_and_no_balancer_touches_it() {
     let small = RangeId { lineage: 3, ..RANGE };
     let landscape = with_range(range(2, &[1], &[]), small, &[2], &[]);
     let winner = Landscape { me: NodeId(2), ..landscape.clone() };
-    let other = |mine, range, node| Some(OtherHistory { mine, range, leader: (on(node), NodeId(node)) });
-    assert_eq!(other_history(&landscape), other(RANGE, small, 2));
-    assert_eq!(other_history(&winner), other(small, RANGE, 1));
-    assert_eq!(other_history(&range(2, &[1, 2], &[])), None);
+    let other = |mine, range, node| Some(OtherLineage { mine, range, leader: (on(node), NodeId(node)) });
+    assert_eq!(other_lineage(&landscape), other(RANGE, small, 2));
+    assert_eq!(other_lineage(&winner), other(small, RANGE, 1));
+    assert_eq!(other_lineage(&range(2, &[1, 2], &[])), None);
     let mut without_leader = landscape.clone();
     node(&mut without_leader, 2).replicas[0].role = Role::Follower;
-    assert_eq!(other_history(&without_leader), None);
+    assert_eq!(other_lineage(&without_leader), None);
     for landscape in [&landscape, &winner] {
         assert_eq!(RedundantRangeRemoval::default().balance(seconds(9), landscape), Decision::Idle);
     }
@@ -806,16 +806,16 @@ fn the_first_that_wants_something_gets_it_and_a_refusal_lets_others_try() {
     controller.settled(seconds(1), Err("no".into()));
     assert_eq!(controller.next(seconds(1), &nodes(1)), (command(2), Some("b")), "a command can be repeated later");
 
-    let history: Vec<_> = controller.history().map(|record| (&*record.balancer, record.outcome.clone())).collect();
-    assert_eq!(history[0], ("a", Outcome::Refused(seconds(0), "no".into())));
-    assert_eq!(history[1], ("b", Outcome::Done(seconds(0))));
-    assert_eq!(history[3], ("b", Outcome::UnderWay));
-    assert!(controller.history().all(|record| record.why == "because"));
+    let lineage: Vec<_> = controller.decisions().map(|record| (&*record.balancer, record.outcome.clone())).collect();
+    assert_eq!(lineage[0], ("a", Outcome::Refused(seconds(0), "no".into())));
+    assert_eq!(lineage[1], ("b", Outcome::Done(seconds(0))));
+    assert_eq!(lineage[3], ("b", Outcome::UnderWay));
+    assert!(controller.decisions().all(|record| record.why == "because"));
     for _ in 0..500 {
         controller.settled(seconds(1), Ok(()));
         controller.next(seconds(1000), &nodes(1));
     }
-    assert_eq!(controller.history().count(), 64);
+    assert_eq!(controller.decisions().count(), 64);
 }
 
 /// A balancer that always wants node 2 to lead.
@@ -1048,7 +1048,7 @@ fn what_is_wrong_is_told_with_its_cause() {
     let few = diagnose(&range(3, &[1], &[2, 3]), 3);
     assert!(matches!(few.problems[0].kind, ProblemKind::TooFewVoters { voters: 1, wanted: 3 }));
     let two = diagnose(&with_range(range(2, &[1], &[]), RangeId { lineage: 3, ..RANGE }, &[2], &[]), 1);
-    assert!(two.problems.iter().any(|problem| matches!(problem.kind, ProblemKind::TwoHistories { .. })), "{two:?}");
+    assert!(two.problems.iter().any(|problem| matches!(problem.kind, ProblemKind::TwoLineages { .. })), "{two:?}");
 }
 
 #[test]

@@ -28,12 +28,12 @@ pub(crate) fn run(node: usize, start: u64) -> NodeRun {
     NodeRun { node: NodeId(node as u64 + 1), incarnation: Incarnation(start) }
 }
 
-/// Starts a node. All times for which replicas wait for each other are multiplied by `patience`.
-pub(crate) async fn start(hub: &MemHub, disks: &Path, run: NodeRun, patience: u32) -> Node {
+/// Starts a node. All times for which replicas wait for each other are multiplied by `timing_factor`.
+pub(crate) async fn start(hub: &MemHub, disks: &Path, run: NodeRun, timing_factor: u32) -> Node {
     // A command may take long on a busy machine.
     let deadline = Duration::from_secs(300);
     let config = KvConfig { data_dir: disks.join(run.node.0.to_string()), deadline, ..KvConfig::default() };
-    let config = config.stretched(patience);
+    let config = config.stretched(timing_factor);
     std::fs::create_dir_all(&config.data_dir).unwrap();
     let mesh = Arc::new(hub.enter(run));
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);

@@ -180,7 +180,7 @@ impl Control {
                 text: names.fill(&record.to_string()),
             }
         };
-        self.controller.lock().history().map(decision).collect()
+        self.controller.lock().decisions().map(decision).collect()
     }
 
     /// Returns the name of each balancer, and the reason for its last command or for giving no command.

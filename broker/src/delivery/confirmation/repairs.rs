@@ -20,7 +20,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(20);
 /// Ids of the Raft groups of the subscription routes and of the persistent sessions. An id changes when its Raft group
 /// is recovered without a majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Histories {
+pub(super) struct Lineages {
     pub(super) routes: Option<RangeId>,
     /// Ranges of the sessions that this node knows now.
     pub(super) sessions: Vec<RangeId>,
@@ -45,7 +45,7 @@ fn is_recovered(range: &RangeId) -> bool {
 
 impl Repairs {
     /// Returns the ranges of the sessions whose routes have to be checked now.
-    fn missing(&self, now: &Histories) -> BTreeSet<u64> {
+    fn missing(&self, now: &Lineages) -> BTreeSet<u64> {
         let ranges = now.sessions.iter().filter(|range| is_recovered(range));
         let ranges = ranges.filter(|range| self.sessions.get(&range.id) != Some(*range));
         ranges
@@ -56,7 +56,7 @@ impl Repairs {
     }
 
     /// Returns whether all routes are checked that the recovery of a Raft group may have affected.
-    pub(super) fn are_done(&self, now: &Histories) -> bool {
+    pub(super) fn are_done(&self, now: &Lineages) -> bool {
         now.routes.filter(is_recovered) == self.routes && self.missing(now).is_empty()
     }
 
@@ -67,7 +67,7 @@ impl Repairs {
     }
 
     /// Checks the routes that the recoveries in `now` may have affected.
-    pub(super) async fn repair(&mut self, node: &Arc<Node>, now: Histories) {
+    pub(super) async fn repair(&mut self, node: &Arc<Node>, now: Lineages) {
         let routes = now.routes.filter(is_recovered);
         if routes != self.routes || !node.inbox.is_spread() {
             if !node.inbox.is_spread() || matches!(timeout(ANSWER_WAIT, node.inbox.linearize()).await, Ok(Ok(()))) {
@@ -98,7 +98,7 @@ impl Repairs {
     /// Checks the routes of the sessions in the range with this number.
     pub(super) async fn repair_range(&mut self, node: &Node, range: u64) {
         self.silent.remove(&range);
-        let id = node.inbox.histories().into_iter().find(|id| id.id == range);
+        let id = node.inbox.lineages().into_iter().find(|id| id.id == range);
         if is_repaired(node, Some(range)).await {
             self.unchecked.remove(&range);
             self.sessions.extend(id.map(|id| (range, id)));
@@ -141,7 +141,7 @@ mod tests {
         let cluster = Cluster::start_spread(1).await;
         let node = &cluster.members[0].node;
         let routes = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(WallMs(1_800_000_000_000), 0, 1);
-        let (now, mut repairs) = (Histories { routes: Some(routes), sessions: Vec::new() }, Repairs::default());
+        let (now, mut repairs) = (Lineages { routes: Some(routes), sessions: Vec::new() }, Repairs::default());
         assert!(!repairs.are_done(&now));
         cluster.ranges[3].lead(None);
         repairs.repair(node, now.clone()).await;

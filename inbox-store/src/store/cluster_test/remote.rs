@@ -9,13 +9,13 @@ use proptest::prelude::*;
 use std::time::Duration;
 
 /// The node without a replica.
-const GUEST: usize = 2;
+const REMOTE_NODE: usize = 2;
 
 /// Starts three nodes, of which the last one has no replica.
 async fn cluster() -> Cluster {
     let cluster = Cluster::new();
-    cluster.group.set_remote(GUEST, true);
-    eventually(|| (cluster.store(GUEST).serves_without_replica() == Ok(true)).then_some(())).await;
+    cluster.group.set_remote(REMOTE_NODE, true);
+    eventually(|| (cluster.store(REMOTE_NODE).serves_without_replica() == Ok(true)).then_some(())).await;
     cluster
 }
 
@@ -24,25 +24,25 @@ fn done(seq: u64) -> Commit {
 }
 
 async fn fetched(cluster: &Cluster, name: &str, version: SessionVersion) -> Result<Vec<Vec<u8>>, InboxError> {
-    let entries = cluster.store(GUEST).fetch(&inbox(name), version, 1, 100, 1 << 20).await;
+    let entries = cluster.store(REMOTE_NODE).fetch(&inbox(name), version, 1, 100, 1 << 20).await;
     entries.map(|entries| payloads(&entries))
 }
 
 #[tokio::test]
 async fn a_client_on_a_node_without_a_replica_gets_each_queued_message() {
     let cluster = cluster().await;
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
-    assert!(cluster.store(GUEST).owns(&inbox("c"), version));
-    assert_eq!(cluster.store(GUEST).stats().attached_here, 1);
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
+    assert!(cluster.store(REMOTE_NODE).owns(&inbox("c"), version));
+    assert_eq!(cluster.store(REMOTE_NODE).stats().attached_here, 1);
     for round in 0..6_u64 {
         if round == 3 {
             // The new leader has not heard of the node without a replica yet.
             cluster.group.lead(Some(1));
         }
         cluster.queue(0, "c", version).await;
-        assert_eq!(cluster.next_told(GUEST).await, TestAnswer::Queued(inbox("c"), version));
+        assert_eq!(cluster.next_told(REMOTE_NODE).await, TestAnswer::Queued(inbox("c"), version));
         assert_eq!(fetched(&cluster, "c", version).await, Ok(vec![b"1".to_vec()]));
-        cluster.store(GUEST).commit(&inbox("c"), version, done(round + 1)).await.unwrap();
+        cluster.store(REMOTE_NODE).commit(&inbox("c"), version, done(round + 1)).await.unwrap();
         assert_eq!(fetched(&cluster, "c", version).await, Ok(vec![]));
     }
     assert_eq!(cluster.told(0), []);
@@ -52,46 +52,46 @@ async fn a_client_on_a_node_without_a_replica_gets_each_queued_message() {
 #[tokio::test(start_paused = true)]
 async fn new_messages_are_reported_until_the_connection_reads_them_at_the_leader() {
     let cluster = cluster().await;
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
     cluster.queue(0, "c", version).await;
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert!(cluster.told(GUEST).contains(&TestAnswer::Queued(inbox("c"), version)));
+        assert!(cluster.told(REMOTE_NODE).contains(&TestAnswer::Queued(inbox("c"), version)));
     }
     assert_eq!(fetched(&cluster, "c", version).await, Ok(vec![b"1".to_vec()]));
     settle().await;
-    cluster.told(GUEST);
+    cluster.told(REMOTE_NODE);
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(cluster.told(GUEST), []);
+    assert_eq!(cluster.told(REMOTE_NODE), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_replica_returns_before_it_has_listed_the_sessions_reports_new_messages() {
     let cluster = Cluster::new();
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
     cluster.queue(0, "c", version).await;
-    assert_eq!(cluster.next_told(GUEST).await, TestAnswer::Queued(inbox("c"), version));
+    assert_eq!(cluster.next_told(REMOTE_NODE).await, TestAnswer::Queued(inbox("c"), version));
     // The connection asks the other nodes for its queue now, so the replica on its own node sees no read.
     cluster.group.lead(None);
-    cluster.group.set_remote(GUEST, true);
+    cluster.group.set_remote(REMOTE_NODE, true);
     settle().await;
-    cluster.group.set_remote(GUEST, false);
+    cluster.group.set_remote(REMOTE_NODE, false);
     settle().await;
     cluster.group.lead(Some(0));
     cluster.queue(0, "c", version).await;
-    assert_eq!(cluster.told(GUEST), [TestAnswer::Queued(inbox("c"), version)]);
+    assert_eq!(cluster.told(REMOTE_NODE), [TestAnswer::Queued(inbox("c"), version)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_new_replica_leads_before_the_node_uses_it_reports_new_messages() {
     let cluster = cluster().await;
-    cluster.group.lead(Some(GUEST));
+    cluster.group.lead(Some(REMOTE_NODE));
     tokio::time::sleep(Duration::from_secs(3)).await;
-    cluster.group.set_remote(GUEST, false);
+    cluster.group.set_remote(REMOTE_NODE, false);
     settle().await;
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
     cluster.queue(0, "c", version).await;
-    assert_eq!(cluster.told(GUEST), [TestAnswer::Queued(inbox("c"), version)]);
+    assert_eq!(cluster.told(REMOTE_NODE), [TestAnswer::Queued(inbox("c"), version)]);
 }
 
 #[tokio::test]
@@ -99,9 +99,9 @@ async fn the_leader_answers_a_read_that_waited_while_its_node_lost_the_replica()
     let cluster = Cluster::new();
     let earlier = cluster.attach(0, attach("c", 60)).await;
     cluster.queue(0, "c", earlier).await;
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
-    let waiting = cluster.store(GUEST).fetch(&inbox("c"), version, 1, 100, 1 << 20);
-    cluster.group.set_remote(GUEST, true);
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
+    let waiting = cluster.store(REMOTE_NODE).fetch(&inbox("c"), version, 1, 100, 1 << 20);
+    cluster.group.set_remote(REMOTE_NODE, true);
     assert_eq!(waiting.await.map(|entries| payloads(&entries)), Ok(vec![b"1".to_vec()]));
 }
 
@@ -110,16 +110,16 @@ async fn a_node_frees_the_memory_of_a_removed_replica_and_its_clients_go_on() {
     let cluster = Cluster::new();
     let earlier = cluster.attach(0, attach("c", 60)).await;
     cluster.queue(0, "c", earlier).await;
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
-    let waiting = cluster.store(GUEST).fetch(&inbox("c"), version, 1, 100, 1 << 20);
-    cluster.group.remove(GUEST);
-    let in_memory = || cluster.store(GUEST).shared().state.lock().stats().inboxes;
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
+    let waiting = cluster.store(REMOTE_NODE).fetch(&inbox("c"), version, 1, 100, 1 << 20);
+    cluster.group.remove(REMOTE_NODE);
+    let in_memory = || cluster.store(REMOTE_NODE).shared().state.lock().stats().inboxes;
     eventually(|| (in_memory() == 0).then_some(())).await;
     assert_eq!(waiting.await.map(|entries| payloads(&entries)), Ok(vec![b"1".to_vec()]));
-    assert!(cluster.store(GUEST).owns(&inbox("c"), version));
+    assert!(cluster.store(REMOTE_NODE).owns(&inbox("c"), version));
 
-    cluster.group.install(GUEST, 0).unwrap();
-    cluster.group.set_remote(GUEST, false);
+    cluster.group.install(REMOTE_NODE, 0).unwrap();
+    cluster.group.set_remote(REMOTE_NODE, false);
     assert_eq!(in_memory(), 1);
     assert_eq!(fetched(&cluster, "c", version).await, Ok(vec![b"1".to_vec()]));
 }
@@ -127,24 +127,24 @@ async fn a_node_frees_the_memory_of_a_removed_replica_and_its_clients_go_on() {
 #[tokio::test]
 async fn a_connection_on_a_node_without_a_replica_learns_that_its_session_is_lost() {
     let cluster = cluster().await;
-    let old = cluster.attach(GUEST, attach("c", 60)).await;
+    let old = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
     let new = cluster.attach(0, attach("c", 60)).await;
-    assert_eq!(cluster.next_told(GUEST).await, TestAnswer::Fenced(inbox("c"), old));
-    assert!(!cluster.store(GUEST).owns(&inbox("c"), old) && cluster.store(GUEST).owns(&inbox("c"), new));
-    assert_eq!(cluster.store(GUEST).holder(&inbox("c")), Some(super::run(0)));
+    assert_eq!(cluster.next_told(REMOTE_NODE).await, TestAnswer::Fenced(inbox("c"), old));
+    assert!(!cluster.store(REMOTE_NODE).owns(&inbox("c"), old) && cluster.store(REMOTE_NODE).owns(&inbox("c"), new));
+    assert_eq!(cluster.store(REMOTE_NODE).holder(&inbox("c")), Some(super::run(0)));
     assert_eq!(fetched(&cluster, "c", old).await, Err(InboxError::Fenced));
-    assert_eq!(cluster.store(GUEST).commit(&inbox("c"), old, done(1)).await, Err(InboxError::Fenced));
+    assert_eq!(cluster.store(REMOTE_NODE).commit(&inbox("c"), old, done(1)).await, Err(InboxError::Fenced));
     // Another user can't take the session.
     let stranger = Attach { owner: "bob".into(), ..attach("c", 60) };
-    assert_eq!(cluster.store(GUEST).attach(on(GUEST, stranger)).await, Err(AttachError::NotOwner));
+    assert_eq!(cluster.store(REMOTE_NODE).attach(on(REMOTE_NODE, stranger)).await, Err(AttachError::NotOwner));
 }
 
 #[tokio::test]
 async fn a_connection_on_a_node_without_a_replica_ends_when_its_range_is_recovered() {
     let cluster = cluster().await;
-    let version = cluster.attach(GUEST, attach("c", 60)).await;
-    cluster.group.change_group(GUEST);
-    assert_eq!(cluster.told(GUEST), [TestAnswer::Interrupted(inbox("c"), version)]);
+    let version = cluster.attach(REMOTE_NODE, attach("c", 60)).await;
+    cluster.group.change_group(REMOTE_NODE);
+    assert_eq!(cluster.told(REMOTE_NODE), [TestAnswer::Interrupted(inbox("c"), version)]);
 }
 
 #[tokio::test]
@@ -154,41 +154,41 @@ async fn a_node_without_a_replica_waits_for_the_wills_of_a_client_and_reads_its_
     cluster.store(0).subscribe(&inbox("c"), version, filters(&["a", "b"])).await.unwrap();
     cluster.detach(0, "c", version).await;
     assert_eq!(cluster.next_told(0).await, TestAnswer::Will(inbox("c"), version));
-    cluster.store(GUEST).linearize().await.unwrap();
+    cluster.store(REMOTE_NODE).linearize().await.unwrap();
     let client = inbox("c");
-    let published = cluster.store(GUEST).wills_are_out(&client);
+    let published = cluster.store(REMOTE_NODE).wills_are_out(&client);
     assert!(tokio::time::timeout(Duration::from_millis(20), published).await.is_err());
     let origin = inbox_api::Origin::Will { inbox: inbox("c"), version };
     cluster.store(0).insert(inbox_api::Insert { origin, ..insert(b"will", vec![]) }).await.unwrap();
-    cluster.store(GUEST).wills_are_out(&inbox("c")).await;
-    let guest = cluster.store(GUEST);
+    cluster.store(REMOTE_NODE).wills_are_out(&inbox("c")).await;
+    let remote_node = cluster.store(REMOTE_NODE);
     let [a, other] = ["a", "other"].map(|text| filters(&[text]).remove(0).0);
-    assert_eq!(guest.has_subscription(&inbox("c"), version.incarnation, &a).await, Ok(true));
-    assert_eq!(guest.has_subscription(&inbox("c"), version.incarnation, &other).await, Ok(false));
-    assert_eq!(guest.subscriptions(None, 100).await, cluster.store(0).subscriptions(None, 100).await);
+    assert_eq!(remote_node.has_subscription(&inbox("c"), version.incarnation, &a).await, Ok(true));
+    assert_eq!(remote_node.has_subscription(&inbox("c"), version.incarnation, &other).await, Ok(false));
+    assert_eq!(remote_node.subscriptions(None, 100).await, cluster.store(0).subscriptions(None, 100).await);
 }
 
 #[tokio::test]
 async fn a_node_that_gets_a_replica_continues_with_it_and_can_lose_it_again() {
     let cluster = cluster().await;
     let [kept, moved] =
-        [cluster.attach(GUEST, attach("kept", 60)).await, cluster.attach(GUEST, attach("moved", 60)).await];
+        [cluster.attach(REMOTE_NODE, attach("kept", 60)).await, cluster.attach(REMOTE_NODE, attach("moved", 60)).await];
     for round in 0..4 {
         cluster.queue(0, "kept", kept).await;
-        assert_eq!(cluster.next_told(GUEST).await, TestAnswer::Queued(inbox("kept"), kept));
+        assert_eq!(cluster.next_told(REMOTE_NODE).await, TestAnswer::Queued(inbox("kept"), kept));
         settle().await;
-        cluster.told(GUEST);
-        cluster.group.set_remote(GUEST, round % 2 != 0);
+        cluster.told(REMOTE_NODE);
+        cluster.group.set_remote(REMOTE_NODE, round % 2 != 0);
         // The connection may have read its queue on the old way before, so it is notified once more.
-        assert_eq!(cluster.next_told(GUEST).await, TestAnswer::Queued(inbox("kept"), kept));
+        assert_eq!(cluster.next_told(REMOTE_NODE).await, TestAnswer::Queued(inbox("kept"), kept));
         let found = fetched(&cluster, "kept", kept).await.unwrap().len();
         assert_eq!(found, round + 1);
-        assert!(cluster.store(GUEST).owns(&inbox("moved"), moved));
+        assert!(cluster.store(REMOTE_NODE).owns(&inbox("moved"), moved));
     }
     // The session moves while the node changes over.
-    cluster.group.set_remote(GUEST, false);
+    cluster.group.set_remote(REMOTE_NODE, false);
     cluster.attach(0, attach("moved", 60)).await;
-    eventually(|| cluster.told(GUEST).contains(&TestAnswer::Fenced(inbox("moved"), moved)).then_some(())).await;
+    eventually(|| cluster.told(REMOTE_NODE).contains(&TestAnswer::Fenced(inbox("moved"), moved)).then_some(())).await;
     cluster.check();
 }
 
@@ -205,7 +205,7 @@ fn op() -> impl Strategy<Value = Op> {
         8 => (0..3usize, 0..6usize, any::<[bool; 2]>())
             .prop_map(|(node, client, [will, keeps])| Op::Attach { node, client, will, keeps }),
         1 => (0..3usize).prop_map(|node| Op::Dies { node }),
-        1 => (0..GUEST).prop_map(|node| Op::Lead { node }),
+        1 => (0..REMOTE_NODE).prop_map(|node| Op::Lead { node }),
         2 => Just(Op::Look),
     ]
 }
@@ -223,10 +223,10 @@ async fn play(ops: Vec<Op>) {
             Op::Dies { node } => drop(cluster.store(0).detach_node(super::run(node)).await),
             Op::Lead { node } => cluster.group.lead(Some(node)),
             Op::Look => {
-                while cluster.store(GUEST).linearize().await.is_err() {
+                while cluster.store(REMOTE_NODE).linearize().await.is_err() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                let shared = [0, GUEST].map(|node| &cluster.nodes[node].handle.shared);
+                let shared = [0, REMOTE_NODE].map(|node| &cluster.nodes[node].handle.shared);
                 for client in names.map(inbox) {
                     let [there, here] = shared.map(|shared| {
                         let known = shared.known();

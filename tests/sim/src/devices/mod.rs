@@ -34,8 +34,9 @@ pub(crate) trait Device: 'static {
     fn session(self: Rc<Self>, node: Rc<crate::node::Node>, connection: u64) -> impl Future<Output = ()>;
 }
 
-/// Connects a client to random nodes, one at a time, until the simulation ends. A connection lasts `patience` at most.
-pub(crate) async fn supervise<D: Device>(world: Rc<World>, device: Rc<D>, patience: Duration) {
+/// Connects a client to random nodes, one at a time, until the simulation ends. A connection lasts `time_limit` at
+/// most.
+pub(crate) async fn supervise<D: Device>(world: Rc<World>, device: Rc<D>, time_limit: Duration) {
     let mut chance = Chance::new(world.seed, &device.name());
     while world.phase() != Phase::Over {
         sleep(Duration::from_millis(chance.within(5..200))).await;
@@ -46,9 +47,9 @@ pub(crate) async fn supervise<D: Device>(world: Rc<World>, device: Rc<D>, patien
         let connection = device.connect();
         let mine = Rc::clone(&device);
         let session = world.on(at, move |node| mine.session(node, connection));
-        // After `patience` the client tries another node. The old node may not notice the end of the connection for a
+        // After `time_limit` the client tries another node. The old node may not notice the end of the connection for a
         // long time.
-        let ended = timeout(patience, session).await;
+        let ended = timeout(time_limit, session).await;
         if ended.is_err() {
             world.trace(format_args!("client {} gives up connection {connection} to node n{}", device.name(), at + 1));
         }

@@ -3,8 +3,8 @@
 use super::{Device, attach, inbox};
 use crate::chance::Chance;
 use crate::history::{Attached, Committed, Delivery, MessageId};
+use crate::mutant::Mutant;
 use crate::node::Node;
-use crate::plant::Plant;
 use crate::world::{Phase, World};
 use base_types::{ClientKey, QoS, RetainHandling, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
@@ -223,7 +223,7 @@ impl Subscriber {
             }
             let mut acks = Commit::default();
             for entry in &entries {
-                let dup = entry.seq < attached.sent_upto && self.world.plant != Some(Plant::DropDup);
+                let dup = entry.seq < attached.sent_upto && self.world.mutant != Some(Mutant::DropDup);
                 if !self.receive(connection, version, entry, dup) {
                     // The client has a newer connection and acknowledges nothing on this one. This connection hangs
                     // until its time is over.

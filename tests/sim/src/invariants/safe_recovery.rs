@@ -7,7 +7,7 @@ pub(crate) fn check(history: &History) -> Vec<String> {
     let wrong = history.recoveries.iter().filter_map(|recovered| {
         let (store, report) = (recovered.store, &recovered.report);
         let committed = history.committed.get(&(store, report.before)).copied().unwrap_or_default();
-        // An operator may accept a loss, but the courses of events only let him recover complete data.
+        // An operator may accept a loss, but the scenarios only let him recover complete data.
         let without_proof = !recovered.by_operator && report.lost_at_most != Some(0);
         (committed > report.last.1 || without_proof).then(|| {
             format!(

@@ -164,8 +164,8 @@ impl Cluster<'_> {
             let Ok(ranges) = self.ranges(node) else { return Some(format!("node {name} returns no metrics")) };
             for (store, leaders) in STORES.iter().zip(&mut leaders) {
                 let mut of_store = ranges.iter().filter(|range| range.store == *store).peekable();
-                let is_guest = self.setup.few_store_sessions || is_spread;
-                if of_store.peek().is_none() && !(*store == "inbox" && is_guest) {
+                let is_remote = self.setup.few_store_sessions || is_spread;
+                if of_store.peek().is_none() && !(*store == "inbox" && is_remote) {
                     return Some(format!("node {name} has no replica of store {store}"));
                 }
                 // The single range stays when its sessions have moved.

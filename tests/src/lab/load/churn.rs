@@ -80,7 +80,7 @@ impl Actor for SubscriptionChanger {
         if !io.online {
             return;
         }
-        if !self.in_flight.is_empty() && io.at > self.progress + millis(self.cast.patience) {
+        if !self.in_flight.is_empty() && io.at > self.progress + millis(self.cast.timeout) {
             io.wish = LinkRequest::Hop;
             return;
         }
@@ -196,7 +196,7 @@ impl Actor for Prober {
             }
             (self.begun, self.progress) = (true, io.at);
             self.send(false, io);
-        } else if !self.open.is_empty() && io.at > self.progress + millis(self.cast.patience) {
+        } else if !self.open.is_empty() && io.at > self.progress + millis(self.cast.timeout) {
             io.wish = LinkRequest::Hop;
         }
     }

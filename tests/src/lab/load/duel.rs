@@ -52,7 +52,7 @@ enum Round {
 const BOUND: u64 = millis(2_000);
 /// Longest time until both competing clients have been connected. Nodes may hang and ranges may lack a leader
 /// meanwhile.
-const PATIENCE: u64 = millis(10_000);
+const TIMEOUT: u64 = millis(10_000);
 
 pub(super) fn pair(run: u32, id: usize, sink: usize, cast: ClientStates) -> [CompetingClient; 2] {
     let shared = Rc::new(RefCell::new(Shared {
@@ -138,7 +138,7 @@ impl Actor for CompetingClient {
                     io.wish = LinkRequest::Come((shared.id + self.side + io.random.below(2) as usize) % io.nodes);
                 }
                 let over = decided && alive == 1 && io.at > since + millis(50);
-                if over || io.at > since + if decided { BOUND } else { PATIENCE } {
+                if over || io.at > since + if decided { BOUND } else { TIMEOUT } {
                     // Right after a fault, it is no error that neither client is connected.
                     if alive > 0 || io.calm {
                         io.see(Event::Owners { client: shared.id, alive });

@@ -121,8 +121,8 @@ impl Load {
         let link = &mut self.links[at];
         match link.state {
             State::Down { retry } if link.wanted && now >= retry => self.dial(at, now),
-            State::Connecting { since } if now > since + 2 * self.patience || !link.wanted => self.cut(at, now),
-            State::Leaving { since } if now > since + 2 * self.patience => self.cut(at, now),
+            State::Connecting { since } if now > since + 2 * self.timeout || !link.wanted => self.cut(at, now),
+            State::Leaving { since } if now > since + 2 * self.timeout => self.cut(at, now),
             State::Up if !link.wanted => {
                 link.state = State::Leaving { since: now };
                 wire::disconnect(self.swarm.out(at));

@@ -26,7 +26,7 @@ pub(super) struct Publisher {
     in_flight: VecDeque<InFlight>,
     last_packet_id: u16,
     /// Time of the latest acknowledgement, or of the first message after a pause. The client connects to another node
-    /// if no acknowledgement follows within its patience.
+    /// if no acknowledgement follows within its timeout.
     progress: u64,
 }
 
@@ -167,7 +167,7 @@ impl Actor for Publisher {
         if !io.online {
             return;
         }
-        if !self.in_flight.is_empty() && io.at > self.progress + millis(self.cast.patience) {
+        if !self.in_flight.is_empty() && io.at > self.progress + millis(self.cast.timeout) {
             io.wish = LinkRequest::Hop;
             return;
         }

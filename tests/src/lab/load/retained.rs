@@ -70,7 +70,7 @@ impl Actor for Setter {
         if !io.online {
             return;
         }
-        if !self.in_flight.is_empty() && io.at > self.progress + millis(self.cast.patience) {
+        if !self.in_flight.is_empty() && io.at > self.progress + millis(self.cast.timeout) {
             io.wish = LinkRequest::Hop;
             return;
         }

@@ -61,7 +61,7 @@ pub(super) fn kill_leader(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
 }
 
 /// The clients notice nothing but the pause, although their nodes read all sessions from the leader.
-pub(super) fn kill_leader_of_guests(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
+pub(super) fn kill_leader_of_remote_nodes(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     let stored: Vec<bool> = (0..stage.cluster.len()).map(|node| stage.cluster.stores_sessions(node)).collect();
     stage.load_on(ClientStates::default(), |node| !stored[node])?;
     let victim = stage.leader("inbox")?;

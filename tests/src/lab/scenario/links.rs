@@ -83,7 +83,7 @@ pub(super) fn loss(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
 
 pub(super) fn delay(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     // The clients wait longer for answers, because the delay is known.
-    stage.load(ClientStates { patience: 6_000, ..ClientStates::default() })?;
+    stage.load(ClientStates { timeout: 6_000, ..ClientStates::default() })?;
     stage.quiet()?;
     stage.cluster.net().delay(Duration::from_millis(100), Duration::from_millis(50));
     let seconds = stage.seconds(8.0);
@@ -92,7 +92,7 @@ pub(super) fn delay(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
 }
 
 pub(super) fn far(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
-    stage.load(ClientStates { patience: 10_000, ..ClientStates::default() })?;
+    stage.load(ClientStates { timeout: 10_000, ..ClientStates::default() })?;
     stage.quiet()?;
     stage.cluster.net().delay(Duration::from_millis(250), Duration::ZERO);
     let seconds = stage.seconds(15.0);

@@ -1,7 +1,7 @@
 //! List of all scenarios, with the limits for their measured times.
 
 use super::{
-    Bars, Scenario, ScenarioRun, clients, courses, crash, links, lost, moves, operator, partition, replicas, restart,
+    Bars, Scenario, ScenarioRun, clients, crash, drawn, links, lost, moves, operator, partition, replicas, restart,
     steady, voters,
 };
 use std::io;
@@ -40,7 +40,7 @@ const fn scenario_of(
         settings: &[],
         links: false,
         disks: false,
-        courses: false,
+        is_drawn: false,
         play,
     }
 }
@@ -97,11 +97,11 @@ pub const SCENARIOS: &[Scenario] = &[
         voters: Some(3),
         few_store_sessions: true,
         ..scenario_of(
-            "kill-leader-of-guests",
+            "kill-leader-of-remote-nodes",
             10,
             bars(800, 2_000, 15_000),
             "the leader of the sessions is killed; all clients are on nodes that store no sessions",
-            crash::kill_leader_of_guests,
+            crash::kill_leader_of_remote_nodes,
         )
     },
     Scenario {
@@ -403,13 +403,13 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         nodes: (5, 5),
         links: true,
-        courses: true,
+        is_drawn: true,
         ..scenario_of(
-            "courses",
-            courses::RUNS,
+            "drawn",
+            drawn::RUNS,
             bars(0, 0, 60_000),
             "one to five nodes stop, start, hang and lose their connections in an order that follows from the seed",
-            courses::play,
+            drawn::play,
         )
     },
     Scenario {

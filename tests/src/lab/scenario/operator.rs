@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const CLIENTS: usize = 5_000;
 const WAITING: usize = 300;
 const RETAINED: usize = 10_000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs all tasks: manages clients and messages, and takes a node out for maintenance.
 pub(super) fn tasks(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
@@ -92,7 +92,7 @@ fn crowd(stage: &ScenarioRun<'_, '_>) -> io::Result<Swarm> {
         wire::publish(&mut packet, Level::V5, &message);
         publisher.send(&packet)?;
     }
-    wait_until("all retained messages are stored", PATIENCE, || {
+    wait_until("all retained messages are stored", TIMEOUT, || {
         let last = format!("plan/{}", RETAINED - 1);
         Ok(cluster.run(0, &["retained", &last])?.1.contains(&last))
     })?;

@@ -60,7 +60,7 @@ pub(super) fn lossy(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     client.disconnect()?;
     let addresses = majority.iter().map(|node| stage.cluster.mqtt(*node)).collect();
     let run = stage.random.below(1 << 30) as u32;
-    stage.load = Some(Load::start(addresses, ClientStates::default(), run, stage.plan.seed, stage.plan.patience)?);
+    stage.load = Some(Load::start(addresses, ClientStates::default(), run, stage.plan.seed, stage.plan.timeout)?);
     let before = stage.cluster.events(minority, "historyGaveWay").len();
     // An earlier run may have recovered the same node.
     let recovered = stage.cluster.events(minority, "rangeRecovered").len();

@@ -31,7 +31,7 @@ impl ScenarioRun<'_, '_> {
         let name = self.random.below(1 << 30) as u32;
         let nodes = (0..self.cluster.len()).filter(|node| serves(*node));
         let addresses = nodes.map(|node| self.cluster.mqtt(node)).collect();
-        let load = Load::start(addresses, cast, name, self.plan.seed ^ self.number, self.plan.patience)?;
+        let load = Load::start(addresses, cast, name, self.plan.seed ^ self.number, self.plan.timeout)?;
         Ok(self.load.insert(load))
     }
 
@@ -132,7 +132,7 @@ impl ScenarioRun<'_, '_> {
             p50.as_secs_f64() * 1e3,
             p99.as_secs_f64() * 1e3
         ));
-        let mut findings = load.finish(self.plan.patience)?;
+        let mut findings = load.finish(self.plan.timeout)?;
         if findings.lost > 0 {
             let dropped = self.dropped();
             findings.silent = findings.lost.saturating_sub(dropped);

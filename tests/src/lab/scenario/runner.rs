@@ -1,6 +1,6 @@
 //! Runner of scenarios: starts their clusters, repeats the runs, and keeps the logs of failed ones.
 
-use super::courses::Course;
+use super::drawn::Drawn;
 use super::{Plan, Run, Scenario, ScenarioRun};
 use crate::Disk;
 use crate::lab::cluster::{Cluster, ClusterSetup};
@@ -92,7 +92,7 @@ impl<'a> ScenarioRunner<'a> {
             }
             heard(number, &run);
             runs.push(run);
-            let is_used_up = scenario.courses || scenario.upgrades || scenario.nodes.1 > scenario.nodes.0;
+            let is_used_up = scenario.is_drawn || scenario.upgrades || scenario.nodes.1 > scenario.nodes.0;
             if failed || self.plan.fresh || is_used_up {
                 let directory = directory.clone();
                 drop(cluster.take());
@@ -103,8 +103,8 @@ impl<'a> ScenarioRunner<'a> {
     }
 
     fn open(&self, scenario: &Scenario, number: u64, directory: &Path) -> io::Result<Cluster<'a>> {
-        if scenario.courses {
-            return self.open_for(&Course::of_run(&self.plan, number), directory);
+        if scenario.is_drawn {
+            return self.open_for(&Drawn::of_run(&self.plan, number), directory);
         }
         let nodes = self.plan.nodes.unwrap_or(scenario.nodes.0);
         let factor = scenario.timing_factor;
@@ -128,31 +128,31 @@ impl<'a> ScenarioRunner<'a> {
         };
         let mut cluster = Cluster::prepare(self.net, setup, directory)?;
         cluster.recover_by_itself(scenario.recovery);
-        cluster.launch_all(self.plan.patience)?;
+        cluster.launch_all(self.plan.timeout)?;
         if spreads_sessions && !scenario.moves_sessions && !scenario.upgrades {
             // The first run must meet the same settled cluster as the later ones.
-            cluster.wait_settled(self.plan.patience)?;
+            cluster.wait_settled(self.plan.timeout)?;
         }
         Ok(cluster)
     }
 
-    /// Starts a cluster with the settings of a course.
-    fn open_for(&self, course: &Course, directory: &Path) -> io::Result<Cluster<'a>> {
-        let policy = course.in_sync.then(|| ["-D".to_owned(), "stateStoreConfig.ackPolicy=insync".to_owned()]);
+    /// Starts a cluster with the settings of a drawn.
+    fn open_for(&self, drawn: &Drawn, directory: &Path) -> io::Result<Cluster<'a>> {
+        let policy = drawn.in_sync.then(|| ["-D".to_owned(), "stateStoreConfig.ackPolicy=insync".to_owned()]);
         let setup = ClusterSetup {
             program: self.plan.program.clone(),
-            nodes: course.nodes,
-            voters: if course.nodes < 5 { 3 } else { 5 },
+            nodes: drawn.nodes,
+            voters: if drawn.nodes < 5 { 3 } else { 5 },
             disks: false,
-            replace_after: Some(course.replace_dead_after_secs),
+            replace_after: Some(drawn.replace_dead_after_secs),
             few_store_sessions: false,
             spreads_sessions: self.plan.spreads_sessions,
             moves_sessions: false,
             arguments: policy.into_iter().flatten().chain(self.plan.arguments.clone()).collect(),
         };
         let mut cluster = Cluster::prepare(self.net, setup, directory)?;
-        cluster.recover_by_itself(course.recovery_options().as_deref());
-        cluster.launch_all(self.plan.patience)?;
+        cluster.recover_by_itself(drawn.recovery_options().as_deref());
+        cluster.launch_all(self.plan.timeout)?;
         Ok(cluster)
     }
 

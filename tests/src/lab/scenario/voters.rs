@@ -85,9 +85,9 @@ pub(super) fn come_and_go(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     }
     whole(stage)?;
     kill_one(stage, nodes + 2)?;
-    for guest in nodes..nodes + 2 {
-        let id = stage.cluster.json(guest, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
-        leave(stage, guest)?;
+    for added in nodes..nodes + 2 {
+        let id = stage.cluster.json(added, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
+        leave(stage, added)?;
         stage.play(5.0)?;
         // Without `hermod evict`, the cluster would wait for the node, because a stopped node usually comes back.
         let (code, text) = stage.cluster.run(0, &["evict", &id])?;

@@ -1,6 +1,6 @@
 //! Actions of the operator in a week. Each follows the manual, and fails if the cluster does not keep its word.
 
-use super::site::{PATIENCE, Site};
+use super::site::{Site, TIMEOUT};
 use serde_json::Value;
 use std::io;
 use std::path::Path;
@@ -166,7 +166,7 @@ fn recover(site: &mut Site<'_>) -> io::Result<()> {
     let since = if is_healthy { site.load.now().saturating_sub(3_000_000_000) } else { 0 };
     let lost = site.draw_members(site.members.len() / 2 + 1);
     lose(site, &lost, since)?;
-    site.until(PATIENCE, |site| {
+    site.until(TIMEOUT, |site| {
         let (_, output) = site.run(&["status"])?;
         let dead = output.lines().filter(|line| line.contains(" dead ") && line.starts_with("  ")).count();
         Ok((dead < lost.len()).then(|| format!("`hermod status` does not show the lost nodes as dead: {output}")))
@@ -213,7 +213,7 @@ fn end_rollback(site: &mut Site<'_>, promise: &str) -> io::Result<()> {
     site.end_fault()?;
     site.until_served(promise)?;
     site.pass(Duration::from_secs(2))?;
-    site.load.end_rollback(PATIENCE)?;
+    site.load.end_rollback(TIMEOUT)?;
     site.note("  all clients have their sessions again");
     site.holds_fault = false;
     Ok(())

@@ -1,7 +1,7 @@
 //! Operator of a week, who is impatient but obedient: he goes on as soon as `/ready`, `can-stop`, `drain` or
 //! `hermod status` allow it, and in trouble he does only what the printed advice says.
 
-use super::site::{PATIENCE, Site};
+use super::site::{Site, TIMEOUT};
 use std::io;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ impl Site<'_> {
         }
         let node = *self.random.pick(&working);
         let (mut command, mut is_success) = (self.cluster.command(node, arguments)?, false);
-        self.until(2 * PATIENCE, |_| {
+        self.until(2 * TIMEOUT, |_| {
             let status = command.exited()?;
             is_success = status.is_some_and(|status| status.success());
             Ok(status.is_none().then(|| format!("`hermod {}` still runs: {}", arguments.join(" "), command.log())))
@@ -34,7 +34,7 @@ impl Site<'_> {
 
     /// Repeats `hermod ARGUMENTS` until it succeeds.
     pub(super) fn insist(&mut self, arguments: &[&str]) -> io::Result<()> {
-        self.until(PATIENCE, |site| {
+        self.until(TIMEOUT, |site| {
             let (is_success, output) = site.run(arguments)?;
             Ok((!is_success).then(|| format!("`hermod {}` fails: {output}", arguments.join(" "))))
         })?;
@@ -44,7 +44,7 @@ impl Site<'_> {
 
     /// Waits until `/ready` of all members answers with 200, as Kubernetes does.
     pub(super) fn until_ready(&mut self) -> io::Result<()> {
-        self.until(PATIENCE, |site| {
+        self.until(TIMEOUT, |site| {
             site.check_nodes()?;
             let stopped = site.members.iter().find(|node| !site.cluster.runs(**node));
             let stopped = stopped.map(|node| format!("host {} does not run", node + 1));
@@ -57,7 +57,7 @@ impl Site<'_> {
     /// Waits until `hermod status` names no problem, and checks that all publishers are served then. Meanwhile, evicts
     /// the nodes that are gone for good, with the command that the status prints.
     pub(super) fn until_healthy(&mut self) -> io::Result<()> {
-        self.until(PATIENCE, |site| {
+        self.until(TIMEOUT, |site| {
             site.check_nodes()?;
             let (is_healthy, output) = site.run(&["status"])?;
             let advised = output.split("`hermod evict ").skip(1).filter_map(|rest| rest.split('`').next());
@@ -102,7 +102,7 @@ impl Site<'_> {
         self.load.leaves(nodes.first().copied());
         nodes.iter().try_for_each(|node| self.cluster.ask_to_leave(*node))?;
         for &node in nodes {
-            self.until(PATIENCE, |site| {
+            self.until(TIMEOUT, |site| {
                 Ok(site.cluster.left(node)?.is_none().then(|| format!("host {} still runs after SIGTERM", node + 1)))
             })?;
         }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Time after the last fault within which the cluster has to do what the operator waits for.
-pub(super) const PATIENCE: Duration = Duration::from_secs(90);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Clients of a week. They have enough sessions for each of eight ranges to get some.
 const CLIENTS: ClientStates =
@@ -65,8 +65,8 @@ impl<'n> Site<'n> {
             cluster.change_arguments(named(&plan.arguments, name));
             cluster.launch(node)?;
         }
-        cluster.wait_whole(PATIENCE)?;
-        let mut load = Load::start(cluster.addresses(), CLIENTS, 1, plan.seed, PATIENCE)?;
+        cluster.wait_whole(TIMEOUT)?;
+        let mut load = Load::start(cluster.addresses(), CLIENTS, 1, plan.seed, TIMEOUT)?;
         if released.is_none() {
             load.hurry();
         }
@@ -208,7 +208,7 @@ impl<'n> Site<'n> {
             return Ok((self.story, self.load.findings().clone()));
         }
         self.note("the clients fetch their messages");
-        Ok((self.story, self.load.finish(PATIENCE)?))
+        Ok((self.story, self.load.finish(TIMEOUT)?))
     }
 }
 

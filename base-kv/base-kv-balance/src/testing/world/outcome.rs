@@ -110,7 +110,7 @@ impl World {
     /// Returns the last command that was refused since a given time, with the reason.
     pub(crate) fn refused_since(&self, since: Duration) -> Option<String> {
         self.nodes.iter().filter(|node| node.up).find_map(|node| {
-            node.controller.history().rev().find_map(|record| match &record.outcome {
+            node.controller.decisions().rev().find_map(|record| match &record.outcome {
                 Outcome::Refused(at, why) if node.started + *at >= since => {
                     Some(format!("{}: {}: refused, {why}", record.balancer, record.command))
                 }

@@ -19,11 +19,11 @@ const REPORT_AGAIN: Duration = Duration::from_secs(1);
 
 /// Nodes without a replica that ask this node for news, because it leads.
 #[derive(Debug, Default)]
-pub(super) struct Guests(BTreeMap<NodeId, Guest>);
+pub(super) struct RemoteNodes(BTreeMap<NodeId, RemoteNode>);
 
 /// Reports of new messages for the sessions that are connected to a node without a replica.
 #[derive(Debug, Default)]
-struct Guest {
+struct RemoteNode {
     /// Number of the last answer.
     answer: u64,
     /// Reports in the last answer, which may not have arrived.
@@ -38,7 +38,7 @@ struct Guest {
 /// Session with new messages.
 pub(crate) type Queued = (Arc<ClientKey>, SessionVersion);
 
-impl Guests {
+impl RemoteNodes {
     pub(super) fn contains(&self, node: NodeId) -> bool {
         !self.0.is_empty() && self.0.contains_key(&node)
     }
@@ -52,56 +52,60 @@ impl State {
     /// Adds the notice that a session has new messages: for the listener on this node, or for a node without a replica.
     pub(super) fn notify(&mut self, node: NodeId, queued: Queued) {
         // A new replica may lead before its own node uses it. That node then asks here for a moment, and never again.
-        match self.guests.0.get_mut(&node).filter(|_| node != self.config.node) {
-            Some(guest) => guest.waiting.push(queued),
+        match self.remote_nodes.0.get_mut(&node).filter(|_| node != self.config.node) {
+            Some(remote_node) => remote_node.waiting.push(queued),
             None => self.notices.push(Notice::Queued(queued.0, queued.1)),
         }
     }
 
-    /// Returns whether the node `guest`, which has no replica, has not heard yet of all new messages.
-    pub(crate) fn has_queued_for(&self, guest: NodeId, heard: u64) -> bool {
-        self.guests.0.get(&guest).is_none_or(|guest| heard != guest.answer || !guest.waiting.is_empty())
+    /// Returns whether the node `remote node`, which has no replica, has not heard yet of all new messages.
+    pub(crate) fn has_queued_for(&self, remote_node: NodeId, heard: u64) -> bool {
+        self.remote_nodes
+            .0
+            .get(&remote_node)
+            .is_none_or(|remote_node| heard != remote_node.answer || !remote_node.waiting.is_empty())
     }
 
-    /// Returns the sessions with new messages that are connected to the node `guest`, which has no replica, and the
-    /// number of this answer. `heard` is the number of the last answer that the node has got. If this node does not
+    /// Returns the sessions with new messages that are connected to the node `remote node`, which has no replica, and
+    /// the number of this answer. `heard` is the number of the last answer that the node has got. If this node does not
     /// know that answer, because another node led then, all sessions with queued messages are returned.
-    pub(crate) fn take_queued_for(&mut self, guest: NodeId, heard: u64, now: Instant) -> (u64, Vec<Queued>) {
-        let known = self.guests.0.get(&guest).map(|guest| guest.answer);
+    pub(crate) fn take_queued_for(&mut self, remote_node: NodeId, heard: u64, now: Instant) -> (u64, Vec<Queued>) {
+        let known = self.remote_nodes.0.get(&remote_node).map(|remote_node| remote_node.answer);
         let is_known = heard != 0 && known.is_some_and(|last| heard == last || heard + 1 == last);
         if !is_known {
-            self.welcome(guest);
+            self.welcome(remote_node);
         }
-        self.repeat_unread(guest, now);
-        let guest = self.guests.0.entry(guest).or_default();
-        // Answers with the same number have the same reports. The node may have given up the question to which one of
-        // them belongs, and its next question confirms the number all the same.
-        if !is_known || heard == guest.answer {
-            guest.sent = std::mem::take(&mut guest.waiting);
-            guest.reported.extend(guest.sent.iter().map(|(_, version)| version.incarnation));
-            guest.answer = heard.max(known.unwrap_or(0)) + 1;
+        self.repeat_unread(remote_node, now);
+        let remote_node = self.remote_nodes.0.entry(remote_node).or_default();
+        // Answers with the same number have the same reports. The node may have given up the query to which one of
+        // them belongs, and its next query confirms the number all the same.
+        if !is_known || heard == remote_node.answer {
+            remote_node.sent = std::mem::take(&mut remote_node.waiting);
+            remote_node.reported.extend(remote_node.sent.iter().map(|(_, version)| version.incarnation));
+            remote_node.answer = heard.max(known.unwrap_or(0)) + 1;
         }
-        (guest.answer, guest.sent.clone())
+        (remote_node.answer, remote_node.sent.clone())
     }
 
     /// Reports the sessions again whose connections have not read their queues here since the last report. Without such
     /// a read, later messages of a session are not reported either.
     fn repeat_unread(&mut self, node: NodeId, now: Instant) {
-        let Some(guest) = self.guests.0.get_mut(&node) else { return };
-        if now.saturating_duration_since(*guest.checked.get_or_insert(now)) < REPORT_AGAIN {
+        let Some(remote_node) = self.remote_nodes.0.get_mut(&node) else { return };
+        if now.saturating_duration_since(*remote_node.checked.get_or_insert(now)) < REPORT_AGAIN {
             return;
         }
-        guest.checked = Some(now);
-        let reported = std::mem::take(&mut guest.reported).into_iter().filter_map(|number| self.inboxes.get(&number));
+        remote_node.checked = Some(now);
+        let reported =
+            std::mem::take(&mut remote_node.reported).into_iter().filter_map(|number| self.inboxes.get(&number));
         let unread = reported.filter(|inbox| inbox.notified && is_on(inbox, node));
-        guest.waiting.extend(unread.map(|inbox| (inbox.id.clone(), inbox.version())));
+        remote_node.waiting.extend(unread.map(|inbox| (inbox.id.clone(), inbox.version())));
     }
 
     /// Begins to keep the newest messages in memory for the sessions that are connected to a node without a replica,
     /// and to report new messages to it.
-    fn welcome(&mut self, guest: NodeId) {
+    fn welcome(&mut self, remote_node: NodeId) {
         let mut waiting = Vec::new();
-        for inbox in self.inboxes.values_mut().filter(|inbox| is_on(inbox, guest)) {
+        for inbox in self.inboxes.values_mut().filter(|inbox| is_on(inbox, remote_node)) {
             inbox.drop_tail(&mut self.ledger);
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
             if inbox.queue.messages > 0 {
@@ -111,13 +115,13 @@ impl State {
         }
         #[cfg(feature = "sim")]
         waiting.retain(|_| !crate::sim::has(crate::sim::Fault::LoseNotices));
-        self.guests.0.insert(guest, Guest { waiting, ..Guest::default() });
+        self.remote_nodes.0.insert(remote_node, RemoteNode { waiting, ..RemoteNode::default() });
     }
 
     /// Forgets all nodes without a replica, because another node leads now.
-    pub(super) fn dismiss_guests(&mut self) {
-        for guest in std::mem::take(&mut self.guests.0).into_keys() {
-            for inbox in self.inboxes.values_mut().filter(|inbox| is_on(inbox, guest)) {
+    pub(super) fn dismiss_remote_nodes(&mut self) {
+        for remote_node in std::mem::take(&mut self.remote_nodes.0).into_keys() {
+            for inbox in self.inboxes.values_mut().filter(|inbox| is_on(inbox, remote_node)) {
                 inbox.drop_tail(&mut self.ledger);
             }
         }
@@ -179,14 +183,14 @@ mod tests {
     use crate::testing::inbox;
 
     #[test]
-    fn the_answer_to_a_question_that_was_given_up_takes_no_report_away() {
-        const GUEST: NodeId = NodeId(2);
+    fn the_answer_to_a_query_that_was_given_up_takes_no_report_away() {
+        const REMOTE_NODE: NodeId = NodeId(2);
         let (mut state, now) = (State::new(InboxConfig::new(NodeId(1))), Instant::now());
-        let (first, _) = state.take_queued_for(GUEST, 0, now);
-        let (second, _) = state.take_queued_for(GUEST, first, now);
+        let (first, _) = state.take_queued_for(REMOTE_NODE, 0, now);
+        let (second, _) = state.take_queued_for(REMOTE_NODE, first, now);
         let queued = (Arc::new(inbox("c")), SessionVersion { incarnation: 1, attach: 1 });
-        state.notify(GUEST, queued.clone());
-        let _given_up = state.take_queued_for(GUEST, first, now);
-        assert_eq!(state.take_queued_for(GUEST, second, now).1, [queued]);
+        state.notify(REMOTE_NODE, queued.clone());
+        let _given_up = state.take_queued_for(REMOTE_NODE, first, now);
+        assert_eq!(state.take_queued_for(REMOTE_NODE, second, now).1, [queued]);
     }
 }

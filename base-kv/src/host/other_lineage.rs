@@ -8,7 +8,7 @@
 //!   of all stores aside in one write: their data stays on the disk, but is no longer used. Then the node gets new
 //!   replicas like a new node.
 //! - If both clusters have data, the cluster with the larger random ID stores nothing new until an operator chooses the
-//!   cluster whose data is set aside ([`Host::leave_history`]). The operator does this on one node of that cluster. The
+//!   cluster whose data is set aside ([`Host::leave_lineage`]). The operator does this on one node of that cluster. The
 //!   other nodes of the cluster set their data aside when they learn of it.
 //!
 //! A node without data can join the other cluster, and its old cluster loses no acknowledged data. The node's own Raft
@@ -23,7 +23,7 @@ use crate::off_thread::off_thread;
 use crate::raft::wire::{self, Address, Refusal, kind, put_range, read_range};
 use crate::raft::{Change, Failed, Keys, RECORD, Slot, slot_key};
 use crate::range::Replica;
-use base_kv_api::{KvError, Met, OtherHistory, RangeId, ReplicaId, Visit};
+use base_kv_api::{KvError, Met, OtherLineage, RangeId, ReplicaId, Visit};
 use base_rpc::{Lane, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
@@ -42,7 +42,7 @@ const LEFT_LATELY: Duration = Duration::from_secs(60);
 
 /// A node's replica of a range, as reported to a node that compares the data of two clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct HistoryReplica {
+struct LineageReplica {
     store: String,
     range: RangeId,
     /// The replica has data that can't be created again, such as sessions or retained messages.
@@ -54,7 +54,7 @@ struct HistoryReplica {
 const HOLDS: u8 = 1;
 const LEFT: u8 = 2;
 
-fn put_sides(out: &mut BytesMut, sides: &[HistoryReplica]) {
+fn put_sides(out: &mut BytesMut, sides: &[LineageReplica]) {
     put_varint(out, sides.len() as u64);
     for side in sides {
         put_prefixed(out, side.store.as_bytes());
@@ -63,10 +63,10 @@ fn put_sides(out: &mut BytesMut, sides: &[HistoryReplica]) {
     }
 }
 
-fn read_sides(mut r: Reader) -> Result<Vec<HistoryReplica>, WireError> {
+fn read_sides(mut r: Reader) -> Result<Vec<LineageReplica>, WireError> {
     let side = |r: &mut Reader| {
         let (store, range, flags) = (r.text("name of a store")?.to_string(), read_range(r)?, r.u8()?);
-        Ok(HistoryReplica { store, range, holds: flags & HOLDS != 0, left: flags & LEFT != 0 })
+        Ok(LineageReplica { store, range, holds: flags & HOLDS != 0, left: flags & LEFT != 0 })
     };
     let sides = (0..r.varint()?).map(|_| side(&mut r)).collect::<Result<_, WireError>>()?;
     r.finish().map(|()| sides)
@@ -74,7 +74,7 @@ fn read_sides(mut r: Reader) -> Result<Vec<HistoryReplica>, WireError> {
 
 /// The decision of a node whose cluster has met another cluster with its own data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HistoryDecision {
+enum LineageDecision {
     GoOn,
     /// The node joins the other cluster, because its own has no data.
     GiveWay,
@@ -88,13 +88,13 @@ enum HistoryDecision {
 
 /// Decides what a node does when its cluster meets another one. `left`: an operator has already made another node of
 /// this cluster give up its data. `smaller`: of the random IDs of the two clusters, this cluster has the smaller one.
-fn course(left: bool, has_data: bool, other_has_data: bool, smaller: bool) -> HistoryDecision {
+fn decision(left: bool, has_data: bool, other_has_data: bool, smaller: bool) -> LineageDecision {
     match (has_data, other_has_data) {
-        _ if left => HistoryDecision::Follow,
-        (false, true) => HistoryDecision::GiveWay,
-        (false, false) if !smaller => HistoryDecision::GiveWay,
-        (true, true) if !smaller => HistoryDecision::Wait,
-        _ => HistoryDecision::GoOn,
+        _ if left => LineageDecision::Follow,
+        (false, true) => LineageDecision::GiveWay,
+        (false, false) if !smaller => LineageDecision::GiveWay,
+        (true, true) if !smaller => LineageDecision::Wait,
+        _ => LineageDecision::GoOn,
     }
 }
 
@@ -102,7 +102,7 @@ fn course(left: bool, has_data: bool, other_has_data: bool, smaller: bool) -> Hi
 type Pair = (Arc<Replica>, RangeId);
 
 /// Returns whether two ranges of one store belong to the same cluster. If the store is spread over several ranges,
-/// these have different history ids with the same upper half ([`Inner::new_lineage`]).
+/// these have different lineages with the same upper half ([`Inner::new_lineage`]).
 fn is_same_cluster(a: RangeId, b: RangeId) -> bool {
     if a.id == b.id { a.lineage == b.lineage } else { a.lineage >> 32 == b.lineage >> 32 }
 }
@@ -113,13 +113,13 @@ impl super::Host {
     ///
     /// # Errors
     /// Fails if a node can't be asked, or if the storage engine fails. Nothing has changed then.
-    pub async fn meet(&self, other: &OtherHistory) -> Result<Met, ExecuteError> {
+    pub async fn meet(&self, other: &OtherLineage) -> Result<Met, ExecuteError> {
         let inner = &self.inner;
         let theirs = inner.ask_sides(other.leader, other.mine, other.range).await?;
         let pairs = inner.pairs(&theirs);
         let Some((first, successor)) = pairs.first() else { return Ok(Met::GoesOn) };
         let smaller = first.range.lineage < successor.lineage;
-        let is_mine = |side: &&HistoryReplica| {
+        let is_mine = |side: &&LineageReplica| {
             let mut mine = pairs.iter().map(|(replica, _)| (replica.store, replica.range));
             mine.any(|(store, range)| store == side.store && is_same_cluster(range, side.range))
         };
@@ -131,16 +131,16 @@ impl super::Host {
         let merged = pairs.iter().any(|(replica, _)| replica.machine.successor().is_some());
         let left = merged || ours.iter().filter(is_mine).any(|side| side.left && side.holds);
         let has_data = ours.iter().filter(is_mine).any(|side| side.holds);
-        let is_theirs = |side: &&HistoryReplica| {
+        let is_theirs = |side: &&LineageReplica| {
             pairs.iter().any(|(replica, other)| replica.store == side.store && is_same_cluster(*other, side.range))
         };
         let other_has_data = theirs.iter().filter(is_theirs).any(|side| side.holds && !side.left);
-        match course(left, has_data, other_has_data, smaller) {
-            HistoryDecision::GoOn if has_data && other_has_data => Ok(Met::Waits { here: false }),
-            HistoryDecision::GoOn => Ok(Met::GoesOn),
-            HistoryDecision::GiveWay => inner.leave(pairs, false).await.map(|_| Met::GaveWay),
-            HistoryDecision::Follow => inner.leave(pairs, true).await.map(|_| Met::Archived),
-            HistoryDecision::Wait => {
+        match decision(left, has_data, other_has_data, smaller) {
+            LineageDecision::GoOn if has_data && other_has_data => Ok(Met::Waits { here: false }),
+            LineageDecision::GoOn => Ok(Met::GoesOn),
+            LineageDecision::GiveWay => inner.leave(pairs, false).await.map(|_| Met::GaveWay),
+            LineageDecision::Follow => inner.leave(pairs, true).await.map(|_| Met::Archived),
+            LineageDecision::Wait => {
                 pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
                 Ok(Met::Waits { here: true })
             }
@@ -152,7 +152,7 @@ impl super::Host {
     ///
     /// Fails if this node can't get all acknowledged commands, or if the storage engine fails. Nothing has changed
     /// then, except that the ranges of this cluster accept no new data for a few seconds.
-    pub async fn leave_history(&self, other: &OtherHistory) -> Result<Vec<ReplicaId>, ExecuteError> {
+    pub async fn leave_lineage(&self, other: &OtherLineage) -> Result<Vec<ReplicaId>, ExecuteError> {
         let inner = &self.inner;
         let theirs = inner.ask_sides(other.leader, other.mine, other.range).await?;
         let pairs = inner.pairs(&theirs);
@@ -177,7 +177,7 @@ impl Inner {
     /// one of the clusters has spread the store over several ranges, or the other node lacks the range, any range of
     /// the store will do. Leaves out ranges that both clusters have in common. Returns no pairs if this node, or the
     /// node that sent `theirs`, lacks a store, because a node joins another cluster with all its stores at once.
-    fn pairs(&self, theirs: &[HistoryReplica]) -> Vec<Pair> {
+    fn pairs(&self, theirs: &[LineageReplica]) -> Vec<Pair> {
         let clients: Vec<_> = self.clients.lock().values().cloned().collect();
         let mut missing: BTreeSet<&str> = clients.iter().map(|client| client.spec.store).collect();
         let mut pairs = Vec::new();
@@ -194,7 +194,7 @@ impl Inner {
         if !missing.is_empty() {
             return Vec::new();
         }
-        // Sort the pairs, so that both clusters compare the history ids of the same store.
+        // Sort the pairs, so that both clusters compare the lineages of the same store.
         pairs.sort_by_key(|(replica, _)| (replica.store, replica.range.id));
         pairs
     }
@@ -204,11 +204,11 @@ impl Inner {
         (leader, node): (ReplicaId, NodeId),
         mine: RangeId,
         range: RangeId,
-    ) -> Result<Vec<HistoryReplica>, ExecuteError> {
+    ) -> Result<Vec<LineageReplica>, ExecuteError> {
         let failed = |cause: String| ExecuteError::Node { node, cause };
         let from = self.replicas.read().values().find(|replica| replica.range == mine).map(|replica| replica.id);
         let address = Address { range, from: from.unwrap_or_default(), to: leader };
-        let body = address.head(kind::HISTORIES, 0).freeze();
+        let body = address.head(kind::LINEAGES, 0).freeze();
         let asked = self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body, ASK_DEADLINE).await;
         let told = asked.map_err(|error: Failed| failed(error.to_string()))?;
         read_sides(told).map_err(|error| failed(error.to_string()))
@@ -216,7 +216,7 @@ impl Inner {
 
     /// Asks all other nodes that have replicas of the ranges in `pairs` which replicas they have, and whether these
     /// replicas contain data. Returns the answers that arrive.
-    async fn ask_members(&self, pairs: &[Pair]) -> Vec<HistoryReplica> {
+    async fn ask_members(&self, pairs: &[Pair]) -> Vec<LineageReplica> {
         let mut nodes = BTreeSet::new();
         let mut asked = Vec::new();
         for (replica, _) in pairs {
@@ -230,7 +230,7 @@ impl Inner {
     }
 
     /// Returns the replicas that this node uses, and those that it gave up for the data of another cluster.
-    async fn sides(&self) -> Result<Vec<HistoryReplica>, KvError> {
+    async fn sides(&self) -> Result<Vec<LineageReplica>, KvError> {
         let replicas: Vec<Arc<Replica>> = self.replicas.read().values().cloned().collect();
         let archived: Vec<Record> = {
             let slots = self.slots.lock().await;
@@ -251,7 +251,7 @@ impl Inner {
             let mut sides = Vec::new();
             for replica in replicas {
                 let (store, holds) = (replica.store.to_owned(), replica.machine.holds_data(replica.range)?);
-                sides.push(HistoryReplica { store, range: replica.range, holds, left: false });
+                sides.push(LineageReplica { store, range: replica.range, holds, left: false });
             }
             for (Record { counter, store, range, .. }, coproc) in left {
                 let mut holds = false;
@@ -262,7 +262,7 @@ impl Inner {
                         Visit::Enough
                     })
                 })?;
-                sides.push(HistoryReplica { store, range, holds, left: true });
+                sides.push(LineageReplica { store, range, holds, left: true });
             }
             Ok(sides)
         });
@@ -408,20 +408,20 @@ mod tests {
     use crate::range::RangeSpec;
 
     #[test]
-    fn an_empty_history_gives_way_and_of_two_full_ones_the_larger_lineage_waits() {
-        let courses = |smaller| {
+    fn an_empty_lineage_gives_way_and_of_two_full_ones_the_larger_lineage_waits() {
+        let decisions = |smaller| {
             [(false, false), (false, true), (true, false), (true, true)]
-                .map(|(has_data, other_has_data)| course(false, has_data, other_has_data, smaller))
+                .map(|(has_data, other_has_data)| decision(false, has_data, other_has_data, smaller))
         };
         assert_eq!(
-            courses(true),
-            [HistoryDecision::GoOn, HistoryDecision::GiveWay, HistoryDecision::GoOn, HistoryDecision::GoOn]
+            decisions(true),
+            [LineageDecision::GoOn, LineageDecision::GiveWay, LineageDecision::GoOn, LineageDecision::GoOn]
         );
         assert_eq!(
-            courses(false),
-            [HistoryDecision::GiveWay, HistoryDecision::GiveWay, HistoryDecision::GoOn, HistoryDecision::Wait]
+            decisions(false),
+            [LineageDecision::GiveWay, LineageDecision::GiveWay, LineageDecision::GoOn, LineageDecision::Wait]
         );
-        assert_eq!(course(true, true, true, true), HistoryDecision::Follow);
+        assert_eq!(decision(true, true, true, true), LineageDecision::Follow);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -448,7 +448,7 @@ mod tests {
     fn sides_survive_the_wire() {
         let side = |store: &str, holds, left| {
             let range = RangeId { id: 1, lineage: 2, epoch: 3 };
-            HistoryReplica { store: store.into(), range, holds, left }
+            LineageReplica { store: store.into(), range, holds, left }
         };
         let sides = [side("inbox", true, false), side("retain", false, true), side("dist", true, true)];
         let mut out = BytesMut::new();

@@ -3,7 +3,7 @@
 use super::harness::{Cluster, command, soon, until};
 use crate::ExecuteError;
 use base_kv_api::balance::{ReplicaView, Role};
-use base_kv_api::{Met, MutateError, OtherHistory, RangeClient, RangeId};
+use base_kv_api::{Met, MutateError, OtherLineage, RangeClient, RangeId};
 use base_types::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Halves {
     }
 
     /// Waits until the other half has a leader, and returns the range of that half as a node sees it.
-    async fn other(&self, node: usize) -> OtherHistory {
+    async fn other(&self, node: usize) -> OtherLineage {
         let mine = self.replica(node).unwrap().range;
         let led = || {
             let views = self.half_of(node)[1].iter().filter_map(|other| Some((*other, self.replica(*other)?)));
@@ -56,7 +56,7 @@ impl Halves {
         };
         until("the other half has a leader", || led().is_some()).await;
         let (home, view) = led().unwrap();
-        OtherHistory { mine, range: view.range, leader: (view.replica, NodeId(home as u64 + 1)) }
+        OtherLineage { mine, range: view.range, leader: (view.replica, NodeId(home as u64 + 1)) }
     }
 
     async fn meet(&self, node: usize) -> Result<Met, ExecuteError> {
@@ -95,7 +95,7 @@ impl Halves {
 
     async fn choose(&self, node: usize) -> Result<(), ExecuteError> {
         let other = self.other(node).await;
-        soon(self.cluster.node(node).leave_history(&other)).await.map(drop)
+        soon(self.cluster.node(node).leave_lineage(&other)).await.map(drop)
     }
 
     /// Imports all archives of all nodes, twice, because a second import must change nothing.
@@ -111,9 +111,9 @@ impl Halves {
         }
     }
 
-    /// Checks that all six nodes have the range that `history` identifies, with each of these commands once, and that
+    /// Checks that all six nodes have the range that `lineage` identifies, with each of these commands once, and that
     /// all of them accept commands.
-    async fn assert_one(mut self, history: RangeId, expected: &[u64]) {
+    async fn assert_one(mut self, lineage: RangeId, expected: &[u64]) {
         let left: Vec<usize> = (0..6).filter(|node| self.replica(*node).is_none()).collect();
         assert_eq!(left.len(), 3);
         self.cluster.grow().await;
@@ -123,7 +123,7 @@ impl Halves {
         kept.sort_unstable();
         assert_eq!(kept, expected);
         for node in 0..6 {
-            assert_eq!(self.cluster.view(node).range, history);
+            assert_eq!(self.cluster.view(node).range, lineage);
             assert_eq!(soon(self.cluster.range(node).mutate(command(9))).await, Ok(command(9)), "from node {node}");
         }
         self.cluster.shutdown().await;
@@ -131,13 +131,13 @@ impl Halves {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_history_gives_way_also_on_a_node_that_was_away() {
+async fn an_empty_lineage_gives_way_also_on_a_node_that_was_away() {
     for (larger_is_full, smaller_is_full) in [(false, true), (true, false), (false, false)] {
         let mut halves = Halves::of_three(larger_is_full, smaller_is_full).await;
         let (empty, stays) =
             if larger_is_full { (&halves.smaller, &halves.larger) } else { (&halves.larger, &halves.smaller) };
         let (empty, stays) = (empty.clone(), stays.clone());
-        let history = halves.cluster.view(stays[0]).range;
+        let lineage = halves.cluster.view(stays[0]).range;
         halves.cluster.kill(empty[2]).await;
         for &node in &stays {
             assert_eq!(halves.meets(node).await, Met::GoesOn);
@@ -155,12 +155,12 @@ async fn an_empty_history_gives_way_also_on_a_node_that_was_away() {
         let mut expected: Vec<u64> = stays.iter().map(|node| *node as u64).collect();
         expected.sort_unstable();
         expected.retain(|_| larger_is_full || smaller_is_full);
-        halves.assert_one(history, &expected).await;
+        halves.assert_one(lineage, &expected).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_full_histories_the_larger_one_takes_no_commands_until_the_other_one_is_gone() {
+async fn of_two_full_lineages_the_larger_one_takes_no_commands_until_the_other_one_is_gone() {
     let mut halves = Halves::of_three(true, true).await;
     let (larger, smaller) = (halves.larger.clone(), halves.smaller.clone());
     for &node in &larger {
@@ -186,19 +186,19 @@ async fn of_two_full_histories_the_larger_one_takes_no_commands_until_the_other_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn either_history_can_be_archived_and_imported_also_from_a_node_that_was_away() {
+async fn either_lineage_can_be_archived_and_imported_also_from_a_node_that_was_away() {
     for larger_goes in [true, false] {
         let mut halves = Halves::of_three(true, true).await;
         let (goes, stays) =
             if larger_goes { (&halves.larger, &halves.smaller) } else { (&halves.smaller, &halves.larger) };
-        let (goes, history) = (goes.clone(), halves.cluster.view(stays[0]).range);
+        let (goes, lineage) = (goes.clone(), halves.cluster.view(stays[0]).range);
         halves.cluster.kill(goes[2]).await;
         halves.archive(goes[1]).await;
         // The other nodes of the archived half follow when they learn of the choice.
         halves.leaves(goes[0]).await;
         halves.cluster.start(goes[2]).await;
         halves.leaves(goes[2]).await;
-        halves.assert_one(history, &[0, 1, 2, 3, 4, 5]).await;
+        halves.assert_one(lineage, &[0, 1, 2, 3, 4, 5]).await;
     }
 }
 
@@ -208,28 +208,28 @@ async fn either_history_can_be_archived_and_imported_also_from_a_node_that_was_a
 async fn a_choice_that_is_cut_off_is_finished_by_the_others() {
     for wait in [100, 250, 450, 460] {
         let mut halves = Halves::of_three(true, true).await;
-        let (goes, history) = (halves.larger.clone(), halves.cluster.view(halves.smaller[0]).range);
+        let (goes, lineage) = (halves.larger.clone(), halves.cluster.view(halves.smaller[0]).range);
         drop(tokio::time::timeout(Duration::from_millis(wait), halves.choose(goes[0])).await);
         halves.cluster.kill(goes[0]).await;
         halves.archive(goes[1]).await;
         halves.cluster.start(goes[0]).await;
         halves.leaves(goes[2]).await;
         halves.leaves(goes[0]).await;
-        halves.assert_one(history, &[0, 1, 2, 3, 4, 5]).await;
+        halves.assert_one(lineage, &[0, 1, 2, 3, 4, 5]).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_cut_off_while_its_history_was_archived_learns_of_it() {
+async fn a_leader_that_was_cut_off_while_its_lineage_was_archived_learns_of_it() {
     let halves = Halves::of_three(true, true).await;
-    let (goes, history) = (halves.larger.clone(), halves.cluster.view(halves.smaller[0]).range);
+    let (goes, lineage) = (halves.larger.clone(), halves.cluster.view(halves.smaller[0]).range);
     halves.cluster.isolate(goes[0]);
     halves.archive(goes[1]).await;
     halves.leaves(goes[2]).await;
     halves.cluster.hub.heal();
     // No node of the old half is left that could notify the isolated leader that it no longer leads.
     halves.leaves(goes[0]).await;
-    halves.assert_one(history, &[0, 1, 2, 3, 4, 5]).await;
+    halves.assert_one(lineage, &[0, 1, 2, 3, 4, 5]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,7 @@ use base_types::NodeId;
 
 /// A range that exists twice, because two clusters created it separately before their nodes found each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OtherHistory {
+pub struct OtherLineage {
     /// ID of the range in this node's cluster.
     pub mine: RangeId,
     /// ID of the range in the other cluster. It differs from `mine` in the `lineage`, a random number that a range gets

@@ -1,17 +1,17 @@
-//! Courses of events in which the cluster may lose its majority several times. The simulation (`tests/sim`) plays the
-//! same courses.
+//! Drawn scenarios in which the cluster may lose its majority several times. The simulation (`tests/sim`) plays the
+//! same scenarios.
 
 #[path = "../../../sim/src/chance.rs"]
 mod chance;
-#[path = "../../../sim/src/course.rs"]
+#[path = "../../../sim/src/scenario.rs"]
 #[allow(unreachable_pub, reason = "the simulation exports this module")]
-mod course;
+mod simulated;
 
 use super::restart::shut_down;
 use super::{Plan, ScenarioRun};
 use crate::lab::load::ClientStates;
-use course::Event;
-pub(super) use course::{Course, Mode};
+use simulated::Event;
+pub(super) use simulated::{Mode, Scenario as Drawn};
 use std::cmp::Reverse;
 use std::io;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ const SEEDS: u64 = 500;
 /// Time after the last event in which the cluster may still recover from a lost majority.
 const REST: Duration = Duration::from_secs(20);
 
-/// Load during a course: publishers and persistent sessions, half of them offline.
+/// Load during a scenario: publishers and persistent sessions, half of them offline.
 const CLIENTS: ClientStates = ClientStates {
     publishers: 10,
     rate: 10.0,
@@ -37,8 +37,8 @@ const CLIENTS: ClientStates = ClientStates {
     ..ClientStates::DEFAULT
 };
 
-impl Course {
-    /// Returns the course of a run: with the seed from the command line, or else with one of the worst seeds.
+impl Drawn {
+    /// Returns the scenario of a run: with the seed from the command line, or else with one of the worst seeds.
     pub(super) fn of_run(plan: &Plan, run: u64) -> Self {
         Self::new(seed_of(plan, run))
     }
@@ -51,14 +51,14 @@ impl Course {
     }
 }
 
-/// Returns the seed of a run: from the command line, or else the one whose course takes the majority away most often.
+/// Returns the seed of a run: from the command line, or else the one whose scenario takes the majority away most often.
 /// The next run gets the next seed.
 fn seed_of(plan: &Plan, run: u64) -> u64 {
-    if let Some(first) = plan.course {
+    if let Some(first) = plan.drawn {
         return first + run;
     }
     let mut seeds: Vec<u64> = (1..=SEEDS).collect();
-    seeds.sort_by_key(|seed| Reverse(Course::new(*seed).lost_majorities()));
+    seeds.sort_by_key(|seed| Reverse(Drawn::new(*seed).lost_majorities()));
     seeds[(run % SEEDS) as usize]
 }
 
@@ -91,14 +91,14 @@ fn play_until(stage: &mut ScenarioRun<'_, '_>, until: Instant, ends: &mut Vec<(I
     Ok(())
 }
 
-/// Plays the course of the run's seed, and then starts all nodes again.
+/// Plays the scenario of the run's seed, and then starts all nodes again.
 pub(super) fn play(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
-    let (seed, course) = (seed_of(stage.plan, stage.number), Course::of_run(stage.plan, stage.number));
-    stage.note(format!("seed {seed}: {course}"));
+    let (seed, drawn) = (seed_of(stage.plan, stage.number), Drawn::of_run(stage.plan, stage.number));
+    stage.note(format!("seed {seed}: {drawn}"));
     stage.load(CLIENTS)?;
     stage.quiet()?;
     let mut ends = Vec::new();
-    for (pause, event) in &course.steps {
+    for (pause, event) in &drawn.steps {
         play_until(stage, Instant::now() + *pause, &mut ends)?;
         stage.fault();
         match *event {
@@ -134,16 +134,16 @@ pub(super) fn play(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     }
     stage.until_whole()?;
     stage.finish()?;
-    judge(stage, &course);
+    judge(stage, &drawn);
     Ok(())
 }
 
 /// Accepts lost and repeated messages if a recovery in mode `lossy` has reported at least as many.
-fn judge(stage: &mut ScenarioRun<'_, '_>, course: &Course) {
+fn judge(stage: &mut ScenarioRun<'_, '_>, drawn: &Drawn) {
     let events = (0..stage.cluster.len()).flat_map(|node| stage.cluster.events(node, "rangeRecovered"));
     let recovered: Vec<_> = events.collect();
     stage.note(format!("{} recoveries", recovered.len()));
-    if course.recovery != Some(Mode::Lossy) {
+    if drawn.recovery != Some(Mode::Lossy) {
         return;
     }
     let of_sessions = recovered.iter().filter(|event| event["store"] == "inbox");

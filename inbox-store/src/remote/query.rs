@@ -1,6 +1,6 @@
-//! Questions of a node without a replica of the sessions to the leader, and the answers. They are never stored.
+//! Queries of a node without a replica of the sessions to the leader, and the answers. They are never stored.
 //!
-//! Layout: one byte of format version, one byte for the kind of question, then its fields, with numbers as varints. An
+//! Layout: one byte of format version, one byte for the kind of query, then its fields, with numbers as varints. An
 //! answer has only its fields.
 
 use crate::command::{put_inbox, put_run, put_version, read_inbox, read_list, read_packet_id, read_run, read_version};
@@ -28,9 +28,10 @@ const SPREADING: u8 = 9;
 const HAS_WILL: u8 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Question {
-    /// Asks which sessions have changed. With `guest`, the answer waits up to a second until there is something new.
-    Changes { since: Position, guest: Option<Guest> },
+pub(crate) enum Query {
+    /// Asks which sessions have changed. With `remote node`, the answer waits up to a second until there is something
+    /// new.
+    Changes { since: Position, remote_node: Option<RemoteNode> },
     /// Asks for the next part of the list of all sessions.
     List { after: Option<ClientKey> },
     /// Asks for queued messages, see [`crate::InboxStore::fetch`].
@@ -61,13 +62,13 @@ pub(crate) struct Position {
 
 /// Node that also asks for which of its sessions messages were queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Guest {
+pub(crate) struct RemoteNode {
     pub(crate) node: NodeId,
     /// Number of the last answer that the node has got, or 0.
     pub(crate) heard: u64,
 }
 
-/// Answer to [`Question::Changes`].
+/// Answer to [`Query::Changes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
     /// Position after these changes; `None` if the leader no longer knows all changes, and the list has to be read
@@ -76,13 +77,13 @@ pub(crate) struct Changes {
     /// Whether there are no later changes.
     pub(crate) is_all: bool,
     pub(crate) clients: Vec<ListedClient>,
-    /// Number of the answer for [`Guest::heard`].
+    /// Number of the answer for [`Remote node::heard`].
     pub(crate) number: u64,
     /// Sessions with new messages.
     pub(crate) queued: Vec<(ClientKey, SessionVersion)>,
 }
 
-/// Answer to [`Question::List`].
+/// Answer to [`Query::List`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Page {
     /// All changes up to here are in the list.
@@ -183,17 +184,17 @@ fn finish<T>(r: Reader, value: T) -> Result<T, WireError> {
     r.finish().map(|()| value)
 }
 
-impl Question {
+impl Query {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         let mut begin = |kind| out.put_slice(&[FORMAT, kind]);
         match self {
-            Self::Changes { since, guest } => {
+            Self::Changes { since, remote_node } => {
                 begin(CHANGES);
                 put_position(&mut out, since);
-                put_option(&mut out, guest.as_ref(), |out, guest| {
-                    out.put_u64(guest.node.0);
-                    put_varint(out, guest.heard);
+                put_option(&mut out, remote_node.as_ref(), |out, remote_node| {
+                    out.put_u64(remote_node.node.0);
+                    put_varint(out, remote_node.heard);
                 });
             }
             Self::List { after } => {
@@ -245,11 +246,12 @@ impl Question {
             FORMAT => {}
             other => return Err(WireError::UnknownFormat(other)),
         }
-        let question = match r.u8()? {
+        let query = match r.u8()? {
             CHANGES => {
                 let since = read_position(&mut r)?;
-                let guest = read_option(&mut r, |r| Ok(Guest { node: NodeId(r.u64()?), heard: r.varint()? }))?;
-                Self::Changes { since, guest }
+                let remote_node =
+                    read_option(&mut r, |r| Ok(RemoteNode { node: NodeId(r.u64()?), heard: r.varint()? }))?;
+                Self::Changes { since, remote_node }
             }
             LIST => Self::List { after: read_option(&mut r, read_inbox)? },
             FETCH => Self::Fetch {
@@ -268,9 +270,9 @@ impl Question {
             RECEIVED => Self::Received { inbox: read_inbox(&mut r)?, packet_id: read_packet_id(&mut r)? },
             HAS_WILL => Self::HasWill { version: read_version(&mut r)? },
             SPREADING => Self::Spreading,
-            other => return Err(WireError::Invalid { what: "the kind of a question", value: u64::from(other) }),
+            other => return Err(WireError::Invalid { what: "the kind of a query", value: u64::from(other) }),
         };
-        finish(r, question)
+        finish(r, query)
     }
 }
 
@@ -318,7 +320,7 @@ impl Page {
     }
 }
 
-/// Encodes the answer to [`Question::Fetch`]; `None` if another connection owns the session.
+/// Encodes the answer to [`Query::Fetch`]; `None` if another connection owns the session.
 pub(crate) fn fetched(entries: Option<&Vec<Entry>>) -> Bytes {
     let mut out = BytesMut::new();
     put_option(&mut out, entries, |out, entries| put_entries(out, entries));
@@ -331,7 +333,7 @@ pub(crate) fn read_fetched(bytes: Bytes) -> Result<Option<Vec<Entry>>, WireError
     finish(r, entries)
 }
 
-/// Encodes the answer to [`Question::HasSubscription`].
+/// Encodes the answer to [`Query::HasSubscription`].
 pub(crate) fn flag(flag: bool) -> Bytes {
     Bytes::copy_from_slice(&[u8::from(flag)])
 }
@@ -340,7 +342,7 @@ pub(crate) fn read_flag(bytes: Bytes) -> Result<bool, WireError> {
     Reader::new(bytes).u8().map(|flag| flag != 0)
 }
 
-/// Encodes the answer to [`Question::Finished`].
+/// Encodes the answer to [`Query::Finished`].
 pub(crate) fn flags(flags: &[bool]) -> Bytes {
     flags.iter().map(|flag| u8::from(*flag)).collect()
 }
@@ -349,7 +351,7 @@ pub(crate) fn read_flags(bytes: Bytes) -> Result<Vec<bool>, WireError> {
     Ok(bytes.iter().map(|flag| *flag != 0).collect())
 }
 
-/// Encodes the answer to [`Question::Received`].
+/// Encodes the answer to [`Query::Received`].
 pub(crate) fn time(time: Option<WallMs>) -> Bytes {
     let mut out = BytesMut::new();
     put_option(&mut out, time.as_ref(), |out, time| put_varint(out, time.0));
@@ -362,7 +364,7 @@ pub(crate) fn read_time(bytes: Bytes) -> Result<Option<WallMs>, WireError> {
     finish(r, time)
 }
 
-/// Encodes the answer to [`Question::Spreading`].
+/// Encodes the answer to [`Query::Spreading`].
 pub(crate) fn spreading(spreading: Option<&Spreading>) -> Bytes {
     spreading.map_or_else(Bytes::new, |spreading| spreading::encode(spreading).into())
 }
@@ -371,7 +373,7 @@ pub(crate) fn read_spreading(bytes: Bytes) -> Result<Option<Spreading>, WireErro
     if bytes.is_empty() { Ok(None) } else { spreading::decode(bytes).map(Some) }
 }
 
-/// Encodes the answer to [`Question::Subscriptions`].
+/// Encodes the answer to [`Query::Subscriptions`].
 pub(crate) fn subscriptions(page: &SubscriptionPage) -> Bytes {
     let mut out = BytesMut::new();
     put_varint(&mut out, page.subscriptions.len() as u64);
@@ -395,7 +397,7 @@ pub(crate) fn read_subscriptions(bytes: Bytes) -> Result<SubscriptionPage, WireE
     finish(r, SubscriptionPage { subscriptions, next })
 }
 
-/// Encodes the answer to [`Question::Left`].
+/// Encodes the answer to [`Query::Left`].
 pub(crate) fn left(left: &LeftBehind) -> Bytes {
     let mut out = BytesMut::new();
     put_entries(&mut out, &left.entries);
@@ -420,29 +422,29 @@ mod tests {
     }
 
     #[test]
-    fn questions_survive_the_wire_and_every_cut_is_refused() {
+    fn queries_survive_the_wire_and_every_cut_is_refused() {
         let range = Some(RangeId { id: 0, lineage: 2, epoch: 3 });
         let filter = SubscriptionFilter::parse(&"$share/g/a/+".into()).unwrap();
-        for question in [
-            Question::Changes { since: Position::default(), guest: None },
-            Question::Changes {
+        for query in [
+            Query::Changes { since: Position::default(), remote_node: None },
+            Query::Changes {
                 since: Position { range, index: 300 },
-                guest: Some(Guest { node: RUN.node, heard: 9 }),
+                remote_node: Some(RemoteNode { node: RUN.node, heard: 9 }),
             },
-            Question::List { after: None },
-            Question::List { after: Some(inbox("c")) },
-            Question::Fetch { inbox: inbox("c"), version: version(), from_seq: 7, max: 8, max_bytes: 9 },
-            Question::HasSubscription { incarnation: 7, filter },
-            Question::HasWill { version: SessionVersion { incarnation: 7, attach: 300 } },
-            Question::Spreading,
-            Question::Subscriptions { after: Some(Bytes::from_static(b"key")), max: 7 },
-            Question::Left { incarnation: 7, from_seq: 8 },
-            Question::Finished { incarnations: vec![7, 1 << 40] },
-            Question::Received { inbox: inbox("c"), packet_id: PacketId::MAX },
+            Query::List { after: None },
+            Query::List { after: Some(inbox("c")) },
+            Query::Fetch { inbox: inbox("c"), version: version(), from_seq: 7, max: 8, max_bytes: 9 },
+            Query::HasSubscription { incarnation: 7, filter },
+            Query::HasWill { version: SessionVersion { incarnation: 7, attach: 300 } },
+            Query::Spreading,
+            Query::Subscriptions { after: Some(Bytes::from_static(b"key")), max: 7 },
+            Query::Left { incarnation: 7, from_seq: 8 },
+            Query::Finished { incarnations: vec![7, 1 << 40] },
+            Query::Received { inbox: inbox("c"), packet_id: PacketId::MAX },
         ] {
-            let bytes = question.encode();
-            assert_eq!(Question::decode(bytes.clone()), Ok(question));
-            assert!((0..bytes.len()).all(|cut| Question::decode(bytes.slice(..cut)).is_err()));
+            let bytes = query.encode();
+            assert_eq!(Query::decode(bytes.clone()), Ok(query));
+            assert!((0..bytes.len()).all(|cut| Query::decode(bytes.slice(..cut)).is_err()));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Checks that each crate depends only on crates of lower layers, the *floors*, and that `ARCHITECTURE.md` names only
+//! Checks that each crate depends only on crates of lower layers, and that `ARCHITECTURE.md` names only
 //! files and functions that exist.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic fails the test")]
@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Crates of each floor, the lowest floor first. A crate may depend only on crates of lower floors.
-const FLOORS: &[&[&str]] = &[
+/// Crates of each layer, the lowest layer first. A crate may depend only on crates of lower layers.
+const LAYERS: &[&[&str]] = &[
     &[
         "base-files",
         "base-local",
@@ -40,9 +40,9 @@ const FLOORS: &[&[&str]] = &[
     &["data-centres", "fleet-key", "own-node"],
 ];
 
-/// Rooms of the crate `broker`, which are the folders of `broker/src`, the lowest one last. The files of a room may use
-/// only those of lower rooms.
-const ROOMS: &[&str] = &[
+/// Modules of the crate `broker`, which are the folders of `broker/src`, the lowest one last. The files of a module may
+/// use only those of lower modules.
+const MODULES: &[&str] = &[
     "cli",
     "boot",
     "operators",
@@ -102,19 +102,19 @@ fn parse(text: &str) -> (String, Manifest) {
     (name, manifest)
 }
 
-fn floor(name: &str) -> Option<usize> {
-    FLOORS.iter().position(|crates| crates.contains(&name))
+fn layer(name: &str) -> Option<usize> {
+    LAYERS.iter().position(|crates| crates.contains(&name))
 }
 
 #[test]
-fn every_crate_has_a_floor_and_the_lints() {
+fn every_crate_has_a_layer_and_the_lints() {
     let manifests = manifests();
     for (name, manifest) in &manifests {
-        assert!(floor(name).is_some(), "{name} has no floor in FLOORS");
+        assert!(layer(name).is_some(), "{name} has no layer in LAYERS");
         assert!(manifest.has_lints, "{name} does not use the lints of the workspace");
     }
-    for name in FLOORS.iter().copied().flatten() {
-        assert!(manifests.contains_key(*name), "{name} in FLOORS is no crate of the workspace");
+    for name in LAYERS.iter().copied().flatten() {
+        assert!(manifests.contains_key(*name), "{name} in LAYERS is no crate of the workspace");
     }
 }
 
@@ -125,8 +125,8 @@ fn arrows_go_down_only() {
         for dependency in manifest.dependencies.iter().chain(&manifest.dev_dependencies) {
             if manifests.contains_key(dependency) {
                 assert!(
-                    floor(dependency) < floor(name),
-                    "{name} depends on {dependency}, which is not on a lower floor"
+                    layer(dependency) < layer(name),
+                    "{name} depends on {dependency}, which is not on a lower layer"
                 );
             }
         }
@@ -187,19 +187,19 @@ fn rust_files(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn files_of_the_broker_use_only_lower_rooms() {
+fn files_of_the_broker_use_only_lower_modules() {
     let source = root().join("broker/src");
-    for (level, room) in ROOMS.iter().enumerate() {
-        let mut files = rust_files(&source.join(room));
-        files.extend([source.join(format!("{room}.rs"))].into_iter().filter(|file| file.exists()));
-        assert!(files.len() > 1, "the room {room} has no files");
+    for (level, module) in MODULES.iter().enumerate() {
+        let mut files = rust_files(&source.join(module));
+        files.extend([source.join(format!("{module}.rs"))].into_iter().filter(|file| file.exists()));
+        assert!(files.len() > 1, "the module {module} has no files");
         for file in files.iter().filter(|file| !file.to_str().unwrap().ends_with("_test.rs")) {
             let text = fs::read_to_string(file).unwrap();
             let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
             let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-            for higher in &ROOMS[..level] {
+            for higher in &MODULES[..level] {
                 let uses = |end| code.contains(&format!("crate::{higher}{end}"));
-                assert!(!uses("::") && !uses(";"), "{} uses the higher room {higher}", file.display());
+                assert!(!uses("::") && !uses(";"), "{} uses the higher module {higher}", file.display());
             }
         }
     }

@@ -1,13 +1,13 @@
 //! Faults that are put into the code on purpose, to check that the simulation finds them.
 
-use crate::course::{Course, Event, Mode};
 use crate::run::Kind;
+use crate::scenario::{Event, Mode, Scenario};
 use base_kv::sim::Fault;
 use std::time::Duration;
 
 /// Fault that is put into the code on purpose. At least one simulation must then violate an invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Plant {
+pub enum Mutant {
     /// The publisher gets its acknowledgement before the message is committed.
     AcknowledgeBeforeCommit,
     /// Disks report a sync as done without doing it.
@@ -31,8 +31,8 @@ pub enum Plant {
     InsertTwice,
 }
 
-impl Plant {
-    /// All planted faults.
+impl Mutant {
+    /// All mutants.
     pub const ALL: [Self; 9] = [
         Self::AcknowledgeBeforeCommit,
         Self::SkipFsync,
@@ -58,19 +58,19 @@ impl Plant {
     /// Returns whether the fault can show in a simulation with this seed. Others need not be tried.
     #[must_use]
     pub fn can_show(self, seed: u64) -> bool {
-        let course = Course::new(seed);
-        let is_safe = course.nodes == 2 && course.recovery == Some(Mode::Safe);
+        let scenario = Scenario::new(seed);
+        let is_safe = scenario.nodes == 2 && scenario.recovery == Some(Mode::Safe);
         match self {
             Self::TrustOldCopies => {
                 is_safe
-                    && course.recovery_timeout_after_start_secs <= 10
-                    && course.steps.iter().any(|(_, event)| matches!(event, Event::Recover(_)))
+                    && scenario.recovery_timeout_after_start_secs <= 10
+                    && scenario.steps.iter().any(|(_, event)| matches!(event, Event::Recover(_)))
             }
             Self::IgnoreSuspensions => {
                 // The first node has created the Raft groups and still leads them. It hangs until the other node has
                 // recovered them and acknowledged messages.
-                let suspended = Duration::from_secs(course.recovery_timeout_secs + 6)..Duration::from_secs(17);
-                let first = course.steps.first_chunk();
+                let suspended = Duration::from_secs(scenario.recovery_timeout_secs + 6)..Duration::from_secs(17);
+                let first = scenario.steps.first_chunk();
                 is_safe
                     && matches!(first, Some([(_, Event::Hang(0, time)), (pause, _)])
                         if suspended.contains(time) && pause > time)
@@ -82,11 +82,11 @@ impl Plant {
     /// Puts the fault into the code that runs on this thread, if it is not in the simulated clients or disks.
     pub(crate) fn begin(self) {
         match self {
-            Self::ForgetVote => base_kv::sim::plant(Fault::ForgetVotes),
-            Self::TrustOldCopies => base_kv::sim::plant(Fault::TrustOldCopies),
-            Self::IgnoreSuspensions => base_kv::sim::plant(Fault::IgnoreSuspensions),
-            Self::LoseNotices => inbox_store::sim::plant(inbox_store::sim::Fault::LoseNotices),
-            Self::InsertTwice => inbox_store::sim::plant(inbox_store::sim::Fault::ForgetSources),
+            Self::ForgetVote => base_kv::sim::inject(Fault::ForgetVotes),
+            Self::TrustOldCopies => base_kv::sim::inject(Fault::TrustOldCopies),
+            Self::IgnoreSuspensions => base_kv::sim::inject(Fault::IgnoreSuspensions),
+            Self::LoseNotices => inbox_store::sim::inject(inbox_store::sim::Fault::LoseNotices),
+            Self::InsertTwice => inbox_store::sim::inject(inbox_store::sim::Fault::ForgetSources),
             _ => {}
         }
     }

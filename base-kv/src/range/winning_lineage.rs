@@ -35,7 +35,7 @@ impl Replica {
     /// Returns the range that is replacing the data of this replica, if there is one: the same range in another
     /// cluster, or in the new Raft group of a recovery. The replacement can still be called off until this replica's
     /// data is set aside on disk.
-    pub(crate) fn winning_history(&self) -> Option<RangeId> {
+    pub(crate) fn winning_lineage(&self) -> Option<RangeId> {
         let announced = || self.winner.lock().filter(|(_, until)| *until > Instant::now()).map(|(winner, _)| winner);
         self.machine.successor().or_else(announced).or_else(|| self.fence.promise().map(|promise| promise.to))
     }
@@ -54,7 +54,7 @@ impl Replica {
                 ),
             });
         }
-        let winner = self.winning_history()?;
+        let winner = self.winning_lineage()?;
         Some(format!(
             "another cluster has its own data for this range, {winner}, so {} stores nothing new until the data of one cluster is set aside: run \
              `hermod archive create` on a node of the cluster whose sessions and retained messages are to be set aside",

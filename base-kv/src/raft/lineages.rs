@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 /// Other clusters whose data the first release merged with that of this range. Later releases only read this record. It
 /// is part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Histories {
+pub(crate) struct Lineages {
     /// The range of another cluster that gets the data of this range. This range never applies a command again.
     pub(crate) successor: Option<RangeId>,
     /// Ranges of other clusters whose keys have all been copied into this range. Each is given by its random number
@@ -32,7 +32,7 @@ pub(crate) enum Decree {
 const GIVE_WAY: u8 = 1;
 const CONTAIN: u8 = 2;
 
-impl Histories {
+impl Lineages {
     pub(crate) fn follow(&mut self, decree: Decree) {
         match decree {
             // The first such entry is final, because some data may already have been moved.

@@ -1,4 +1,4 @@
-//! Course of events that may lead to recoveries from a lost majority: the nodes, their settings, and the order in which
+//! Scenario that may lead to recoveries from a lost majority: the nodes, their settings, and the order in which
 //! nodes stop, start, hang and lose their connections. The simulation plays it with simulated nodes, and the fault
 //! laboratory (`tests/src/lab`) plays it with real ones.
 
@@ -6,9 +6,9 @@ use super::chance::Chance;
 use std::fmt;
 use std::time::Duration;
 
-/// Course of events that follows from a seed.
+/// Scenario that follows from a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Course {
+pub struct Scenario {
     /// Number of nodes. Each has a replica of each store. With four nodes, three of them vote.
     pub nodes: usize,
     /// Mode of `RecoveryBalancer`, or `None` if the nodes run without this balancer.
@@ -33,7 +33,7 @@ pub enum Mode {
     Safe,
 }
 
-/// Event of a course. Nodes are counted from 0.
+/// Event of a scenario. Nodes are counted from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A node loses its power.
@@ -50,11 +50,11 @@ pub enum Event {
     Recover(usize),
 }
 
-/// Maximum length of a course.
+/// Maximum length of a scenario.
 const LONGEST: Duration = Duration::from_secs(150);
 
-impl Course {
-    /// Returns the course that follows from a seed.
+impl Scenario {
+    /// Returns the scenario that follows from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut chance = Chance::new(seed, "course");
@@ -87,8 +87,8 @@ impl Course {
     }
 }
 
-impl Course {
-    /// Returns how often the course takes the majority of the nodes away for long enough for a recovery. Without
+impl Scenario {
+    /// Returns how often the scenario takes the majority of the nodes away for long enough for a recovery. Without
     /// `RecoveryBalancer` or a second node there is none.
     #[must_use]
     pub fn lost_majorities(&self) -> usize {
@@ -158,7 +158,7 @@ fn steps(chance: &mut Chance, nodes: usize, recovered_after: u64) -> Vec<(Durati
     steps
 }
 
-/// Replaces some of the crashes by normal stops in half of the courses.
+/// Replaces some of the crashes by normal stops in half of the scenarios.
 fn with_normal_stops(chance: &mut Chance, mut steps: Vec<(Duration, Event)>) -> Vec<(Duration, Event)> {
     let some = chance.one_in(2);
     for (_, event) in &mut steps {
@@ -221,7 +221,7 @@ impl fmt::Display for Event {
     }
 }
 
-impl fmt::Display for Course {
+impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, in_sync, recovery_timeout_secs, replace_dead_after_secs, .. } = self;
         let after_start = self.recovery_timeout_after_start_secs;

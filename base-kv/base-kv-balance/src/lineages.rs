@@ -1,21 +1,21 @@
 //! Detects that two clusters created the same range separately.
 
 use crate::view::{current_epoch, leaders};
-use base_kv_api::OtherHistory;
+use base_kv_api::OtherLineage;
 use base_kv_api::balance::Landscape;
 
 /// Returns a range that exists twice, because this node's cluster and another one created it separately before their
 /// nodes found each other. Returns `None` if there is no such range, or if it has no leader in the other cluster. Of
 /// several such ranges, returns the one with the smallest random number (`lineage`) in the other cluster.
 #[must_use]
-pub fn other_history(landscape: &Landscape) -> Option<OtherHistory> {
+pub fn other_lineage(landscape: &Landscape) -> Option<OtherLineage> {
     let own = landscape.nodes.get(&landscape.me)?.replicas.iter();
     let leaders = leaders(landscape);
     let met = own.flat_map(|mine| {
         let others = leaders.iter().filter(|(_, other)| other.range.id == mine.range.id);
         let others = others.filter(|(_, other)| other.range.lineage != mine.range.lineage);
         let others = others.filter(|(_, other)| other.range.epoch == current_epoch(landscape, other.range));
-        others.map(|(node, other)| OtherHistory {
+        others.map(|(node, other)| OtherLineage {
             mine: mine.range,
             range: other.range,
             leader: (other.replica, *node),
