@@ -5,7 +5,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick test check lints clusters unpatched fix bench tools compare logins durability powercut cluster lab weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters unpatched fix bench tools compare logins durability powercut cluster lab weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -32,6 +32,10 @@ quick: toolchain
 	  echo "The first build takes some minutes, most of them for RocksDB (librocksdb-sys)."; \
 	  cargo build --profile quick -p librocksdb-sys; }
 	cargo build --profile quick -p hermod --bin hermod
+
+picture: toolchain ## takes the picture of the dashboard in the README, in the browser test
+	PICTURES=$(CURDIR)/target/pictures $(MAKE) test ARGS=dashboard::
+	cp target/pictures/readme.png docs/dashboard.png
 
 test: toolchain ## runs the tests; ARGS="wills::" runs some of them
 	@scripts/setup.sh tests

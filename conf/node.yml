@@ -520,8 +520,8 @@ clusterConfig:
   # while the other nodes are down. The Helm chart sets it. (1 to 1000)
   expectedNodes: 1
   # Whether this node moves clients to other nodes by itself when it has had many more than they have for two minutes,
-  # for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does (docs/cluster.md).
-  # (true or false)
+  # for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does
+  # (docs/maintenance.md). (true or false)
   rebalance: false
   # Certificates for TCP between nodes, as PEM files: all three or none. Both sides check each other. Without a secret,
   # the nodes encrypt their UDP packets with random keys, which they give each other over TCP. Changed files are read

@@ -21,6 +21,9 @@
 //!
 //! No type of openraft or RocksDB is part of a public signature. Start reading at [`Host`], then continue with
 //! `range/proposer.rs` and `raft/log_writer.rs`.
+//!
+//! A leader passes its leadership on if its disk is full or writes nothing for 2 s, or if most voters answer late again
+//! and again; for the last reason at most once in 30 s, because the next leader may get late answers too.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 

@@ -1,5 +1,8 @@
 //! Starts and stops a node, step by step. Creates the parts of the node, such as stores, network connections and
 //! threads, and connects them to each other.
+//!
+//! Sockets, users and certificates come first, so that a mistake stops the node before it changes its data directory.
+//! Clients are accepted last, when the replicas have applied everything that was committed.
 
 mod access;
 mod data_dir;

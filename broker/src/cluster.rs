@@ -48,10 +48,7 @@ pub(crate) use shared_settings::{AgreeError, SharedSettings};
 pub(crate) use shared_users::SharedUsers;
 pub(crate) use status::{Status, is_available, state_name};
 
-use crate::sessions::SESSIONS;
-
-/// Names of the stores: subscription routes, persistent sessions and retained messages.
-pub(crate) const STORES: [&str; 3] = ["dist", SESSIONS, "retain"];
+pub(crate) use node_config::STORES;
 
 #[cfg(test)]
 mod cluster_test;

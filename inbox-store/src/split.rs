@@ -1,5 +1,5 @@
 //! Moves the sessions from a single range to eight, once in the life of a cluster
-//! (`docs/decisions/sessions-in-ranges.md`).
+//! (`docs/decisions/move-to-eight-ranges.md`).
 //!
 //! | file | job |
 //! | --- | --- |

@@ -215,6 +215,8 @@ def look_at_all(browser: Browser, page: Page) -> None:
 def look_at(page: Page, name: str) -> None:
     if PICTURES:
         page.screenshot(path=f"{PICTURES}/{name}.png", full_page=True)
+        if name == "cluster-1280-light":
+            page.screenshot(path=f"{PICTURES}/readme.png", clip={"x": 0, "y": 0, "width": 1280, "height": 480})
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     assert not wide, f"{name} is wider than the screen"
     page.add_script_tag(path=AXE)

@@ -9,6 +9,12 @@
 //! outstanding from its PUBLISH until all its receivers have received it and, at QoS 1 and 2, the publisher has
 //! received the last acknowledgement too. The same rule holds for all QoS levels. Without it, QoS 0 would have no
 //! window, and QoS 1 publishers could get ahead of their subscribers.
+//!
+//! Each payload begins with the number of its publisher, a sequence number and the time. In **fan-in**, publisher p
+//! sends to receiver p mod M, which has one wildcard subscription; in **fan-out**, one publisher sends to all, with a
+//! window of 10. **Processor time** is that of all threads of the broker, after a second of warm-up, in the kernel's
+//! steps of 10 ms. If the generator itself needs a whole core, it may limit the rate. **Memory** is the growth of
+//! `VmRSS` until it is stable.
 
 mod backup;
 mod bystanders;

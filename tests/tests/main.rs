@@ -27,6 +27,7 @@ mod local_programs;
 mod logins;
 mod management;
 mod management_tls;
+mod manual;
 mod metrics;
 mod old_certificates;
 mod panics;

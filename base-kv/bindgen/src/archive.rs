@@ -3,6 +3,10 @@
 //!
 //! A C++ compiler spends most of its time on headers. Joining several source files into one reads the headers only
 //! once: compiling 16 joined files takes a third of the time of 315 single ones.
+//!
+//! With two processors and 6 GB of free memory, it makes 8 joined files, and otherwise 15, which need less memory. If
+//! the compiler fails, it tries smaller ones. Parts that Hermod does not use, such as transactions, checkpoints and
+//! backups, are left out; the linker removes the functions of the C interface that need them.
 
 use std::cmp::Reverse;
 use std::collections::hash_map::DefaultHasher;

@@ -1,5 +1,8 @@
 //! Makes the linker put GCC's C++ library into Hermod, so that the program also starts on systems whose C++ library or
 //! glibc is older.
+//!
+//! A program built on Debian 12 would not find its C++ library on Red Hat 9. The static library of Debian 12 calls
+//! `arc4random`, which glibc has only since 2.36, so the build adds its own.
 
 use std::path::{Path, PathBuf};
 use std::{fs, process};

@@ -3,6 +3,11 @@
 //! RocksDB does not remove deleted keys from its table files at once. It writes a mark for each (a tombstone), and
 //! drops the data when it next merges the files that contain both (a compaction). Without new writes to the same keys,
 //! that never happens. So this module counts the deleted data, and compacts the keys around it when there is enough.
+//!
+//! Enough is 32 MiB, and a quarter of the data between the first and the last deleted key, so that the cost is in
+//! proportion to the space that is freed. RocksDB's own triggers don't know that proportion:
+//! `CompactOnDeletionCollector` counts keys and misses deleted ranges, periodic compaction rewrites everything, and
+//! `DeleteFilesInRange` needs files without any other queue.
 
 use parking_lot::Mutex;
 use rocksdb::{CompactOptions, DB};

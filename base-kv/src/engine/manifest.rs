@@ -3,6 +3,11 @@
 //! A power cut can leave the last record of the MANIFEST incomplete. RocksDB deletes a file only after the MANIFEST
 //! record that names its replacement is on disk. So no data is lost if an incomplete last record is dropped. Any other
 //! damage means that files of the database may be missing.
+//!
+//! RocksDB alone would lose data silently: without `CURRENT` it creates a new database, and with lost records it may
+//! open an older state. Its repair functions could bring back an earlier Raft vote, and are not used. With damaged Raft
+//! logs, the node does not start, because they may have the only copy of acknowledged messages. Damaged data is moved
+//! aside, and each replica applies its log again, or is replaced if the beginning of that log is gone.
 
 use super::EngineError;
 use super::wal::{self, BLOCK, FIRST, FULL, HEADER, LAST, fragment};

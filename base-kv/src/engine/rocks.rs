@@ -1,5 +1,10 @@
 //! The storage engine on RocksDB, and the checks that find lost or damaged records of RocksDB's write-ahead log when a
 //! database is opened.
+//!
+//! Queues have keys all over the database, so each new table file overlaps all older ones, and each merge writes the
+//! first level again. So that level is small: eight new files are merged into at most 16 MiB, and each further level is
+//! four times as large. RocksDB's defaults suit memtables of 64 MiB, but these have 8 MiB. Universal compaction could
+//! not free deleted data in proportion, and blob files would need one read for each message.
 
 use super::deleted::{Compactor, Deleted};
 use super::{Batch, Engine, EngineError, Feed, Sync, manifest, wal};

@@ -3,6 +3,21 @@
 //!
 //! The format is that of LevelDB: blocks of 32 KiB contain fragments of records, each with a header of checksum, length
 //! and type. A record begins with its sequence number and the number of its writes.
+//!
+//! A node may ignore only an incomplete last write, which was never acknowledged. Otherwise it could vote for a leader
+//! that lacks acknowledged entries. It first opens the log in RocksDB's mode `AbsoluteConsistency`. If that finds
+//! damage, it looks for an intact record behind it: each write is on disk before the next begins, so such a record
+//! proves a loss, and the node refuses to start. Only without one it uses `PointInTimeRecovery`. With `durability: os`,
+//! writes reach the disk in any order, so everything after the first damage is dropped.
+//!
+//! RocksDB's modes alone are not enough. `PointInTimeRecovery` drops intact entries after the damage, and needs a
+//! database with a single column family. `TolerateCorruptedTailRecords` drops a record whose length is damaged, but
+//! refuses a last one with half of its content. Old files are not reused, because their records would look like damage.
+//!
+//! The file `SYNCED` has the position up to which the log was synced, which reveals a missing end. It is written after
+//! each fsync and before any acknowledgement, but not synced itself. A tool such as `tar` may copy it later than the
+//! log. So it also has its own inode number and time of creation, and in a copy a missing end is accepted, but no
+//! missing older file.
 
 use std::ffi::OsStr;
 use std::fs::File;

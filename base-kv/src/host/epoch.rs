@@ -6,6 +6,17 @@
 //! for the old group. But a voter that reaches a member of the new group takes no further part in the old one. A voter
 //! that has just started also asks all other nodes, because a range that has lost all its members continues on one of
 //! them.
+//!
+//! A voter waits 2 s for a silent member, or 60 s if all voters that answer have crashed. After a power cut, two nodes
+//! can't tell a third that is lost from one that was recovered meanwhile and starts late: their disks are the same,
+//! their clocks may be wrong, and evicting the third does not help, because its data would win. Voters that were shut
+//! down normally are given up only with `--force`, so they need not wait.
+//!
+//! If the old majority has worked since before the time in the new epoch, the recovery was a mistake, and is archived
+//! instead. Interruptions of less than 20 s don't count. The old leader first asks its majority again, because it may
+//! have been suspended; a pause of 5 s makes a process forget since when the majority has worked. A node that returns
+//! much later archives its recovered replica too if half of its voters no longer exist. A leader with a silent member
+//! asks all members once a second, so a replaced leader soon stops; and one without a majority tells its followers.
 
 use super::Inner;
 use super::notes::{Note, put_standing, read_standing};

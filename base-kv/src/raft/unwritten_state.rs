@@ -1,4 +1,9 @@
 //! Applied writes that a replica keeps in memory before it passes them to the storage engine.
+//!
+//! A message that is queued and acknowledged within these writes (1 MiB) never reaches the memtables, files and
+//! compactions of the data. A crash loses nothing, because a restart applies the Raft log again. Waiting saves nothing
+//! while keys are only added, so after such a batch the next ones are written at 32 KiB, while they are in the cache of
+//! the processor.
 
 use super::codec::Applied;
 use super::keys::{Slot, applied_key, data_key};

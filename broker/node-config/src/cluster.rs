@@ -56,7 +56,7 @@ section! {
         expected_nodes: u16 = 1, "expectedNodes" in 1..=1000;
         /// Whether this node moves clients to other nodes by itself when it has had many more than they have for two
         /// minutes, for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does
-        /// (docs/cluster.md).
+        /// (docs/maintenance.md).
         rebalance: bool = false, "rebalance";
         /// Certificates for TCP between nodes, as PEM files: all three or none. Both sides check each other. Without a
         /// secret, the nodes encrypt their UDP packets with random keys, which they give each other over TCP. Changed

@@ -262,6 +262,25 @@ section! {
     }
 }
 
+/// Names of the replicated stores: subscription routes, persistent sessions and retained messages.
+pub const STORES: [&str; 3] = ["dist", "inbox", "retain"];
+
+impl StateStoreConfig {
+    /// Returns the key and the content of the section of each store, in the order of [`STORES`].
+    #[must_use]
+    pub fn stores(&self) -> [(&'static str, &StoreConfig); STORES.len()] {
+        [
+            ("distWorkerConfig", &self.dist_worker),
+            ("inboxStoreConfig", &self.inbox_store),
+            ("retainStoreConfig", &self.retain_store),
+        ]
+    }
+
+    pub(crate) fn stores_mut(&mut self) -> [&mut StoreConfig; STORES.len()] {
+        [&mut self.dist_worker, &mut self.inbox_store, &mut self.retain_store]
+    }
+}
+
 section! {
     /// Settings for events about clients, Raft groups and the node, which are sent to other programs.
     EventsConfig {

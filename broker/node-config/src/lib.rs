@@ -39,7 +39,7 @@ pub use cluster::{
 };
 pub use config::{
     ApiServerConfig, AuthConfig, DeniedSubAck, EventsConfig, LogConfig, MqttServerConfig, MqttServiceConfig,
-    NodeConfig, StateStoreConfig,
+    NodeConfig, STORES, StateStoreConfig,
 };
 pub use error::{Refused, Violation, Warning};
 pub use listener::{Listener, ListenerAuth, ListenerKind, Listeners, ProxyProtocol, ProxyProtocolMode, SslConfig};

@@ -130,16 +130,11 @@ impl fmt::Display for VoterCount {
     }
 }
 
-/// Names of the stores, each with the key of its section.
-const STORES: [(&str, &str); 3] =
-    [("dist", "distWorkerConfig"), ("inbox", "inboxStoreConfig"), ("retain", "retainStoreConfig")];
-
 pub(crate) fn voter_counts(config: &NodeConfig, sources: &Sources) -> Vec<VoterCount> {
-    let stores = &config.state_store;
-    STORES
+    crate::STORES
         .into_iter()
-        .zip([&stores.dist_worker, &stores.inbox_store, &stores.retain_store])
-        .map(|((store, section), config)| VoterCount {
+        .zip(config.state_store.stores())
+        .map(|(store, (section, config))| VoterCount {
             store,
             voters: config.voters_per_range,
             source: sources.of(&format!("stateStoreConfig.{section}.{VOTERS}")),
@@ -155,10 +150,8 @@ pub(crate) fn resolve(
     violations: &mut Vec<Violation>,
     warnings: &mut Vec<Warning>,
 ) {
-    let stores = &mut config.state_store;
-    for ((_, section), store) in
-        STORES.into_iter().zip([&mut stores.dist_worker, &mut stores.inbox_store, &mut stores.retain_store])
-    {
+    let sections = config.state_store.stores().map(|(section, _)| section);
+    for (section, store) in sections.into_iter().zip(config.state_store.stores_mut()) {
         let voters_key = format!("stateStoreConfig.{section}.{VOTERS}");
         let list_key = format!("stateStoreConfig.{section}.balanceConfig.balancers");
         let mut adopted = Vec::new();

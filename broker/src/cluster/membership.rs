@@ -58,13 +58,7 @@ impl Membership {
     ) -> Result<Arc<Self>, JoinError> {
         log_format::publish(gossip, host);
         let balancer_changes = Arc::new(BalancerChanges::open(&config.data_dir, gossip.clone()));
-        let stores = &config.state_store;
-        let stores = [
-            ("dist", "distWorkerConfig", &stores.dist_worker),
-            ("inbox", "inboxStoreConfig", &stores.inbox_store),
-            ("retain", "retainStoreConfig", &stores.retain_store),
-        ];
-        let balancers = stores.map(|(store, key, config)| {
+        let balancers = super::STORES.into_iter().zip(config.state_store.stores()).map(|(store, (key, config))| {
             let settings = BalancerSettings::new(store, config.clone(), balancer_changes.changes());
             let controller = settings.build().map_err(|error| JoinError::Balancer { key, error })?;
             Ok((store, settings, controller))

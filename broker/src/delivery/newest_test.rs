@@ -211,7 +211,7 @@ async fn round(cluster: &Cluster, seed: u64) {
         let (mut values, name) = (subscriber.values(newest).await, &subscriber.name);
         assert!(newest.is_none() || values.last() == newest, "{name} got {values:?} of {acts:?}, seed {seed}");
         // Several Raft groups order the queues and the retained messages of a cluster. So a new session may get a value
-        // both as the retained message and from its queue, and the newest value may come once more (docs/cluster.md).
+        // both as the retained message and from its queue, and the newest value may come once more (docs/promises.md).
         if subscriber.kept && cluster.members.len() > 1 {
             if subscriber.is_recent {
                 values.dedup();

@@ -6,6 +6,10 @@
 //!
 //! A batch with a message for a shared subscription is an exception: the receiving node answers each of these batches.
 //! If it has no member of the subscription, the sending node tries another node.
+//!
+//! Each batch wakes several threads, so a shard sends at most one per millisecond to each node, unless it is full.
+//! After a suspension of more than a second, a node drops and counts what it has not sent, because the publishers may
+//! have moved on.
 
 mod receive;
 #[cfg(test)]

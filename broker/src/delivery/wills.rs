@@ -1,4 +1,8 @@
 //! Publishes due wills: each once, those of one client in order, and those of different clients at the same time.
+//!
+//! The leader of a session publishes its will through the store of the retained messages, and then deletes it. If it
+//! stops in between, the next leader publishes it again, and that store, which remembers each will for ten minutes,
+//! ignores it.
 
 use crate::delivery::commits::Commits;
 use crate::delivery::node::Node;

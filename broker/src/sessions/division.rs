@@ -1,5 +1,11 @@
 //! Learns how the cluster divides the persistent sessions into ranges. Also lets this node serve clients without a
 //! replica of their sessions, if the balancers give it none.
+//!
+//! A node must know this before it accepts a client, even without a replica or while others are down. The number of any
+//! range proves it: range 0 has all sessions, the ranges 8 to 15 an eighth each, and more ranges would begin at 64. One
+//! node creates all eight in a single write, and nobody adds a missing one, whose sessions may be on nodes that are
+//! down. A replicated setting would need an owner that each node reaches first, and a file could differ from the data.
+//! If two clusters meet, a node follows its own replicas until it gives them up.
 
 use super::SESSIONS;
 use base_cluster::Cluster;

@@ -292,7 +292,7 @@ pub fn markdown() -> String {
         "# Metrics\n\n\
          `GET /metrics` on the HTTP port returns all metrics in Prometheus text format 0.0.4. Counters start at 0 when the process starts. This page is made from\n\
          `broker/telemetry/src/table.rs`; `UPDATE_DOCS=1 cargo test -p telemetry` writes it.\n\n\
-         Each node has a replica of each store. A metric that only the leader of a store reports is 0 on the other nodes, so that a sum over all nodes is right.\n\n\
+         A metric that only the leader of a store reports is 0 on the other nodes, so that a sum over all nodes is right.\n\n\
          | name | type | unit | labels | meaning |\n| --- | --- | --- | --- | --- |\n",
     );
     for Metric { name, kind, unit, labels, help } in TABLE {

@@ -15,7 +15,7 @@ use streams::Streams;
 use subscriptions::Subscriptions;
 use wills::Wills;
 
-/// Checker that compares the acknowledgements of a cluster with the messages that its clients received. docs/testing.md
+/// Checker that compares the acknowledgements of a cluster with the messages that its clients received. `lab.rs`
 /// explains the violations that it finds.
 ///
 /// An operation without an acknowledgement is *unknown*: the cluster may have carried it out or not. Even then, a QoS 2

@@ -133,7 +133,7 @@ pub(super) struct Prober {
 }
 
 /// Time to wait after the last change of a subscription. Other nodes know a change 50 ms after its acknowledgement
-/// (`docs/cluster.md`), and the test waits twice as long.
+/// (`docs/promises.md`), and the test waits twice as long.
 const BOUND: u64 = millis(100);
 
 impl Prober {
