@@ -37,8 +37,8 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Turns the code blocks of a page into a shell script. A block of YAML is the file `node.yml`. Before it starts another
-/// node, and at its end, the script waits until the subscribers have printed the next entry of `received`.
+/// Turns the code blocks of a page into a shell script. A block of YAML is the file `node.yml`. Before it starts
+/// another node, and at its end, the script waits until the subscribers have printed the next entry of `received`.
 fn script(page: &str, received: &[&str]) -> String {
     let mut script = PRELUDE.to_owned();
     let waits = received.iter().map(|lines| lines.lines().map(|line| format!("printed '{line}'\n")).collect());
