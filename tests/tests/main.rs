@@ -42,6 +42,7 @@ mod retained;
 mod sessions;
 mod shared;
 mod supervised;
+mod tenant_operators;
 mod tls;
 mod users;
 mod wills;

@@ -59,10 +59,11 @@ impl Access {
 /// Arguments of the commands about clients and messages.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Node and output")]
-struct InTenant {
+pub(crate) struct InTenant {
     #[command(flatten)]
     access: Access,
-    /// Tenant of the clients and messages. Default: the tenant of the clients to which no login gives another one
+    /// Tenant that the command is about. Default: the tenant of the token, or else that of the clients to which no
+    /// login gives another one
     #[arg(long, value_name = "NAME", global = true)]
     tenant: Option<String>,
 }
@@ -70,6 +71,26 @@ struct InTenant {
 impl InTenant {
     fn node(&self) -> Result<Node, CliError> {
         Ok(self.access.node()?.of_tenant(self.tenant.clone()))
+    }
+
+    /// Returns the node for requests to a path whose parameter `tenant` earlier releases ignore. Such a node would
+    /// change the users or tokens of the whole cluster instead.
+    pub(crate) fn node_for(&self, path: &str) -> Result<Node, CliError> {
+        let node = self.node()?;
+        if self.tenant.is_some() {
+            let description = node.get("/api/v1/openapi.json")?;
+            let mut parameters = description["paths"][path]["get"]["parameters"].as_array().into_iter().flatten();
+            if !parameters.any(|parameter| parameter["name"] == "tenant") {
+                let why =
+                    "the node runs an earlier release, in which this command has no --tenant; upgrade all nodes first";
+                return Err(CliError::Usage(why.to_owned()));
+            }
+        }
+        Ok(node)
+    }
+
+    pub(crate) fn has_tenant(&self) -> bool {
+        self.tenant.is_some()
     }
 }
 

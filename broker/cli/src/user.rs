@@ -2,7 +2,7 @@
 
 mod emqx;
 
-use super::manage::Access;
+use super::manage::InTenant;
 use super::node::{Node, escape, read as read_answer};
 use super::{CliError, output, password};
 use base_files::FileError;
@@ -19,7 +19,8 @@ const IMPORT_AT_ONCE: usize = 1000;
 /// Manage the users who may connect over MQTT
 ///
 /// Without --file, a change is in force on all nodes of the cluster at once. With --file, the command changes a users
-/// file (auth.usersFile), which only the nodes with a copy of this file use.
+/// file (auth.usersFile), which only the nodes with a copy of this file use. A user that is added with --tenant logs in
+/// as TENANT/USER.
 #[derive(Args, Debug)]
 #[command(
     after_help = "The password comes from the terminal, or from the first line of standard input. The nodes store only its hash.
@@ -32,6 +33,7 @@ passwords can't be guessed, and their check is about 40 times faster. Use them f
 Examples:
   hermod user add ann
   hermod user add --generate sensor-17 --publish 'site/%u/#' --subscribe 'commands/%u'
+  hermod user add ann --tenant acme
   hermod user import /etc/mosquitto/passwd
   hermod user import emqx-users.csv --emqx-hash sha256-suffix
   openssl rand -hex 16 | tee key | hermod user passwd --random sensor-17
@@ -41,7 +43,7 @@ pub struct UserArgs {
     #[command(subcommand)]
     command: UserCommand,
     #[command(flatten)]
-    access: Access,
+    access: InTenant,
 }
 
 #[derive(Debug, Subcommand)]
@@ -82,6 +84,17 @@ enum UserCommand {
         #[arg(long, value_name = "ALGORITHM")]
         emqx_hash: Option<EmqxAlgorithm>,
     },
+}
+
+impl UserCommand {
+    /// Returns whether the command is about a users file.
+    fn has_file(&self) -> bool {
+        match self {
+            Self::Add { new, .. } | Self::Passwd(new) => new.user.file.is_some(),
+            Self::Remove(User { file, .. }) | Self::List { file } => file.is_some(),
+            Self::Rules { .. } | Self::Import { .. } => false,
+        }
+    }
 }
 
 #[derive(Args, Debug)]
@@ -133,6 +146,10 @@ impl OwnRules {
 /// Fails if the user name or the password can't be used, if the users file can't be changed, or if a node refuses the
 /// change. The users are then unchanged, unless the error says otherwise.
 pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
+    let node = || args.access.node_for("/api/v1/users");
+    if args.access.has_tenant() && args.command.has_file() {
+        return Err(CliError::Usage("a users file has no tenants: leave out --file or --tenant".into()));
+    }
     match &args.command {
         UserCommand::Add { new, rules } => match &new.user.file {
             Some(_) if rules.acl().is_some() => Err(CliError::Usage(
@@ -140,32 +157,32 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
                     .into(),
             )),
             Some(file) => add_to_file(file, new),
-            None => add(&args.access.node()?, new, rules.acl()),
+            None => add(&node()?, new, rules.acl()),
         },
         UserCommand::Passwd(new) => match &new.user.file {
             Some(file) => change_in_file(file, new),
-            None => change_password(&args.access.node()?, new),
+            None => change_password(&node()?, new),
         },
         UserCommand::Rules { name, rules, reset } => {
             let acl = if *reset { Some(json!([])) } else { rules.acl() };
             match acl {
-                Some(acl) => change_rules(&args.access.node()?, name, &acl),
-                None => args.access.print(user(&args.access.node()?, name)?, |user: UserView| describe(&user)),
+                Some(acl) => change_rules(&node()?, name, &acl),
+                None => args.access.print(user(&node()?, name)?, |user: UserView| describe(&user)),
             }
         }
         UserCommand::Remove(User { file: Some(file), name }) => remove_from_file(file, name),
-        UserCommand::Remove(User { file: None, name }) => remove(&args.access.node()?, name),
+        UserCommand::Remove(User { file: None, name }) => remove(&node()?, name),
         UserCommand::List { file: Some(file) } => {
             let users = Users::read(file).map_err(in_file(file))?;
             output::print(lines(users.names()))
         }
         UserCommand::List { file: None } => {
-            args.access.print(args.access.node()?.get("/api/v1/users")?, |names: Option<Vec<String>>| match names {
+            args.access.print(node()?.get("/api/v1/users")?, |names: Option<Vec<String>>| match names {
                 Some(names) => lines(names.iter().map(String::as_str)),
                 None => "the node does not check user names, so it has no users\n".to_owned(),
             })
         }
-        UserCommand::Import { users, emqx_hash } => import(&args.access.node()?, users, emqx_hash.as_ref()),
+        UserCommand::Import { users, emqx_hash } => import(&node()?, users, emqx_hash.as_ref()),
     }
 }
 

@@ -201,7 +201,9 @@ async function publish(publishForm) {
   const [topic, payload] = [fields.get("topic"), fields.get("payload")];
   const message = { topic, payload, qos: Number(fields.get("qos")), retain: fields.has("retain") };
   const request = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(message) };
-  const answer = await fetch("api/v1/publish", request).catch(() => null);
+  const tenant = new URLSearchParams(location.search).get("tenant");
+  const query = tenant ? `?${new URLSearchParams({ tenant })}` : "";
+  const answer = await fetch(`api/v1/publish${query}`, request).catch(() => null);
   /** @type {{ error?: string, hasReceivers?: boolean }} */
   const result = answer === null
     ? { error: "the node does not answer" }

@@ -1,29 +1,66 @@
 //! Checks whether the role of a caller allows a request to the HTTP API. The type of a handler's first argument states
 //! the role that the handler requires.
+//!
+//! The token of a tenant gets in only through [`enter`], which confines the request to this tenant.
 
 use crate::{Management, Problem};
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use telemetry::{Caller, Role};
+use telemetry::{Caller, Denied, Role};
 
 /// A caller of the HTTP API with the role `view` or a higher one.
 pub(crate) struct Viewer(
     #[expect(dead_code, reason = "requests that only read are not recorded with their caller")] pub(crate) Caller,
 );
 
-/// A caller of the HTTP API with the role `operate` or a higher one, who may act on clients, sessions and messages.
-pub(crate) struct Operator(pub(crate) Caller);
-
 /// A caller of the HTTP API with the role `administer`, who may also create and remove tokens for the API.
 pub(crate) struct Administrator(pub(crate) Caller);
 
-/// Returns the caller of a request if its role allows the request.
-pub(crate) fn open(parts: &Parts, management: &Management, needs: Role) -> Result<Caller, Problem> {
+fn address(parts: &Parts) -> Result<SocketAddr, Problem> {
     let address = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
-    let unknown = || Problem::Unavailable("the server does not know the address of the caller".to_owned());
-    Ok(management.gate.open(needs, address.ok_or_else(unknown)?, &parts.headers)?)
+    address.ok_or_else(|| Problem::Unavailable("the server does not know the address of the caller".to_owned()))
+}
+
+/// Returns the caller of a request about the whole cluster if its role allows the request. Refuses the token of a
+/// tenant.
+pub(crate) fn open(parts: &Parts, management: &Management, needs: Role) -> Result<Caller, Problem> {
+    Ok(management.gate.open(needs, address(parts)?, &parts.headers)?)
+}
+
+/// Returns the caller of a request that can be about one tenant, and the interface for this tenant. `named` is the
+/// tenant in the request.
+pub(crate) fn enter(
+    parts: &Parts,
+    management: &Arc<Management>,
+    needs: Role,
+    named: Option<String>,
+) -> Result<(Caller, Arc<Management>), Problem> {
+    let caller = management.gate.open_for_tenants(needs, address(parts)?, &parts.headers)?;
+    in_tenant(caller, management, named)
+}
+
+/// Lets a request be about the tenant that it names. A request that is about another tenant already is refused.
+pub(crate) fn in_tenant(
+    mut caller: Caller,
+    management: &Arc<Management>,
+    named: Option<String>,
+) -> Result<(Caller, Arc<Management>), Problem> {
+    caller.tenant = match (caller.tenant, named) {
+        (Some(tenant), Some(named)) if tenant != named => {
+            return Err(match caller.is_confined {
+                true => Denied::Tenant { tenant }.into(),
+                false => Problem::Wrong(format!("the request names two tenants, {tenant:?} and {named:?}")),
+            });
+        }
+        (tenant, named) => tenant.or(named),
+    };
+    let management = match caller.tenant.clone() {
+        Some(tenant) => management.of_tenant(tenant, caller.is_confined),
+        None => Arc::clone(management),
+    };
+    Ok((caller, management))
 }
 
 macro_rules! roles {
@@ -38,4 +75,4 @@ macro_rules! roles {
     )*};
 }
 
-roles!(Viewer needs View, Operator needs Operate, Administrator needs Administer);
+roles!(Viewer needs View,  Administrator needs Administer);

@@ -34,6 +34,10 @@ pub struct Management {
     pub cluster: Arc<dyn Cluster>,
     /// Checks whether the caller of an HTTP route has the role that the route needs.
     pub gate: Arc<Gate>,
+    /// Like `cluster`, but never about one tenant. Its answers must not reach the token of a tenant unfiltered.
+    pub(crate) whole: Arc<dyn Cluster>,
+    /// Whether the caller has the token of a tenant.
+    pub(crate) is_confined: bool,
 }
 
 impl fmt::Debug for Management {
@@ -43,11 +47,27 @@ impl fmt::Debug for Management {
 }
 
 impl Management {
-    /// Returns the same interface for the clients and messages of a tenant. `None` means the default tenant.
-    pub(crate) fn of_tenant(self: Arc<Self>, tenant: Option<String>) -> Arc<Self> {
-        let Some(tenant) = tenant else { return self };
-        let cluster = Arc::new(OfTenant { cluster: Arc::clone(&self.cluster), tenant });
-        Arc::new(Self { cluster, gate: Arc::clone(&self.gate) })
+    /// Creates the interface for the whole cluster.
+    #[must_use]
+    pub fn new(cluster: Arc<dyn Cluster>, gate: Arc<Gate>) -> Self {
+        Self { whole: Arc::clone(&cluster), cluster, gate, is_confined: false }
+    }
+
+    /// Returns the same interface for the clients and messages of a tenant. `is_confined` says that the caller has the
+    /// token of this tenant.
+    pub(crate) fn of_tenant(&self, tenant: String, is_confined: bool) -> Arc<Self> {
+        let cluster = Arc::new(OfTenant { cluster: Arc::clone(&self.whole), tenant, is_confined });
+        Arc::new(Self { cluster, gate: Arc::clone(&self.gate), whole: Arc::clone(&self.whole), is_confined })
+    }
+
+    /// Returns the same interface for the whole cluster.
+    pub(crate) fn of_cluster(&self) -> Self {
+        Self::new(Arc::clone(&self.whole), Arc::clone(&self.gate))
+    }
+
+    /// Returns the tenant that the request is about, if it or its token names one.
+    pub(crate) fn tenant(&self) -> Option<&str> {
+        self.cluster.tenant()
     }
 
     /// Sends an operator's request to this node only. This is enough for data of this node, for data that all nodes
@@ -94,7 +114,7 @@ fn routes() -> RouteList {
         .with(clients::routes().map(Route::in_tenant))
         .with(messages::routes().map(Route::in_tenant))
         .with(access::routes())
-        .with(users::routes())
+        .with(users::routes().map(Route::in_tenant))
         .with(backup::routes())
         .with(nodes::routes())
 }

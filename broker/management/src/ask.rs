@@ -76,6 +76,26 @@ questions! {
         /// Start of the time span whose events are combined, in milliseconds since 1970.
         since_millis: u64,
     } -> model::Incidents;
+    /// Like [`Incidents`], but only for the tenant of the question. Nodes that can't keep tenants apart refuse it.
+    TenantIncidents {
+        /// Start of the time span whose events are combined, in milliseconds since 1970.
+        since_millis: u64,
+    } -> model::Incidents;
+    /// Requests the number of clients with a client id, user name or address that are connected to the node, by tenant.
+    /// A tenant in which the client id has only a stored session has the number 0.
+    ClientsByTenant {
+        /// Kind of the value.
+        kind: BanKind,
+        /// Client id, user name or address.
+        value: String,
+    } -> BTreeMap<String, u64>;
+    /// Requests the tenants of the busiest clients that the node knows.
+    BusiestTenants {
+        /// Value by which clients are compared.
+        order: Order,
+        /// Maximum number of tenants.
+        limit: usize,
+    } -> Vec<String>;
     /// Requests the current statistics of the node, and their history of the last hour.
     Figures -> NodeFigures;
     /// Requests the statistics of the whole cluster for an hour, a day or a week, also of nodes that are gone.
@@ -200,6 +220,8 @@ questions! {
     } -> usize;
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
+    /// Requests the bans of all tenants.
+    AllBans -> Vec<ListedBan>;
     /// Adds a ban.
     AddBan(Ban) -> ();
     /// Removes a ban. The answer is whether the ban existed.

@@ -2,14 +2,14 @@
 //! are HTTP headers, the payload is the body, and the status codes and bodies of the answers are those of BifroMQ. Only
 //! the error messages are longer. The default tenant is called `DevOnly`, and is also used when `tenant_id` is missing.
 
-use crate::access::{Operator, Viewer};
+use crate::access::{Viewer, enter, open};
 use crate::api::{AUDIT, BODY_MAX, Change};
 use crate::ask;
 use crate::cluster::ask_all;
 use crate::model::{Client, ClientView, NotChanged, Publish, Search, SleepingSession, State as ClientState};
 use crate::{Management, Problem, clients, words};
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, FromRequestParts, Request};
+use axum::extract::{DefaultBodyLimit, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn};
@@ -18,7 +18,7 @@ use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
 use serde_json::json;
 use std::sync::Arc;
-use telemetry::audit;
+use telemetry::{Caller, Role, audit};
 use tracing::info;
 
 /// BifroMQ's name for the default tenant.
@@ -52,15 +52,34 @@ async fn repeat_id(request: Request, next: Next) -> Response {
     response
 }
 
-/// Headers of a request, and the interface for the tenant that they name.
-struct Asked(Arc<Management>, HeaderMap);
+/// Request that reads: the interface for its tenant, and its headers.
+struct Reading(Arc<Management>, HeaderMap);
 
-impl FromRequestParts<Arc<Management>> for Asked {
+/// Request that makes a change: its caller, the interface for its tenant, and its headers.
+struct Acting(Caller, Arc<Management>, HeaderMap);
+
+fn let_in(parts: &Parts, management: &Arc<Management>, needs: Role) -> Result<(Caller, Arc<Management>), Problem> {
+    let named = find(&parts.headers, "tenant_id")?.filter(|tenant| !tenant.is_empty());
+    if named != Some(DEFAULT_TENANT) {
+        return enter(parts, management, needs, named.map(str::to_owned));
+    }
+    Ok((open(parts, management, needs)?, Arc::clone(management)))
+}
+
+impl FromRequestParts<Arc<Management>> for Reading {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Problem> {
-        let tenant = find(&parts.headers, "tenant_id")?.filter(|tenant| !["", DEFAULT_TENANT].contains(tenant));
-        Ok(Self(Arc::clone(management).of_tenant(tenant.map(str::to_owned)), parts.headers.clone()))
+        let_in(parts, management, Role::View).map(|(_, management)| Self(management, parts.headers.clone()))
+    }
+}
+
+impl FromRequestParts<Arc<Management>> for Acting {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Problem> {
+        let (caller, management) = let_in(parts, management, Role::Operate)?;
+        Ok(Self(caller, management, parts.headers.clone()))
     }
 }
 
@@ -90,11 +109,7 @@ fn expiry(headers: &HeaderMap) -> Result<u64, Problem> {
     seconds.ok_or_else(|| Problem::Wrong("the header expiry_seconds is missing".to_owned()))
 }
 
-async fn publish(
-    Operator(caller): Operator,
-    Asked(management, headers): Asked,
-    body: Bytes,
-) -> Result<Response, Problem> {
+async fn publish(Acting(caller, management, headers): Acting, body: Bytes) -> Result<Response, Problem> {
     let message = message(&headers, &body)?;
     let topic = message.topic.clone();
     let matched = match management.ask_here(ask::Publish(message)).await {
@@ -108,11 +123,7 @@ async fn publish(
     Ok(if matched { "OK" } else { "NO_MATCH" }.into_response())
 }
 
-async fn retain(
-    Operator(caller): Operator,
-    Asked(management, headers): Asked,
-    body: Bytes,
-) -> Result<&'static str, Problem> {
+async fn retain(Acting(caller, management, headers): Acting, body: Bytes) -> Result<&'static str, Problem> {
     let message = message(&headers, &body)?;
     let topic = message.topic.clone();
     management.ask_here(ask::Retain(message)).await?;
@@ -133,7 +144,7 @@ fn message(headers: &HeaderMap, body: &[u8]) -> Result<Publish, Problem> {
 }
 
 /// Deletes all retained messages. The time of their publication is not stored, so they can't be selected by age.
-async fn expire_retained(Operator(caller): Operator, Asked(management, headers): Asked) -> Result<(), Problem> {
+async fn expire_retained(Acting(caller, management, headers): Acting) -> Result<(), Problem> {
     if expiry(&headers)? > 0 {
         let why = "expiry_seconds must be 0, which deletes all retained messages: their age is not known";
         return Err(Problem::Wrong(why.to_owned()));
@@ -160,8 +171,8 @@ async fn find_of_user(management: &Management, headers: &HeaderMap) -> Result<Op
     }
 }
 
-async fn session(_: Viewer, Asked(management, headers): Asked) -> Result<Response, Problem> {
-    let tenant = find(&headers, "tenant_id")?.filter(|tenant| !tenant.is_empty()).unwrap_or(DEFAULT_TENANT);
+async fn session(Reading(management, headers): Reading) -> Result<Response, Problem> {
+    let tenant = management.tenant().unwrap_or(DEFAULT_TENANT);
     let client = find_of_user(&management, &headers).await?.map(|view| view.client);
     let Some((Client { client_id, user, .. }, connection)) = client.and_then(|mut client| {
         let connection = client.connection.take()?;
@@ -195,7 +206,7 @@ fn qos_name(qos: u8) -> &'static str {
     }
 }
 
-async fn inbox(_: Viewer, Asked(management, headers): Asked) -> Result<Response, Problem> {
+async fn inbox(Reading(management, headers): Reading) -> Result<Response, Problem> {
     let none = || (StatusCode::NOT_FOUND, "NO_INBOX").into_response();
     let Some(view) = find_of_user(&management, &headers).await? else { return Ok(none()) };
     let session = view.client.session.as_ref();
@@ -237,7 +248,7 @@ async fn inbox(_: Viewer, Asked(management, headers): Asked) -> Result<Response,
 
 /// Ends the sessions of clients that have been disconnected for at least `expiry_seconds`. If a client connects again
 /// before its session is deleted, the session is kept.
-async fn expire_sessions(Operator(caller): Operator, Asked(management, headers): Asked) -> Result<(), Problem> {
+async fn expire_sessions(Acting(caller, management, headers): Acting) -> Result<(), Problem> {
     let seconds = expiry(&headers)?;
     let before = match seconds {
         // The clocks of other nodes may be ahead of this node's clock.
@@ -282,7 +293,7 @@ async fn expire_sessions(Operator(caller): Operator, Asked(management, headers):
 /// disconnected clients.
 async fn disconnect_all(
     management: &Management,
-    caller: &telemetry::Caller,
+    caller: &Caller,
     mut search: Search,
     is_wanted: impl Fn(&Client) -> bool + Send + Sync,
 ) -> Result<usize, Problem> {
@@ -305,7 +316,7 @@ async fn disconnect_all(
 }
 
 /// Disconnects one client, all clients of a user, or all clients. As in BifroMQ, it is no error if none is connected.
-async fn kill(Operator(caller): Operator, Asked(management, headers): Asked) -> Result<(), Problem> {
+async fn kill(Acting(caller, management, headers): Acting) -> Result<(), Problem> {
     if find(&headers, "server_redirect")?.is_some_and(|redirect| !matches!(redirect, "no" | "")) {
         let why = "server_redirect must be no; to move clients to another node, use `hermod drain`";
         return Err(Problem::Wrong(why.to_owned()));
@@ -322,13 +333,13 @@ async fn kill(Operator(caller): Operator, Asked(management, headers): Asked) -> 
     disconnect_all(&management, &caller, search, is_it).await.map(drop)
 }
 
-async fn subscribe(Operator(caller): Operator, Asked(management, headers): Asked) -> Result<Response, Problem> {
+async fn subscribe(Acting(caller, management, headers): Acting) -> Result<Response, Problem> {
     let qos = number(&headers, "sub_qos")?.and_then(|qos| u8::try_from(qos).ok()).filter(|qos| *qos <= 2);
     let qos = qos.ok_or_else(|| Problem::Wrong("the header sub_qos must be 0, 1 or 2".to_owned()))?;
     change(&management, &caller, &headers, Some(qos)).await
 }
 
-async fn unsubscribe(Operator(caller): Operator, Asked(management, headers): Asked) -> Result<Response, Problem> {
+async fn unsubscribe(Acting(caller, management, headers): Acting) -> Result<Response, Problem> {
     change(&management, &caller, &headers, None).await
 }
 
@@ -336,7 +347,7 @@ async fn unsubscribe(Operator(caller): Operator, Asked(management, headers): Ask
 /// the change.
 async fn change(
     management: &Management,
-    caller: &telemetry::Caller,
+    caller: &Caller,
     headers: &HeaderMap,
     qos: Option<u8>,
 ) -> Result<Response, Problem> {
@@ -378,7 +389,11 @@ async fn services(_: Viewer) -> Response {
     Json(SERVICES).into_response()
 }
 
-async fn landscape(_: Viewer, Asked(management, headers): Asked) -> Result<Response, Problem> {
+async fn landscape(
+    _: Viewer,
+    State(management): State<Arc<Management>>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
     let name = need(&headers, "service_name")?;
     if !SERVICES.contains(&name) {
         return Ok((StatusCode::NOT_FOUND, format!("Service not found: {name}")).into_response());

@@ -10,6 +10,7 @@ use futures_util::future::{join, join_all};
 use serde_json::Value;
 use std::io;
 use std::sync::Arc;
+use telemetry::Denied;
 use tokio::sync::mpsc;
 
 /// Id, name and address of a node in the cluster.
@@ -90,6 +91,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns the nodes that are alive, and those that failed and may come back. This node comes first.
     fn nodes(&self) -> Vec<NodeName>;
 
+    /// Returns the tenant that all questions are about, if a request has named one.
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
     /// Sends an operator's request to a node, which may be this one.
     ///
     /// # Errors
@@ -120,6 +126,8 @@ pub trait Cluster: Send + Sync + 'static {
 pub(crate) struct OfTenant {
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) tenant: String,
+    /// Whether the caller has the token of this tenant. Then questions about the whole cluster are refused.
+    pub(crate) is_confined: bool,
 }
 
 #[async_trait]
@@ -128,7 +136,15 @@ impl Cluster for OfTenant {
         self.cluster.nodes()
     }
 
+    fn tenant(&self) -> Option<&str> {
+        Some(&self.tenant)
+    }
+
     async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError> {
+        if self.is_confined && !question.stays_in_tenant() {
+            let denied = Denied::Tenant { tenant: self.tenant.clone() };
+            return Err(AskError::Status(StatusCode::FORBIDDEN, denied.to_string()));
+        }
         let question = Question::OfTenant { tenant: self.tenant.clone(), question: Box::new(question) };
         self.cluster.ask(node, question).await
     }

@@ -15,7 +15,8 @@ pub(crate) async fn list(cluster: &dyn Cluster, search: EventSearch) -> Result<E
         return Err(Problem::Wrong(format!("limit={limit} must be from 1 to {LIMIT_MAX}")));
     }
     // One more event tells whether there is another page.
-    let search = EventSearch { limit: Some(limit + 1), ..search };
+    let tenant = cluster.tenant().map(str::to_owned).or(search.tenant);
+    let search = EventSearch { limit: Some(limit + 1), tenant, ..search };
     let answers = ask_all_ever(cluster, &ask::Events(search)).await;
     let mut events: Vec<Event> = answers.all.into_iter().flat_map(|(_, events)| events).collect();
     events.sort_by_key(|event| std::cmp::Reverse(event.at_millis));

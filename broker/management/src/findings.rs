@@ -36,7 +36,15 @@ pub(crate) struct Finding {
     pub(crate) happens: String,
     pub(crate) to_do: Vec<String>,
     /// Client that has the problem, if it concerns only one.
-    pub(crate) client: Option<String>,
+    pub(crate) client: Option<ClientLink>,
+}
+
+/// Client to whose page a finding links.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClientLink {
+    pub(crate) id: String,
+    /// `None` for the default tenant.
+    pub(crate) tenant: Option<String>,
 }
 
 /// State of the whole cluster in one sentence.

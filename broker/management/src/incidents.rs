@@ -3,7 +3,7 @@
 
 use crate::ask;
 use crate::cluster::{Cluster, ask_all_ever};
-use crate::findings::{Finding, Grade, since};
+use crate::findings::{ClientLink, Finding, Grade, since};
 use crate::model::{Event, EventKind, Incidents, ReconnectLoop, UnheardTopic};
 use crate::words::{count, duration, grouped, list, moment, now_millis, sentence};
 use std::cmp::Reverse;
@@ -26,10 +26,14 @@ const UNHEARD_MIN: u64 = 10;
 /// Time after which a topic without further messages is no longer worth a note, in milliseconds.
 const UNHEARD_FOR: u64 = 300_000;
 
-/// Returns the problems of clients on all nodes within the last hour, the newest first.
+/// Returns the problems of clients on all nodes within the last hour, the newest first. Unless `cluster` is about one
+/// tenant, they are those of all tenants.
 pub(crate) async fn collect(cluster: &dyn Cluster) -> Incidents {
-    let question = ask::Incidents { since_millis: now_millis().saturating_sub(HOUR) };
-    let answers = ask_all_ever(cluster, &question).await;
+    let since_millis = now_millis().saturating_sub(HOUR);
+    let answers = match cluster.tenant() {
+        Some(_) => ask_all_ever(cluster, &ask::TenantIncidents { since_millis }).await,
+        None => ask_all_ever(cluster, &ask::Incidents { since_millis }).await,
+    };
     Incidents { missing: answers.missing, ..join(answers.all.into_iter().map(|(_, found)| found)) }
 }
 
@@ -37,7 +41,7 @@ pub(crate) async fn collect(cluster: &dyn Cluster) -> Incidents {
 fn join(parts: impl IntoIterator<Item = Incidents>) -> Incidents {
     let mut joined = Incidents::default();
     let mut loops: HashMap<(Option<String>, String), ReconnectLoop> = HashMap::new();
-    let mut unheard: HashMap<String, UnheardTopic> = HashMap::new();
+    let mut unheard: HashMap<(Option<String>, String), UnheardTopic> = HashMap::new();
     for part in parts {
         joined.lost.add(part.lost);
         joined.refused.add(part.refused);
@@ -49,8 +53,9 @@ fn join(parts: impl IntoIterator<Item = Incidents>) -> Incidents {
             }
         }
         for found in part.unheard {
-            let known =
-                unheard.entry(found.topic.clone()).or_insert_with(|| UnheardTopic { count: 0, ..found.clone() });
+            let known = unheard
+                .entry((found.tenant.clone(), found.topic.clone()))
+                .or_insert_with(|| UnheardTopic { count: 0, ..found.clone() });
             known.count += found.count;
             known.since_millis = known.since_millis.min(found.since_millis);
             known.at_millis = known.at_millis.max(found.at_millis);
@@ -175,7 +180,7 @@ pub(crate) fn notes(incidents: &Incidents) -> Vec<Finding> {
 /// Finding with the number of affected messages, requests or connections.
 type Weighted = (u64, Finding);
 
-fn note(title: String, since: String, happens: String, to_do: &str, client: Option<String>) -> Finding {
+fn note(title: String, since: String, happens: String, to_do: &str, client: Option<ClientLink>) -> Finding {
     Finding { grade: Grade::Note, title, since, happens, to_do: vec![to_do.to_owned()], client }
 }
 
@@ -201,7 +206,7 @@ fn of_loop(it: &ReconnectLoop) -> Finding {
     };
     let client = named(&it.client_id, it.tenant.as_deref());
     let title = format!("{client} connected {} times in {span}{from}", grouped(it.count));
-    let page = Some(it.client_id.clone()).filter(|_| it.tenant.is_none());
+    let page = Some(ClientLink { id: it.client_id.clone(), tenant: it.tenant.clone() });
     note(title, since(it.since_millis), happens, advice_for_end(&it.cause), page)
 }
 
@@ -210,9 +215,8 @@ pub(crate) fn named(client: &str, tenant: Option<&str>) -> String {
     tenant.map_or_else(|| client.to_owned(), |tenant| format!("{client} of tenant {tenant}"))
 }
 
-/// Returns the client of an event if the dashboard has a page about it, as for all clients of the default tenant.
-fn with_page(event: &Event) -> Option<String> {
-    event.client_id.clone().filter(|_| event.tenant.is_none())
+fn with_page(event: &Event) -> Option<ClientLink> {
+    event.client_id.clone().map(|id| ClientLink { id, tenant: event.tenant.clone() })
 }
 
 /// Client or user, tenant and cause of an event.
@@ -279,25 +283,34 @@ fn denials(events: &[Event]) -> Vec<Weighted> {
     summed(events, client_of).map(of).collect()
 }
 
-/// Describes the topics that nobody receives in a single finding, because there can be many of them.
+/// Describes the topics that nobody receives in a single finding for each tenant, because there can be many of them.
 fn of_unheard(topics: &[UnheardTopic]) -> Vec<Weighted> {
     let now = now_millis();
     let is_current = |it: &&UnheardTopic| it.count >= UNHEARD_MIN && it.at_millis + UNHEARD_FOR > now;
-    let topics: Vec<&UnheardTopic> = topics.iter().filter(is_current).collect();
-    let Some(first) = topics.first() else { return Vec::new() };
+    let mut by_tenant: BTreeMap<Option<&str>, Vec<&UnheardTopic>> = BTreeMap::new();
+    for topic in topics.iter().filter(is_current) {
+        by_tenant.entry(topic.tenant.as_deref()).or_default().push(topic);
+    }
+    by_tenant.values().filter_map(|topics| unheard_in_tenant(topics, now)).collect()
+}
+
+fn unheard_in_tenant(topics: &[&UnheardTopic], now: u64) -> Option<Weighted> {
+    let first = topics.first()?;
     let total = topics.iter().map(|it| it.count).sum();
     let title = match topics.len() {
         1 => format!("Nobody receives {}", first.topic),
         more => format!("Nobody receives {} and {}", first.topic, count(more as u64 - 1, "other topic")),
     };
+    let title = named(&title, first.tenant.as_deref());
     let from =
         if first.client_id.is_empty() { String::new() } else { format!(" One publisher is {}.", first.client_id) };
     let happens = format!("{} had no subscriber.{from}", count(total, "message"));
     let to_do =
         "Compare the topic with the filters of the subscribers. If nobody needs the messages, stop the publisher.";
     let began = topics.iter().map(|it| it.since_millis).min().unwrap_or(now);
-    let client = (!first.client_id.is_empty()).then(|| first.client_id.clone());
-    vec![(total, note(title, since(began), happens, to_do, client))]
+    let client =
+        (!first.client_id.is_empty()).then(|| ClientLink { id: first.client_id.clone(), tenant: first.tenant.clone() });
+    Some((total, note(title, since(began), happens, to_do, client)))
 }
 
 /// Returns advice for the cause of a refused login or an ended connection.
@@ -422,15 +435,16 @@ mod tests {
         };
         let ended = [None, Some("acme")].map(|tenant| Incidents { loops: ends(tenant), ..Incidents::default() });
         incidents.loops = join(ended).loops;
-        let mut found: Vec<_> = notes(&incidents).into_iter().map(|note| (note.title, note.client)).collect();
+        let mut found: Vec<_> =
+            notes(&incidents).into_iter().map(|note| (note.title, note.client.unwrap().tenant)).collect();
         found.sort();
         let wanted = [
-            ("pump connected 6 times in 1 s", Some("pump")),
-            ("pump loses messages", Some("pump")),
-            ("pump of tenant acme connected 6 times in 1 s", None),
-            ("pump of tenant acme loses messages", None),
+            ("pump connected 6 times in 1 s", None),
+            ("pump loses messages", None),
+            ("pump of tenant acme connected 6 times in 1 s", Some("acme")),
+            ("pump of tenant acme loses messages", Some("acme")),
         ];
-        assert_eq!(found, wanted.map(|(title, page)| (title.to_owned(), page.map(str::to_owned))));
+        assert_eq!(found, wanted.map(|(title, tenant)| (title.to_owned(), tenant.map(str::to_owned))));
     }
 
     #[test]

@@ -25,6 +25,8 @@ pub mod model;
 mod pages;
 mod problem;
 mod question;
+#[cfg(feature = "http")]
+mod tenant_search;
 mod trace;
 pub mod words;
 

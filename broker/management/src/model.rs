@@ -11,9 +11,10 @@ mod message;
 mod node;
 mod recovery;
 mod status;
+mod tenant_clients;
 mod trace;
 
-pub use access::{Ban, BanKind, Hidden, NewToken, Token, User, UserEdit};
+pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdit};
 pub use backup::{Backup, Restore, RestoreEnd, ToRestore};
 pub use client::{
     Client, ClientPage, ClientView, Connection, EndedSessions, NotChanged, Order, Part, Search, Session,
@@ -34,6 +35,7 @@ pub use status::{
     BalancerList, ChangedBalancer, ClusterStatus, EvictedNode, Named, NodeReplicas, NodeStatus, RangeStatus,
     ReplicaStatus, StoreBalancers, StoreLandscape, StoreStatus, Stores, ToEvict,
 };
+pub use tenant_clients::{Banned, TenantClient, TopClients};
 pub use trace::{Step, Trace, TraceSearch};
 
 use schemars::JsonSchema;

@@ -14,14 +14,15 @@ mod messages;
 mod overview;
 mod relative;
 mod renders;
+mod tenant;
 mod topics;
 mod users;
 
-use crate::access::open;
+use crate::access::{enter, open};
 use crate::ask;
 use crate::findings::{Grade, Verdict, verdict};
 use crate::model::{Health, Missing};
-use crate::words::{clock_of, now_millis};
+use crate::words::{clock_of, now_millis, shell};
 use crate::{Management, Problem};
 use askama::Template;
 use axum::Router;
@@ -58,6 +59,7 @@ pub(crate) fn router(management: Arc<Management>) -> Router {
         .route("/ui", any(absent))
         .route("/ui/", any(absent))
         .route("/ui/{*path}", any(absent))
+        .layer(from_fn(tenant::keep))
         .layer(from_fn(relative::links))
         .layer(map_response(forbid_frames))
         .with_state(Arc::clone(&management));
@@ -106,6 +108,10 @@ pub(crate) struct Frame {
     /// Role of the caller. The page shows only actions that this role allows.
     role: Role,
     is_logged_in: bool,
+    /// Tenant that the person has chosen, or the one of the token.
+    tenant: Option<String>,
+    /// Whether the caller has the token of a tenant.
+    is_confined: bool,
 }
 
 struct Band {
@@ -127,11 +133,16 @@ const NAVIGATION: [Entry; 8] = [
     ("/ui/messages", "Try it", &[]),
 ];
 
+/// Links of the navigation that the token of a tenant may follow.
+const IN_TENANT: [&str; 7] =
+    ["/", "/ui/clients", "/ui/events", "/ui/topics", "/ui/dropped", "/ui/bans", "/ui/messages"];
+
 impl Frame {
     /// Returns the links of the navigation, each with whether it leads to the current page.
     fn entries(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
         let is_here = |(path, _, below): &Entry| *path == self.path || below.iter().any(|(path, _)| *path == self.path);
-        NAVIGATION.iter().map(move |entry| (entry.0, entry.1, is_here(entry)))
+        let allowed = NAVIGATION.iter().filter(|entry| !self.is_confined || IN_TENANT.contains(&entry.0));
+        allowed.map(move |entry| (entry.0, entry.1, is_here(entry)))
     }
 
     /// Returns the pages that belong together with the current one, which is one of them.
@@ -157,7 +168,20 @@ pub(crate) struct Visitor {
     role: Role,
     /// Whether the caller has logged in, so that the page offers to log out.
     is_logged_in: bool,
+    /// Tenant that the person has chosen, or the one of the token.
+    tenant: Option<String>,
 }
+
+impl Visitor {
+    fn new(caller: &Caller, parts: &Parts) -> Self {
+        let tenant = caller.tenant.clone().or_else(|| tenant::named(&parts.uri));
+        Self { role: caller.role, is_logged_in: login_of(&parts.headers).is_some(), tenant }
+    }
+}
+
+/// Caller of a page that follows the parameter `tenant`, and the interface for this tenant. Only such pages accept the
+/// token of a tenant.
+pub(crate) struct InTenant<T>(T, Arc<Management>);
 
 /// A caller of the dashboard with the role `operate` or a higher one, who may also make changes, such as disconnecting
 /// a client.
@@ -170,6 +194,11 @@ pub(crate) struct Administrator(Caller);
 pub(crate) enum Failure {
     Denied(Denied, String),
     Problem(Problem),
+    /// The tenant of the page has no client with this id, but these tenants have one.
+    Elsewhere {
+        client: String,
+        tenants: Vec<String>,
+    },
 }
 
 impl From<Problem> for Failure {
@@ -180,13 +209,21 @@ impl From<Problem> for Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
+        let mut elsewhere = Vec::new();
         let problem = match self {
-            Self::Denied(denied @ (Denied::Role { .. } | Denied::OtherPage { .. }), _) => Problem::Denied(denied),
+            Self::Denied(denied @ (Denied::Role { .. } | Denied::OtherPage { .. } | Denied::Tenant { .. }), _) => {
+                Problem::Denied(denied)
+            }
             // The browser sends the cookie of a login only to the second address of the overview.
             Self::Denied(_, to) if to == "/" => return Redirect::to("/ui/overview").into_response(),
             // On the login page, a person can enter a token.
             Self::Denied(_, to) => return Redirect::to(&link("/ui/login", &[("to", &to)])).into_response(),
             Self::Problem(problem) => problem,
+            Self::Elsewhere { client, tenants } => {
+                let to = |tenant: String| (link("/ui/client", &[("id", &client), ("tenant", &tenant)]), tenant);
+                elsewhere.extend(tenants.into_iter().map(to));
+                Problem::Absent(format!("This tenant has no client {client:?}, but another tenant has one."))
+            }
         };
         let (status, title) = match &problem {
             Problem::Denied(_) => (StatusCode::FORBIDDEN, "You are not allowed to do this."),
@@ -208,8 +245,10 @@ impl IntoResponse for Failure {
             program: "/api/v1/cluster".to_owned(),
             role: Role::View,
             is_logged_in: false,
+            tenant: None,
+            is_confined: false,
         };
-        let page = ProblemPage { frame, title, why: problem.to_string() };
+        let page = ProblemPage { frame, title, why: problem.to_string(), elsewhere };
         (status, show(&page)).into_response()
     }
 }
@@ -220,41 +259,49 @@ struct ProblemPage {
     frame: Frame,
     title: &'static str,
     why: String,
+    /// Links to the missing client in other tenants, each with its tenant.
+    elsewhere: Vec<(String, String)>,
 }
 
-fn let_in(parts: &Parts, management: &Management, needs: Role) -> Result<Caller, Failure> {
-    open(parts, management, needs).map_err(|problem| match problem {
+/// Returns the failure for a caller who is not let in.
+fn kept_out(problem: Problem, parts: &Parts) -> Failure {
+    match problem {
         // The URI of an HTTP/2 request also has a host, and the login leads only to pages without one.
         Problem::Denied(denied) => {
             Failure::Denied(denied, parts.uri.path_and_query().map_or("/", PathAndQuery::as_str).to_owned())
         }
         problem => Failure::Problem(problem),
-    })
-}
-
-impl FromRequestParts<Arc<Management>> for Visitor {
-    type Rejection = Failure;
-
-    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
-        let is_logged_in = login_of(&parts.headers).is_some();
-        let_in(parts, management, Role::View).map(|caller| Self { role: caller.role, is_logged_in })
     }
 }
 
-impl FromRequestParts<Arc<Management>> for Actor {
-    type Rejection = Failure;
+/// Lets handlers take each kind of caller as an argument: alone for the whole cluster, or within [`InTenant`].
+macro_rules! callers {
+    ($($kind:ident needs $role:ident: $new:expr;)*) => {$(
+        impl FromRequestParts<Arc<Management>> for $kind {
+            type Rejection = Failure;
 
-    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
-        let_in(parts, management, Role::Operate).map(Self)
-    }
+            async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
+                let caller = open(parts, management, Role::$role).map_err(|problem| kept_out(problem, parts))?;
+                Ok($new(caller, &*parts))
+            }
+        }
+
+        impl FromRequestParts<Arc<Management>> for InTenant<$kind> {
+            type Rejection = Failure;
+
+            async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
+                let entered = enter(parts, management, Role::$role, tenant::named(&parts.uri));
+                let (caller, management) = entered.map_err(|problem| kept_out(problem, parts))?;
+                Ok(Self($new(caller, &*parts), management))
+            }
+        }
+    )*};
 }
 
-impl FromRequestParts<Arc<Management>> for Administrator {
-    type Rejection = Failure;
-
-    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
-        let_in(parts, management, Role::Administer).map(Self)
-    }
+callers! {
+    Visitor needs View: |caller, parts| Visitor::new(&caller, parts);
+    Actor needs Operate: |caller, _| Actor(caller);
+    Administrator needs Administer: |caller, _| Administrator(caller);
 }
 
 /// Renders a page as HTML.
@@ -268,12 +315,22 @@ impl Management {
         &self,
         visitor: &Visitor,
         path: &'static str,
-        terminal: String,
-        program: String,
+        mut terminal: String,
+        mut program: String,
     ) -> Result<(Frame, Health), Problem> {
-        let health: Health = self.ask_here(ask::Health).await?;
+        let mut health: Health = self.of_cluster().ask_here(ask::Health).await?;
         let Verdict { grade, says } = verdict(&health);
-        let band = grade.filter(|_| !matches!(path, "/" | "/ui/cluster")).map(|grade| Band { grade, says });
+        let is_heading = path == "/ui/cluster" || path == "/" && self.tenant().is_none();
+        let band = grade.filter(|_| !is_heading && !self.is_confined).map(|grade| Band { grade, says });
+        if self.is_confined {
+            // The problems of the cluster can name other tenants.
+            health = Health { name: health.name, ..Health::default() };
+        }
+        // `hermod pub` gets its tenant from its login.
+        if let Some(tenant) = self.tenant().filter(|_| path != "/ui/messages") {
+            terminal = format!("{terminal} --tenant {}", shell(tenant));
+            program = tenant::with_tenant(&program, "&", tenant);
+        }
         let node = self.cluster.nodes().first().map_or_else(String::new, |node| node.name.clone());
         let frame = Frame {
             name: health.name.clone(),
@@ -287,6 +344,8 @@ impl Management {
             program,
             role: visitor.role,
             is_logged_in: visitor.is_logged_in,
+            tenant: visitor.tenant.clone(),
+            is_confined: self.is_confined,
         };
         Ok((frame, health))
     }

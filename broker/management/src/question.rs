@@ -104,6 +104,49 @@ impl Question {
             _ => ANSWERS_WITHIN,
         }
     }
+
+    /// Returns whether a node answers this question for the tenant of [`Self::OfTenant`] alone, so that the token of a
+    /// tenant may cause it. A new question counts as one about the whole cluster until it is listed here.
+    pub(crate) fn stays_in_tenant(&self) -> bool {
+        match self {
+            Self::OfGoneNodes(question) => question.stays_in_tenant(),
+            // `events::list` puts the tenant into the search.
+            Self::Events(search) => search.tenant.is_some(),
+            question => matches!(
+                question,
+                Self::Connections(_)
+                    | Self::Sessions(_)
+                    | Self::Clients { .. }
+                    | Self::Client { .. }
+                    | Self::Disconnect { .. }
+                    | Self::EndSessions { .. }
+                    | Self::EndSleepingSessions { .. }
+                    | Self::ChangeSubscription { .. }
+                    | Self::LiveReceivers { .. }
+                    | Self::SessionReceivers { .. }
+                    | Self::Retained(_)
+                    | Self::TopicLevels { .. }
+                    | Self::Publish(_)
+                    | Self::Retain(_)
+                    | Self::DeleteRetained { .. }
+                    | Self::Trace(_)
+                    | Self::TenantIncidents { .. }
+                    | Self::StoredTime
+                    | Self::Bans
+                    | Self::AddBan(_)
+                    | Self::RemoveBan { .. }
+                    | Self::Tokens
+                    | Self::AddToken(_)
+                    | Self::RemoveToken { .. }
+                    | Self::Users
+                    | Self::User { .. }
+                    | Self::AddUser(_)
+                    | Self::ChangeUser(_)
+                    | Self::ImportUsers(_)
+                    | Self::RemoveUser { .. }
+            ),
+        }
+    }
 }
 
 #[cfg(test)]

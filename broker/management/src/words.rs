@@ -216,6 +216,21 @@ pub(crate) mod filters {
     }
 }
 
+/// Name of the tenant of all clients to which no login gives another one.
+pub const DEFAULT_TENANT: &str = "default";
+
+/// Says in which tenants something exists that a command has not found, and how to reach it. Returns an empty text
+/// without tenants, and otherwise one that begins with a semicolon.
+#[must_use]
+pub fn exists_in(tenants: &[String]) -> String {
+    let names: Vec<String> = tenants.iter().map(|tenant| format!("{tenant:?}")).collect();
+    match tenants {
+        [] => String::new(),
+        [tenant] => format!("; it exists in the tenant {tenant:?}, which `--tenant {}` selects", shell(tenant)),
+        _ => format!("; it exists in the tenants {}, which `--tenant NAME` selects", list(&names)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,7 +16,7 @@ use crate::{
     Answer, ClusterUsers, ConnectInfo, Decision, Grant, LoginLimit, Permissions, Principal, Provider, ProviderSpec,
     Refusal, Registry, Rights, Rules, Standing,
 };
-use base_types::ClientId;
+use base_types::{ClientId, TenantId};
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -195,10 +195,17 @@ impl Access {
         self.all_providers().filter_map(|(_, provider)| provider.warning()).collect()
     }
 
-    /// Returns whether a login may give clients another tenant than the default one.
+    /// Returns whether a login may give clients another tenant than the default one. The answer changes with the first
+    /// and the last user of the cluster who has such a tenant.
     #[must_use]
     pub fn has_tenants(&self) -> bool {
         self.all_providers().any(|(_, provider)| provider.has_tenants())
+    }
+
+    /// Returns the tenant of the user of the cluster who logs in with a name such as `acme/ann`, if there is one.
+    #[must_use]
+    pub fn tenant_of_login(&self, name: &str) -> Option<TenantId> {
+        self.cluster_users.tenant_of_login(name)
     }
 
     /// Returns whether clients may subscribe to more than they may receive, because the rules are files of Mosquitto.
@@ -299,16 +306,37 @@ impl Access {
         // unlimited as soon as the correct password is remembered.
         if let Some(guess) = &guess
             && let Some(refusal) = self.refuse_guess(guess)
+            && !(refusal == Refusal::TooManyFailures && self.is_signed(info, first).await)
         {
             return Decision::Refuse(refusal);
         }
         let decision = self.ask(info, first).await;
         match (&guess, &decision) {
             (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.was_wrong(guess),
-            (Some(guess), Decision::Accept(..)) => self.known_devices.add(guess.name, &info.client_id),
+            // A token does not prove the name in CONNECT. Its holder could get more guesses for any user with each new
+            // client id.
+            (Some(guess), Decision::Accept(_, accepted)) if !self.was_signed(accepted) => {
+                self.known_devices.add(guess.name, &info.client_id)
+            }
             _ => {}
         }
         decision
+    }
+
+    fn was_signed(&self, accepted: &Acceptance) -> bool {
+        let provider = accepted.provider.and_then(|index| self.providers.get(index));
+        provider.is_some_and(|(_, provider)| provider.checks_signatures())
+    }
+
+    /// Returns whether a client has a valid token. A client of another tenant may have sent wrong passwords with the
+    /// same user name.
+    async fn is_signed(&self, info: &ConnectInfo, first: usize) -> bool {
+        for (_, provider) in self.providers.iter().skip(first).filter(|(_, provider)| provider.checks_signatures()) {
+            if matches!(provider.login(info).await, Answer::Accept(_)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Asks the providers in their order, from the index `first` on.

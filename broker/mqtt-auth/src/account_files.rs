@@ -8,6 +8,7 @@ use crate::registry::{ProviderKind, Setup};
 use crate::watched_file::{Parsed, WatchedFile, digest};
 use crate::{Answer, ConnectInfo, Grant, Principal, Provider, Refusal, Rights, Rules, Standing, UserName, Users};
 use async_trait::async_trait;
+use base_types::TenantId;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tracing::warn;
@@ -45,7 +46,9 @@ impl Provider for UsersFile {
 
     fn standing(&self, client: &Principal) -> Standing {
         match &client.user {
-            Some(user) if self.file.content().has(user) => Standing::Listed(Rights::Node),
+            Some(user) if client.tenant == TenantId::default() && self.file.content().has(user) => {
+                Standing::Listed(Rights::Node)
+            }
             _ => Standing::Unknown,
         }
     }
@@ -112,7 +115,11 @@ impl Provider for DynamicSecurityFile {
             Some(user) => file.has(user) && !file.is_disabled(user) && file.may_use(user, client.client.as_str()),
             None => file.has_anonymous(),
         };
-        if is_listed { Standing::Listed(Rights::Rules(self.rules())) } else { Standing::Unknown }
+        if is_listed && client.tenant == TenantId::default() {
+            Standing::Listed(Rights::Rules(self.rules()))
+        } else {
+            Standing::Unknown
+        }
     }
 
     fn rules_for_others(&self) -> Option<Arc<Rules>> {

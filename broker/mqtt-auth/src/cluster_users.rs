@@ -8,9 +8,10 @@ use crate::password::check_hash;
 use crate::provider::ProviderError;
 use crate::registry::{ProviderKind, Setup};
 use crate::token_rules::TokenRules;
-use crate::{ConnectInfo, Grant, Principal, Provider, Standing};
+use crate::{ConnectInfo, Grant, Principal, Provider, Refusal, Standing, UserName};
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
+use base_types::TenantId;
 use directory::Directory;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 ///
 /// The users are divided into [`ClusterUsers::PARTS`] parts. Nodes compare the digests of the parts, and exchange only
 /// those that differ.
+///
+/// The user `ann` of the tenant `acme` logs in as `acme/ann`, and is stored under a [key](ClusterUsers::key) with a
+/// null character. No client can send this name (MQTT 5.0 §1.5.4), so a node that does not know tenants of users never
+/// lets this user in.
 #[derive(Clone, Default)]
 pub struct ClusterUsers(Arc<Shared>);
 
@@ -54,7 +59,7 @@ pub struct Account {
 /// Change of a user, as nodes exchange it and store it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct UserChange {
-    /// Name of the user.
+    /// [Key](ClusterUsers::key) of the user.
     pub name: String,
     /// Time of the change in milliseconds since 1970, and the id of the node where it was made. The latest change wins.
     pub version: (u64, u64),
@@ -114,6 +119,35 @@ impl ClusterUsers {
     /// Maximum size of all users together in bytes: names, password hashes and rules.
     pub const BYTES_MAX: usize = 64 << 20;
 
+    /// Returns the name under which a user of a tenant is stored. For the default tenant, this is the name of the user.
+    #[must_use]
+    pub fn key(tenant: &TenantId, name: &str) -> String {
+        directory::key(tenant.as_str(), name).into_owned()
+    }
+
+    /// Returns the tenant and the name of the user who is stored under a key. The tenant is `None` for the default one.
+    #[must_use]
+    pub fn split_key(key: &str) -> (Option<&str>, &str) {
+        directory::split_key(key)
+    }
+
+    /// Returns the names of the users of a tenant in alphabetical order.
+    #[must_use]
+    pub fn names_in(&self, tenant: &TenantId) -> Vec<String> {
+        let wanted = Some(tenant.as_str()).filter(|_| *tenant != TenantId::default());
+        let keys = self.names();
+        let users = keys.iter().map(|key| Self::split_key(key));
+        users.filter(|(tenant, _)| *tenant == wanted).map(|(_, name)| name.to_owned()).collect()
+    }
+
+    /// Returns the tenant of the user who logs in with a name such as `acme/ann`. Returns `None` for an unknown user,
+    /// and for one of the default tenant.
+    #[must_use]
+    pub fn tenant_of_login(&self, login: &str) -> Option<TenantId> {
+        let key = self.0.directory.load().key_of_login(login)?;
+        TenantId::new(Self::split_key(&key).0?.to_owned()).ok()
+    }
+
     /// Adds changes that are newer than those that are known.
     pub fn merge(&self, changes: impl IntoIterator<Item = UserChange>) -> Merged {
         let _alone = self.0.changing.lock();
@@ -149,7 +183,7 @@ impl ClusterUsers {
         self.0.directory.load().get(name)
     }
 
-    /// Returns the names of all users in alphabetical order.
+    /// Returns the [keys](Self::key) of all users in alphabetical order.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.0.directory.load().names()
@@ -215,18 +249,25 @@ impl Provider for ClusterAccounts {
     async fn login(&self, info: &ConnectInfo) -> crate::Answer {
         let checked = self.passwords.check(|| self.users.0.directory.load_full(), info).await;
         answer(checked, info, |directory, user| {
-            let rights = directory.rights(&user).unwrap_or_default();
-            Ok(Grant { rights, ..Grant::to(user) })
+            let key = directory.key_of_login(&user).ok_or(Refusal::BadCredentials)?;
+            let rights = directory.rights(&key).unwrap_or_default();
+            let (Some(tenant), name) = directory::split_key(&key) else {
+                return Ok(Grant { rights, ..Grant::to(user.clone()) });
+            };
+            let (tenant, user) =
+                TenantId::new(tenant.to_owned()).ok().zip(UserName::new(name)).ok_or(Refusal::BadCredentials)?;
+            Ok(Grant { tenant, rights, ..Grant::to(user) })
         })
     }
 
     fn standing(&self, client: &Principal) -> Standing {
-        let rights = client.user.as_ref().and_then(|user| self.users.0.directory.load().rights(user));
+        let key = client.user.as_ref().map(|user| directory::key(client.tenant.as_str(), user));
+        let rights = key.and_then(|key| self.users.0.directory.load().rights(&key));
         rights.map_or(Standing::Unknown, Standing::Listed)
     }
 
     fn has_tenants(&self) -> bool {
-        false
+        self.users.0.directory.load().has_tenants()
     }
 
     /// Forgets old passwords. Changes of the users need no reload.
@@ -300,5 +341,21 @@ mod tests {
         assert_eq!(serde_json::to_value(&read).unwrap(), json);
         assert!(!format!("{read:?}").contains("argon2"));
         assert!(Account::new("secret", None).is_err() && Account::new(&hash, Some(json!("all"))).is_err());
+    }
+
+    #[test]
+    fn a_user_of_a_tenant_is_stored_under_a_name_that_no_client_can_log_in_with() {
+        let (users, acme) = (ClusterUsers::default(), TenantId::new("acme").unwrap());
+        let key = ClusterUsers::key(&acme, "ann");
+        assert!(key.contains('\0'), "older nodes look for the name in CONNECT, which has no null character");
+        users.merge([change(&key, (1, 1), Some("a")), change("bob", (1, 1), Some("b"))]);
+        assert_eq!([&acme, &TenantId::default()].map(|tenant| users.names_in(tenant)), [["ann"], ["bob"]]);
+        assert_eq!(users.tenant_of_login("acme/ann"), Some(acme));
+        let directory = users.0.directory.load_full();
+        for login in ["ann", key.as_str(), "acme/bob", "default/bob"] {
+            assert_eq!(directory.key_of_login(login), None, "{login:?}");
+        }
+        users.merge([change(&key, (2, 1), None)]);
+        assert!(directory.has_tenants() && !users.0.directory.load().has_tenants());
     }
 }

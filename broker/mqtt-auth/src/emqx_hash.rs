@@ -113,6 +113,14 @@ pub(crate) struct EmqxHash {
 }
 
 impl EmqxHash {
+    /// Returns the number of PBKDF2 iterations, or 1 for a plain digest.
+    pub(crate) fn iterations(&self) -> u32 {
+        match self.kind {
+            Kind::Pbkdf2(_, iterations) => iterations.get(),
+            Kind::Digest(..) => 1,
+        }
+    }
+
     pub(crate) fn is_one(text: &str) -> bool {
         text.starts_with(PREFIX)
     }

@@ -205,6 +205,10 @@ impl Provider for Jwt {
         self.options.tenant.is_some()
     }
 
+    fn checks_signatures(&self) -> bool {
+        true
+    }
+
     fn warning(&self) -> Option<&'static str> {
         self.options.audience.is_none().then_some(
             "a provider `jwt` has no `audience`, so it also accepts tokens that the issuer has made for other programs; \

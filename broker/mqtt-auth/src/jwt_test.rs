@@ -1,8 +1,8 @@
 //! Tests of the provider `jwt`, with tokens that are signed here.
 
 use super::*;
-use crate::Exchange;
 use crate::registry::{Fetch, Reply};
+use crate::{Access, AccessConfig, Decision, Exchange};
 use base_types::WallMs;
 use base64ct::{Base64UrlUnpadded, Encoding};
 use bytes::Bytes;
@@ -293,4 +293,18 @@ async fn a_client_that_gives_up_during_the_first_request_harms_no_other() {
     let info = info(&issuer.token("ed", "EdDSA"));
     assert!(tokio::time::timeout(Duration::from_millis(10), jwt.login(&info)).await.is_err());
     assert_eq!((login(&jwt, &info).await, REQUESTS.get()), (user("ed"), 1));
+}
+
+#[tokio::test]
+async fn wrong_passwords_with_the_same_user_name_do_not_keep_a_valid_token_out() {
+    let (provider, _file) = jwt(json!({ "tenant": "org" }), SECRET);
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(provider) as _]);
+    for guess in 0..10 {
+        access.login(&info(&format!("guess {guess}"))).await;
+    }
+    let token = with_secret(&json!({ "sub": "whoever", "org": "acme", "exp": LATER }));
+    assert!(matches!(access.login(&info(&token)).await, Decision::Accept(..)));
+    for wrong in ["another guess", &token[..token.len() - 2]] {
+        assert!(matches!(access.login(&info(wrong)).await, Decision::Refuse(Refusal::TooManyFailures)));
+    }
 }

@@ -47,7 +47,7 @@ pub use answers::{Action, Answers, Ask, Verdict};
 pub use cluster_users::{Account, ClusterUsers, Merged, UserChange};
 pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;
-pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, random_password};
+pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, is_slow_hash, random_password};
 pub use permissions::{Permissions, Subscribing};
 pub use provider::{
     Acceptance, Answer, ConnectInfo, Decision, Exchange, Grant, Principal, Provider, ProviderError, Refusal, Rights,

@@ -164,6 +164,23 @@ pub fn check_hash(text: &str) -> Result<(), PasswordError> {
     Ok(())
 }
 
+/// Returns whether the check of a password against a usable hash costs more than with bcrypt at cost 12, with 250,000
+/// iterations of PBKDF2, or with four passes of argon2 over 64 MiB.
+#[must_use]
+pub fn is_slow_hash(text: &str) -> bool {
+    if EmqxHash::is_one(text) {
+        return EmqxHash::parse(text).is_some_and(|hash| hash.iterations() > 250_000);
+    }
+    if is_bcrypt(text) {
+        return text.parse::<bcrypt::HashParts>().is_ok_and(|hash| hash.get_cost() > 12);
+    }
+    if MosquittoHash::is_one(text) {
+        return MosquittoHash::parse(text).is_some_and(|hash| hash.iterations() > 250_000);
+    }
+    let params = PasswordHash::new(text).ok().and_then(|hash| Params::try_from(&hash).ok());
+    params.is_some_and(|params| u64::from(params.m_cost()) * u64::from(params.t_cost()) > 4 * 65_536)
+}
+
 fn is_bcrypt(hash: &str) -> bool {
     ["$2a$", "$2b$", "$2y$"].iter().any(|start| hash.starts_with(start))
 }

@@ -61,6 +61,12 @@ pub trait Provider: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether the provider accepts only credentials with a signature, which nobody can guess. The limit for
+    /// wrong passwords never keeps out a client that such a provider accepts.
+    fn checks_signatures(&self) -> bool {
+        false
+    }
+
     /// Returns a digest of the users in the files of the provider. Nodes compare them to find out whether their files
     /// differ.
     fn digest(&self) -> Option<String> {

@@ -11,7 +11,6 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use base_kv::Host;
 use base_task::Supervisor;
-use management::model::EventKind;
 use management::{Management, Problem};
 use mqtt_transport::Tls;
 use node_config::Loaded;
@@ -74,13 +73,13 @@ pub(super) fn serve(
     }
     gate.accept(Arc::new(nodes.tokens()));
     let changed = Arc::clone(node);
-    gate.listen(move |change| {
+    gate.listen(move |tenant, change| {
         // The text can contain a client id or topic of 64 KiB.
         let text = change.chars().take(CHANGE_MAX).collect();
-        changed.events.record_node(changed.calendar.wall(), EventKind::Changed, text);
+        changed.events.record_change(changed.calendar.wall(), tenant, text);
     });
     let state = ApiState { metrics: Arc::clone(&node.metrics), readiness, logs: Some(logs), gate: Arc::clone(&gate) };
-    let management = Management { cluster: nodes, gate };
+    let management = Management::new(nodes, gate);
     let management =
         management::router(Arc::new(management)).layer(from_fn_with_state(ready.supervisor, unless_failed));
     let router = telemetry::router(Arc::new(state)).merge(management);

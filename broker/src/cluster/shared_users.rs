@@ -10,7 +10,7 @@
 use super::shared_settings::{AgreeError, Origin, adopt_origin, millis, now_millis};
 use base_cluster::{Cluster, Joined, MemberState};
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
-use base_types::{NodeId, NodeRun};
+use base_types::{NodeId, NodeRun, TenantId};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mqtt_auth::{Account, ClusterUsers, UserChange};
@@ -246,6 +246,20 @@ impl SharedUsers {
             self.users.last_change(&change.name).is_none_or(|last| last.version == change.version)
         };
         if changes.iter().all(is_mine) { Ok(()) } else { Err(AgreeError::Conflict) }
+    }
+
+    /// Removes all users of a tenant, and returns their number.
+    ///
+    /// # Errors
+    /// Fails like [`Self::change`]. Another call removes the users that are left.
+    #[expect(dead_code, reason = "for the deletion of a tenant")]
+    pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<usize, AgreeError> {
+        let names = self.users.names_in(tenant);
+        // The size of a call to another node is limited.
+        for some in names.chunks(1000) {
+            self.change(some.iter().map(|name| (ClusterUsers::key(tenant, name), None)).collect()).await?;
+        }
+        Ok(names.len())
     }
 
     async fn tell_others(&self, changes: &[UserChange]) -> Result<(), AgreeError> {

@@ -9,11 +9,12 @@ use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptio
 use bytestring::ByteString;
 use inbox_api::{Entry, InboxSummary, InboxView, PendingWill};
 use management::model::{
-    Client, ClientView, Connection, Order, Part, Payload, Search, Session, State, Subscription, Traffic,
+    BanKind, Client, ClientView, Connection, Order, Part, Payload, Search, Session, State, Subscription, Traffic,
     WaitingMessage, Will,
 };
 use management::{AskError, NodeName};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use telemetry::Label;
 use tokio::sync::oneshot;
@@ -187,6 +188,48 @@ pub(super) fn some(node: &Node, tenant: &TenantId, me: &NodeName, client_ids: &[
         }
     }
     clients
+}
+
+/// Counts the connected clients with a client id, user name or address, by tenant. A tenant in which the client id has
+/// only a stored session gets the number 0.
+pub(super) fn by_tenant(node: &Node, kind: BanKind, value: &str) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::new();
+    if kind == BanKind::Client {
+        let stored = node.inbox.tenants().into_iter().filter_map(|tenant| id(&tenant, value));
+        counts.extend(
+            stored.filter(|id| node.inbox.incarnation(id).is_some()).map(|id| (id.tenant.as_str().to_owned(), 0)),
+        );
+    }
+    let address = value.parse::<IpAddr>().ok().map(|address| address.to_canonical());
+    for tenant in node.directory.tenants() {
+        let clients = node.directory.iter(tenant.clone(), None).map(|(_, client)| client);
+        let count = match kind {
+            BanKind::Client => usize::from(id(&tenant, value).is_some_and(|id| node.directory.find(&id).is_some())),
+            BanKind::User => clients.filter(|client| client.user == value).count(),
+            BanKind::Address => clients.filter(|client| Some(client.address.ip().to_canonical()) == address).count(),
+        };
+        if count > 0 {
+            counts.insert(tenant.as_str().to_owned(), count as u64);
+        }
+    }
+    counts
+}
+
+/// Returns up to `limit` tenants other than the default one, beginning with the tenant of the busiest client.
+pub(super) fn busiest_tenants(node: &Node, me: &NodeName, order: Order, limit: usize) -> Vec<String> {
+    let search = Search { order: Some(order), limit: Some(1), ..Search::default() };
+    let tenants = match order {
+        Order::Waiting => node.inbox.tenants().into_iter().collect(),
+        Order::Sends | Order::Gets => node.directory.tenants(),
+    };
+    let busiest = tenants.into_iter().filter(|tenant| *tenant != TenantId::default()).filter_map(|tenant| {
+        let found = match order {
+            Order::Waiting => sessions(node, &tenant, &search),
+            Order::Sends | Order::Gets => connections(node, &tenant, me, &search),
+        };
+        Some((order.of(found.clients.first()?), tenant.as_str().to_owned()))
+    });
+    largest(busiest, limit)
 }
 
 fn connected(me: &NodeName, id: &ClientId, client: &Connected) -> Client {

@@ -27,7 +27,7 @@ impl Nodes {
     }
 
     /// Answers a question for the nodes that are gone, from the copies of their journals.
-    pub(super) async fn of_gone_nodes(&self, question: Question) -> Result<OfGoneNodes, AskError> {
+    pub(super) async fn of_gone_nodes(&self, tenant: &TenantId, question: Question) -> Result<OfGoneNodes, AskError> {
         let members = self.membership.as_ref().map(|membership| membership.cluster.members().borrow().clone());
         let is_live = |id: &String| {
             let mut live = members.iter().flat_map(|members| members.nodes.values()).filter(|it| it.state.is_live());
@@ -50,8 +50,9 @@ impl Nodes {
                 let (found, search) = events(search).await;
                 ask::Events::encode(combined(found, &search))?
             }
-            Question::Incidents { since_millis } => {
-                let search = EventSearch { since_millis: Some(since_millis), ..EventSearch::default() };
+            Question::Incidents { since_millis } | Question::TenantIncidents { since_millis } => {
+                let tenant = matches!(question, Question::TenantIncidents { .. }).then(|| tenant.as_str().to_owned());
+                let search = EventSearch { tenant, since_millis: Some(since_millis), ..EventSearch::default() };
                 let (found, _) = events(EventSearch { limit: Some(READ_MAX), ..search }).await;
                 ask::Incidents::encode(of_events(&found))?
             }

@@ -3,7 +3,8 @@
 //! each open page of the dashboard requests the list every 2 s.
 
 use crate::delivery::node::Node;
-use crate::records::events::Events;
+use crate::records::events::{Events, other_tenant};
+use base_types::TenantId;
 use management::find_loops;
 use management::model::{Combined, Event, EventKind, Incidents, UnheardTopic};
 use std::cmp::Reverse;
@@ -13,19 +14,22 @@ use std::sync::Arc;
 /// Maximum number of clients that are named for each cause of lost messages or refused logins.
 const CLIENTS: usize = 20;
 
-/// Returns the incidents of this node since a time, in milliseconds since 1970.
-pub(super) fn since(node: &Node, since_millis: u64) -> Incidents {
-    Incidents { unheard: unheard(node, since_millis), ..incidents(&node.events, since_millis) }
+/// Returns the incidents of this node since a time, in milliseconds since 1970. Without a tenant, returns those of all
+/// tenants.
+pub(super) fn since(node: &Node, tenant: Option<&TenantId>, since_millis: u64) -> Incidents {
+    Incidents { unheard: unheard(node, tenant, since_millis), ..incidents(&node.events, tenant, since_millis) }
 }
 
 /// Returns the lost messages, refused logins and other problems of clients since a time.
-fn incidents(events: &Events, since_millis: u64) -> Incidents {
-    summarize(|kind| events.recent(kind, since_millis, usize::MAX, |event| event.event == kind))
+fn incidents(events: &Events, tenant: Option<&TenantId>, since_millis: u64) -> Incidents {
+    let tenant = tenant.map(other_tenant);
+    let is_of_tenant = |event: &Event| tenant.as_ref().is_none_or(|tenant| *tenant == event.tenant);
+    summarize(|kind| events.recent(kind, since_millis, usize::MAX, |event| event.event == kind && is_of_tenant(event)))
 }
 
 /// Returns the topics with messages that nobody has received since a time.
-fn unheard(node: &Node, since_millis: u64) -> Vec<UnheardTopic> {
-    let mut topics = node.events.unheard.topics();
+fn unheard(node: &Node, tenant: Option<&TenantId>, since_millis: u64) -> Vec<UnheardTopic> {
+    let mut topics = node.events.unheard.topics(tenant);
     for topic in &mut topics {
         (topic.since_millis, topic.at_millis) = (node.date_of(topic.since_millis), node.date_of(topic.at_millis));
     }
@@ -89,7 +93,7 @@ mod tests {
             events.record_client(WallMs(at), EventKind::Dropped, who, "expired", count, String::new());
             events.record_client(WallMs(at), EventKind::Connected, who, "", 1, String::new());
         }
-        let Incidents { lost, refused, .. } = incidents(&events, 0);
+        let Incidents { lost, refused, .. } = incidents(&events, None, 0);
         assert_eq!((lost.events.len(), lost.others["expired"], refused.events.len()), (CLIENTS, 2980, 0));
         let worst = lost.events.iter().max_by_key(|event| event.count).unwrap();
         assert_eq!((worst.client_id.as_deref(), worst.count, worst.at_millis), (Some("c7"), 2000, 7));

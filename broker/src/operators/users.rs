@@ -1,11 +1,12 @@
 //! Lists, adds, changes and removes users for operators. The users of the cluster can be changed, those in the users
-//! file of a node only be listed.
+//! file of a node only be listed. A users file has only users of the default tenant.
 
 use super::Nodes;
 use crate::services::errors::not_agreed;
+use base_types::TenantId;
 use management::AskError;
 use management::model::{Hidden, User, UserEdit};
-use mqtt_auth::{Account, HashCost, PasswordError, Users, check_random, hash_password};
+use mqtt_auth::{Account, ClusterUsers, HashCost, PasswordError, Users, check_random, hash_password, is_slow_hash};
 use serde_json::Value;
 
 /// Maximum length of the name of a user, in bytes.
@@ -54,11 +55,21 @@ fn account(edit: &UserEdit, before: Option<&Account>) -> Result<Account, AskErro
 }
 
 /// Checks requests on a thread that may be busy for long, because password hashes are slow on purpose.
-async fn accounts(edits: Vec<(UserEdit, Option<Account>)>) -> Result<Vec<(String, Option<Account>)>, AskError> {
+async fn accounts(
+    tenant: TenantId,
+    edits: Vec<(UserEdit, Option<Account>)>,
+) -> Result<Vec<(String, Option<Account>)>, AskError> {
     let accounts = move || {
         let each = edits.into_iter().map(|(edit, before)| {
             let account = account(&edit, before.as_ref())?;
-            Ok((edit.name, Some(account)))
+            // The same threads check the passwords of all tenants.
+            if tenant != TenantId::default() && is_slow_hash(account.hash()) {
+                let name = &edit.name;
+                return Err(refused(format!(
+                    "the password hash of {name:?} is too slow for a user of a tenant; set a new password"
+                )));
+            }
+            Ok((ClusterUsers::key(&tenant, &edit.name), Some(account)))
         });
         each.collect()
     };
@@ -69,32 +80,53 @@ async fn accounts(edits: Vec<(UserEdit, Option<Account>)>) -> Result<Vec<(String
 }
 
 impl Nodes {
-    fn cluster_user(&self, name: &str) -> Option<Account> {
-        self.users.users.last_change(name)?.account
+    fn cluster_user(&self, tenant: &TenantId, name: &str) -> Option<Account> {
+        self.users.users.last_change(&ClusterUsers::key(tenant, name))?.account
     }
 
-    fn users_in_file(&self) -> Result<Option<Users>, AskError> {
-        let read = self.users_file.as_deref().map(Users::read).transpose();
+    /// Refuses new users who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`,
+    /// and `acme/ann` of the default tenant.
+    fn check_logins<'a>(&self, tenant: &TenantId, mut names: impl Iterator<Item = &'a str>) -> Result<(), AskError> {
+        let default = TenantId::default();
+        let taken = if *tenant == default {
+            names.find(|name| self.users.users.tenant_of_login(name).is_some()).map(str::to_owned)
+        } else if tenant.as_str().contains('/') {
+            return Err(refused(
+                "a tenant with a slash in its name can't have users, because they log in as TENANT/USER",
+            ));
+        } else {
+            // The error would show the path of the file, and a line of it, to the administrator of a tenant.
+            let in_file = self.users_in_file(&default).ok().flatten();
+            let is_in_file = |login: &str| in_file.as_ref().is_some_and(|users| users.hash(login).is_some());
+            let mut logins = names.map(|name| format!("{}/{name}", tenant.as_str()));
+            logins.find(|login| self.cluster_user(&default, login).is_some() || is_in_file(login))
+        };
+        taken.map_or(Ok(()), |login| Err(AskError::conflict(format!("another user logs in as {login:?} already"))))
+    }
+
+    fn users_in_file(&self, tenant: &TenantId) -> Result<Option<Users>, AskError> {
+        let read = self.users_file.as_deref().filter(|_| *tenant == TenantId::default()).map(Users::read).transpose();
         read.map_err(|error| AskError::Failed(error.to_string()))
     }
 
-    /// Returns the names of all users of the cluster and in the users file. Returns `None` if this node does not check
-    /// user names.
-    pub(super) fn user_names(&self) -> Result<Option<Vec<String>>, AskError> {
-        let in_file = self.users_in_file()?;
+    /// Returns the names of a tenant's users in the cluster and in the users file. Returns `None` if this node does not
+    /// check user names.
+    pub(super) fn user_names(&self, tenant: &TenantId) -> Result<Option<Vec<String>>, AskError> {
+        let in_file = self.users_in_file(tenant)?;
         if in_file.is_none() && !self.users.users.is_in_use() {
             return Ok(None);
         }
-        let mut names = self.users.users.names();
+        let mut names = self.users.users.names_in(tenant);
         names.extend(in_file.iter().flat_map(Users::names).map(str::to_owned));
         names.sort_unstable();
         names.dedup();
         Ok(Some(names))
     }
 
-    pub(super) fn user(&self, name: &str) -> Result<User, AskError> {
-        let change = self.users.users.last_change(name).filter(|change| change.account.is_some());
-        let is_in_file = self.users_in_file()?.is_some_and(|users| users.hash(name).is_some());
+    pub(super) fn user(&self, tenant: &TenantId, name: &str) -> Result<User, AskError> {
+        let change =
+            self.users.users.last_change(&ClusterUsers::key(tenant, name)).filter(|change| change.account.is_some());
+        let is_in_file = self.users_in_file(tenant)?.is_some_and(|users| users.hash(name).is_some());
         if change.is_none() && !is_in_file {
             return Err(AskError::absent(format!("there is no user {name:?}")));
         }
@@ -107,57 +139,62 @@ impl Nodes {
         })
     }
 
-    pub(super) async fn add_user(&self, edit: UserEdit) -> Result<(), AskError> {
-        if self.cluster_user(&edit.name).is_some() {
+    pub(super) async fn add_user(&self, tenant: &TenantId, edit: UserEdit) -> Result<(), AskError> {
+        if self.cluster_user(tenant, &edit.name).is_some() {
             let why = format!("the cluster has a user {:?} already; `hermod user passwd` changes passwords", edit.name);
             return Err(AskError::conflict(why));
         }
-        self.set_users(vec![(edit, None)]).await
+        self.set_users(tenant, vec![(edit, None)]).await
     }
 
-    pub(super) async fn change_user(&self, edit: UserEdit) -> Result<(), AskError> {
-        let before = self.cluster_user(&edit.name).ok_or_else(|| self.no_user(&edit.name))?;
-        self.set_users(vec![(edit, Some(before))]).await
+    pub(super) async fn change_user(&self, tenant: &TenantId, edit: UserEdit) -> Result<(), AskError> {
+        let before = self.cluster_user(tenant, &edit.name).ok_or_else(|| self.no_user(tenant, &edit.name))?;
+        self.set_users(tenant, vec![(edit, Some(before))]).await
     }
 
     /// Adds users, or replaces those with the same names.
-    pub(super) async fn import_users(&self, edits: Vec<UserEdit>) -> Result<(), AskError> {
+    pub(super) async fn import_users(&self, tenant: &TenantId, edits: Vec<UserEdit>) -> Result<(), AskError> {
         if edits.len() > IMPORT_MAX {
             return Err(refused(format!("one request can import up to {IMPORT_MAX} users")));
         }
         let with_account = |edit: UserEdit| {
-            let before = self.cluster_user(&edit.name);
+            let before = self.cluster_user(tenant, &edit.name);
             (edit, before)
         };
-        self.set_users(edits.into_iter().map(with_account).collect()).await
+        self.set_users(tenant, edits.into_iter().map(with_account).collect()).await
     }
 
-    async fn set_users(&self, edits: Vec<(UserEdit, Option<Account>)>) -> Result<(), AskError> {
+    async fn set_users(&self, tenant: &TenantId, edits: Vec<(UserEdit, Option<Account>)>) -> Result<(), AskError> {
         if !self.users.users.is_in_use() {
             let why = "this node does not check user names, so no user could log in: add `auth: {providers: \
                        [clusterUsers]}` to the configuration of all nodes, and restart them";
             return Err(AskError::conflict(why));
         }
-        let accounts = accounts(edits).await?;
+        let new = edits.iter().filter(|(_, before)| before.is_none());
+        self.check_logins(tenant, new.map(|(edit, _)| edit.name.as_str()))?;
+        let accounts = accounts(tenant.clone(), edits).await?;
         self.users.change(accounts).await.map_err(not_agreed)
     }
 
-    pub(super) async fn remove_user(&self, name: String) -> Result<(), AskError> {
-        if self.cluster_user(&name).is_none() {
-            return Err(self.no_user(&name));
+    pub(super) async fn remove_user(&self, tenant: &TenantId, name: String) -> Result<(), AskError> {
+        if self.cluster_user(tenant, &name).is_none() {
+            return Err(self.no_user(tenant, &name));
         }
-        self.users.change(vec![(name, None)]).await.map_err(not_agreed)
+        self.users.change(vec![(ClusterUsers::key(tenant, &name), None)]).await.map_err(not_agreed)
     }
 
-    fn no_user(&self, name: &str) -> AskError {
+    fn no_user(&self, tenant: &TenantId, name: &str) -> AskError {
         let has_user = |users: &Users| users.hash(name).is_some();
-        let path =
-            self.users_file.as_ref().filter(|_| self.users_in_file().ok().flatten().as_ref().is_some_and(has_user));
+        let path = self
+            .users_file
+            .as_ref()
+            .filter(|_| self.users_in_file(tenant).ok().flatten().as_ref().is_some_and(has_user));
         AskError::absent(match path {
             Some(path) => format!(
                 "the user {name:?} is not in the cluster, but in the users file of this node; use `--file {}`",
                 path.display()
             ),
+            None if *tenant != TenantId::default() => format!("the tenant {tenant:?} has no user {name:?}"),
             None => format!("the cluster has no user {name:?}"),
         })
     }

@@ -11,6 +11,7 @@ use management::words::{grouped, moment};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast;
 
@@ -42,13 +43,30 @@ pub(crate) struct Events {
     /// Stored events, in the lists that [`list_for`] selects.
     kept: Mutex<[List; 4]>,
     /// Sends new events to the webhook, and to the task that publishes them to `$SYS/events`.
-    news: broadcast::Sender<Arc<Event>>,
+    news: broadcast::Sender<News>,
     /// Number of dropped messages since the last event about them, by receiving client and cause.
     pub(crate) dropped: Tally,
     /// Number of denied requests since the last event about them, by client and kind of request.
     pub(crate) denied: Tally,
     /// Topics whose messages nobody receives.
     pub(crate) unheard: Unheard,
+}
+
+/// An event that has just been recorded.
+#[derive(Clone, Debug)]
+pub(crate) struct News {
+    event: Arc<Event>,
+    /// Whether the event belongs to a tenant, which may be the default one. Events about the cluster belong to none,
+    /// and so do clients whose login has failed.
+    pub(crate) has_tenant: bool,
+}
+
+impl Deref for News {
+    type Target = Event;
+
+    fn deref(&self) -> &Event {
+        &self.event
+    }
 }
 
 #[derive(Debug, Default)]
@@ -76,7 +94,7 @@ fn list_for(kind: EventKind) -> (usize, usize) {
 /// Client, and topic, that an event is about.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EventClient<'a> {
-    /// `None` for the default tenant.
+    /// `None` if the event belongs to no tenant, or the tenant is not known.
     pub(crate) tenant: Option<&'a TenantId>,
     pub(crate) client: Option<&'a ClientId>,
     /// Verified user name; empty for anonymous clients.
@@ -94,7 +112,7 @@ impl Default for Events {
 }
 
 /// Returns the name of a tenant, unless it is the default one.
-fn other_tenant(tenant: &TenantId) -> Option<String> {
+pub(crate) fn other_tenant(tenant: &TenantId) -> Option<String> {
     (*tenant != TenantId::default()).then(|| tenant.as_str().to_owned())
 }
 
@@ -140,20 +158,23 @@ impl Events {
         count: u64,
         text: String,
     ) {
-        self.note(Event {
-            at_millis: at.0,
-            node: self.node.get().cloned().unwrap_or_default(),
-            event,
-            tenant: who.tenant.and_then(other_tenant),
-            client_id: who.client.map(|client| short(client.as_str())),
-            user: (!who.user.is_empty()).then(|| short(who.user)),
-            address: who.address.map(text_of),
-            since_millis: None,
-            cause: (!cause.is_empty()).then(|| cause.to_owned()),
-            topic: (!who.topic.is_empty()).then(|| short(who.topic)),
-            count,
-            text,
-        });
+        self.note(
+            who.tenant.is_some(),
+            Event {
+                at_millis: at.0,
+                node: self.node.get().cloned().unwrap_or_default(),
+                event,
+                tenant: who.tenant.and_then(other_tenant),
+                client_id: who.client.map(|client| short(client.as_str())),
+                user: (!who.user.is_empty()).then(|| short(who.user)),
+                address: who.address.map(text_of),
+                since_millis: None,
+                cause: (!cause.is_empty()).then(|| cause.to_owned()),
+                topic: (!who.topic.is_empty()).then(|| short(who.topic)),
+                count,
+                text,
+            },
+        );
     }
 
     /// Adds an event about the node or the cluster to the list for operators.
@@ -161,7 +182,14 @@ impl Events {
         self.record_client(at, event, EventClient::default(), "", 1, text);
     }
 
-    fn note(&self, event: Event) {
+    /// Adds a change by an operator to the list. `tenant` is the one that the change is about, if there is one.
+    pub(crate) fn record_change(&self, at: WallMs, tenant: Option<&str>, text: String) {
+        let tenant = tenant.and_then(|tenant| TenantId::new(tenant.to_owned()).ok());
+        let who = EventClient { tenant: tenant.as_ref(), ..EventClient::default() };
+        self.record_client(at, EventKind::Changed, who, "", 1, text);
+    }
+
+    fn note(&self, has_tenant: bool, event: Event) {
         let event = Arc::new(event);
         {
             let mut kept = self.kept.lock();
@@ -175,11 +203,11 @@ impl Events {
             list.events.push_back(Arc::clone(&event));
         }
         // Sending fails if no task receives events.
-        drop(self.news.send(event));
+        drop(self.news.send(News { event, has_tenant }));
     }
 
     /// Returns a receiver for events that are recorded from now on.
-    pub(crate) fn listen(&self) -> broadcast::Receiver<Arc<Event>> {
+    pub(crate) fn listen(&self) -> broadcast::Receiver<News> {
         self.news.subscribe()
     }
 

@@ -129,6 +129,16 @@ impl Watched {
     }
 }
 
+/// Ends the newest trace of the tenant with the most traces, if it has at least two more than `tenant`. So no tenant
+/// can keep the others from tracing. Returns whether a trace has ended.
+fn make_room(watched: &mut Vec<Arc<Watched>>, tenant: &TenantId) -> bool {
+    let count = |tenant: &TenantId| watched.iter().filter(|it| it.tenant == *tenant).count();
+    let most = watched.iter().enumerate().map(|(at, it)| (count(&it.tenant), at)).max();
+    let Some((_, at)) = most.filter(|(most, _)| *most >= count(tenant) + 2) else { return false };
+    watched.remove(at);
+    true
+}
+
 impl Trace {
     /// Returns whether there is a trace.
     pub(crate) fn is_on(&self) -> bool {
@@ -208,7 +218,7 @@ impl Trace {
             known.recorded.lock().until = until;
             return Ok(known.steps(search.after.as_deref()));
         }
-        if watched.len() == TRACES_MAX {
+        if watched.len() == TRACES_MAX && !make_room(&mut watched, tenant) {
             return Err(format!(
                 "this node already has {TRACES_MAX} traces, the maximum; a trace ends 10 s after the last request for its steps"
             ));
@@ -331,5 +341,16 @@ mod tests {
         (0..STEPS_MAX as u64 + 5).for_each(|period| tell_at(&trace, period * PERIOD, "a", "y", String::new));
         let seen = trace.ask(&TenantId::default(), &search(Some("a"), None, Some(begun.next)), now).unwrap();
         assert_eq!((seen.steps.len(), seen.lost), (STEPS_MAX, 5));
+    }
+
+    #[test]
+    fn a_tenant_with_all_traces_of_a_node_gives_up_half_of_them() {
+        let (trace, now) = (Trace::default(), Instant::now());
+        let begun = |tenant: &'static str| {
+            let tenant = TenantId::new(tenant).unwrap();
+            let begin = |at: &usize| trace.ask(&tenant, &search(Some(&at.to_string()), None, None), now).is_ok();
+            (0..=TRACES_MAX).filter(begin).count()
+        };
+        assert_eq!([begun("acme"), begun("zeta"), begun("acme")], [TRACES_MAX, TRACES_MAX / 2, TRACES_MAX / 2]);
     }
 }

@@ -3,11 +3,12 @@
 use crate::cluster::SharedSettings;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use crate::records::events::other_tenant;
 use crate::services::errors::{not_agreed, refused};
 use crate::tenants::bans;
 use base_types::TenantId;
 use management::AskError;
-use management::model::{Ban, BanKind};
+use management::model::{Ban, BanKind, ListedBan};
 use serde_json::Value;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,6 +32,20 @@ impl SharedBans {
 
     pub(crate) fn list(&self, tenant: &TenantId) -> Vec<Ban> {
         self.all().into_iter().filter(|(of, _)| of == tenant).map(|(_, ban)| ban).collect()
+    }
+
+    /// Returns the bans of all tenants.
+    pub(crate) fn list_all(&self) -> Vec<ListedBan> {
+        self.all().into_iter().map(|(tenant, ban)| ListedBan { tenant: other_tenant(&tenant), ban }).collect()
+    }
+
+    /// Removes all bans of the clients and users of a tenant, and returns their number.
+    #[expect(dead_code, reason = "for the deletion of a tenant")]
+    pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<usize, AskError> {
+        let bans = self.list(tenant).into_iter().filter(|ban| ban.kind != BanKind::Address);
+        let removed: Vec<_> = bans.map(|ban| (bans::key(tenant, ban.kind, &ban.value), Value::Null)).collect();
+        let count = removed.len();
+        self.settings.set_all(removed).await.map(|()| count).map_err(not_agreed)
     }
 
     pub(crate) async fn add(&self, tenant: &TenantId, mut ban: Ban) -> Result<(), AskError> {

@@ -2,6 +2,7 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::{DeliveryPath, Receivers};
+use crate::records::events::News;
 use base_http::{Client, HttpError, Method, StatusCode, Url, authority};
 use base_types::{Message, QoS, TenantId, TopicName};
 use bytes::Bytes;
@@ -46,6 +47,8 @@ pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
         let mut unheard = None;
         loop {
             match next {
+                // Such an event can name the clients of any tenant.
+                Ok(event) if !event.has_tenant && node.access.has_tenants() => {}
                 Ok(event) if unheard.as_ref() == Some(&(event.tenant.clone(), event.event)) => {}
                 Ok(event) => {
                     if !publish(&node, &event, &mut receivers) {
@@ -139,7 +142,7 @@ async fn post(url: &Url, token: Option<&Secret>, json: Bytes) -> Result<StatusCo
 
 /// Waits for the next events for the webhook. Returns them with the number of events that were skipped before them,
 /// because they occurred faster than the webhook accepted them.
-async fn gather(events: &mut Receiver<Arc<Event>>) -> Option<(Vec<Arc<Event>>, u64)> {
+async fn gather(events: &mut Receiver<News>) -> Option<(Vec<News>, u64)> {
     let (mut batch, mut missed) = (Vec::new(), 0);
     let mut until = None;
     while batch.len() < BATCH {

@@ -209,7 +209,7 @@ impl Shard {
         if dispatched.receivers == 0 {
             self.metrics.unrouted.inc();
             if !message.retain {
-                self.unheard.note(&self.node.events.unheard, batch.at.wall, &message);
+                self.unheard.note(&self.node.events.unheard, batch.at.wall, &batch.tenant, &message);
             }
         }
         if path.ordered {

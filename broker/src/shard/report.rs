@@ -53,8 +53,9 @@ impl Conn {
     }
 
     fn who(&self) -> EventClient<'_> {
+        let is_logged_in = self.identity.accepted.is_some() || self.identity.principal.is_some();
         EventClient {
-            tenant: Some(&self.identity.tenant.id),
+            tenant: is_logged_in.then_some(&self.identity.tenant.id),
             client: self.session.client_id(),
             user: &self.identity.user,
             address: Some(self.peer.addr),
@@ -136,7 +137,11 @@ impl Shard {
             (None, fault) => fault,
         };
         let text = format!("{end}: {reason}");
-        self.node.events.record_client(self.node.calendar.wall(), event, conn.who(), cause, 1, text);
+        let who = conn.who();
+        // The administrator of a tenant sees the wrong passwords of its users.
+        let named = if who.tenant.is_none() { self.node.access.tenant_of_login(who.user) } else { None };
+        let who = EventClient { tenant: who.tenant.or(named.as_ref()), ..who };
+        self.node.events.record_client(self.node.calendar.wall(), event, who, cause, 1, text);
     }
 
     /// Records a received packet in the traces that operators watch.

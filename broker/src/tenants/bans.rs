@@ -34,14 +34,19 @@ pub(crate) fn key(tenant: &TenantId, kind: BanKind, value: &str) -> String {
     format!("{kind}{SEPARATOR}{}{SEPARATOR}{value}", tenant.as_str())
 }
 
+/// Returns the tenant of the ban that is stored under a key.
+pub(crate) fn tenant_of_key(key: &str) -> Option<TenantId> {
+    // The value in a key of the default tenant can contain the separator.
+    match key.split_once(SEPARATOR).filter(|(kind, _)| !kind.contains('/')) {
+        Some((_, rest)) => TenantId::new(rest.split(SEPARATOR).next()?.to_owned()).ok(),
+        None => Some(TenantId::default()),
+    }
+}
+
 /// Reads the bans with their tenants from the settings that all nodes share, by key. Leaves out bans that have ended.
 pub(crate) fn read<'a>(settings: impl Iterator<Item = (&'a String, &'a Value)>, now: WallMs) -> Vec<(TenantId, Ban)> {
     let ban = |(key, setting): (&String, &Value)| {
-        let tenant = match key.split(SEPARATOR).nth(1) {
-            Some(tenant) => TenantId::new(tenant.to_owned()).ok()?,
-            None => TenantId::default(),
-        };
-        Some((tenant, serde_json::from_value::<Ban>(setting.clone()).ok()?))
+        Some((tenant_of_key(key)?, serde_json::from_value::<Ban>(setting.clone()).ok()?))
     };
     settings.filter_map(ban).filter(|(_, ban)| ban.until_millis.is_none_or(|until| until > now.0)).collect()
 }

@@ -16,7 +16,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-pub use gate::{Caller, Denied, Gate, LoginFuture, Role, Tokens, cookie_with, login_of};
+pub use gate::{Caller, Denied, Gate, Holder, LoginFuture, Role, Tokens, cookie_with, login_of};
 pub use server::{Encrypt, LongResponse, Stream, serve};
 pub use token::Token;
 
@@ -31,7 +31,7 @@ macro_rules! audit {
     ($gate:expr, $caller:expr, { $($fields:tt)* }, $($text:tt)+) => {{
         let (caller, text) = ($caller, format!($($text)+));
         tracing::info!(target: $crate::AUDIT, by = %caller, $($fields)* "{text}");
-        $gate.report(format!("{} {text}", caller.name));
+        $gate.report(caller.tenant.as_deref(), format!("{} {text}", caller.name));
     }};
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json, to_value};
 use std::cell::LazyCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use telemetry::{Gate, Role, Tokens};
+use telemetry::{Gate, Holder, Role, Tokens};
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt;
 
@@ -43,12 +43,12 @@ impl Cluster for Refusing {
 struct Everybody;
 
 impl Tokens for Everybody {
-    fn find(&self, _: &[u8]) -> Option<(String, Role)> {
-        Some(("token".into(), Role::Administer))
+    fn find(&self, _: &[u8]) -> Option<Holder> {
+        Some(Holder::of_cluster("token", Role::Administer))
     }
 
-    fn find_login(&self, _: &str) -> Option<(String, Role)> {
-        Some(("login".into(), Role::Administer))
+    fn find_login(&self, _: &str) -> Option<Holder> {
+        Some(Holder::of_cluster("login", Role::Administer))
     }
 }
 
@@ -64,7 +64,7 @@ impl Server {
         let gate = Arc::new(Gate::default());
         gate.trust(|_| true);
         gate.accept(Arc::new(Everybody));
-        let router = management::router(Arc::new(Management { cluster: Arc::new(Refusing), gate }));
+        let router = management::router(Arc::new(Management::new(Arc::new(Refusing), gate)));
         Self { runtime: runtime.expect("a runtime can be started"), router }
     }
 }

@@ -1,11 +1,11 @@
 //! `hermod ban` and `hermod token`: bans of clients, and tokens of operators.
 
 use super::table::{Table, shown};
-use super::{Access, InTenant, escape, output, path, read};
+use super::{InTenant, escape, output, path, read};
 use crate::CliError;
 use clap::{Args, Subcommand, ValueEnum};
-use management::model::{Ban, BanKind, NewToken, Token};
-use management::words::{moment, now_millis};
+use management::model::{Ban, BanKind, Banned, ListedBan, NewToken, Token};
+use management::words::{exists_in, moment, now_millis};
 use serde_json::json;
 
 /// Ban clients, users or IP addresses from the whole cluster
@@ -23,7 +23,7 @@ pub struct BanArgs {
 
 #[derive(Debug, Subcommand)]
 enum BanCommand {
-    /// List the current bans
+    /// List the current bans. Without --tenant, those of all tenants
     List,
     /// Ban a client, a user or an address, and disconnect all clients to which the ban applies
     Add {
@@ -91,19 +91,36 @@ impl BanArgs {
     pub fn run(&self) -> Result<(), CliError> {
         let node = self.access.node()?;
         match &self.command {
-            BanCommand::List => self.access.print(node.get("/api/v1/bans")?, |bans: Vec<Ban>| {
-                let mut table = Table::new(["kind", "value", "ends (UTC)", "by", "why"]);
-                for ban in bans {
-                    table.row([ban.kind.name().to_owned(), ban.value, end(ban.until_millis), ban.by, ban.why]);
+            BanCommand::List => self.access.print(node.get("/api/v1/bans?allTenants=true")?, |bans: Vec<ListedBan>| {
+                let mut table = Table::new(["tenant", "kind", "value", "ends (UTC)", "by", "why"]);
+                for ListedBan { tenant, ban } in bans {
+                    table.row([
+                        tenant.unwrap_or_default(),
+                        ban.kind.name().to_owned(),
+                        ban.value,
+                        end(ban.until_millis),
+                        ban.by,
+                        ban.why,
+                    ]);
                 }
+                table.hide_unused_tenants();
                 if table.is_empty() { "there are no bans\n".to_owned() } else { table.to_string() }
             }),
             BanCommand::Add { kind, value, lasts, why } => {
                 let kind = BanKind::from(*kind);
                 let until_millis = lasts.map(|lasts| now_millis() + lasts);
                 let ban = Ban { kind, value: value.clone(), until_millis, why: why.clone(), by: String::new() };
-                node.post("/api/v1/bans", &json!(ban))?;
-                output::line(format_args!("the {} {} is banned", kind.name(), shown(value)))
+                let Banned { clients, other_tenants, .. } = read(node.post("/api/v1/bans", &json!(ban))?)?;
+                output::line(format_args!("the {} {} is banned", kind.name(), shown(value)))?;
+                if clients == Some(0) || !other_tenants.is_empty() {
+                    let there = shown(&exists_in(&other_tenants));
+                    output::warn(format_args!(
+                        "no connected client is known as the {} {}{there}",
+                        kind.name(),
+                        shown(value)
+                    ));
+                }
+                Ok(())
             }
             BanCommand::Remove { kind, value } => {
                 let kind = BanKind::from(*kind).name();
@@ -116,22 +133,24 @@ impl BanArgs {
 
 /// Manage tokens for the HTTP port and the dashboard
 ///
-/// A token is valid on all nodes. The nodes store only its hash.
+/// A token is valid on all nodes. The nodes store only its hash. With --tenant, it is valid only for the clients,
+/// messages, bans, users and tokens of this tenant.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod token add wall-display --role view
   hermod token add night-shift --role operate --for 12h
+  hermod token add eve --role administer --tenant acme
   hermod token list")]
 pub struct TokenArgs {
     #[command(subcommand)]
     command: TokenCommand,
     #[command(flatten)]
-    access: Access,
+    access: InTenant,
 }
 
 #[derive(Debug, Subcommand)]
 enum TokenCommand {
-    /// List the valid tokens
+    /// List the valid tokens. Without --tenant, also those of all tenants
     List,
     /// Create a token and print it. If a token with the same name exists, the new token replaces it
     Add {
@@ -158,16 +177,20 @@ impl TokenArgs {
     /// # Errors
     /// Fails if the node can't be reached or refuses the request.
     pub fn run(&self) -> Result<(), CliError> {
-        let node = self.access.node()?;
+        let node = self.access.node_for("/api/v1/tokens")?;
         match &self.command {
             TokenCommand::List => self.access.print(node.get("/api/v1/tokens")?, |tokens: Vec<Token>| {
-                let mut table = Table::new(["name", "role", "ends (UTC)"]);
-                tokens.into_iter().for_each(|it| table.row([it.name, it.role, end(it.until_millis)]));
+                let mut table = Table::new(["tenant", "name", "role", "ends (UTC)"]);
+                tokens
+                    .into_iter()
+                    .for_each(|it| table.row([it.tenant.unwrap_or_default(), it.name, it.role, end(it.until_millis)]));
+                table.hide_unused_tenants();
                 if table.is_empty() { "there are no tokens\n".to_owned() } else { table.to_string() }
             }),
             TokenCommand::Add { name, role, lasts } => {
                 let until_millis = lasts.map(|lasts| now_millis() + lasts);
-                let token = Token { name: name.clone(), role: role.clone(), until_millis };
+                let token =
+                    Token { name: name.clone(), role: role.clone(), until_millis, tenant: self.access.tenant.clone() };
                 let made: NewToken = read(node.post("/api/v1/tokens", &json!(token))?)?;
                 output::line(made.token)
             }

@@ -17,6 +17,17 @@ impl Table {
         self.rows.push(cells.map(|cell| shown(&cell)).to_vec());
     }
 
+    /// Removes the column `tenant` if it is empty in all rows, as in a cluster with a single tenant. Otherwise, marks
+    /// its empty cells.
+    pub(super) fn hide_unused_tenants(&mut self) {
+        let Some(column) = self.rows[0].iter().position(|title| title == "TENANT") else { return };
+        if self.rows[1..].iter().all(|row| row[column].is_empty()) {
+            self.rows.iter_mut().for_each(|row| drop(row.remove(column)));
+        } else {
+            self.rows.iter_mut().filter(|row| row[column].is_empty()).for_each(|row| row[column].push('-'));
+        }
+    }
+
     /// Returns whether the table has only its titles.
     pub(super) fn is_empty(&self) -> bool {
         self.rows.len() == 1

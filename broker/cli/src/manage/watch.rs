@@ -5,7 +5,7 @@ use super::table::{Table, shown};
 use super::{InTenant, output, path, read, warn_of};
 use crate::CliError;
 use clap::{ArgGroup, Args};
-use management::model::{Client, ClientPage, EventPage, Incidents, NodeFigures, NodeList, Order, Trace};
+use management::model::{EventPage, Incidents, NodeFigures, NodeList, Order, TenantClient, TopClients, Trace};
 use management::words::{clock_of, grouped, moment, now_millis, per_second};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -72,11 +72,19 @@ impl EventsArgs {
 /// Returns events as a table. The newest one is last, because a terminal shows the end of the output.
 pub(super) fn events_table(page: EventPage) -> Table {
     let now = now_millis();
-    let mut table = Table::new(["time (UTC)", "node", "client", "address", "event"]);
+    let mut table = Table::new(["time (UTC)", "node", "tenant", "client", "address", "event"]);
     for event in page.events.into_iter().rev() {
         let [client, address] = [event.client_id, event.address].map(|text| text.unwrap_or_else(|| "-".to_owned()));
-        table.row([moment(event.at_millis, now), event.node, client, address, event.text]);
+        table.row([
+            moment(event.at_millis, now),
+            event.node,
+            event.tenant.unwrap_or_default(),
+            client,
+            address,
+            event.text,
+        ]);
     }
+    table.hide_unused_tenants();
     table
 }
 
@@ -144,7 +152,8 @@ impl TraceArgs {
 
 /// Show the clients with the most messages per second, and those for which the most messages wait
 ///
-/// In a terminal, the command updates these lists every 5 s until Ctrl-C. In a pipe, it prints them once.
+/// In a terminal, the command updates these lists every 5 s until Ctrl-C. In a pipe, it prints them once. Without
+/// --tenant, the lists have the clients of all tenants.
 #[derive(Args, Debug)]
 pub struct TopArgs {
     /// Print the lists of clients once, and don't update them
@@ -168,7 +177,12 @@ impl TopArgs {
         let is_once = self.once || self.access.json || !std::io::stdout().is_terminal();
         loop {
             let lists = ["sends", "gets", "waiting"].map(|order| {
-                let answer = node.get(&path("/clients", &[("order", Some(order)), ("limit", Some(&limit))]))?;
+                let ask = |route| node.get(&path(route, &[("order", Some(order)), ("limit", Some(&limit))]));
+                let answer = match ask("/top") {
+                    // An older release lists only one tenant.
+                    Err(CliError::Answered { status: 404, .. }) => ask("/clients")?,
+                    answer => answer?,
+                };
                 Ok::<_, CliError>((order, answer))
             });
             let lists = lists.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -177,9 +191,16 @@ impl TopArgs {
                     lists.into_iter().collect::<std::collections::BTreeMap<_, _>>()
                 ));
             }
-            let mut text = summary(read(node.get("/api/v1/nodes")?)?);
+            let mut text = match node.get("/api/v1/nodes") {
+                // The token of a tenant may not read the figures of the nodes.
+                Err(CliError::Answered { status: 403, .. }) => String::new(),
+                answer => summary(read(answer?)?),
+            };
             for (order, answer) in lists {
                 text.push_str(&top(order, read(answer)?));
+            }
+            if text.is_empty() {
+                text.push_str("no client is busy\n");
             }
             // The escape sequences clear the screen and move the cursor to its top.
             output::print(format_args!("{}{text}", if is_once { "" } else { "\x1b[2J\x1b[H" }))?;
@@ -211,15 +232,15 @@ fn summary(mut nodes: NodeList) -> String {
     table.to_string()
 }
 
-fn top(order: &str, page: ClientPage) -> String {
+fn top(order: &str, page: TopClients) -> String {
     let title = match order {
         "sends" => "publishes most",
         "gets" => "receives most",
         _ => "most waiting",
     };
-    let mut table = Table::new([title, "node", if order == "waiting" { "waiting" } else { "messages/s" }]);
-    let is_busy = |client: &Client| Order::named(order).is_some_and(|order| order.of(client) > 0.0);
-    for client in page.clients.into_iter().filter(is_busy) {
+    let mut table = Table::new([title, "tenant", "node", if order == "waiting" { "waiting" } else { "messages/s" }]);
+    let is_busy = |it: &TenantClient| Order::named(order).is_some_and(|order| order.of(&it.client) > 0.0);
+    for TenantClient { tenant, client } in page.clients.into_iter().filter(is_busy) {
         let connection = client.connection.unwrap_or_default();
         let value = match order {
             "sends" => per_second(connection.received.messages_per_second),
@@ -227,7 +248,8 @@ fn top(order: &str, page: ClientPage) -> String {
             _ => grouped(client.session.map_or(0, |session| session.waiting_messages)),
         };
         let at = if connection.node.is_empty() { "disconnected".to_owned() } else { connection.node };
-        table.row([client.client_id, at, value]);
+        table.row([client.client_id, tenant.unwrap_or_default(), at, value]);
     }
+    table.hide_unused_tenants();
     if table.is_empty() { String::new() } else { format!("\n{table}") }
 }

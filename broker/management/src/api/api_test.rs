@@ -10,7 +10,7 @@ use axum::http::{Request, StatusCode};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use telemetry::{Gate, Role, Tokens};
+use telemetry::{Gate, Holder, Role, Tokens};
 use tower::ServiceExt;
 
 /// Node that answers with what it was asked.
@@ -53,8 +53,8 @@ impl Cluster for Echo {
 struct Viewers;
 
 impl Tokens for Viewers {
-    fn find(&self, token: &[u8]) -> Option<(String, Role)> {
-        (token == b"screen").then(|| ("screen".into(), Role::View))
+    fn find(&self, token: &[u8]) -> Option<Holder> {
+        (token == b"screen").then(|| Holder::of_cluster("screen", Role::View))
     }
 }
 
@@ -67,7 +67,7 @@ async fn send_body(request: &str, headers: &[(&str, &str)], is_here: bool, body:
     let gate = Arc::new(Gate::default());
     gate.trust(|address| address.ip().is_loopback());
     gate.accept(Arc::new(Viewers));
-    let management = Arc::new(Management { cluster: Arc::new(Echo), gate });
+    let management = Arc::new(Management::new(Arc::new(Echo), gate));
     let (method, path) = request.split_once(' ').unwrap();
     let mut request = Request::builder().method(method).uri(path).header("host", "localhost");
     for (name, value) in headers {

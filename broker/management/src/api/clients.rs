@@ -4,7 +4,7 @@ use super::openapi::{Done, GET, POST, Route};
 use super::{Management, Role};
 use crate::ask;
 use crate::cluster::{Answers, ask_all};
-use crate::model::{Missing, Search};
+use crate::model::{Missing, Order, Search};
 use crate::{Problem, clients};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -15,7 +15,7 @@ use telemetry::{Caller, audit};
 /// Maximum number of clients that one request may disconnect, or whose sessions it may end.
 const AT_ONCE: usize = 10_000;
 
-pub(super) fn routes() -> [Route; 5] {
+pub(super) fn routes() -> [Route; 6] {
     use Role::{Operate, View};
     let end = "Disconnects clients, and deletes their sessions with all waiting messages";
     [
@@ -24,7 +24,13 @@ pub(super) fn routes() -> [Route; 5] {
         Route::new(GET, "/clients/{clientId}", View, "Shows all details of one client").read(
             async |management, ViewOptions { client_id, from, messages }| {
                 let messages = messages.unwrap_or(10).min(1000);
-                clients::view(&*management.cluster, &client_id, from, messages).await
+                let view = clients::view(&*management.cluster, &client_id, from, messages).await;
+                management.or_elsewhere(&client_id, view).await
+            },
+        ),
+        Route::new(GET, "/top", View, "Lists the busiest clients of all tenants, or of one").read(
+            async |management, Top { order, limit }| {
+                management.top(order.unwrap_or(Order::Sends), limit.unwrap_or(10)).await
             },
         ),
         Route::new(POST, "/clients/{clientId}/disconnect", Operate, "Disconnects a client")
@@ -34,6 +40,17 @@ pub(super) fn routes() -> [Route; 5] {
         Route::new(POST, "/clients/end-sessions", Operate, end)
             .take(async |it, caller, of: Named| change(it, caller, Change::EndSession, of.client_ids).await),
     ]
+}
+
+/// Query parameters for the list of the busiest clients.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Top {
+    /// Value by which clients are compared; `sends` by default.
+    order: Option<Order>,
+    /// Maximum number of clients; 10 by default.
+    #[schemars(range(min = 1, max = 1000))]
+    limit: Option<usize>,
 }
 
 /// Clients to which a request applies.
@@ -129,7 +146,8 @@ impl Management {
         match (changed.len(), missing.first()) {
             (0, Some(missing)) => Err(Problem::Unavailable(format!("{}: {}", missing.what, missing.why))),
             (0, None) if client_ids.len() == 1 => {
-                Err(Problem::Absent(format!("the client {:?} has no {of}", client_ids[0])))
+                let client = &client_ids[0];
+                self.or_elsewhere(client, Err(Problem::Absent(format!("the client {client:?} has no {of}")))).await
             }
             (count, _) => {
                 let client = if count == 1 { changed.first().map_or("", String::as_str) } else { "" };

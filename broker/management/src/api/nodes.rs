@@ -25,9 +25,11 @@ pub(super) fn routes() -> [Route; 16] {
         Route::new(GET, "/balancers", View, "Shows the balancers and their last decisions")
             .read(async |management, _: NoQuery| Ok(management.balancers().await)),
         Route::new(GET, "/events", View, "Lists events, the newest first")
-            .read(async |management, search| events::list(&*management.cluster, search).await),
+            .read(async |management, search| events::list(&*management.cluster, search).await)
+            .in_tenant(),
         Route::new(GET, "/incidents", View, "Shows problems of clients in the last hour, such as refused logins")
-            .read(async |management, _: NoQuery| Ok(incidents::collect(&*management.cluster).await)),
+            .read(async |management, _: NoQuery| Ok(incidents::collect(&*management.cluster).await))
+            .in_tenant(),
         Route::new(GET, "/trace", View, "Shows what happens to the packets of a client or a topic")
             .read(async |management, search| trace::go_on(&*management.cluster, search).await)
             .in_tenant(),

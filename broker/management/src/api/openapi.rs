@@ -3,7 +3,7 @@
 
 use super::{BODY_MAX, Content, Management, Parameters, Problem};
 use crate::Ask;
-use crate::access::open;
+use crate::access::{enter, open};
 use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::handler::Handler;
 use axum::http::request::Parts;
@@ -98,10 +98,10 @@ impl Route {
     ) -> Self {
         let needs = self.needs;
         let handler = async move |State(management): State<Arc<Management>>, mut parts: Parts| {
-            if let Some(role) = needs {
-                open(&parts, &management, role)?;
-            }
-            let management = management.of_tenant(parts.extensions.remove().map(|Tenant(tenant)| tenant));
+            let management = match needs {
+                Some(role) => let_in(&mut parts, management, role)?.1,
+                None => management,
+            };
             let Parameters(input) = Parameters::from_request_parts(&mut parts, &()).await?;
             read(management, input).await.map(Json)
         };
@@ -116,8 +116,7 @@ impl Route {
     ) -> Self {
         let needs = self.needs.unwrap_or(Role::Administer);
         let handler = async move |State(management): State<Arc<Management>>, mut parts: Parts| {
-            let caller = open(&parts, &management, needs)?;
-            let management = management.of_tenant(parts.extensions.remove().map(|Tenant(tenant)| tenant));
+            let (caller, management) = let_in(&mut parts, management, needs)?;
             let Parameters(input) = Parameters::from_request_parts(&mut parts, &()).await?;
             act(management, caller, input).await.map(Json)
         };
@@ -132,8 +131,7 @@ impl Route {
         let needs = self.needs.unwrap_or(Role::Administer);
         let handler = async move |State(management): State<Arc<Management>>, request: Request| {
             let (mut parts, body) = request.into_parts();
-            let caller = open(&parts, &management, needs)?;
-            let management = management.of_tenant(parts.extensions.remove().map(|Tenant(tenant)| tenant));
+            let (caller, management) = let_in(&mut parts, management, needs)?;
             let Content(content) = Content::from_request(Request::from_parts(parts, body), &()).await?;
             act(management, caller, content).await.map(Json)
         };
@@ -166,7 +164,8 @@ impl Route {
         Self { handler: on(self.method.1, handler), ..self }
     }
 
-    /// Lets requests name a tenant in the parameter `tenant`. Without it, they are about the default tenant.
+    /// Lets requests name a tenant in the parameter `tenant`. Without it, they are about the default tenant. Only such
+    /// routes accept the token of a tenant.
     pub(super) fn in_tenant(self) -> Self {
         Self { is_in_tenant: true, handler: self.handler.layer(from_fn(take_tenant)), ..self }
     }
@@ -214,7 +213,9 @@ impl Route {
             parameters.extend(in_query.filter(is_new));
         }
         if self.is_in_tenant {
-            let text = "Tenant of the clients and messages. If missing, the default tenant.";
+            parameters.retain(|it| it["name"] != "tenant");
+            let text = "Tenant that the request is about. If missing, the tenant of the token, or else the default tenant; \
+                        lists of events, incidents, tokens and the busiest clients then cover all tenants.";
             parameters.push(json!({ "name": "tenant", "in": "query", "description": text, "required": false, "schema": { "type": "string" } }));
         }
         let error = json!({ "$ref": "#/components/responses/Error" });
@@ -238,12 +239,21 @@ impl Route {
     }
 }
 
-/// Tenant that a request names.
+/// Marks a request to a route [in a tenant](Route::in_tenant), and has the tenant that the request names.
 #[derive(Clone)]
-struct Tenant(String);
+struct Tenant(Option<String>);
+
+/// Returns the caller of a request if it may use the route, and the interface for the tenant of the request.
+fn let_in(parts: &mut Parts, management: Arc<Management>, needs: Role) -> Result<(Caller, Arc<Management>), Problem> {
+    match parts.extensions.remove() {
+        Some(Tenant(named)) => enter(parts, &management, needs, named),
+        None => Ok((open(parts, &management, needs)?, management)),
+    }
+}
 
 /// Takes the parameter `tenant` out of the query of a request, and hands it to the handler.
 async fn take_tenant(mut request: Request, next: Next) -> Response {
+    request.extensions_mut().insert(Tenant(None));
     if let Some((rest, tenant)) = split_tenant(request.uri()) {
         match Uri::try_from(rest) {
             Ok(uri) => *request.uri_mut() = uri,
@@ -260,7 +270,7 @@ fn split_tenant(uri: &Uri) -> Option<(String, Tenant)> {
     let (tenants, rest): (Vec<_>, Vec<_>) = parameters.partition(|(name, _)| name == "tenant");
     let (_, tenant) = tenants.into_iter().next_back()?;
     let rest = form_urlencoded::Serializer::new(String::new()).extend_pairs(rest).finish();
-    Some((format!("{}?{rest}", uri.path()), Tenant(tenant.into_owned())))
+    Some((format!("{}?{rest}", uri.path()), Tenant(Some(tenant.into_owned()))))
 }
 
 /// Converts the fields of a struct into descriptions of query parameters.

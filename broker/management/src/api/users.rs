@@ -10,6 +10,9 @@ use serde::Deserialize;
 use std::sync::Arc;
 use telemetry::{Caller, audit};
 
+/// Maximum number of users up to which the token of a tenant can add one. All tenants share the room for users.
+const TENANT_USERS: usize = 5000;
+
 pub(super) fn routes() -> [Route; 6] {
     use Role::{Administer, View};
     [
@@ -32,8 +35,23 @@ struct OneUser {
     name: String,
 }
 
+/// Refuses users beyond the number that the token of a tenant may add.
+async fn check_room(management: &Management, users: &[UserEdit]) -> Result<(), Problem> {
+    if !management.is_confined {
+        return Ok(());
+    }
+    let known = management.ask_here(ask::Users).await?.unwrap_or_default();
+    let new = users.iter().filter(|user| known.binary_search(&user.name).is_err()).count();
+    if new > 0 && known.len() + new > TENANT_USERS {
+        let why = format!("more than {TENANT_USERS} users of a tenant need a token for the whole cluster");
+        return Err(Problem::Conflict(why));
+    }
+    Ok(())
+}
+
 pub(crate) async fn add(management: Arc<Management>, caller: Caller, user: UserEdit) -> Result<Done, Problem> {
     let name = user.name.clone();
+    check_room(&management, std::slice::from_ref(&user)).await?;
     management.ask_here(ask::AddUser(user)).await?;
     audit!(management.gate, &caller, {}, "added the user {name:?}");
     Ok(Done { count: 1 })
@@ -56,6 +74,7 @@ pub(crate) async fn change(management: Arc<Management>, caller: Caller, user: Us
 
 async fn import(management: Arc<Management>, caller: Caller, users: Vec<UserEdit>) -> Result<Done, Problem> {
     let count = users.len();
+    check_room(&management, &users).await?;
     management.ask_here(ask::ImportUsers(users)).await?;
     audit!(management.gate, &caller, { count, }, "imported {count} users");
     Ok(Done { count })

@@ -50,6 +50,17 @@ pub struct Ban {
     pub by: String,
 }
 
+/// A ban in a list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ListedBan {
+    /// Tenant of the client or user. Missing for the default tenant, and in the list of one tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// The ban itself.
+    #[serde(flatten)]
+    pub ban: Ban,
+}
+
 /// A token for the HTTP interface, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -63,6 +74,9 @@ pub struct Token {
     /// Time in milliseconds since 1970 at which the token expires; if missing, it never does.
     #[serde(default)]
     pub until_millis: Option<u64>,
+    /// The only tenant for which the token is valid; if missing, it is valid for the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// A new token. Its secret is shown only once.

@@ -86,7 +86,7 @@ pub struct Event {
     pub node: String,
     /// Kind of the event.
     pub event: EventKind,
-    /// Tenant of the client; missing for the default tenant.
+    /// Tenant of the client or of the change. Missing for the default tenant, and for events without a tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
     /// Client id, if the event concerns a client.
@@ -217,6 +217,9 @@ pub struct ReconnectLoop {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UnheardTopic {
+    /// Tenant of the topic; missing for the default tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// Topic of the messages.
     pub topic: String,
     /// Client that published one of the messages.

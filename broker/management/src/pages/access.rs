@@ -1,17 +1,16 @@
 //! Dashboard pages with the bans of clients, users and addresses, and with the tokens for the HTTP interface.
 
-use super::{Actor, Administrator, Failure, Frame, Visitor, link, show as page};
+use super::{Actor, Administrator, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::ask;
 use crate::findings::Grade;
-use crate::model::{Ban, BanKind, NewToken, Token};
-use crate::words::{count, filters, now_millis};
+use crate::model::{Ban, BanKind, ListedBan, NewToken, Token};
+use crate::words::{count, filters, list, now_millis};
 use crate::{Management, Problem};
 use askama::Template;
-use axum::extract::{Form, Query, State};
+use axum::extract::{Form, Query};
 use axum::http::{HeaderValue, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use serde::Deserialize;
-use std::sync::Arc;
 
 /// Choices for the duration of a ban or a token: hours and name.
 pub(super) const DURATIONS: [(&str, &str); 4] =
@@ -49,7 +48,7 @@ impl BanForm {
 struct BansPage {
     frame: Frame,
     says: String,
-    bans: Vec<Ban>,
+    bans: Vec<ListedBan>,
 }
 
 /// Previous action of the operator, whose result the page shows.
@@ -60,19 +59,38 @@ pub(super) struct Did {
     pub(super) value: String,
 }
 
+/// Query parameter with the kind of a new ban that has hit nobody.
+#[derive(Deserialize)]
+pub(super) struct Missed {
+    missed: Option<BanKind>,
+}
+
 pub(super) async fn bans(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(Did { did, value }): Query<Did>,
+    Query(Missed { missed }): Query<Missed>,
 ) -> Result<Html<String>, Failure> {
-    let (mut frame, _) =
-        management.frame(&visitor, "/ui/bans", "hermod ban list".into(), "/api/v1/bans".into()).await?;
+    let bans = management.bans(true).await?;
+    let has_tenants = bans.iter().any(|ban| ban.tenant.is_some());
+    let program = link("/api/v1/bans", &[("allTenants", if has_tenants { "true" } else { "" })]);
+    let (mut frame, _) = management.frame(&visitor, "/ui/bans", "hermod ban list".into(), program).await?;
     frame.done = match did.as_str() {
-        "add" => Some(format!("{value} is banned.")),
+        "add" => Some(match missed {
+            None => format!("{value} is banned."),
+            Some(kind) => {
+                let tenants = management.hits(kind, &value).await.other_tenants;
+                let there = match tenants.len() {
+                    0 => String::new(),
+                    1 => format!(" It exists in the tenant {}.", list(&tenants)),
+                    _ => format!(" It exists in the tenants {}.", list(&tenants)),
+                };
+                format!("{value} is banned, but the ban has hit no connected client.{there}")
+            }
+        }),
         "remove" => Some(format!("{value} is no longer banned.")),
         _ => None,
     };
-    let bans: Vec<Ban> = management.ask_here(ask::Bans).await?;
+
     let says = match bans.len() {
         0 => "Nobody is banned.".to_owned(),
         1 => "1 ban is in force.".to_owned(),
@@ -92,11 +110,11 @@ pub(super) struct ChangedBan {
 }
 
 pub(super) async fn change_bans(
-    Actor(caller): Actor,
-    State(management): State<Arc<Management>>,
+    InTenant(Actor(caller), management): InTenant<Actor>,
     Form(ChangedBan { r#do: what, ban: form, client }): Form<ChangedBan>,
 ) -> Result<Redirect, Failure> {
     let (kind, value) = (form.kind()?, form.value.trim().to_owned());
+    let mut missed = "";
     if what == "remove" {
         management.remove_ban(&caller, kind, &value).await?;
         if !client.is_empty() {
@@ -105,9 +123,11 @@ pub(super) async fn change_bans(
     } else {
         let until_millis = ban_time(&form.hours)?;
         let ban = Ban { kind, value: value.clone(), until_millis, why: form.why, by: String::new() };
-        management.ban(&caller, ban).await?;
+        if management.ban(&caller, ban).await?.clients == Some(0) {
+            missed = kind.name();
+        }
     }
-    Ok(Redirect::to(&link("/ui/bans", &[("did", &what), ("value", &value)])))
+    Ok(Redirect::to(&link("/ui/bans", &[("did", &what), ("value", &value), ("missed", missed)])))
 }
 
 #[derive(Template)]
@@ -121,9 +141,8 @@ struct TokensPage {
 }
 
 pub(super) async fn tokens(
-    visitor: Visitor,
-    Administrator(_): Administrator,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, _): InTenant<Visitor>,
+    InTenant(Administrator(_), management): InTenant<Administrator>,
     Query(Did { did, value }): Query<Did>,
 ) -> Result<Html<String>, Failure> {
     let mut shown = management.tokens_page(&visitor).await?;
@@ -144,16 +163,15 @@ pub(super) struct ChangedToken {
 
 /// Creates or removes a token. The page shows the secret of a new token once, so the browser must not store it.
 pub(super) async fn change_tokens(
-    visitor: Visitor,
-    Administrator(caller): Administrator,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, _): InTenant<Visitor>,
+    InTenant(Administrator(caller), management): InTenant<Administrator>,
     Form(ChangedToken { r#do: what, name, role, hours }): Form<ChangedToken>,
 ) -> Result<Response, Failure> {
     if what == "remove" {
         management.remove_token(&caller, &name).await?;
         return Ok(Redirect::to(&link("/ui/tokens", &[("did", "remove"), ("value", &name)])).into_response());
     }
-    let token = Token { name: name.trim().to_owned(), role, until_millis: ban_time(&hours)? };
+    let token = Token { name: name.trim().to_owned(), role, until_millis: ban_time(&hours)?, tenant: None };
     let NewToken { token: secret } = management.add_token(&caller, token).await?;
     let mut shown = management.tokens_page(&visitor).await?;
     shown.made = Some((name, secret));

@@ -2,20 +2,19 @@
 //! On this page, an operator can disconnect the client, ban it, remove its bans, and end its session.
 
 use super::access::{BanForm, DURATIONS, ban_time};
-use super::{Actor, Failure, Frame, Visitor, link, show as page};
+use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::api::Change;
-use crate::ask;
+
 use crate::findings::{Finding, Grade};
 use crate::incidents::{HOUR, advice_for_end, find_loops, is_loop, notes};
-use crate::model::{Ban, BanKind, Client, ClientView, Event, EventKind, EventSearch, Incidents, Missing};
-use crate::words::{filters, now_millis, shell};
-use crate::{Management, Problem, clients, events};
+use crate::model::{Ban, BanKind, Client, ClientView, Event, EventKind, EventSearch, Incidents, ListedBan, Missing};
+use crate::words::{DEFAULT_TENANT, filters, now_millis, shell};
+use crate::{Problem, clients, events};
 use askama::Template;
-use axum::extract::{Form, Path, Query, State};
+use axum::extract::{Form, Path, Query};
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 /// Maximum number of waiting messages on the page.
 const MESSAGES: usize = 10;
@@ -35,7 +34,7 @@ struct ClientPage {
     /// Last event that explains why the client is not connected, and what to do about it.
     offline: Option<(Event, &'static str)>,
     /// Bans that keep the client away.
-    bans: Vec<Ban>,
+    bans: Vec<ListedBan>,
     findings: Vec<Finding>,
     events: Vec<Event>,
     more_events: String,
@@ -58,8 +57,7 @@ pub(super) async fn moved(Path(client): Path<String>) -> Redirect {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(Wanted { id: client, from, did }): Query<Wanted>,
 ) -> Result<Html<String>, Failure> {
     let escaped = form_urlencoded::byte_serialize(client.as_bytes()).collect::<String>().replace('+', "%20");
@@ -75,7 +73,11 @@ pub(super) async fn show(
         Err(Problem::Absent(_)) if events.is_empty() => {
             let why =
                 "It is not connected, has no session, and no event names it. Check the spelling of the client id.";
-            return Err(Problem::Absent(format!("There is no client {client:?}. {why}")).into());
+            let tenants = management.hits(BanKind::Client, &client).await.other_tenants;
+            return Err(match tenants.is_empty() {
+                true => Problem::Absent(format!("There is no client {client:?}. {why}")).into(),
+                false => Failure::Elsewhere { client, tenants },
+            });
         }
         // The events tell why the client is neither connected nor has a session.
         Err(Problem::Absent(_)) => without_session(&client, Vec::new()),
@@ -97,8 +99,13 @@ pub(super) async fn show(
     let offline = offline.filter(|_| view.client.connection.is_none()).cloned();
     let findings = findings(&events, offline.is_none());
     events.truncate(EVENTS);
-    let mut bans: Vec<Ban> = management.ask_here(ask::Bans).await?;
-    bans.retain(|ban| applies(ban, &view.client, offline.as_ref()));
+    let mut bans = management.bans(false).await?;
+    if management.tenant().is_some_and(|tenant| tenant != DEFAULT_TENANT) && !management.is_confined {
+        // The default tenant has the bans of addresses, which hold for all tenants.
+        let of_default = management.of_cluster().bans(false).await?;
+        bans.extend(of_default.into_iter().filter(|it| it.ban.kind == BanKind::Address));
+    }
+    bans.retain(|it| applies(&it.ban, &view.client, offline.as_ref()));
     Ok(page(&ClientPage {
         frame,
         is_gone: view.client.connection.is_none() && view.client.session.is_none(),
@@ -159,8 +166,7 @@ pub(super) struct Action {
 }
 
 pub(super) async fn act(
-    Actor(caller): Actor,
-    State(management): State<Arc<Management>>,
+    InTenant(Actor(caller), management): InTenant<Actor>,
     Query(Wanted { id: client, .. }): Query<Wanted>,
     Form(action): Form<Action>,
 ) -> Result<Redirect, Failure> {

@@ -1,6 +1,6 @@
 //! Dashboard page with the list of clients.
 
-use super::{Actor, Failure, Frame, Visitor, link, show as page};
+use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::api::Change;
 use crate::ask;
 use crate::cluster::ask_all;
@@ -9,11 +9,10 @@ use crate::model::{Client, Event, EventSearch, Order, Search, State as ClientSta
 use crate::words::{count, filters, shell};
 use crate::{Management, Problem, clients, events};
 use askama::Template;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 const LIMIT: usize = 25;
 /// Maximum number of clients without a connection and a session that a search shows.
@@ -107,8 +106,7 @@ struct ClientsPage {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(wanted): Query<SearchForm>,
 ) -> Result<Html<String>, Failure> {
     let some = |text: &String| (!text.is_empty()).then(|| text.clone());
@@ -130,7 +128,7 @@ pub(super) async fn show(
         limit: Some(LIMIT),
     };
     let found = clients::list(&*management.cluster, &search).await?;
-    let figures = management.nodes_now().await.nodes;
+
     frame.missing = found.missing;
     frame.done = match wanted.did.as_str() {
         "disconnect" => Some(format!("{} disconnected.", count(wanted.count, "client"))),
@@ -141,19 +139,14 @@ pub(super) async fn show(
     let is_plain =
         !wanted.search.is_empty() && [&wanted.state, &wanted.node, &wanted.mqtt].iter().all(|it| it.is_empty());
     let gone = if is_plain && next.is_empty() { management.gone(&wanted.search).await? } else { Vec::new() };
-    let (connected, asleep) =
-        (figures.iter().map(|it| it.clients).sum(), figures.iter().map(|it| it.sleeping_sessions).sum());
-    let are = |value: u64| if value == 1 { "is" } else { "are" };
+    let nodes = match management.is_confined {
+        true => management.cluster.nodes().into_iter().map(|node| node.name).collect(),
+        false => health.nodes.into_iter().map(|node| node.name).collect(),
+    };
     Ok(page(&ClientsPage {
         frame,
-        says: format!(
-            "{} {} connected, {} {} disconnected.",
-            count(connected, "client"),
-            are(connected),
-            crate::words::grouped(asleep),
-            are(asleep)
-        ),
-        nodes: health.nodes.into_iter().map(|node| node.name).collect(),
+        says: management.clients_heading().await,
+        nodes,
         shown: count(found.clients.len() as u64, "client"),
         clients: found.clients.into_iter().map(Row::from).collect(),
         gone,
@@ -163,14 +156,27 @@ pub(super) async fn show(
 }
 
 impl Management {
+    async fn clients_heading(&self) -> String {
+        // The statistics of the nodes count all tenants.
+        if let Some(tenant) = self.tenant() {
+            return format!("Clients of the tenant {tenant}");
+        }
+        let figures = self.nodes_now().await.nodes;
+        let (connected, asleep) =
+            (figures.iter().map(|it| it.clients).sum(), figures.iter().map(|it| it.sleeping_sessions).sum());
+        let are = |value: u64| if value == 1 { "is" } else { "are" };
+        let (clients, others) = (count(connected, "client"), crate::words::grouped(asleep));
+        format!("{clients} {} connected, {others} {} disconnected.", are(connected), are(asleep))
+    }
+
     /// Finds clients that have neither a connection nor a session, such as refused ones, by their events. Returns the
     /// last event of each.
     async fn gone(&self, search: &str) -> Result<Vec<Event>, Problem> {
         let search = EventSearch { search: Some(search.to_owned()), limit: Some(1000), ..EventSearch::default() };
         let mut seen = BTreeSet::new();
         let mut last = events::list(&*self.cluster, search).await?.events;
-        // The page lists only the clients of the default tenant.
-        last.retain(|event| event.tenant.is_none());
+        // Without a tenant, the page lists only the clients of the default one.
+        last.retain(|event| self.tenant().is_some() || event.tenant.is_none());
         last.retain(|event| event.client_id.as_ref().is_some_and(|client| seen.insert(client.clone())));
         let client_ids: Vec<String> = seen.into_iter().collect();
         let known = ask_all(&*self.cluster, &ask::Clients { client_ids }).await.all;
@@ -185,8 +191,7 @@ impl Management {
 /// Disconnects the selected clients or ends their sessions. The request body contains the field `client` several times,
 /// which [`axum::Form`] can't parse.
 pub(super) async fn act(
-    Actor(caller): Actor,
-    State(management): State<Arc<Management>>,
+    InTenant(Actor(caller), management): InTenant<Actor>,
     body: String,
 ) -> Result<Redirect, Failure> {
     let fields: Vec<(String, String)> = form_urlencoded::parse(body.as_bytes()).into_owned().collect();

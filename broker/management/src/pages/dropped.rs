@@ -1,17 +1,15 @@
 //! Dashboard page with lost messages by cause, topics that nobody receives, and refused logins.
 
 use super::chart::{Chart, Series};
-use super::{Failure, Frame, Visitor, show as page};
-use crate::Management;
-use crate::findings::{Finding, Grade};
+use super::{Failure, Frame, InTenant, Visitor, show as page};
+
+use crate::findings::{ClientLink, Finding, Grade};
 use crate::incidents::{self, advice, named, notes};
 use crate::model::{Combined, Incidents, Span, UnheardTopic};
 use crate::words::{count, filters, now_millis};
 use askama::Template;
-use axum::extract::State;
 use axum::response::Html;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// Maximum number of clients that the page names for each cause of lost messages.
 const CLIENTS: usize = 5;
@@ -22,8 +20,8 @@ struct Cause {
     name: String,
     says: &'static str,
     count: u64,
-    /// Name of each client, whether the dashboard has a page about it, and its number of lost messages.
-    clients: Vec<(String, bool, u64)>,
+    /// Name of each client, its page, and its number of lost messages.
+    clients: Vec<(String, ClientLink, u64)>,
     others: u64,
     advice: &'static str,
 }
@@ -40,7 +38,7 @@ struct DroppedPage {
     more_refusals: u64,
 }
 
-pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Management>>) -> Result<Html<String>, Failure> {
+pub(super) async fn show(InTenant(visitor, management): InTenant<Visitor>) -> Result<Html<String>, Failure> {
     let program = "/api/v1/events?event=dropped".to_owned();
     let (mut frame, _) = management.frame(&visitor, "/ui/dropped", "hermod top".into(), program).await?;
     let Incidents { lost, refused, mut unheard, missing, .. } = incidents::collect(&*management.cluster).await;
@@ -48,8 +46,15 @@ pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Manageme
     unheard.retain(|topic| topic.count > 1);
     unheard.truncate(TOPICS);
     frame.missing = missing;
-    let moments = management.history(Span::Hour).await?;
     let mut totals: BTreeMap<String, u64> = BTreeMap::new();
+    let moments = if management.tenant().is_some() {
+        // The statistics count all tenants, so the totals of one tenant come from its events.
+        totals.extend(lost.events.iter().filter_map(|event| Some((event.cause.clone()?, 0))));
+        Vec::new()
+    } else {
+        management.history(Span::Hour).await?
+    };
+    let at_least = if management.tenant().is_some() && !lost.others.is_empty() { "At least " } else { "" };
     for (cause, count) in moments.iter().flat_map(|moment| &moment.dropped) {
         *totals.entry(cause.clone()).or_default() += count;
     }
@@ -63,10 +68,10 @@ pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Manageme
         frame,
         says: match all {
             0 => "No messages were lost in the last hour.".to_owned(),
-            all => format!("{} {was} lost in the last hour.", count(all, "message")),
+            all => format!("{at_least}{} {was} lost in the last hour.", count(all, "message")),
         },
         chart: Chart::new(("lost", "Messages lost per second"), "", &[line], Span::Hour, now_millis())
-            .filter(|_| all > 0),
+            .filter(|_| all > 0 && management.tenant().is_none()),
         causes,
         unheard,
         more_refusals: refused.others.values().sum(),
@@ -82,9 +87,10 @@ fn cause(name: String, count: u64, lost: &Combined) -> Cause {
     }
     // The counters and the events of the last seconds are not from the same moment.
     let count = count.max(clients.values().sum());
-    let shown =
-        |((client, tenant), count): ((&str, Option<&str>), u64)| (named(client, tenant), tenant.is_none(), count);
-    let mut clients: Vec<(String, bool, u64)> = clients.into_iter().map(shown).collect();
+    let shown = |((client, tenant), count): ((&str, Option<&str>), u64)| {
+        (named(client, tenant), ClientLink { id: client.to_owned(), tenant: tenant.map(str::to_owned) }, count)
+    };
+    let mut clients: Vec<(String, ClientLink, u64)> = clients.into_iter().map(shown).collect();
     clients.sort_by_key(|(.., count)| std::cmp::Reverse(*count));
     let more = lost.others.get(&name).copied().unwrap_or(0);
     let others = clients.len().saturating_sub(CLIENTS) as u64 + more;

@@ -1,15 +1,14 @@
 //! Dashboard page with the events of all nodes, such as refused clients, lost messages and alarms.
 
-use super::{Failure, Frame, Visitor, link, show as page};
+use super::{Failure, Frame, InTenant, Visitor, link, show as page};
+use crate::events;
 use crate::findings::Grade;
 use crate::model::{Event, EventKind, EventSearch};
 use crate::words::{filters, now_millis, shell};
-use crate::{Management, events};
 use askama::Template;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use axum::response::Html;
 use serde::Deserialize;
-use std::sync::Arc;
 
 /// Number of events on a page.
 const SHOWN: usize = 50;
@@ -92,8 +91,7 @@ pub(super) fn mark(event: &Event) -> &'static str {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(wanted): Query<SearchForm>,
 ) -> Result<Html<String>, Failure> {
     let kind = EventKind::named(&wanted.event);

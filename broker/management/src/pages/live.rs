@@ -44,6 +44,8 @@ struct Follower {
     peer: SocketAddr,
     headers: HeaderMap,
     role: Role,
+    /// Tenant of the token.
+    tenant: Option<String>,
     page: Arc<Page>,
     /// Hashes of the sections that the browser has, by element id.
     sent: HashMap<Arc<str>, u64>,
@@ -61,12 +63,13 @@ pub(super) async fn follow(
     page: &str,
 ) -> Response {
     // A caller who may not view the page gets no updates either.
-    let Ok(caller) = management.gate.open(Role::View, peer, &headers) else {
+    let Ok(caller) = management.gate.open_for_tenants(Role::View, peer, &headers) else {
         return StatusCode::NO_CONTENT.into_response();
     };
     let (sent, waiting, period, looks) = Default::default();
-    let (role, page) = (caller.role, renders.follow(page, caller.role));
-    let mut follower = Follower { management, peer, headers, role, page, sent, waiting, period, looks };
+    let (role, tenant) = (caller.role, caller.tenant);
+    let page = renders.follow(page, role, tenant.clone());
+    let mut follower = Follower { management, peer, headers, role, tenant, page, sent, waiting, period, looks };
     if follower.look().await.is_none() {
         return StatusCode::NO_CONTENT.into_response();
     }
@@ -92,8 +95,8 @@ impl Follower {
     /// Queues the sections of the page that have changed. Returns `None` when the caller may no longer see the page.
     async fn look(&mut self) -> Option<()> {
         self.looks += 1;
-        let caller = self.management.gate.open(Role::View, self.peer, &self.headers).ok()?;
-        if caller.role != self.role {
+        let caller = self.management.gate.open_for_tenants(Role::View, self.peer, &self.headers).ok()?;
+        if caller.role != self.role || caller.tenant != self.tenant {
             return None;
         }
         let (period, sections) = self.page.look(self.peer, &self.headers).await;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use telemetry::{Gate, Role, Tokens};
+use telemetry::{Gate, Holder, Role, Tokens};
 use tokio::time::timeout;
 
 /// Cluster of one node. Each render of a page asks once for its health.
@@ -48,8 +48,8 @@ impl Cluster for Fake {
 struct Removable(AtomicBool);
 
 impl Tokens for Removable {
-    fn find(&self, token: &[u8]) -> Option<(String, Role)> {
-        (token == b"screen" && self.0.load(Relaxed)).then(|| ("screen".into(), Role::View))
+    fn find(&self, token: &[u8]) -> Option<Holder> {
+        (token == b"screen" && self.0.load(Relaxed)).then(|| Holder::of_cluster("screen", Role::View))
     }
 }
 
@@ -68,7 +68,7 @@ impl Dashboard {
         let gate = Arc::new(Gate::default());
         gate.trust(|_| true);
         gate.accept(Arc::clone(&token) as Arc<dyn Tokens>);
-        let management = Arc::new(Management { cluster: Arc::clone(&cluster) as Arc<dyn Cluster>, gate });
+        let management = Arc::new(Management::new(Arc::clone(&cluster) as Arc<dyn Cluster>, gate));
         let renders = Renders::new(super::super::router(Arc::clone(&management)));
         Self { cluster, management, renders, token }
     }

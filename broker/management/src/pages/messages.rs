@@ -1,16 +1,15 @@
 //! Dashboard page on which an operator can publish and receive test messages. This node publishes the messages, and the
 //! browser receives them as an MQTT client over WebSocket.
 
-use super::{Actor, Failure, Frame, Visitor, show as page};
-use crate::Management;
+use super::{Actor, Failure, Frame, InTenant, Visitor, show as page};
+
 use crate::ask;
 use crate::findings::Grade;
 use crate::model::{ConfigValue, Publish};
 use askama::Template;
-use axum::extract::{Form, Query, State};
+use axum::extract::{Form, Query};
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
-use std::sync::Arc;
 use tracing::info;
 
 #[derive(Template)]
@@ -34,8 +33,7 @@ pub(super) struct Sent {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(Sent { topic, received }): Query<Sent>,
 ) -> Result<Html<String>, Failure> {
     let terminal = "hermod pub -t hello/world -m hi".to_owned();
@@ -45,7 +43,7 @@ pub(super) async fn show(
         "no" => Some(format!("The message was published, but nobody received it: no client subscribes to {topic}.")),
         _ => Some("The message was published.".to_owned()),
     };
-    let values: Vec<ConfigValue> = management.ask_here(ask::Configuration).await?;
+    let values: Vec<ConfigValue> = management.of_cluster().ask_here(ask::Configuration).await?;
     let address = |listener: &str| {
         let of = |key: &str| {
             let key = format!("mqttServiceConfig.server.{listener}.{key}");
@@ -67,8 +65,7 @@ pub(super) struct Written {
 }
 
 pub(super) async fn publish(
-    Actor(caller): Actor,
-    State(management): State<Arc<Management>>,
+    InTenant(Actor(caller), management): InTenant<Actor>,
     Form(written): Form<Written>,
 ) -> Result<Redirect, Failure> {
     let Written { topic, payload, qos, retain } = written;

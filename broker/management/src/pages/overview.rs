@@ -2,16 +2,15 @@
 
 use super::chart::{Chart, Series};
 use super::cluster::{NodeRow, node_rows};
-use super::{Failure, Frame, Visitor, show as page, unexpected};
+use super::{Failure, Frame, InTenant, Visitor, show as page, unexpected};
 use crate::findings::{Finding, Grade, Verdict, hints, troubles, verdict};
-use crate::model::{Health, Moment, NodeFigures, Span};
+use crate::model::{Health, Incidents, Moment, NodeFigures, Span};
 use crate::words::{count, now_millis};
-use crate::{Management, incidents};
+use crate::{Management, Problem, incidents};
 use askama::Template;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use axum::response::Html;
 use serde::Deserialize;
-use std::sync::Arc;
 
 /// Maximum number of notes about clients on the overview page.
 const NOTES: usize = 5;
@@ -34,6 +33,16 @@ struct Overview {
     span: Span,
 }
 
+/// Overview of one tenant. It has no nodes and no charts, because their figures count all tenants.
+#[derive(Template)]
+#[template(path = "tenant_overview.html")]
+struct TenantOverview {
+    frame: Frame,
+    tenant: String,
+    notes: Vec<Finding>,
+    more_notes: u64,
+}
+
 /// Query parameters of the page.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -43,20 +52,19 @@ pub(super) struct Wanted {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(Wanted { span }): Query<Wanted>,
 ) -> Result<Html<String>, Failure> {
+    if let Some(tenant) = management.tenant() {
+        return Ok(page(&of_tenant(&management, &visitor, tenant).await?));
+    }
     let span = Span::ALL.into_iter().find(|it| it.name() == span).unwrap_or_default();
     let (mut frame, health) = management.frame(&visitor, "/", "hermod status".into(), "/api/v1/cluster".into()).await?;
     let figures = management.nodes_now().await;
     frame.missing = unexpected(figures.missing, &health);
     let incidents = incidents::collect(&*management.cluster).await;
     let mut notes = [hints(&health), incidents::notes(&incidents)].concat();
-    let combined = [&incidents.lost, &incidents.refused, &incidents.denied];
-    let others: u64 = combined.into_iter().flat_map(|combined| combined.others.values()).sum();
-    let more_notes = notes.len().saturating_sub(NOTES) as u64 + others;
-    notes.truncate(NOTES);
+    let more_notes = cut(&mut notes, &incidents);
     let mut copies = worst(&health);
     copies.sort_by_key(|there| !there);
     Ok(page(&Overview {
@@ -73,6 +81,24 @@ pub(super) async fn show(
         charts: charts(&management.history(span).await?, span),
         span,
     }))
+}
+
+async fn of_tenant(management: &Management, visitor: &Visitor, tenant: &str) -> Result<TenantOverview, Problem> {
+    let (mut frame, _) = management.frame(visitor, "/", "hermod events".into(), "/api/v1/incidents".into()).await?;
+    let incidents = incidents::collect(&*management.cluster).await;
+    let mut notes = incidents::notes(&incidents);
+    let more_notes = cut(&mut notes, &incidents);
+    frame.missing = incidents.missing;
+    Ok(TenantOverview { frame, tenant: tenant.to_owned(), notes, more_notes })
+}
+
+/// Keeps the first notes, and returns the number of problems that the page then lacks.
+fn cut(notes: &mut Vec<Finding>, incidents: &Incidents) -> u64 {
+    let combined = [&incidents.lost, &incidents.refused, &incidents.denied];
+    let others: u64 = combined.into_iter().flat_map(|combined| combined.others.values()).sum();
+    let more = notes.len().saturating_sub(NOTES) as u64 + others;
+    notes.truncate(NOTES);
+    more
 }
 
 /// Finds the Raft group with the fewest working voters, and returns for each of its voters whether it works.

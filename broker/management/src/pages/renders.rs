@@ -1,5 +1,5 @@
-//! Renders the dashboard pages that browsers keep open. All browsers with the same page and role share one render for
-//! each period of 2 s.
+//! Renders the dashboard pages that browsers keep open. All browsers with the same page, role and tenant share one
+//! render for each period of 2 s.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -22,8 +22,8 @@ pub(super) const EVERY: Duration = Duration::from_secs(2);
 /// Maximum size of a dashboard page in bytes.
 const PAGE_MAX: usize = 4 << 20;
 
-/// Path and query of a dashboard page, and the role of the callers who see it.
-type Key = (String, Role);
+/// Path and query of a dashboard page, and the role and the tenant of the tokens that see it.
+type Key = (String, Role, Option<String>);
 
 /// Dashboard pages that browsers keep open. A page is removed when the last browser that shows it disconnects, so there
 /// are never more pages than connections.
@@ -69,10 +69,10 @@ impl Renders {
         Arc::new(Self { pages, followed: Mutex::default() })
     }
 
-    /// Returns the page with this path and query, as callers with this role see it. The page is removed when the last
-    /// returned `Arc` is dropped, so the caller must hold it while the browser needs updates.
-    pub(super) fn follow(self: &Arc<Self>, path: &str, role: Role) -> Arc<Page> {
-        let key = (path.to_owned(), role);
+    /// Returns the page with this path and query, as tokens with this role and tenant see it. The page is removed when
+    /// the last returned `Arc` is dropped, so the caller must hold it while the browser needs updates.
+    pub(super) fn follow(self: &Arc<Self>, path: &str, role: Role, tenant: Option<String>) -> Arc<Page> {
+        let key = (path.to_owned(), role, tenant);
         let mut followed = self.followed.lock();
         if let Some(page) = followed.get(&key).and_then(Weak::upgrade) {
             return page;

@@ -1,15 +1,14 @@
 //! Dashboard page with the retained messages, and with the clients that would receive a message with a given topic.
 
-use super::{Actor, Failure, Frame, Visitor, link, show as page};
+use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::findings::Grade;
 use crate::model::{Receivers, RetainedMessage, RetainedSearch, State as ClientState, TopicLevel};
 use crate::words::{count, filters, grouped, size};
 use crate::{Management, Problem, messages};
 use askama::Template;
-use axum::extract::{Form, Query, State};
+use axum::extract::{Form, Query};
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
-use std::sync::Arc;
 
 /// Maximum number of rows for one level of the topic tree.
 const ROWS: usize = 200;
@@ -56,14 +55,14 @@ struct TopicsPage {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(wanted): Query<SearchForm>,
 ) -> Result<Html<String>, Failure> {
     let program = link("/api/v1/retained", &[("filter", &wanted.filter)]);
     let (mut frame, _) = management.frame(&visitor, "/ui/topics", "hermod retained".into(), program).await?;
     frame.done = (wanted.did == "delete").then(|| format!("{} deleted.", count(wanted.count, "retained message")));
-    let figures = management.nodes_now().await.nodes;
+    // The statistics of the nodes count all tenants.
+    let figures = if management.tenant().is_some() { Vec::new() } else { management.nodes_now().await.nodes };
     let topics = figures.iter().map(|it| it.retained_messages).sum();
     let have = if topics == 1 { "has" } else { "have" };
     let is_topic = !wanted.filter.is_empty() && !wanted.filter.contains(['+', '#']);
@@ -120,7 +119,10 @@ pub(super) async fn show(
     };
     Ok(page(&TopicsPage {
         frame,
-        says: format!("{} {have} a retained message.", count(topics, "topic")),
+        says: match management.tenant() {
+            Some(tenant) => format!("Topics of the tenant {tenant} with a retained message"),
+            None => format!("{} {have} a retained message.", count(topics, "topic")),
+        },
         bytes: figures.iter().map(|it| it.retained_bytes).sum(),
         payload: message.as_ref().map(readable).unwrap_or_default(),
         filter: wanted.filter,
@@ -229,8 +231,7 @@ pub(super) struct Deleted {
 }
 
 pub(super) async fn delete(
-    Actor(caller): Actor,
-    State(management): State<Arc<Management>>,
+    InTenant(Actor(caller), management): InTenant<Actor>,
     Form(Deleted { filter, sure }): Form<Deleted>,
 ) -> Result<Redirect, Failure> {
     if sure.is_none() {

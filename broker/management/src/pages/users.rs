@@ -1,15 +1,15 @@
 //! Dashboard page with the users who may connect over MQTT.
 
 use super::access::Did;
-use super::{Administrator, Failure, Frame, Visitor, link, show as page};
-use crate::Management;
+use super::{Administrator, Failure, Frame, InTenant, Visitor, link, show as page};
+
 use crate::api::{add_user, change_user, remove_user};
 use crate::ask;
 use crate::findings::Grade;
 use crate::model::{Hidden, UserEdit};
 use crate::words::count;
 use askama::Template;
-use axum::extract::{Form, Query, State};
+use axum::extract::{Form, Query};
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
 use std::sync::Arc;
@@ -36,8 +36,7 @@ pub(super) struct SearchForm {
 }
 
 pub(super) async fn show(
-    visitor: Visitor,
-    State(management): State<Arc<Management>>,
+    InTenant(visitor, management): InTenant<Visitor>,
     Query(SearchForm { search }): Query<SearchForm>,
     Query(Did { did, value }): Query<Did>,
 ) -> Result<Html<String>, Failure> {
@@ -72,8 +71,7 @@ pub(super) struct ChangedUser {
 
 /// Adds a user, sets a new password or removes the user.
 pub(super) async fn change(
-    Administrator(caller): Administrator,
-    State(management): State<Arc<Management>>,
+    InTenant(Administrator(caller), management): InTenant<Administrator>,
     Form(ChangedUser { r#do: what, name, password }): Form<ChangedUser>,
 ) -> Result<Redirect, Failure> {
     if what == "remove" {

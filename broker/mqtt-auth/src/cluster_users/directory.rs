@@ -5,7 +5,9 @@ use crate::Rights;
 use crate::accounts::Accounts;
 use crate::rules::Rules;
 use crate::token_rules::TokenRules;
+use base_types::TenantId;
 use ring::digest::{SHA256, digest};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -19,6 +21,8 @@ const REMOVED_MAX: usize = 100_000;
 pub(super) struct Directory {
     parts: Vec<Arc<Part>>,
     users: usize,
+    /// Number of users who belong to another tenant than the default one.
+    in_tenants: usize,
     removed: usize,
     bytes: usize,
 }
@@ -55,6 +59,20 @@ impl User {
     }
 }
 
+/// Separates the tenant from the name in the key of a user.
+const SEPARATOR: char = '\0';
+
+pub(super) fn key<'a>(tenant: &str, name: &'a str) -> Cow<'a, str> {
+    match tenant == TenantId::default().as_str() {
+        true => Cow::Borrowed(name),
+        false => Cow::Owned(format!("{tenant}{SEPARATOR}{name}")),
+    }
+}
+
+pub(super) fn split_key(key: &str) -> (Option<&str>, &str) {
+    key.split_once(SEPARATOR).map_or((None, key), |(tenant, name)| (Some(tenant), name))
+}
+
 /// Returns the first 64 bits of a hash.
 fn hash(name: &str, version: &[u8]) -> u64 {
     let hash = digest(&SHA256, &[name.as_bytes(), &[0], version].concat());
@@ -71,7 +89,7 @@ fn digest_of(name: &str, (at, node): (u64, u64)) -> u64 {
 
 impl Default for Directory {
     fn default() -> Self {
-        Self { parts: vec![Arc::default(); PARTS], users: 0, removed: 0, bytes: 0 }
+        Self { parts: vec![Arc::default(); PARTS], users: 0, in_tenants: 0, removed: 0, bytes: 0 }
     }
 }
 
@@ -98,6 +116,7 @@ impl Directory {
             let user = account.map(|account| Arc::new(User::new(&name, account)));
             self.forget(index, &name);
             self.users += usize::from(user.is_some());
+            self.in_tenants += usize::from(user.is_some() && name.contains(SEPARATOR));
             self.removed += usize::from(user.is_none());
             self.bytes += user.as_ref().map_or(0, |user| user.bytes);
             let part = Arc::make_mut(&mut self.parts[index]);
@@ -117,6 +136,7 @@ impl Directory {
         match old.user {
             Some(user) => {
                 self.users -= 1;
+                self.in_tenants -= usize::from(name.contains(SEPARATOR));
                 self.bytes -= user.bytes;
             }
             None => self.removed -= 1,
@@ -142,6 +162,28 @@ impl Directory {
 
     fn find(&self, name: &str) -> Option<&User> {
         self.parts[part_of(name)].entries.get(name)?.user.as_deref()
+    }
+
+    pub(super) fn has_tenants(&self) -> bool {
+        self.in_tenants > 0
+    }
+
+    /// Returns the key of the user who logs in with a name, if there is one. A user of the default tenant can have a
+    /// name with a slash, and comes first.
+    pub(super) fn key_of_login<'a>(&self, login: &'a str) -> Option<Cow<'a, str>> {
+        self.find_login(login).map(|(key, _)| key)
+    }
+
+    fn find_login<'a>(&self, login: &'a str) -> Option<(Cow<'a, str>, &User)> {
+        // A certificate can have a name with the separator.
+        if login.contains(SEPARATOR) {
+            return None;
+        }
+        self.find(login).map(|user| (Cow::Borrowed(login), user)).or_else(|| {
+            let (tenant, name) = login.split_once('/')?;
+            let key = format!("{tenant}{SEPARATOR}{name}");
+            self.find(&key).map(|user| (Cow::Owned(key), user))
+        })
     }
 
     /// Returns the rights of a user, or `None` if there is no such user.
@@ -181,7 +223,7 @@ fn change(name: &str, entry: &Entry) -> UserChange {
 
 impl Accounts for Directory {
     fn hash(&self, name: &str) -> Option<&str> {
-        self.find(name).map(|user| user.account.hash())
+        self.find_login(name).map(|(_, user)| user.account.hash())
     }
 
     /// Returns the password hash of the user whose name follows next in alphabetical order. Users with similar names
@@ -194,11 +236,13 @@ impl Accounts for Directory {
             });
             users.min_by_key(|(name, _)| *name).map(|(_, user)| user.account.hash())
         };
-        next(Bound::Included(name)).or_else(|| next(Bound::Unbounded))
+        // The neighbours of `acme/ann` are the users of this tenant.
+        let name = if self.has_tenants() { name.replacen('/', "\0", 1) } else { name.to_owned() };
+        next(Bound::Included(&name)).or_else(|| next(Bound::Unbounded))
     }
 
     fn has(&self, name: &str) -> bool {
-        self.find(name).is_some()
+        self.find_login(name).is_some()
     }
 
     fn hashes(&self) -> Box<dyn Iterator<Item = &str> + '_> {

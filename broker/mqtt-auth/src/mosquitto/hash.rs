@@ -20,6 +20,11 @@ pub(crate) struct MosquittoHash {
 }
 
 impl MosquittoHash {
+    /// Returns the number of PBKDF2 iterations, or 1 for a plain digest.
+    pub(crate) fn iterations(&self) -> u32 {
+        self.iterations.map_or(1, NonZeroU32::get)
+    }
+
     /// Returns whether a hash begins like one of Mosquitto.
     pub(crate) fn is_one(text: &str) -> bool {
         text.starts_with("$6$") || text.starts_with("$7$")

@@ -58,6 +58,25 @@ impl Role {
     }
 }
 
+/// Person or program that has a valid token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// Name of the token.
+    pub name: String,
+    /// Role of the token.
+    pub role: Role,
+    /// The only tenant for which the token is valid; `None` if it is valid for the whole cluster.
+    pub tenant: Option<String>,
+}
+
+impl Holder {
+    /// Returns the holder of a token for the whole cluster.
+    #[must_use]
+    pub fn of_cluster(name: &str, role: Role) -> Self {
+        Self { name: name.to_owned(), role, tenant: None }
+    }
+}
+
 /// A caller whose request was allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
@@ -67,11 +86,16 @@ pub struct Caller {
     pub address: SocketAddr,
     /// Role of the caller.
     pub role: Role,
+    /// Tenant that the request is about: the one of the token, or else the one that the request names.
+    pub tenant: Option<String>,
+    /// Whether the token is valid only for `tenant`.
+    pub is_confined: bool,
 }
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", self.name, self.address)
+        write!(f, "{} at {}", self.name, self.address)?;
+        self.tenant.as_ref().map_or(Ok(()), |tenant| write!(f, " for the tenant {tenant:?}"))
     }
 }
 
@@ -80,12 +104,12 @@ pub type LoginFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Source of the tokens that operators have created with `hermod token add`, and of the logins to the dashboard.
 pub trait Tokens: Send + Sync {
-    /// Returns the name and the role of a token, if it is valid now.
-    fn find(&self, token: &[u8]) -> Option<(String, Role)>;
+    /// Returns the holder of a token, if it is valid now.
+    fn find(&self, token: &[u8]) -> Option<Holder>;
 
-    /// Returns the name and the role of the token with which a person has logged in, if the login and the token are
+    /// Returns the holder of the token with which a person has logged in, if the login and the token are
     /// still valid.
-    fn find_login(&self, login: &str) -> Option<(String, Role)> {
+    fn find_login(&self, login: &str) -> Option<Holder> {
         let _ = login;
         None
     }
@@ -130,6 +154,11 @@ pub enum Denied {
         /// Role that the request requires at least.
         needs: Role,
     },
+    /// The caller's token is valid for one tenant, but the request is about the cluster or about another tenant.
+    Tenant {
+        /// Tenant of the token.
+        tenant: String,
+    },
 }
 
 impl fmt::Display for Denied {
@@ -149,6 +178,10 @@ impl fmt::Display for Denied {
                 "the request comes from a page of {origin:?}, but was sent to {host:?}. If a proxy stands between the \
                 browser and the node, it must pass on the header `Host` as the browser sends it, for nginx with \
                 `proxy_set_header Host $http_host`"
+            ),
+            Self::Tenant { tenant } => write!(
+                f,
+                "the token is valid only for the tenant {tenant:?}, but this request needs a token for the whole cluster"
             ),
             Self::Role { name, has, needs } => {
                 write!(
@@ -173,6 +206,9 @@ impl IntoResponse for Denied {
     }
 }
 
+/// Function that gets each change by an operator, with the tenant that the change is about.
+type Listener = Box<dyn Fn(Option<&str>, String) + Send + Sync>;
+
 /// Identifies callers by their token, and checks their role. Programs of the user who runs the node need a token only
 /// if the configuration contains one.
 #[derive(Default)]
@@ -183,7 +219,7 @@ pub struct Gate {
     /// Function that returns whether the client at an address is a program of the user who runs the node, and no proxy.
     is_own_program: OnceLock<Box<dyn Fn(SocketAddr) -> bool + Send + Sync>>,
     /// Function that adds the changes by operators to the events of the node.
-    listener: OnceLock<Box<dyn Fn(String) + Send + Sync>>,
+    listener: OnceLock<Listener>,
 }
 
 impl fmt::Debug for Gate {
@@ -210,23 +246,36 @@ impl Gate {
         drop(self.is_own_program.set(Box::new(is_own_program)));
     }
 
-    /// Passes a description of each change by an operator to `listener`. Only the first call has an effect.
-    pub fn listen(&self, listener: impl Fn(String) + Send + Sync + 'static) {
+    /// Passes the tenant and a description of each change by an operator to `listener`. Only the first call has an
+    /// effect.
+    pub fn listen(&self, listener: impl Fn(Option<&str>, String) + Send + Sync + 'static) {
         drop(self.listener.set(Box::new(listener)));
     }
 
     /// Reports a change by an operator to the listener. Use [`audit!`](crate::audit), which also logs the change.
-    pub fn report(&self, change: String) {
+    pub fn report(&self, tenant: Option<&str>, change: String) {
         if let Some(listener) = self.listener.get() {
-            listener(change);
+            listener(tenant, change);
         }
     }
 
-    /// Returns the caller of a request if its role is at least `needs`.
+    /// Returns the caller of a request if its role is at least `needs`. Refuses each token of a tenant.
     ///
     /// # Errors
     /// Returns the reason for the refusal, which is also the HTTP response.
     pub fn open(&self, needs: Role, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
+        match self.open_for_tenants(needs, address, headers)? {
+            Caller { tenant: Some(tenant), .. } => Err(Denied::Tenant { tenant }),
+            caller => Ok(caller),
+        }
+    }
+
+    /// Like [`Self::open`], but also accepts the token of a tenant. The handler must confine the request to this
+    /// tenant.
+    ///
+    /// # Errors
+    /// Returns the reason for the refusal, which is also the HTTP response.
+    pub fn open_for_tenants(&self, needs: Role, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
         let caller = self.caller(address, headers)?;
         if caller.role < needs {
             return Err(Denied::Role { name: caller.name, has: caller.role, needs });
@@ -235,7 +284,8 @@ impl Gate {
     }
 
     fn caller(&self, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
-        let caller = |(name, role)| Caller { name, address, role };
+        let caller =
+            |Holder { name, role, tenant }| Caller { name, address, role, is_confined: tenant.is_some(), tenant };
         // A caller whose token has ended must not get more rights than before, so a wrong token is always refused.
         if let Some(token) = bearer(headers) {
             return self.find(token).map(caller).ok_or(Denied::NeedsToken);
@@ -256,23 +306,23 @@ impl Gate {
             && other_page.is_none();
         // The check of the program takes the longest.
         if may_be_own && self.is_own_program.get().is_some_and(|is_own_program| is_own_program(address)) {
-            return Ok(caller(("this machine".to_owned(), Role::Administer)));
+            return Ok(caller(Holder::of_cluster("this machine", Role::Administer)));
         }
         Err(Denied::OnlyHere)
     }
 
-    /// Returns the name and the role of a token: the one from the configuration, or one that an operator has created.
+    /// Returns the holder of a token: the one from the configuration, or one that an operator has created.
     #[must_use]
-    pub fn find(&self, given: &[u8]) -> Option<(String, Role)> {
+    pub fn find(&self, given: &[u8]) -> Option<Holder> {
         if self.token.as_ref().is_some_and(|token| token.is(given)) {
-            return Some(("apiServerConfig.token".to_owned(), Role::Administer));
+            return Some(Holder::of_cluster("apiServerConfig.token", Role::Administer));
         }
         self.tokens.get()?.find(given)
     }
 
-    /// Returns the name and the role of the token with which a browser has logged in, if its login is still valid.
+    /// Returns the holder of the token with which a browser has logged in, if its login is still valid.
     #[must_use]
-    pub fn find_login(&self, headers: &HeaderMap) -> Option<(String, Role)> {
+    pub fn find_login(&self, headers: &HeaderMap) -> Option<Holder> {
         self.tokens.get()?.find_login(login_of(headers)?)
     }
 
@@ -335,12 +385,12 @@ mod tests {
     struct One;
 
     impl Tokens for One {
-        fn find(&self, token: &[u8]) -> Option<(String, Role)> {
-            (token == b"viewer's").then(|| ("wall".to_owned(), Role::View))
+        fn find(&self, token: &[u8]) -> Option<Holder> {
+            (token == b"viewer's").then(|| Holder::of_cluster("wall", Role::View))
         }
 
-        fn find_login(&self, login: &str) -> Option<(String, Role)> {
-            (login == "1234").then(|| ("apiServerConfig.token".to_owned(), Role::Administer))
+        fn find_login(&self, login: &str) -> Option<Holder> {
+            (login == "1234").then(|| Holder::of_cluster("apiServerConfig.token", Role::Administer))
         }
     }
 
