@@ -5,7 +5,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick picture test check lints clusters unpatched fix bench tools compare logins durability powercut cluster lab weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters unpatched fix bench tools compare logins tenants durability powercut cluster lab weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -77,6 +77,9 @@ compare: tools ## compares the CPU time per message with Mosquitto; MOSQUITTO=pr
 
 logins: tools ## measures how fast 5,000 devices with passwords log in at once; ARGS="--devices 1000"
 	./target/release/hermod-load $(ARGS) logins
+
+tenants: tools ## measures how a tenant that floods delays a quiet one; ARGS="--nodes 3 --shards 4"
+	./target/release/hermod-load $(ARGS) tenants
 
 durability: tools ## kills a node 25 times under load, and checks that no acknowledged message is lost; ARGS="--runs 5"
 	./target/release/hermod-lab run kill-one $(ARGS)

@@ -209,8 +209,8 @@ apiServerConfig:
 #   loopback address in the PROXY header. Clients of other proxies and web pages of other hosts don't count. See
 #   docs/access.md.
 # - `true`: all clients.
-# - `false`: no clients. Requires auth.usersFile.
-# - Empty: like `false` if auth.usersFile is set. Otherwise like `only-loopback`, and the node refuses to start with a
+# - `false`: no clients. Requires auth.usersFile or auth.providers.
+# - Empty: like `false` if one of these two is set. Otherwise like `only-loopback`, and the node refuses to start with a
 #   listener that other machines can reach.
 allowAnonymous:
 
@@ -282,10 +282,6 @@ tenantSettings:
   # Whether every session ends with its connection. If true, the broker keeps no subscriptions and no messages for
   # disconnected clients, whatever they request. (true or false)
   ForceTransient: false
-  # Maximum number of sessions that the broker stores for the tenant. It stores a session that outlives its connection
-  # or has a will, whether the client is connected or not. A client that would need one more is refused with Quota
-  # exceeded (0x97; 3.1 and 3.1.1: return code 3). 0: no limit. (0 to 2⁶⁴-1 sessions)
-  MaxSessionsPerTenant: 0
   # Maximum size of a packet from a client, including topic and properties. CONNACK announces it to 5.0 clients as
   # Maximum Packet Size. A client that sends a larger packet is disconnected. A larger value allows larger messages, but
   # a single client can then use more memory. In a cluster, the limit is at most 12 MiB, because the nodes can't send
@@ -394,6 +390,45 @@ tenantSettings:
   # Maximum number of bytes per second that the broker writes to one connection. Further data waits. 0: no limit.
   # (0 to 2⁶⁴-1 B/s)
   OutBoundBandWidth: 0
+  # Whether the clients of the tenant may connect. If it becomes false, the connected ones are disconnected, and no will
+  # of the tenant is published. (true or false)
+  Enabled: true
+  # Group of the nodes that accept the clients of the tenant: those with this value of the label `group`
+  # (clusterConfig.labels). These nodes refuse the clients of tenants with another group or none. Empty: the nodes that
+  # belong to no tenant's group.
+  NodeGroup:
+  # Quota: maximum number of connected clients of the tenant in the whole cluster. Further ones are refused with Quota
+  # exceeded (0x97; 3.1 and 3.1.1: return code 3). 0: no limit. (0 to 2⁶⁴-1 clients)
+  TotalConnections: 0
+  # Quota: maximum number of clients of the tenant that connect in one second. Further ones are refused with Quota
+  # exceeded. 0: no limit. (0 to 2⁶⁴-1 clients/s)
+  TotalConnectPerSecond: 0
+  # Quota: maximum number of sessions that the broker stores for the tenant. It stores a session that outlives its
+  # connection or has a will, whether the client is connected or not. A client that would need one more is refused with
+  # Quota exceeded. 0: no limit. Another name of this key is MaxSessionsPerTenant. (0 to 2⁶⁴-1 sessions)
+  TotalPersistentSessions: 0
+  # Quota: maximum number of subscriptions in all persistent sessions of the tenant. Further ones are refused with Quota
+  # exceeded. 0: no limit. (0 to 2⁶⁴-1 filters)
+  TotalPersistentSubscriptions: 0
+  # Quota: maximum number of subscriptions of the tenant that end with their connection. Further ones are refused with
+  # Quota exceeded. 0: no limit. (0 to 2⁶⁴-1 filters)
+  TotalTransientSubscriptions: 0
+  # Quota: size of the messages in all queues of the tenant's persistent sessions. From this size on, messages for these
+  # sessions are refused, as with a full disk. 0: no limit. (0 to 2⁶⁴-1 B)
+  TotalPersistentSessionSpaceBytes: 0
+  # Quota: maximum number of the tenant's topics with a retained message. Retained messages on further topics are
+  # refused, as with a full disk. 0: no limit. (0 to 2⁶⁴-1 topics)
+  TotalRetainTopics: 0
+  # Quota: maximum size of the payloads of the tenant's retained messages. Messages that would exceed it are refused, as
+  # with a full disk. 0: no limit. (0 to 2⁶⁴-1 B)
+  TotalRetainMessageSpaceBytes: 0
+  # Quota: maximum number of bytes per second that the cluster reads from all clients of the tenant. Clients that send
+  # more are slowed down, not disconnected. 0: no limit. (0 to 2⁶⁴-1 B/s)
+  TotalInboundBytesPerSecond: 0
+
+# Settings of single tenants that differ from tenantSettings, such as `acme: {TotalConnections: 5000}`. Set the same
+# ones on all nodes, or use `hermod tenant set`, whose values win (docs/tenants.md).
+tenants:
 
 # The three replicated stores: subscription routes, persistent sessions and retained messages.
 stateStoreConfig:
@@ -497,6 +532,9 @@ clusterConfig:
   # Labels of this node for balancers, such as `{rack: a}`. With them, ReplicaCntBalancer can spread the copies of the
   # data over racks (spreadVotersOver).
   labels:
+  # Address at which clients reach this node or its group, such as `blue.example.org:8883`. A node that does not serve
+  # the tenant of a 5.0 client names it as Server Reference (docs/tenants.md).
+  clientAddress:
   # IP address to bind, for UDP and TCP. `*`: all IPv4 addresses; then advertiseHost is required. Empty: 127.0.0.1.
   # If other machines can reach the address, the node needs a secret or tls, or `insecure: true`.
   host:

@@ -17,6 +17,7 @@ pub(crate) mod readiness;
 mod recovery;
 mod status;
 mod subscriptions;
+mod tenants;
 mod users;
 
 use crate::cluster::{Membership, SharedUsers, Status};
@@ -150,7 +151,7 @@ impl Nodes {
 
     async fn answer(&self, question: Question) -> Result<Value, AskError> {
         let (node, me) = (&self.node, &self.me);
-        let Services { backups, bans, drain, history, rebalance, tokens } = &self.services;
+        let Services { backups, bans, drain, history, rebalance, tokens, .. } = &self.services;
         let (tenant, question) = match question {
             Question::OfTenant { tenant, question } => (TenantId::new(tenant), *question),
             question => (Ok(TenantId::default()), question),
@@ -221,6 +222,14 @@ impl Nodes {
             RecordBackup(backup) => backups.record_backup(backup).await?,
             BeginRestore(wanted) => backups.begin_restore(wanted).await?,
             EndRestore { run } => backups.end_restore(&run).await?,
+
+            HasTenants => node.tenants.are_several(),
+            Tenants => self.tenants(),
+            Tenant { name } => self.tenant(name)?,
+            ChangeTenant { name, changes } => self.change_tenant(name, changes).await?,
+            DisableTenant { name } => self.disable_tenant(name).await?,
+            EndSessionsOfTenant { name } => self.end_sessions_of_tenant(name).await?,
+            DeleteTenant { name } => self.delete_tenant(name).await?,
 
             Bans => bans.list(tenant),
             AllBans => bans.list_all(),

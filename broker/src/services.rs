@@ -4,6 +4,7 @@
 
 mod backup;
 mod bans;
+mod census;
 mod drain;
 pub(crate) mod errors;
 pub(crate) mod history;
@@ -13,6 +14,7 @@ pub(crate) mod peers;
 mod rebalance;
 pub(crate) mod receivers;
 mod sys_topics;
+pub(crate) mod tenants;
 pub(crate) mod tokens;
 
 use crate::cluster::{Membership, SharedSettings, SharedUsers};
@@ -26,6 +28,7 @@ use history::History;
 use node_config::Loaded;
 use rebalance::Rebalance;
 use std::sync::Arc;
+use tenants::TenantSettings;
 use tokens::{LOGINS_MAX, OwnToken, TOKENS_MAX, Tokens};
 use tokio_util::sync::CancellationToken;
 
@@ -36,6 +39,7 @@ pub(crate) struct Services {
     pub(crate) drain: Arc<Drain>,
     pub(crate) history: Arc<History>,
     pub(crate) rebalance: Arc<Rebalance>,
+    pub(crate) tenants: Arc<TenantSettings>,
     pub(crate) tokens: Tokens,
 }
 
@@ -67,7 +71,10 @@ impl Services {
         let bans = SharedBans { node: own(), settings: shared("bans", BANS_MAX) };
         service("bans", stop, bans.clone().run(stopped()));
         let tokens = Tokens::new(shared("tokens", TOKENS_MAX), shared("logins", LOGINS_MAX), own_tokens);
-        let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX), &bans, &tokens);
+        let tenants = TenantSettings::new(parts, shared("tenants", tenants::VALUES_MAX));
+        service("tenant settings", stop, Arc::clone(&tenants).run(stopped()));
+        service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
+        let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX), &bans, &tokens, &tenants);
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
 
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));
@@ -91,6 +98,6 @@ impl Services {
         if let Some(url) = config.events.webhook.as_ref().and_then(|url| base_http::parse_url(url).ok()) {
             service("webhook", stop, outlets::to_webhook(own(), url, loaded.webhook_token.clone(), stopped()));
         }
-        Self { backups, bans, drain, history, rebalance, tokens }
+        Self { backups, bans, drain, history, rebalance, tenants, tokens }
     }
 }

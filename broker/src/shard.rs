@@ -30,6 +30,8 @@
 //!   in the end.
 //! - `connection` contains the state of all steps.
 //! - `deadlines`, `timers` and `throttle` decide when a connection must wait or end.
+//! - `turns` divides the time of the thread between tenants and connections. `hand_over` limits what a tenant passes to
+//!   other threads, and `quotas` what it stores.
 //! - `isolation` ends a connection whose code has panicked, and no other.
 //! - `report` informs operators.
 //! - `command` executes the commands of other threads, which arrive in the `Mailbox` of the shard.
@@ -45,6 +47,7 @@ mod deferred;
 mod deliver;
 mod detach;
 mod flush;
+mod hand_over;
 mod inbox;
 mod isolation;
 mod latest;
@@ -55,6 +58,7 @@ mod order_test;
 mod outbox;
 mod outcome;
 mod publish;
+mod quotas;
 mod read;
 mod report;
 mod retained;
@@ -66,6 +70,7 @@ mod takeover;
 mod throttle;
 mod timers;
 mod topic_order;
+mod turns;
 mod unanswered;
 mod unrouted;
 mod unsubscribe;
@@ -93,6 +98,7 @@ use std::time::Instant;
 use telemetry::ShardMetrics;
 use timers::Timers;
 use tokio::task::LocalSet;
+use turns::Shares;
 
 /// Work that all connections of a shard depend on.
 const SHARD: Task = critical("shard");
@@ -127,13 +133,11 @@ pub(crate) struct Shard {
     /// Number of the connection that was accepted last. It distinguishes connections that use the same slot one after
     /// the other.
     generation: Cell<u32>,
-    /// Connections with new output, which the task in `flush.rs` writes next.
-    dirty: RefCell<Vec<Rc<RefCell<Conn>>>>,
+    /// Connections that wait to read or to write, by tenant.
+    shares: Shares,
     /// Waker of the task in `flush.rs` while that task has nothing to do.
     flusher: RefCell<Option<Waker>>,
     outgoing: Outgoing,
-    /// Tasks of connections that wait because too many messages wait on this node.
-    stalled: RefCell<Vec<Waker>>,
     timers: Timers,
     /// Buffer for the next read of any connection.
     read_buffer: RefCell<BytesMut>,
@@ -156,10 +160,9 @@ impl Shard {
             mailbox: Arc::clone(node.shards[usize::from(index)].mailbox()),
             conns: RefCell::default(),
             generation: Cell::new(0),
-            dirty: RefCell::default(),
+            shares: Shares::new(&node.tenants.default),
             flusher: RefCell::default(),
             outgoing: Outgoing::new(node.shards.len()),
-            stalled: RefCell::default(),
             timers: Timers::default(),
             read_buffer: RefCell::new(BytesMut::new()),
             spare_buffers: RefCell::default(),
@@ -185,6 +188,7 @@ impl Shard {
         self.send_batches();
         flusher.abort();
         timers.abort();
+        self.forget_output();
     }
 
     fn moment(&self) -> Moment {

@@ -1,63 +1,145 @@
-//! Tenants: groups of clients with topics, sessions and limits of their own. A login finds the [`Tenant`] of a client,
-//! and its connection keeps it.
+//! Tenants: groups of clients with topics, sessions, settings and quotas of their own. A login finds the [`Tenant`] of
+//! a client, and its connection keeps it. Nobody creates a tenant: it exists while something names it.
+//!
+//! - `usage` counts what a tenant uses, and `services/census.rs` adds it up over all nodes once a second.
+//! - `quotas` and `admission` compare it with the limits, before anything is proposed to a store.
+//! - `backlog` limits the messages of a tenant that wait for a store or another thread. `shard/turns.rs` divides the
+//!   time of each thread.
+//! - `groups` knows which nodes serve a tenant.
 
 pub(crate) mod admission;
+pub(crate) mod backlog;
 pub(crate) mod bans;
+pub(crate) mod groups;
 pub(crate) mod owners;
+pub(crate) mod quotas;
+mod rate;
+pub(crate) mod usage;
 
+use arc_swap::{ArcSwap, Guard};
+use backlog::{Backlog, COMMITS_MIN, DELIVERIES_MIN};
 use base_types::TenantId;
+use groups::Groups;
 use mqtt_session::Settings;
-use parking_lot::Mutex;
+use parking_lot::RwLock;
+use quotas::Limits;
 use std::collections::HashMap;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use usage::Meter;
 
 /// Settings and counters of a tenant on this node.
 #[derive(Debug)]
 pub(crate) struct Tenant {
     pub(crate) id: TenantId,
-    pub(crate) settings: Arc<Settings>,
-    /// Number of new sessions that are not counted among the stored ones yet, see [`admission`].
-    admitted: AtomicU64,
+    settings: ArcSwap<Settings>,
+    pub(crate) meter: Meter,
+    limits: Limits,
+    /// Messages that wait for their commit.
+    pub(crate) commits: Arc<Backlog>,
+    /// Messages that wait for another thread or node.
+    pub(crate) deliveries: Arc<Backlog>,
 }
 
 impl Tenant {
-    fn new(id: TenantId, settings: Arc<Settings>) -> Arc<Self> {
-        Arc::new(Self { id, settings, admitted: AtomicU64::new(0) })
+    fn new(id: TenantId, settings: Arc<Settings>, shards: usize) -> Arc<Self> {
+        let (limits, [commits, deliveries]) = (Limits::default(), [COMMITS_MIN, DELIVERIES_MIN].map(Backlog::new));
+        let tenant = Self { id, settings: settings.into(), meter: Meter::new(shards), limits, commits, deliveries };
+        tenant.update_limits(&tenant.meter.tally());
+        Arc::new(tenant)
+    }
+
+    /// Returns the settings in force. A connection keeps those of its CONNECT, except for the quotas.
+    pub(crate) fn settings(&self) -> Guard<Arc<Settings>> {
+        self.settings.load()
     }
 }
 
-/// The tenants that are in use on this node. Tokens can name any number of them, so the others are forgotten.
+/// The tenants that are in use in the cluster. Logins can name any number of them, so the others are forgotten.
 #[derive(Debug)]
 pub(crate) struct Tenants {
     /// Tenant of the clients whose login names none, and of connections before their login.
     pub(crate) default: Arc<Tenant>,
-    others: Mutex<HashMap<TenantId, Weak<Tenant>>>,
+    /// Settings of the tenants that have none of their own.
+    pub(crate) defaults: Arc<Settings>,
+    others: RwLock<HashMap<TenantId, Arc<Tenant>>>,
+    /// Whether `others` has ever had a tenant.
+    has_had_others: AtomicBool,
+    /// Number of tenants with clients on this node.
+    connected: AtomicUsize,
+    /// Whether several tenants have clients in the cluster.
+    compete: AtomicBool,
+    pub(crate) groups: ArcSwap<Groups>,
+    shards: usize,
 }
 
 impl Tenants {
-    /// Creates the list. All tenants have these settings.
-    pub(crate) fn new(settings: Settings) -> Self {
-        Self { default: Tenant::new(TenantId::default(), Arc::new(settings)), others: Mutex::default() }
+    pub(crate) fn new(defaults: Settings, shards: usize) -> Self {
+        let defaults = Arc::new(defaults);
+        let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), shards);
+        let (others, has_had_others, connected, compete, groups) = Default::default();
+        Self { default, defaults, others, has_had_others, connected, compete, groups, shards }
     }
 
+    /// Returns a tenant. It is remembered at least while somebody has it.
     pub(crate) fn find(&self, id: &TenantId) -> Arc<Tenant> {
-        if *id == self.default.id {
-            return Arc::clone(&self.default);
+        self.known(id).unwrap_or_else(|| {
+            self.has_had_others.store(true, Ordering::Relaxed);
+            let new = || Tenant::new(id.detached(), Arc::clone(&self.defaults), self.shards);
+            Arc::clone(self.others.write().entry(id.detached()).or_insert_with(new))
+        })
+    }
+
+    /// Returns a tenant if it is in use.
+    pub(crate) fn known(&self, id: &TenantId) -> Option<Arc<Tenant>> {
+        if *id == self.default.id { Some(Arc::clone(&self.default)) } else { self.others.read().get(id).cloned() }
+    }
+
+    /// Returns the current settings of a tenant.
+    pub(crate) fn settings(&self, id: &TenantId) -> Guard<Arc<Settings>> {
+        if *id == self.default.id { self.default.settings() } else { self.find(id).settings() }
+    }
+
+    /// Returns all tenants that are in use, the default one first.
+    pub(crate) fn all(&self) -> Vec<Arc<Tenant>> {
+        [&self.default].into_iter().chain(self.others.read().values()).cloned().collect()
+    }
+
+    /// Returns whether another tenant than the default one has been in use since this node started.
+    pub(crate) fn are_several(&self) -> bool {
+        self.has_had_others.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether several tenants have clients, so that each gets only its share while others want theirs.
+    pub(crate) fn compete(&self) -> bool {
+        self.compete.load(Ordering::Relaxed)
+    }
+
+    /// Records how many tenants have clients in the cluster.
+    pub(crate) fn set_connected_in_cluster(&self, tenants: usize) {
+        self.compete.store(tenants.max(self.connected.load(Ordering::Relaxed)) > 1, Ordering::Relaxed);
+    }
+
+    /// Gives tenants settings of their own, and the defaults to all others.
+    pub(crate) fn configure(&self, own: &HashMap<TenantId, Arc<Settings>>) {
+        let configured: Vec<_> = own.keys().map(|id| self.find(id)).collect();
+        for tenant in self.all() {
+            tenant.settings.store(Arc::clone(own.get(&tenant.id).unwrap_or(&self.defaults)));
+            tenant.update_limits(&tenant.meter.tally());
         }
-        let mut others = self.others.lock();
-        if let Some(tenant) = others.get(id).and_then(Weak::upgrade) {
-            return tenant;
-        }
-        // Before the map grows, so that the time for each new tenant is constant on average.
-        if others.len() == others.capacity() {
-            others.retain(|_, tenant| tenant.strong_count() > 0);
-            let used = others.len();
-            others.reserve(used);
-        }
-        let tenant = Tenant::new(id.detached(), Arc::clone(&self.default.settings));
-        others.insert(tenant.id.clone(), Arc::downgrade(&tenant));
-        tenant
+        drop(configured);
+    }
+
+    /// Returns whether a tenant has settings of its own.
+    pub(crate) fn is_configured(&self, tenant: &Tenant) -> bool {
+        !Arc::ptr_eq(&tenant.settings(), &self.defaults)
+    }
+
+    /// Forgets the tenants that have no clients, no data and no settings.
+    pub(crate) fn forget_unused(&self) {
+        self.others.write().retain(|_, tenant| {
+            Arc::strong_count(tenant) > 1 || tenant.meter.tally().all.is_in_use() || self.is_configured(tenant)
+        });
     }
 }
 
@@ -66,11 +148,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenant_is_the_same_while_it_is_in_use_and_takes_no_memory_afterwards() {
-        let tenants = Tenants::new(Settings::default());
-        let find = |number: u32| tenants.find(&TenantId::new(format!("customer-{number}")).unwrap());
-        let used = find(0);
-        (1..10_000).map(find).for_each(drop);
-        assert!(Arc::ptr_eq(&used, &find(0)) && tenants.others.lock().len() < 100);
+    fn a_tenant_is_remembered_while_it_is_in_use_or_has_settings() {
+        let tenants = Tenants::new(Settings::default(), 1);
+        let id = |number: u32| TenantId::new(format!("customer-{number}")).unwrap();
+        let used = tenants.find(&id(0));
+        tenants.configure(&[(id(1), Arc::new(Settings { enabled: false, ..Settings::default() }))].into());
+        (2..1000).for_each(|number| drop(tenants.find(&id(number))));
+        tenants.forget_unused();
+        assert_eq!(tenants.all().len(), 3);
+        assert!(Arc::ptr_eq(&used, &tenants.find(&id(0))) && !tenants.settings(&id(1)).enabled);
+
+        tenants.configure(&HashMap::new());
+        drop(used);
+        tenants.forget_unused();
+        assert_eq!(tenants.all().len(), 1);
     }
 }

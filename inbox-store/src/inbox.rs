@@ -3,7 +3,7 @@
 
 use crate::corrupt;
 use crate::fetched::Account;
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, TenantUsage};
 use crate::schema::body::BodyId;
 use crate::schema::cursor::Queue;
 use crate::schema::entry::{self, EntryBody, EntryHead};
@@ -82,6 +82,11 @@ impl Inbox {
         }
     }
 
+    /// Returns what this session adds to the usage of its tenant.
+    pub(crate) fn usage(&self) -> TenantUsage {
+        TenantUsage { subscriptions: self.subscriptions.all, bytes: self.queue.bytes }
+    }
+
     pub(crate) fn version(&self) -> SessionVersion {
         self.record.version
     }
@@ -156,6 +161,7 @@ impl Inbox {
         self.account(new.head.cost, matches!(new.body, EntryBody::Shared(_)));
         ledger.stats.queued_messages += 1;
         ledger.stats.queued_bytes += new.head.cost;
+        ledger.change_usage(&self.id.tenant, TenantUsage::NOTHING, TenantUsage::of_bytes(new.head.cost));
         ledger.count(|stats| stats.stored += 1);
     }
 
@@ -243,6 +249,7 @@ impl Inbox {
         queue.shared = queue.shared.saturating_sub(shared);
         ledger.stats.queued_messages = ledger.stats.queued_messages.saturating_sub(count);
         ledger.stats.queued_bytes = ledger.stats.queued_bytes.saturating_sub(cost);
+        ledger.change_usage(&self.id.tenant, TenantUsage::of_bytes(cost), TenantUsage::NOTHING);
     }
 
     fn take_recent(&mut self, seq: u64, ledger: &mut Ledger) -> Option<Recent> {

@@ -3,7 +3,7 @@
 use crate::corrupt;
 use crate::schema::body::{self, BodyId};
 use base_kv_api::{KvError, KvSpace};
-use base_types::ClientKey;
+use base_types::{ClientKey, TenantId};
 use inbox_api::{DropCause, InboxStats};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,10 +15,33 @@ const REFS_CACHED: usize = 16 * 1024;
 /// is no room are counted only in the totals.
 const LOSSES_MAX: usize = 4096;
 
+/// Subscriptions and queued bytes of the persistent sessions of one tenant.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TenantUsage {
+    /// Number of subscriptions.
+    pub subscriptions: u64,
+    /// Size of the queued messages in bytes. A message counts once for each queue that has it.
+    pub bytes: u64,
+}
+
+impl TenantUsage {
+    pub(crate) const NOTHING: Self = Self { subscriptions: 0, bytes: 0 };
+
+    pub(crate) fn of_bytes(bytes: u64) -> Self {
+        Self { subscriptions: 0, bytes }
+    }
+
+    pub(crate) fn of_subscriptions(subscriptions: u64) -> Self {
+        Self { subscriptions, bytes: 0 }
+    }
+}
+
 /// Counters of all persistent sessions, and reference counts of the messages that their queues share.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) stats: InboxStats,
+    /// Usage of each tenant that has any.
+    pub(crate) tenants: BTreeMap<TenantId, TenantUsage>,
     /// Whether this node leads the Raft group. Only the leader counts events, so that the sum over all nodes is right.
     pub(crate) leads: bool,
     /// Bytes of memory that queued messages take, for all sessions together.
@@ -33,6 +56,19 @@ impl Ledger {
     pub(crate) fn count(&mut self, count: impl FnOnce(&mut InboxStats)) {
         if self.leads {
             count(&mut self.stats);
+        }
+    }
+
+    /// Records that something of a tenant that used `before` uses `now`.
+    pub(crate) fn change_usage(&mut self, tenant: &TenantId, before: TenantUsage, now: TenantUsage) {
+        let all = match self.tenants.get_mut(tenant) {
+            Some(all) => all,
+            None => self.tenants.entry(tenant.clone()).or_default(),
+        };
+        all.subscriptions = (all.subscriptions + now.subscriptions).saturating_sub(before.subscriptions);
+        all.bytes = (all.bytes + now.bytes).saturating_sub(before.bytes);
+        if *all == TenantUsage::NOTHING {
+            self.tenants.remove(tenant);
         }
     }
 

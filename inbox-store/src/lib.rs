@@ -50,6 +50,7 @@ pub use crate::transfer::archive::{ArchivedPart, archived_parts};
 pub use crate::transfer::export::{Exported, export_queues};
 pub use config::InboxConfig;
 pub use coproc::{InboxCoproc, InboxHandle};
+pub use ledger::TenantUsage;
 pub use range::{DueWill, ImportedSession, ImportedState};
 pub use store::{Division, InboxStore, MovePhase, RANGES, RangeParts, SessionSnapshot};
 

@@ -16,6 +16,7 @@ use self::reader::{QueueReader, Request};
 use self::retry::{attempts, refused, repeat};
 use crate::command::{self, KnownSource};
 use crate::coproc::InboxHandle;
+use crate::ledger::TenantUsage;
 use crate::remote::follow::{Follower, fetch_from_leader};
 use crate::reply;
 use crate::schema::subscription::Due;
@@ -342,6 +343,10 @@ impl SessionRange {
 
     pub(crate) fn list(&self, tenant: &TenantId, after: Option<&ClientId>, max: usize) -> Vec<InboxSummary> {
         self.handle.shared.state.lock().list(tenant, after, max)
+    }
+
+    pub(crate) fn usage(&self) -> Vec<(TenantId, u64, TenantUsage)> {
+        self.handle.shared.state.lock().usage()
     }
 
     pub(crate) fn tenants(&self) -> Vec<TenantId> {

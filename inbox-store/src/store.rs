@@ -12,6 +12,7 @@ pub use crate::transfer::calls::SessionSnapshot;
 use self::insert::Spreader;
 use self::ranges::{Place, Ranges};
 use crate::coproc::InboxHandle;
+use crate::ledger::TenantUsage;
 use crate::range::SessionRange;
 use crate::split::dispatch::Split;
 use base_kv_api::{MutateError, RangeClient, RangeId};
@@ -471,6 +472,12 @@ impl InboxStore {
     /// in the ranges that this node leads.
     pub fn tenants(&self) -> BTreeSet<TenantId> {
         self.counted().flat_map(|range| range.tenants()).collect()
+    }
+
+    /// Returns the tenants in the ranges that this node leads, each with the number of its sessions and their usage.
+    /// A tenant comes once for each of these ranges.
+    pub fn usage(&self) -> impl Iterator<Item = (TenantId, u64, TenantUsage)> {
+        self.ranges().all().iter().filter(|range| range.leads()).flat_map(|range| range.usage())
     }
 
     /// Returns all that is stored about one session, with at most `max` queued messages from number `from_seq` on. The

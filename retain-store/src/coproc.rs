@@ -9,6 +9,7 @@ use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeId, Visit};
 use base_types::wire::WireError;
 use base_types::{ConnectionOrder, Message, TenantId, WallMs};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,8 +22,6 @@ const WILL_SECS: u64 = 600;
 /// Replicated state machine of the retained messages.
 #[derive(Debug, Default)]
 pub struct RetainCoproc {
-    /// Number of topics with a retained message for each tenant that has any, by the prefix of the tenant's keys.
-    topics: HashMap<Box<[u8]>, u64>,
     total: usize,
     /// Total size of the payloads of all retained messages, in bytes.
     payload_bytes: u64,
@@ -36,11 +35,22 @@ pub struct RetainCoproc {
     figures: Arc<RetainFigures>,
 }
 
+/// Retained messages of one tenant.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetainUsage {
+    /// Number of topics with a retained message.
+    pub topics: u64,
+    /// Total size of the payloads, in bytes.
+    pub bytes: u64,
+}
+
 /// Counters of the retained messages in a replica, and the order of published messages. The state machine updates them,
 /// and [`RetainStore`](crate::RetainStore) on the same node reads them.
 #[derive(Debug, Default)]
 pub struct RetainFigures {
     topics: AtomicUsize,
+    /// Usage of each tenant that has retained messages, by the prefix of the tenant's keys.
+    tenants: Mutex<HashMap<Box<[u8]>, RetainUsage>>,
     payload_bytes: AtomicU64,
     newest_stamp: AtomicU64,
     leads: AtomicBool,
@@ -57,6 +67,15 @@ impl RetainFigures {
     #[must_use]
     pub fn topics(&self) -> usize {
         self.topics.load(Ordering::Relaxed)
+    }
+
+    /// Returns the usage of the tenant to which a key belongs.
+    pub(crate) fn usage_at(&self, key: &[u8]) -> RetainUsage {
+        self.tenants.lock().get(&key[..schema::tenant_prefix_len(key)]).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn usage(&self) -> Vec<(TenantId, RetainUsage)> {
+        self.tenants.lock().iter().filter_map(|(key, usage)| Some((schema::tenant(key)?, *usage))).collect()
     }
 
     /// Returns the total size of the payloads of all retained messages, in bytes.
@@ -103,8 +122,7 @@ impl RetainCoproc {
             self.replace(key, old.as_ref(), new.into_mark(cx.stamped), space);
             return Ok(Reply::Done);
         }
-        let topics = self.topics.get(&key[..schema::tenant_prefix_len(key)]).copied().unwrap_or_default();
-        if !is_message(old.as_ref()) && topics_max.is_some_and(|max| topics >= max) {
+        if !is_message(old.as_ref()) && topics_max.is_some_and(|max| self.figures.usage_at(key).topics >= max) {
             return Ok(Reply::TooMany);
         }
         self.replace(key, old.as_ref(), Some((new, value.into())), space);
@@ -209,31 +227,26 @@ impl RetainCoproc {
         if let Some(expiry) = new.as_ref().and_then(expiry) {
             space.put(&expiry, &[]);
         }
-        let bytes = |stored: Option<&Stored>| stored.map_or(0, |stored| stored.message.payload.len() as u64);
-        self.payload_bytes = self.payload_bytes - bytes(old) + bytes(new.as_ref());
-        space.freed(bytes(old).saturating_sub(bytes(new.as_ref())));
-        match (is_message(old), is_message(new.as_ref())) {
-            (false, true) => self.count(key),
-            (true, false) => {
-                let tenant = &key[..schema::tenant_prefix_len(key)];
-                self.total -= 1;
-                if let Some(topics) = self.topics.get_mut(tenant) {
-                    *topics -= 1;
-                    if *topics == 0 {
-                        self.topics.remove(tenant);
-                    }
-                }
-            }
-            _ => {}
-        }
+        let (before, now) = (usage(old), usage(new.as_ref()));
+        space.freed(before.bytes.saturating_sub(now.bytes));
+        self.count(key, before, now);
     }
 
-    fn count(&mut self, key: &[u8]) {
-        let tenant = &key[..schema::tenant_prefix_len(key)];
-        self.total += 1;
-        match self.topics.get_mut(tenant) {
-            Some(topics) => *topics += 1,
-            None => drop(self.topics.insert(tenant.into(), 1)),
+    /// Updates the counters, because the value under a key that used `before` uses `now`.
+    fn count(&mut self, key: &[u8], before: RetainUsage, now: RetainUsage) {
+        if before == now {
+            return;
+        }
+        self.total = self.total + now.topics as usize - before.topics as usize;
+        self.payload_bytes = self.payload_bytes + now.bytes - before.bytes;
+        let (tenant, mut tenants) = (&key[..schema::tenant_prefix_len(key)], self.figures.tenants.lock());
+        let Some(all) = tenants.get_mut(tenant) else {
+            tenants.insert(tenant.into(), now);
+            return;
+        };
+        (all.topics, all.bytes) = (all.topics + now.topics - before.topics, all.bytes + now.bytes - before.bytes);
+        if all.topics == 0 {
+            tenants.remove(tenant);
         }
     }
 
@@ -263,6 +276,12 @@ impl RetainCoproc {
     }
 }
 
+/// Returns what a stored value adds to the usage of its tenant.
+fn usage(stored: Option<&Stored>) -> RetainUsage {
+    let bytes = stored.map_or(0, |stored| stored.message.payload.len() as u64);
+    RetainUsage { topics: is_message(stored).into(), bytes }
+}
+
 impl Coproc for RetainCoproc {
     fn mutate(&mut self, cx: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
         let reply = match Command::decode(command) {
@@ -282,7 +301,7 @@ impl Coproc for RetainCoproc {
     }
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
-        self.topics.clear();
+        self.figures.tenants.lock().clear();
         (self.total, self.payload_bytes) = (0, 0);
         let all = schema::keys(KeyKind::Retained);
         let mut failed = None;
@@ -295,10 +314,7 @@ impl Coproc for RetainCoproc {
                 }
             };
             self.saw(stored.sent);
-            self.payload_bytes += stored.message.payload.len() as u64;
-            if !stored.is_mark() {
-                self.count(key);
-            }
+            self.count(key, RetainUsage::default(), usage(Some(&stored)));
             Visit::More
         })?;
         if let Some(error) = failed {

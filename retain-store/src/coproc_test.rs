@@ -184,7 +184,7 @@ proptest! {
         replica.check();
         let (mut restarted, figures) = RetainCoproc::new();
         restarted.reset(replica.space()).unwrap();
-        prop_assert_eq!(&restarted.topics, &replica.coproc().topics);
+        prop_assert_eq!(restarted.figures.tenants.lock().clone(), replica.coproc().figures.tenants.lock().clone());
         prop_assert_eq!(figures.topics(), replica.coproc().figures.topics());
     }
 

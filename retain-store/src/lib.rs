@@ -25,6 +25,6 @@ mod testing;
 mod walk;
 
 pub use backup::RetainedSnapshot;
-pub use coproc::{RetainCoproc, RetainFigures};
+pub use coproc::{RetainCoproc, RetainFigures, RetainUsage};
 pub use export::export_retained;
 pub use store::{RetainConfig, RetainStore};

@@ -52,6 +52,11 @@ pub(crate) fn tenant_prefix_len(key: &[u8]) -> usize {
     key.get(1).map_or(0, |&len| 2 + usize::from(len)).min(key.len())
 }
 
+/// Returns the tenant from the key of a retained message, or from its prefix.
+pub(crate) fn tenant(key: &[u8]) -> Option<TenantId> {
+    TenantId::new(str::from_utf8(key.get(2..tenant_prefix_len(key))?).ok()?.to_owned()).ok()
+}
+
 /// Returns the topic from the key of a retained message.
 pub(crate) fn topic(key: &[u8]) -> Option<TopicName> {
     let levels = key.get(tenant_prefix_len(key)..)?;

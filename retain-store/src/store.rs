@@ -1,5 +1,6 @@
 //! Service of the retained messages on a node: proposes changes to their Raft group, and reads the node's own replica.
 
+use crate::RetainUsage;
 use crate::api::{PAGE_BYTES, Page, Position, RetainError, RetainFuture};
 use crate::backup::RetainedSnapshot;
 use crate::command::{Command, Reply};
@@ -348,6 +349,44 @@ impl RetainStore {
             add_open(&mut page, tenant, max, now, open);
         }
         Ok(page)
+    }
+
+    /// Returns how much the retained messages of a tenant use, as far as this node knows.
+    #[must_use]
+    pub fn usage_of(&self, tenant: &TenantId) -> RetainUsage {
+        self.figures.usage_at(&schema::tenant_prefix(tenant))
+    }
+
+    /// Returns at most `max` topics of a tenant that have a retained message, beginning after the topic `after`. Unlike
+    /// the filter `#`, this includes topics that begin with `$`, and messages that have expired.
+    ///
+    /// # Errors
+    /// When the storage engine fails.
+    pub fn topics(
+        &self,
+        tenant: &TenantId,
+        after: Option<&TopicName>,
+        max: usize,
+    ) -> Result<Vec<TopicName>, RetainError> {
+        let prefix = schema::tenant_prefix(tenant);
+        let start = after
+            .map_or_else(|| prefix.clone(), |after| [&schema::retained_key(tenant, after.as_str())[..], &[0]].concat());
+        // No topic has this byte, because it never occurs in UTF-8.
+        let (end, mut topics) = ([&prefix[..], &[u8::MAX]].concat(), Vec::new());
+        let read = self.range.read(&mut |keys| {
+            keys.scan(&start..&end, &mut |key, value| {
+                topics.extend(schema::topic(key).filter(|_| !stored::is_mark(value)));
+                if topics.len() < max { Visit::More } else { Visit::Enough }
+            })
+        });
+        read.map_err(|KvError { doing, cause }| RetainError::Unavailable { cause: format!("{doing}: {cause}") })?;
+        Ok(topics)
+    }
+
+    /// Returns each tenant that has retained messages, with its usage.
+    #[must_use]
+    pub fn usage(&self) -> Vec<(TenantId, RetainUsage)> {
+        self.figures.usage()
     }
 
     /// Calls `with` with a snapshot of all retained messages on this node, for a backup. It does not change while

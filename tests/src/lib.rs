@@ -31,7 +31,7 @@ pub use disk::Disk;
 pub use histogram::Histogram;
 pub use http::{http, http_get, sample};
 pub use installed::{Program, lacks};
-pub use login_service::login_service;
+pub use login_service::{login_service, tenant_logins};
 pub use nginx::Nginx;
 pub use node::{Node, NodeSetup, accepts_clients, hermod};
 pub use peer::Peer;

@@ -30,6 +30,7 @@ mod retained;
 mod rules;
 mod scenario;
 mod sleepers;
+mod tenants;
 
 pub use backup::{BackupFigures, back_up};
 pub(crate) use bystanders::store_meanwhile;
@@ -38,6 +39,7 @@ pub use logins::{Accounts, LoginFigures, logins};
 pub use rules::{LOGIN, RuleKind};
 pub use scenario::{SCENARIOS, Scenario, scenario};
 pub use sleepers::{ListFigures, list_sleepers};
+pub use tenants::{Flood, FloodFigures, Stage, idle_tenants};
 
 use crate::wire::{self, Incoming};
 use crate::{Event, Swarm};

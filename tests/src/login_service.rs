@@ -26,6 +26,18 @@ pub fn login_service(decide: impl Fn(&str, &Value) -> String + Send + Sync + 'st
     Ok(at)
 }
 
+/// Starts a service that accepts each client for the tenant with its user name. Returns the arguments with which a node
+/// asks this service.
+///
+/// # Errors
+/// No port is free.
+pub fn tenant_logins() -> io::Result<Vec<String>> {
+    let service = login_service(|_, question| {
+        serde_json::json!({ "ok": { "tenantId": question["username"], "userId": "device" } }).to_string()
+    })?;
+    Ok(vec!["-D".to_owned(), format!("auth.providers=[{{http: {{url: 'http://{service}'}}}}]")])
+}
+
 fn serve(stream: &TcpStream, decide: &Decide) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (mut reader, mut writer) = (BufReader::new(stream), stream);

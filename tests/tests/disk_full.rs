@@ -2,7 +2,7 @@
 //! succeed, and normal service resumes once there is space.
 
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level, Publish};
-use hermod_tests::{Client, Node, NodeSetup, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, tenant_logins, wait_until};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -379,4 +379,26 @@ fn a_node_stops_in_order_on_a_full_disk_and_loses_nothing() -> io::Result<()> {
         assert_eq!(client.message()?.payload, number.to_string());
     }
     Ok(())
+}
+
+#[test]
+fn from_the_alarm_on_only_the_tenant_that_fills_the_disk_is_refused() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let (data_dir, top) = (Some(disk.data_dir()), "stateStoreConfig: {diskAlarmPercent: 30}\n".to_owned());
+    let node = Node::start(NodeSetup { data_dir, top, arguments: tenant_logins()?, ..NodeSetup::default() })?;
+    let [mut greedy, mut quiet] = ["greedy", "quiet"].map(|tenant| {
+        let login = Some((tenant, "secret"));
+        let mut sleeper =
+            Client::connect(node.mqtt(), &Connect { login, ..Connect::persistent(Level::V5, "a") }).unwrap();
+        sleeper.subscribe("queue", 1).and_then(|_| sleeper.disconnect()).unwrap();
+        Client::connect(node.mqtt(), &Connect { login, ..Connect::clean(Level::V5, "b") }).unwrap()
+    });
+    assert_eq!(greedy.publish("queue", &"x".repeat(1 << 20), 1, false)?, 0);
+    disk.fill_up_to(110 << 20)?;
+    wait_until("the greedy tenant is refused", LIMIT, || Ok(greedy.publish("queue", "x", 1, false)? == 0x97))?;
+    assert_eq!(greedy.publish("kept", "x", 1, true)?, 0x97);
+    assert!(quiet.publish("queue", "x", 1, false)? == 0 && quiet.publish("kept", "x", 1, true)? < 0x80);
+    assert!(node.log().contains("the tenant stores more than the average tenant"));
+    disk.free()?;
+    wait_until("the greedy tenant is served again", LIMIT, || Ok(greedy.publish("queue", "x", 1, false)? == 0))
 }

@@ -43,6 +43,7 @@ mod sessions;
 mod shared;
 mod supervised;
 mod tenant_operators;
+mod tenants;
 mod tls;
 mod users;
 mod wills;

@@ -113,6 +113,7 @@ impl Totals {
             Record::Setting { kind: SettingKind::User, .. } => self.users += 1,
             Record::Setting { kind: SettingKind::Ban, .. } => self.bans += 1,
             Record::Setting { kind: SettingKind::Token, .. } => self.tokens += 1,
+            Record::Setting { kind: SettingKind::Tenant, .. } => {}
         }
     }
 }

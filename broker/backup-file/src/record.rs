@@ -61,6 +61,30 @@ pub enum SettingKind {
     Ban,
     /// Token for the HTTP port, as a hash.
     Token,
+    /// Value that an operator has set for a tenant, such as a quota.
+    Tenant,
+}
+
+impl Record {
+    /// Returns the name of the tenant to which the record belongs. Tokens for the whole cluster and bans of addresses
+    /// belong to the default tenant, for which this may return `None`.
+    #[must_use]
+    pub fn tenant(&self) -> Option<&str> {
+        match self {
+            Self::Session(part) => Some(part.client.tenant.as_str()),
+            Self::Will { client, .. } => Some(client.tenant.as_str()),
+            Self::Retained { tenant, .. } => Some(tenant.as_str()),
+            // The key of a ban begins with its kind. A null character separates the parts of each key.
+            Self::Setting { kind: SettingKind::Ban, key, .. } => key.split('\0').nth(1),
+            Self::Setting { key, .. } => key.split_once('\0').map(|(tenant, _)| tenant),
+        }
+    }
+
+    /// Returns whether the record belongs to a tenant.
+    #[must_use]
+    pub fn is_of(&self, tenant: &TenantId) -> bool {
+        self.tenant().map_or_else(|| *tenant == TenantId::default(), |own| own == tenant.as_str())
+    }
 }
 
 /// Session of a client, or a part of it.
@@ -184,6 +208,7 @@ impl Record {
                     SettingKind::User => 1,
                     SettingKind::Ban => 2,
                     SettingKind::Token => 3,
+                    SettingKind::Tenant => 4,
                 });
                 put_text(&mut fields, key);
                 put_text(&mut fields, value);
@@ -211,6 +236,7 @@ impl Record {
                     1 => SettingKind::User,
                     2 => SettingKind::Ban,
                     3 => SettingKind::Token,
+                    4 => SettingKind::Tenant,
                     other => return Err(WireError::Invalid { what: "the kind of a setting", value: other.into() }),
                 },
                 key: text(&mut r, "name of a setting")?,

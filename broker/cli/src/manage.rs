@@ -9,6 +9,7 @@ mod nodes;
 mod rebalance;
 mod support;
 mod table;
+mod tenants;
 mod watch;
 
 pub use access::{BanArgs, TokenArgs};
@@ -20,6 +21,7 @@ pub use messages::{RetainedArgs, SubscriptionsArgs};
 pub use nodes::{CanStopArgs, DrainArgs};
 pub use rebalance::RebalanceArgs;
 pub use support::SupportArgs;
+pub use tenants::{TenantArgs, TenantsArgs};
 pub use watch::{EventsArgs, TopArgs, TraceArgs};
 
 use super::node::{Node, NodeArgs, escape, read, show};

@@ -8,6 +8,7 @@ mod messages;
 mod nodes;
 mod openapi;
 mod parameters;
+mod tenants;
 mod users;
 
 use crate::Ask;
@@ -115,6 +116,7 @@ fn routes() -> RouteList {
         .with(messages::routes().map(Route::in_tenant))
         .with(access::routes())
         .with(users::routes().map(Route::in_tenant))
+        .with(tenants::routes())
         .with(backup::routes())
         .with(nodes::routes())
 }

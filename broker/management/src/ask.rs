@@ -242,6 +242,38 @@ questions! {
     } -> bool;
     /// Requests the current problems that need an operator, on the node itself and, as far as it knows, in the cluster.
     Alarms -> Vec<Alarm>;
+    /// Requests the tenants that have clients, data or settings, in the order of their names.
+    Tenants -> Vec<model::Tenant>;
+    /// Asks whether the node has seen another tenant than the default one.
+    HasTenants -> bool;
+    /// Requests one tenant.
+    Tenant {
+        /// Name of the tenant.
+        name: String,
+    } -> model::Tenant;
+    /// Changes settings of a tenant on all nodes.
+    ChangeTenant {
+        /// Name of the tenant.
+        name: String,
+        /// New values by the name of their setting. `None` restores the configured value.
+        changes: BTreeMap<String, Option<String>>,
+    } -> ();
+    /// Begins to delete a tenant: disables it, which disconnects its clients, and removes its tokens.
+    DisableTenant {
+        /// Name of the tenant.
+        name: String,
+    } -> ();
+    /// Ends sessions of a disabled tenant in the ranges that the node leads, for some seconds. The answer is their
+    /// number.
+    EndSessionsOfTenant {
+        /// Name of the tenant.
+        name: String,
+    } -> u64;
+    /// Deletes the other data of a disabled tenant, if it has no sessions any more.
+    DeleteTenant {
+        /// Name of the tenant.
+        name: String,
+    } -> DeletedTenant;
     /// Requests the configuration of the node.
     Configuration -> Vec<ConfigValue>;
     /// Requests the names of all users of the cluster and in the node's users file; `None` if the node checks no user

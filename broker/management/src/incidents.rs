@@ -275,9 +275,14 @@ fn denials(events: &[Event]) -> Vec<Weighted> {
     let of = |(client, times, _, event): (String, u64, u64, &Event)| {
         let request = cause_of(event);
         let topic = event.topic.as_ref().map_or_else(String::new, |topic| format!(", for example to {topic}"));
-        let happens = format!("Access rules denied the request to {request}{topic}.");
         let title = format!("{client} was denied {}", count(times, "request"));
-        let to_do = "Correct the topics in the client, or the access rules in auth.aclFile.";
+        // The cause of a refusal by a quota is the name of its setting.
+        let (happens, to_do) = if request.starts_with("Total") || request == "diskAlarmPercent" {
+            (format!("The node {}.", event.text), "Let the tenant use less, or give it more room (docs/tenants.md).")
+        } else {
+            let to_do = "Correct the topics in the client, or the access rules in auth.aclFile.";
+            (format!("Access rules denied the request to {request}{topic}."), to_do)
+        };
         (times, note(title, "last hour".to_owned(), happens, to_do, with_page(event)))
     };
     summed(events, client_of).map(of).collect()

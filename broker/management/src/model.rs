@@ -11,6 +11,7 @@ mod message;
 mod node;
 mod recovery;
 mod status;
+mod tenant;
 mod tenant_clients;
 mod trace;
 
@@ -35,6 +36,7 @@ pub use status::{
     BalancerList, ChangedBalancer, ClusterStatus, EvictedNode, Named, NodeReplicas, NodeStatus, RangeStatus,
     ReplicaStatus, StoreBalancers, StoreLandscape, StoreStatus, Stores, ToEvict,
 };
+pub use tenant::{DeletedTenant, QuotaUse, Tenant};
 pub use tenant_clients::{Banned, TenantClient, TopClients};
 pub use trace::{Step, Trace, TraceSearch};
 

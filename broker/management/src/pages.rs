@@ -15,6 +15,7 @@ mod overview;
 mod relative;
 mod renders;
 mod tenant;
+mod tenants;
 mod topics;
 mod users;
 
@@ -44,6 +45,7 @@ pub(crate) fn router(management: Arc<Management>) -> Router {
         .route("/ui/overview", get(overview::show))
         .route("/ui/cluster", get(cluster::show).post(cluster::drain))
         .route("/ui/balancers", get(cluster::balancers))
+        .route("/ui/tenants", get(tenants::show))
         .route("/ui/clients", get(clients::show).post(clients::act))
         .route("/ui/client", get(client::show).post(client::act))
         .route("/ui/clients/{client}", any(client::moved))
@@ -112,6 +114,8 @@ pub(crate) struct Frame {
     tenant: Option<String>,
     /// Whether the caller has the token of a tenant.
     is_confined: bool,
+    /// Whether the cluster has several tenants, so that the navigation leads to their list.
+    has_tenants: bool,
 }
 
 struct Band {
@@ -122,9 +126,10 @@ struct Band {
 /// A link in the navigation: the path and the name of a page, and the pages that belong together below it.
 type Entry = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const NAVIGATION: [Entry; 8] = [
+const NAVIGATION: [Entry; 9] = [
     ("/", "Overview", &[]),
     ("/ui/cluster", "Cluster", &[("/ui/cluster", "Nodes and stores"), ("/ui/balancers", "Balancers")]),
+    ("/ui/tenants", "Tenants", &[]),
     ("/ui/clients", "Clients", &[]),
     ("/ui/events", "Events", &[]),
     ("/ui/topics", "Topics", &[]),
@@ -142,7 +147,9 @@ impl Frame {
     fn entries(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
         let is_here = |(path, _, below): &Entry| *path == self.path || below.iter().any(|(path, _)| *path == self.path);
         let allowed = NAVIGATION.iter().filter(|entry| !self.is_confined || IN_TENANT.contains(&entry.0));
-        allowed.map(move |entry| (entry.0, entry.1, is_here(entry)))
+        allowed
+            .filter(|entry| self.has_tenants || entry.0 != "/ui/tenants")
+            .map(move |entry| (entry.0, entry.1, is_here(entry)))
     }
 
     /// Returns the pages that belong together with the current one, which is one of them.
@@ -247,6 +254,7 @@ impl IntoResponse for Failure {
             is_logged_in: false,
             tenant: None,
             is_confined: false,
+            has_tenants: false,
         };
         let page = ProblemPage { frame, title, why: problem.to_string(), elsewhere };
         (status, show(&page)).into_response()
@@ -346,6 +354,7 @@ impl Management {
             is_logged_in: visitor.is_logged_in,
             tenant: visitor.tenant.clone(),
             is_confined: self.is_confined,
+            has_tenants: self.of_cluster().ask_here(ask::HasTenants).await?,
         };
         Ok((frame, health))
     }

@@ -96,6 +96,7 @@ impl Question {
             | Self::EndSessions { .. }
             | Self::EndSleepingSessions { .. }
             | Self::ChangeSubscription { .. }
+            | Self::EndSessionsOfTenant { .. }
             | Self::Import(_)
             | Self::EndRestore { .. }
             | Self::OwnSurveys(_)

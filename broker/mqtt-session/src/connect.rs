@@ -10,10 +10,9 @@ use base_types::{ClientId, QoS, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{Attached, PendingWill, WillFate, packet_id_of};
-use mqtt_codec::{Ack, ConnAck, ConnAckProperties, Connect, Packet, ReasonCode, Version};
+use mqtt_codec::{Ack, ConnAck, ConnAckProperties, Connect, Packet, ReasonCode, Version, Will};
 use std::borrow::Cow;
 use std::num::{NonZeroU16, NonZeroU32};
-use std::sync::Arc;
 use std::time::Instant;
 
 /// Maximum number of packets from a client that wait until CONNACK is sent. A client may send packets before it
@@ -34,7 +33,13 @@ pub(crate) struct Connecting {
     keep_alive: u16,
     response_wanted: bool,
     receive_maximum: u16,
-    will: Option<PendingWill>,
+    /// Will in CONNECT. It is checked after the login, which tells whose settings apply.
+    will: Option<Will>,
+    /// Session Expiry Interval in CONNECT; `None` if a client before 5.0 requests a persistent session.
+    expiry: Option<u32>,
+    topic_aliases: u16,
+    /// Server that a refused client should use instead.
+    other_server: Option<ByteString>,
     auth_data: Option<Bytes>,
     response_information: Option<ByteString>,
     held: Vec<Packet>,
@@ -104,7 +109,6 @@ impl Settings {
 
 impl Session {
     pub(crate) fn connect(&mut self, seed: u128, connect: Connect, out: &mut Vec<Action>) -> Result<(), Fault> {
-        let settings = self.settings.clone();
         self.sender.version = Some(connect.version);
         self.is_bridge = connect.is_bridge;
         self.sender.max_packet_size = connect.properties.maximum_packet_size;
@@ -118,33 +122,18 @@ impl Session {
             keep_alive: connect.keep_alive,
             response_wanted: properties.request_response_information == Some(true),
             receive_maximum: properties.receive_maximum.map_or(u16::MAX, NonZeroU16::get),
-            will: None,
+            will: connect.will.clone(),
+            expiry: match connect.version {
+                Version::V5 => Some(properties.session_expiry_interval.unwrap_or(0)),
+                Version::V3 | Version::V4 => connect.clean_start.then_some(0),
+            },
+            topic_aliases: properties.topic_alias_maximum.unwrap_or(0),
+            other_server: None,
             auth_data: None,
             response_information: None,
             held: Vec::new(),
         }));
-        if !settings.accepts(connect.version) {
-            return Err(Fault::restricted(
-                Restriction::ProtocolVersion,
-                "the MQTT version of the client is disabled on the server",
-            ));
-        }
-        let client_id = client_id(&connect, seed)?;
-        let asked = match connect.version {
-            Version::V5 => properties.session_expiry_interval.unwrap_or(0),
-            Version::V3 | Version::V4 if connect.clean_start => 0,
-            Version::V3 | Version::V4 => settings.max_session_expiry_seconds,
-        };
-        self.expiry = Expiry { asked, granted: settings.session_expiry(asked) };
-        let will = connect.will.as_ref().map(|will| will::accept(will, &client_id, &settings)).transpose()?;
-        if let Phase::Connecting(connecting) = &mut self.phase {
-            connecting.will = will;
-        }
-        self.client_id = Some(client_id);
-        let aliases = properties.topic_alias_maximum.unwrap_or(0).min(settings.max_topic_alias);
-        if aliases > 0 {
-            self.sender.aliases = Some(Box::new(AliasesOut::new(aliases)));
-        }
+        self.client_id = Some(client_id(&connect, seed)?);
         if let Some(method) = &properties.authentication_method {
             let method = ByteString::from(method.to_string());
             self.auth = Some(Box::new(Auth { method, again: false }));
@@ -153,6 +142,26 @@ impl Session {
         }
         out.push(Action::Authenticate(Box::new(AuthRequest::Connect(connect))));
         Ok(())
+    }
+
+    /// Compares CONNECT with the settings of the client's tenant. Returns the will.
+    fn apply_settings(&mut self, client_id: &ClientId) -> Result<Option<PendingWill>, Fault> {
+        let (Phase::Connecting(connecting), settings) = (&mut self.phase, &self.settings) else { return Ok(None) };
+        if self.sender.version.is_some_and(|version| !settings.accepts(version)) {
+            return Err(Fault::restricted(
+                Restriction::ProtocolVersion,
+                "the MQTT version of the client is disabled on the server",
+            ));
+        }
+        let will = connecting.will.take().map(|will| will::accept(&will, client_id, settings)).transpose()?;
+        let asked = connecting.expiry.unwrap_or(settings.max_session_expiry_seconds);
+        self.expiry = Expiry { asked, granted: settings.session_expiry(asked) };
+        let aliases = connecting.topic_aliases.min(settings.max_topic_alias);
+        if aliases > 0 {
+            self.sender.aliases = Some(Box::new(AliasesOut::new(aliases)));
+        }
+        connecting.step = Step::Attaching;
+        Ok(will)
     }
 
     /// Handles an AUTH packet that arrives before CONNACK is sent.
@@ -212,19 +221,16 @@ impl Session {
         }
         match outcome {
             AuthOutcome::Accept { client_id: replacement, data, response_information } => {
-                connecting.step = Step::Attaching;
                 connecting.auth_data = data;
                 connecting.response_information = response_information;
-                let mut will = connecting.will.take();
                 if let Some(replacement) = replacement {
-                    if let Some(will) = &mut will {
-                        Arc::make_mut(&mut will.message).publisher = Some(replacement.clone());
-                    }
                     *client_id = replacement;
                 }
+                let (client_id, clean_start) = (client_id.clone(), connecting.clean_start);
+                let will = self.apply_settings(&client_id)?;
                 out.push(Action::Attach(Box::new(AttachRequest {
-                    client_id: client_id.clone(),
-                    clean_start: connecting.clean_start,
+                    client_id,
+                    clean_start,
                     expiry_secs: self.expiry.granted,
                     will_topic: will.as_ref().map(|will| will.message.topic.clone()),
                     will,
@@ -239,6 +245,10 @@ impl Session {
             // The client is refused: without an authentication method, it cannot be asked for more data.
             AuthOutcome::Continue { .. } => Err(Fault::new(ReasonCode::NotAuthorized, "")),
             AuthOutcome::Refuse { reason } => Err(Fault::new(reason, "")),
+            AuthOutcome::Redirect { server } => {
+                connecting.other_server = server;
+                Err(Fault::new(ReasonCode::UseAnotherServer, ""))
+            }
         }
     }
 
@@ -255,6 +265,7 @@ impl Session {
                 Ok(())
             }
             AuthOutcome::Refuse { reason } => Err(Fault::new(reason, "the client failed to re-authenticate")),
+            AuthOutcome::Redirect { .. } => Err(Fault::new(ReasonCode::UseAnotherServer, "")),
         }
     }
 
@@ -406,7 +417,14 @@ impl Session {
     /// Sends a CONNACK with an error code. Session Present must be 0 in it [MQTT-3.2.2-6].
     pub(crate) fn refuse(&self, reason: ReasonCode, text: Cow<'static, str>, out: &mut Vec<Action>) {
         let reason_string = if self.is_v5() { self.reason_string(text) } else { None };
-        let properties = ConnAckProperties { reason_string, ..ConnAckProperties::default() };
+        let server_reference = match &self.phase {
+            // The client must not get a packet above its Maximum Packet Size [MQTT-3.1.2-24].
+            Phase::Connecting(connecting) if self.is_v5() => {
+                connecting.other_server.as_ref().and_then(|server| self.reason_string(server.to_string().into()))
+            }
+            _ => None,
+        };
+        let properties = ConnAckProperties { reason_string, server_reference, ..ConnAckProperties::default() };
         let connack = ConnAck { session_present: false, reason_code: reason::in_conn_ack(reason), properties };
         out.push(Action::Send(Packet::ConnAck(Box::new(connack))));
     }

@@ -82,6 +82,11 @@ pub enum AuthOutcome {
         /// Reason code for 5.0 clients. Older clients get the nearest return code.
         reason: ReasonCode,
     },
+    /// The client must connect to another server (5.0 §4.11).
+    Redirect {
+        /// Address of that server, if it is known. Only 5.0 clients get it.
+        server: Option<ByteString>,
+    },
 }
 
 /// Message for one session, with the QoS and flags of this delivery.

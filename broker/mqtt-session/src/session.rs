@@ -172,9 +172,15 @@ impl Session {
     }
 
     /// Replaces the settings by those of the client's tenant, which only the login tells. Call this before the outcome
-    /// of the authentication. CONNECT itself was checked against the earlier settings.
+    /// of the authentication.
     pub fn use_settings(&mut self, settings: Arc<Settings>) {
         self.settings = settings;
+    }
+
+    /// Returns the settings that apply to this connection.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
     }
 
     /// Handles one event and appends the resulting actions to `out`.

@@ -24,6 +24,7 @@ const RENAMED: &[(&str, &str)] = &[
     ),
     ("mqttServiceConfig.server.workerELGThreads", "mqttServiceConfig.server.workerThreads"),
     ("mqttServiceConfig.server.maxMsgByteSize", "tenantSettings.MaxUserPayloadBytes"),
+    ("tenantSettings.MaxSessionsPerTenant", "tenantSettings.TotalPersistentSessions"),
 ];
 
 const PLUGIN: &str = "BifroMQ's Java plug-ins can't be loaded; use `auth` and `tenantSettings` instead";

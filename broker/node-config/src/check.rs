@@ -1,5 +1,6 @@
 //! Checks settings that depend on each other, and the files that the configuration names.
 
+use crate::override_setting;
 use crate::words::Words;
 use crate::{
     Cluster, Listener, NodeConfig, Providers, ProxyProtocolMode, Source, Sources, SslConfig, Violation, Warning,
@@ -85,6 +86,20 @@ impl Check<'_> {
     fn settings(&mut self) {
         for contradiction in self.config.tenant.contradictions() {
             self.violate("tenantSettings", None, contradiction);
+        }
+        for (index, (tenant, overrides)) in self.config.tenants.0.iter().enumerate() {
+            let mut settings = self.config.tenant.clone();
+            let mut violate = |key: Option<&str>, value: Option<&String>, message: String| {
+                let source = self.sources.within("tenants", index, key);
+                let key = ["tenants", tenant.as_str()].into_iter().chain(key).collect::<Vec<_>>().join(".");
+                self.violations.push(Violation { key, value: value.cloned(), source, message });
+            };
+            for (key, value) in overrides {
+                if let Err(error) = override_setting(&mut settings, key, value, self.cluster.is_some()) {
+                    violate(Some(key), Some(value), error.to_string());
+                }
+            }
+            settings.contradictions().into_iter().for_each(|contradiction| violate(None, None, contradiction));
         }
     }
 

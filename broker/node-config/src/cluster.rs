@@ -27,6 +27,9 @@ section! {
         /// Labels of this node for balancers, such as `{rack: a}`. With them, ReplicaCntBalancer can spread the copies
         /// of the data over racks (spreadVotersOver).
         labels: Labels = Labels::default(), "labels";
+        /// Address at which clients reach this node or its group, such as `blue.example.org:8883`. A node that does not
+        /// serve the tenant of a 5.0 client names it as Server Reference (docs/tenants.md).
+        client_address: Option<String> = None, "clientAddress";
         /// IP address to bind, for UDP and TCP. `*`: all IPv4 addresses; then advertiseHost is required. Empty:
         /// 127.0.0.1.
         ///

@@ -4,7 +4,7 @@ use crate::cluster::{ClusterConfig, SecretText};
 use crate::listener::{Listener, ListenerKind, Listeners, SslConfig};
 use crate::section::{keys, section};
 use crate::store::StoreConfig;
-use crate::{Hosts, Providers, Rename};
+use crate::{Hosts, Providers, Rename, TenantOverrides};
 use base_kv_api::{AckPolicy, Durability};
 use mqtt_auth::Anonymous;
 use mqtt_session::Settings;
@@ -27,8 +27,8 @@ section! {
         ///   sends a loopback address in the PROXY header. Clients of other proxies and web pages of other hosts don't
         ///   count. See docs/access.md.
         /// - `true`: all clients.
-        /// - `false`: no clients. Requires auth.usersFile.
-        /// - Empty: like `false` if auth.usersFile is set. Otherwise like `only-loopback`, and the node refuses to
+        /// - `false`: no clients. Requires auth.usersFile or auth.providers.
+        /// - Empty: like `false` if one of these two is set. Otherwise like `only-loopback`, and the node refuses to
         ///   start with a listener that other machines can reach.
         allow_anonymous: Option<Anonymous> = None, "allowAnonymous";
         /// Users and access rules.
@@ -36,6 +36,9 @@ section! {
         /// Features and limits for clients, with the names of BifroMQ. You can also set each by its name alone:
         /// `-D MaxTopicLevels=16`
         tenant: Settings = Settings::default(), "tenantSettings";
+        /// Settings of single tenants that differ from tenantSettings, such as `acme: {TotalConnections: 5000}`. Set
+        /// the same ones on all nodes, or use `hermod tenant set`, whose values win (docs/tenants.md).
+        tenants: TenantOverrides = TenantOverrides::default(), "tenants";
         /// The three replicated stores: subscription routes, persistent sessions and retained messages.
         state_store: StateStoreConfig = StateStoreConfig::default(), "stateStoreConfig";
         /// Connection to other nodes, see docs/cluster.md. With port 0 and without addresses, the node runs alone and

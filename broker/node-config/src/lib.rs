@@ -30,6 +30,7 @@ mod secret;
 mod section;
 mod source;
 mod store;
+mod tenants;
 mod words;
 
 pub use address::{AddressError, Hosts};
@@ -51,6 +52,7 @@ pub use rename::{Rename, RenameError};
 pub use secret::{Secret, SecretError};
 pub use source::{Place, Source, Sources};
 pub use store::{BalanceConfig, StoreConfig, VoterCount};
+pub use tenants::{Overrides, SettingError, TenantOverrides, override_setting, setting_name};
 
 /// File in the data directory with a token that permits everything at the HTTP port of the node.
 pub const TOKEN_FILE: &str = "api-token";

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 /// Section whose settings can also be set by their name alone in the environment and on the command line, as in
 /// BifroMQ.
-const TENANT_SETTINGS: &str = "tenantSettings";
+pub(crate) const TENANT_SETTINGS: &str = "tenantSettings";
 const ENVIRONMENT_PREFIX: &str = "HERMOD_";
 /// Key with the protocol of a listener.
 const PROTOCOL: &str = "protocol";
@@ -68,7 +68,7 @@ pub struct Loaded {
 
 /// Maximum size in bytes of an MQTT packet from a client if the node is part of a cluster. Nodes forward messages to
 /// each other in requests of at most 16 MiB, and one request may contain several messages.
-const PACKET_BETWEEN_NODES: u32 = 12 << 20;
+pub(crate) const PACKET_BETWEEN_NODES: u32 = 12 << 20;
 
 impl Loaded {
     /// Returns the maximum number of voters of each store, with the source of the value, for log messages.
@@ -321,7 +321,7 @@ impl Loader {
 
     /// Returns the setting that a name from the environment or the command line stands for.
     fn named(&mut self, name: &str) -> Option<Meaning> {
-        for path in [bifromq::canonical(name).into_owned(), join(TENANT_SETTINGS, name)] {
+        for path in [name, &join(TENANT_SETTINGS, name)].map(|path| bifromq::canonical(path).into_owned()) {
             if matches!(self.kind(&path), Kind::Leaf) {
                 return Some(Meaning::Key(path));
             }
@@ -335,6 +335,7 @@ impl Loader {
     fn names(&mut self) -> Vec<String> {
         let entries = self.config.entries().into_iter();
         let mut names: Vec<String> = entries.filter(|it| it.leaf.is_some()).map(|it| it.path).collect();
+        names.push(join(TENANT_SETTINGS, "MaxSessionsPerTenant"));
         let settings: Vec<String> =
             names.iter().filter_map(|path| path.strip_prefix("tenantSettings.").map(str::to_owned)).collect();
         names.extend(settings);

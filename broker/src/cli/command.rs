@@ -43,6 +43,8 @@ enum Command {
     Ban(cli::BanArgs),
     Token(cli::TokenArgs),
     CanStop(cli::CanStopArgs),
+    Tenants(cli::TenantsArgs),
+    Tenant(cli::TenantArgs),
     Drain(cli::DrainArgs),
     Rebalance(cli::RebalanceArgs),
     UpgradeCheck(cli::UpgradeCheckArgs),
@@ -172,6 +174,8 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
             Ok(false) => return ExitCode::from(2),
             result => result.map(|_| ()),
         },
+        Command::Tenants(args) => args.run(),
+        Command::Tenant(args) => args.run(),
         Command::Rebalance(args) => args.run(),
         Command::UpgradeCheck(args) => match args.run() {
             Ok(false) => return ExitCode::from(2),

@@ -252,7 +252,6 @@ impl SharedUsers {
     ///
     /// # Errors
     /// Fails like [`Self::change`]. Another call removes the users that are left.
-    #[expect(dead_code, reason = "for the deletion of a tenant")]
     pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<usize, AgreeError> {
         let names = self.users.names_in(tenant);
         // The size of a call to another node is limited.

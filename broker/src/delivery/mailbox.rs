@@ -56,7 +56,8 @@ pub(crate) enum ShardCommand {
     /// Clients of this node without a persistent session missed messages. Disconnect them, so that they subscribe
     /// again.
     Missed,
-    /// Users, access rules or bans have changed. Disconnect the clients that are no longer allowed to connect.
+    /// Users, access rules, bans or settings of tenants have changed. Disconnect the clients that are no longer allowed
+    /// to connect.
     AccessChanged,
     /// Disconnect all clients, and then end the thread of the shard.
     Shutdown { wills: WillFate, reason: ReasonCode },

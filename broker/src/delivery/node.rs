@@ -3,7 +3,7 @@
 use crate::delivery::confirmation::Confirmation;
 use crate::delivery::connections::ClientConnections;
 use crate::delivery::live::{Directory, LiveTable, Registry, SessionRef};
-use crate::delivery::mailbox::ShardHandle;
+use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::remote::OtherNodes;
 use crate::delivery::rights::StoredRights;
 use crate::delivery::routes::RouteKeeper;
@@ -18,16 +18,17 @@ use base_rpc::Mesh;
 use base_types::{ClientKey, Clock, Message, NodeRun};
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 use dist_worker::DistWorker;
+use futures_util::future::join_all;
 use inbox_store::InboxStore;
 use mqtt_auth::Access;
 use mqtt_codec::ReasonCode;
 use mqtt_session::Settings;
 use retain_store::RetainStore;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use telemetry::Metrics;
+use tokio::sync::oneshot;
 
 pub(crate) struct Node {
     /// Id of this node, and its incarnation number, which grows with each start.
@@ -76,8 +77,8 @@ pub(crate) struct Node {
     /// Checks with the Raft leaders that this node knows all committed subscription routes, before it routes messages
     /// that must not be lost.
     pub(crate) confirmation: Arc<Confirmation>,
-    /// Latest `$SYS` messages by topic. Subscribers get them like retained messages.
-    pub(crate) sys: parking_lot::RwLock<BTreeMap<String, Arc<Message>>>,
+    /// Latest `$SYS` messages about the whole cluster. Subscribers get them like retained messages.
+    pub(crate) sys: parking_lot::RwLock<Vec<Arc<Message>>>,
     pub(crate) rights: StoredRights,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
@@ -132,7 +133,7 @@ impl Node {
             clock,
             calendar,
             limits,
-            tenants: Tenants::new(settings),
+            tenants: Tenants::new(settings, shard_count),
             access,
             owners,
             subscribe_denied,
@@ -188,8 +189,19 @@ impl Node {
         self.registry.release(id, session);
     }
 
+    /// Waits until each shard has delivered the messages that it has got so far.
+    pub(crate) async fn shards_have_delivered(&self) {
+        let barriers = self.shards.iter().map(|shard| {
+            let (passed, barrier) = oneshot::channel();
+            shard.send(ShardCommand::Barrier(passed));
+            barrier
+        });
+        join_all(barriers).await;
+    }
+
     /// Returns whether too many messages wait on this node: for their commit, for their transfer to another node, or
-    /// for the thread that serves their receivers. The node then stops reading from publishers.
+    /// for the thread that serves their receivers. The node then reads no PUBLISH of any tenant. While several
+    /// tenants have clients, the limits of each ([`crate::tenants::backlog`]) usually come first.
     pub(crate) fn is_congested(&self) -> bool {
         self.open.is_high() || self.other_nodes.is_congested() || self.shards.iter().any(ShardHandle::is_congested)
     }

@@ -123,6 +123,11 @@ impl OtherNodes {
         self.is_in_cluster && self.alive.load().values().any(is_high)
     }
 
+    /// Waits until a node has delivered the messages that were sent to it so far, or has failed to answer.
+    pub(crate) async fn has_delivered(&self, node: NodeId) {
+        drop(self.mesh.call(node, Lane::Data, Service::LIVE, Bytes::new(), DEADLINE).await);
+    }
+
     /// Sends a batch to another node, and empties the batch. Needs a tokio runtime in the thread of the caller.
     pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch) {
         let needs_answer = batch.needs_answer();

@@ -214,7 +214,7 @@ impl Node {
         let found = into.matches.inboxes.drain(..).filter(|found| self.may_get(tenant, found, message));
         into.found.extend(found.map(|found| to_target(found, message, QoS::ExactlyOnce)));
         if !into.matches.groups.is_empty() {
-            let groups_max = usize::try_from(self.tenants.find(tenant).settings.max_group_fanout).unwrap_or(usize::MAX);
+            let groups_max = usize::try_from(self.tenants.settings(tenant).max_group_fanout).unwrap_or(usize::MAX);
             if let Some(over @ 1..) = into.matches.groups.len().checked_sub(groups_max) {
                 self.metrics.node().dropped.add(counters::GROUP_FANOUT, over as u64);
                 into.matches.groups.truncate(groups_max);
@@ -322,7 +322,7 @@ impl Node {
         if into.inboxes.is_empty() {
             return;
         }
-        let settings = &self.tenants.find(tenant).settings;
+        let settings = self.tenants.settings(tenant);
         let inboxes_max =
             settings.max_persistent_fanout.min(settings.max_persistent_fanout_bytes / (message.cost() as u64).max(1));
         let inboxes_max = usize::try_from(inboxes_max).unwrap_or(usize::MAX);

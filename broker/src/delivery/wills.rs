@@ -142,12 +142,18 @@ async fn publish_will(
     if !node.inbox.has_due_will(inbox, version) {
         return Ok(Outcome::NotDue);
     }
+    let delete = async || {
+        let deletion = Will { node, inbox, version, message: Arc::clone(&will.message) }.queue(&[]);
+        deletion.await.map(|_| Outcome::Published)
+    };
+    if !node.tenants.settings(&inbox.tenant).enabled {
+        return delete().await;
+    }
     if !node.may_publish_will(inbox, &will.owner, &will.message) {
         node.metrics.node().denied.inc(counters::denied_publish(&will.message));
         node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);
         info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the access rules no longer allow the client to publish it");
-        let deletion = Will { node, inbox, version, message: Arc::clone(&will.message) }.queue(&[]);
-        return deletion.await.map(|_| Outcome::Published);
+        return delete().await;
     }
     let expires_at = will.expiry_secs.map(|secs| node.clock.wall().plus_secs(u64::from(secs)));
     let message = Arc::new(Message { expires_at, ..(*will.message).clone() });

@@ -52,6 +52,11 @@ impl Disk {
         self.stage() == Stage::Refusing
     }
 
+    /// Returns the size of the disk in bytes if it has an alarm.
+    pub(crate) fn size_in_alarm(&self) -> Option<u64> {
+        (self.stage() >= Stage::Alarm).then(|| self.total_bytes.load(Ordering::Acquire))
+    }
+
     fn stage(&self) -> Stage {
         match self.stage.load(Ordering::Relaxed) {
             0 => Stage::Normal,

@@ -115,7 +115,7 @@ async fn end(node: Arc<Node>, inbox: ClientKey, asleep_since: Option<WallMs>) ->
         Some(_) => (NO_NODE, 1),
         None => (node.run, node.client_connections.stamp(node.clock.wall()).0),
     };
-    let limits = node.tenants.find(&inbox.tenant).settings.queue_limits();
+    let limits = node.tenants.settings(&inbox.tenant).queue_limits();
     let attach = Attach {
         inbox,
         clean_start: true,

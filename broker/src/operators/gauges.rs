@@ -22,6 +22,9 @@ pub(crate) fn on_scrape(
     listeners: Arc<[Arc<ListenerConnections>]>,
 ) {
     // The metrics are part of the node. With strong references here, neither would ever be dropped.
+    let weak = Arc::downgrade(node);
+    node.metrics
+        .on_private_scrape(move |out| weak.upgrade().into_iter().for_each(|node| super::tenants::read(&node, out)));
     let refs = (Arc::downgrade(node), Arc::downgrade(host));
     node.metrics.on_scrape(move |out| {
         if let (Some(node), Some(host)) = (refs.0.upgrade(), refs.1.upgrade()) {

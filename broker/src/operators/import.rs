@@ -89,7 +89,7 @@ impl Nodes {
 
     /// Returns whether this node may store a message. Otherwise adds the reason to `left_out`.
     fn fits(&self, tenant: &TenantId, message: &Message, is_retained: bool, left_out: &mut Vec<String>) -> bool {
-        let settings = &self.node.tenants.find(tenant).settings;
+        let settings = self.node.tenants.settings(tenant);
         let (size, max) = (message.payload.len(), settings.max_user_payload_bytes as usize);
         let why = if size > max {
             format!("it has {size} bytes, and MaxUserPayloadBytes allows {max}")
@@ -131,7 +131,7 @@ impl Nodes {
     }
 
     fn state_of(&self, tenant: &TenantId, state: ForeignState) -> Result<ImportedState, AskError> {
-        let settings = &self.node.tenants.find(tenant).settings;
+        let settings = self.node.tenants.settings(tenant);
         let access = &self.node.access;
         let (has_users, may_be_anonymous) = match state.port.and_then(|port| self.listener_at(port)) {
             Some(listener) => (access.at(listener).names_clients(), access.at(listener).accepts_anonymous()),

@@ -175,7 +175,7 @@ fn count_levels(node: &Node, tenant: &TenantId, under: &str, max: usize) -> Opti
 
 /// Returns the connection number for a message that an operator publishes or deletes. It is larger than the numbers of
 /// all client connections that this node knows, so the message counts as newer than those of clients.
-fn newest(node: &Node) -> ConnectionOrder {
+pub(super) fn newest(node: &Node) -> ConnectionOrder {
     let after = WallMs(node.retain.newest_stamp().saturating_add(1));
     ConnectionOrder { incarnation: 0, number: node.client_connections.stamp(node.clock.wall().max(after)).0 }
 }
@@ -216,7 +216,7 @@ fn message(node: &Node, tenant: &TenantId, publish: Publish) -> Result<Message, 
     let topic = TopicName::new(publish.topic.clone());
     let topic = topic.map_err(|error| AskError::Refused(format!("topic {:?}: {error}", publish.topic)))?;
     let payload = Bytes::from(publish.bytes().map_err(AskError::Refused)?);
-    let max = node.tenants.find(tenant).settings.max_user_payload_bytes as usize;
+    let max = node.tenants.settings(tenant).max_user_payload_bytes as usize;
     if payload.len() > max {
         let why = format!("the payload has {} bytes; MaxUserPayloadBytes allows {max}", payload.len());
         return Err(AskError::TooLarge(why));

@@ -41,8 +41,12 @@ pub(crate) enum Reason {
     WillDenied,
     /// The users or access rules have changed while the client was connected, and deny the connection now.
     RightsChanged,
-    /// The tenant of the client already has its maximum number of stored sessions.
-    TooManySessions,
+    /// The tenant of the client has reached a quota.
+    Quota { setting: &'static str, text: &'static str },
+    /// The clients of the tenant may not connect.
+    TenantDisabled,
+    /// Other nodes serve the tenant of the client.
+    OtherGroup,
     /// The session of the client id belongs to another user.
     OtherUser,
 }
@@ -73,7 +77,9 @@ impl Reason {
             Self::Banned(BanKind::Address) => "an operator has banned this address",
             Self::WillDenied => "an access rule denies publishing to the topic of the will",
             Self::RightsChanged => "the users or access rules have changed, and deny the connection now",
-            Self::TooManySessions => "the tenant of the client already has its maximum number of stored sessions",
+            Self::Quota { text, .. } => text,
+            Self::TenantDisabled => "the tenant of the client is disabled",
+            Self::OtherGroup => "the tenant of the client has another group of nodes than this node",
             Self::OtherUser => "the session of this client id belongs to another user",
         }
     }
@@ -84,7 +90,9 @@ impl Reason {
             Self::Login(Login::AnonymousNotAllowed | Login::NotLocal) => Some("allowAnonymous"),
             Self::Login(Login::BadCredentials) | Self::RightsChanged => Some("auth"),
             Self::ConnectDenied | Self::WillDenied => Some("auth.aclFile"),
-            Self::TooManySessions => Some("MaxSessionsPerTenant"),
+            Self::Quota { setting, .. } => Some(setting),
+            Self::TenantDisabled => Some("Enabled"),
+            Self::OtherGroup => Some("NodeGroup"),
             Self::OtherUser => Some("auth.renamedUsers"),
             Self::Login(
                 Login::Invalid(_)
@@ -328,7 +336,8 @@ mod tests {
             Reason::Login(Login::BadCredentials),
             Reason::Login(Login::AnonymousNotAllowed),
             Reason::ConnectDenied,
-            Reason::TooManySessions,
+            Reason::TenantDisabled,
+            Reason::OtherGroup,
             Reason::OtherUser,
         ];
         let of_sessions = restrictions.map(|restriction| settings_of(restriction, false));

@@ -1,6 +1,6 @@
 //! Makes a backup of the cluster while it runs, and restores one.
 //!
-//! A backup has the sessions and the retained messages of one moment, and the users, bans and tokens. The subscription
+//! A backup has the sessions and the retained messages of one moment, and the shared settings. The subscription
 //! routes are not in it, because they follow from the subscriptions of the sessions. Each store has Raft groups of its
 //! own, and several groups have no common moment. [`Source::try_run`] chooses the moment of each group so that these
 //! rules hold:
@@ -28,6 +28,7 @@ use crate::services::Parts;
 use crate::services::bans::SharedBans;
 use crate::services::errors::not_agreed;
 use crate::services::peers;
+use crate::services::tenants::TenantSettings;
 use crate::services::tokens::Tokens;
 use backup_file::{Head, Record, SettingKind, Writer};
 use base_kv_api::{KvError, Visit};
@@ -73,6 +74,7 @@ pub(crate) struct Backups {
     users: Arc<SharedUsers>,
     bans: Arc<SharedSettings>,
     tokens: Arc<SharedSettings>,
+    tenants: Arc<SharedSettings>,
     /// Search for missing routes at the end of a restore.
     route_search: RouteSearch,
     /// The last backup, and the restore that is in progress.
@@ -83,7 +85,13 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    pub(crate) fn new(parts: Parts<'_>, notes: Arc<SharedSettings>, bans: &SharedBans, tokens: &Tokens) -> Self {
+    pub(crate) fn new(
+        parts: Parts<'_>,
+        notes: Arc<SharedSettings>,
+        bans: &SharedBans,
+        tokens: &Tokens,
+        tenants: &TenantSettings,
+    ) -> Self {
         Self {
             node: Arc::clone(parts.node),
             membership: parts.membership.cloned(),
@@ -91,6 +99,7 @@ impl Backups {
             users: Arc::clone(parts.users),
             bans: Arc::clone(&bans.settings),
             tokens: tokens.created(),
+            tenants: Arc::clone(&tenants.shared),
             route_search: RouteSearch::default(),
             notes,
             turn: Arc::default(),
@@ -139,7 +148,12 @@ impl Backups {
             node: Arc::clone(&self.node),
             membership: self.membership.clone(),
             users: self.users.users.clone(),
-            settings: [(SettingKind::Ban, Arc::clone(&self.bans)), (SettingKind::Token, Arc::clone(&self.tokens))],
+            settings: [
+                (SettingKind::Ban, &self.bans),
+                (SettingKind::Token, &self.tokens),
+                (SettingKind::Tenant, &self.tenants),
+            ]
+            .map(|(kind, settings)| (kind, Arc::clone(settings))),
             cluster: self.cluster.clone(),
             runtime: Handle::current(),
         };
@@ -209,7 +223,7 @@ struct Source {
     node: Arc<Node>,
     membership: Option<Arc<Membership>>,
     users: ClusterUsers,
-    settings: [(SettingKind, Arc<SharedSettings>); 2],
+    settings: [(SettingKind, Arc<SharedSettings>); 3],
     /// Name of the cluster, or of this node if it runs alone.
     cluster: String,
     runtime: Handle,
@@ -295,7 +309,7 @@ impl Source {
         }
     }
 
-    /// Writes the users, bans and tokens.
+    /// Writes the users, bans, tokens and settings of tenants.
     fn write_settings(&self, writer: &mut Writer<Blocks<'_>>) -> io::Result<()> {
         for name in self.users.names() {
             let Some(account) = self.users.last_change(&name).and_then(|change| change.account) else { continue };

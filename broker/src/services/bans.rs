@@ -40,7 +40,6 @@ impl SharedBans {
     }
 
     /// Removes all bans of the clients and users of a tenant, and returns their number.
-    #[expect(dead_code, reason = "for the deletion of a tenant")]
     pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<usize, AskError> {
         let bans = self.list(tenant).into_iter().filter(|ban| ban.kind != BanKind::Address);
         let removed: Vec<_> = bans.map(|ban| (bans::key(tenant, ban.kind, &ban.value), Value::Null)).collect();

@@ -48,7 +48,7 @@ pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
         loop {
             match next {
                 // Such an event can name the clients of any tenant.
-                Ok(event) if !event.has_tenant && node.access.has_tenants() => {}
+                Ok(event) if !event.has_tenant && node.tenants.are_several() => {}
                 Ok(event) if unheard.as_ref() == Some(&(event.tenant.clone(), event.event)) => {}
                 Ok(event) => {
                     if !publish(&node, &event, &mut receivers) {

@@ -162,7 +162,9 @@ impl Rebalance {
         let membership = self.membership.as_ref()?;
         let (members, facts) =
             (membership.cluster.members().borrow().clone(), membership.cluster.facts().borrow().clone());
-        let accepts = |node| NoRoom::of(node, &facts).is_none() && !membership.status.about(node).draining;
+        let groups = self.node.tenants.groups.load_full();
+        let has_room = |node| NoRoom::of(node, &facts).is_none() && !membership.status.about(node).draining;
+        let accepts = |node| has_room(node) && !groups.strangers.contains(&node);
         let asked =
             members.live_peers().map(|member| member.run.node).filter(|node| accepts(*node)).map(async |node| {
                 peers::ask(&*membership.rpc, node, ask::CurrentFigures).await.ok().map(|figures| figures.clients)

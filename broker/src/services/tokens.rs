@@ -190,7 +190,6 @@ impl Tokens {
     }
 
     /// Removes all tokens of a tenant, and returns their number. Tokens for the whole cluster belong to no tenant.
-    #[cfg_attr(not(test), expect(dead_code, reason = "for the deletion of a tenant"))]
     pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<usize, AgreeError> {
         let tokens = self.list(tenant).into_iter().filter(|token| token.tenant.as_deref() == Some(tenant.as_str()));
         let removed: Vec<_> = tokens.map(|token| (key(tenant, &token.name), Value::Null)).collect();

@@ -68,10 +68,10 @@ impl Shard {
         self.metrics.connections_total[layer].inc();
         let now = self.node.clock.now();
         let limits = self.node.limits;
-        let tenant = Arc::clone(&self.node.tenants.default);
-        let session = Session::new(Arc::clone(&tenant.settings), limits.connect_timeout, now, random_seed());
-        let input = Input::new(limits.connect_bytes_max.min(tenant.settings.max_packet_size()));
-        let conn = self.insert_conn(|me| Conn::new(me, session, (transport, peer), permit, input, tenant, now));
+        let (settings, guests) = (&self.node.tenants.defaults, Rc::clone(&self.shares.guests));
+        let session = Session::new(Arc::clone(settings), limits.connect_timeout, now, random_seed());
+        let input = Input::new(limits.connect_bytes_max.min(settings.max_packet_size()));
+        let conn = self.insert_conn(|me| Conn::new(me, session, (transport, peer), permit, input, guests, now));
         self.schedule(&mut conn.borrow_mut(), now);
         SHARD.spawn_local(Rc::clone(self).serve(conn));
     }

@@ -8,6 +8,7 @@ use super::{Moment, Shard};
 use crate::delivery::commits::{Commit, Commits};
 use crate::delivery::publish::Dispatched;
 use crate::records::counters;
+use crate::tenants::backlog::Load;
 use base_types::Message;
 use mqtt_session::{Event, OpId, PublishOutcome};
 use std::cell::RefCell;
@@ -26,6 +27,8 @@ pub(super) struct Committing {
     /// The message, if a trace that an operator watches may include it. After the commit, the trace shows where the
     /// message is stored.
     pub(super) traced: Option<Arc<Message>>,
+    /// Place of this message and the earlier ones of its step in the backlog of the tenant.
+    pub(super) load: Option<Box<Load>>,
 }
 
 impl Shard {
@@ -59,7 +62,7 @@ impl Shard {
         let mut owner_checked = None;
         loop {
             let next = conn.borrow_mut().rare().publishing.committing.pop_front();
-            let Some(Committing { op, bytes, dispatched, deferred, traced }) = next else {
+            let Some(Committing { op, bytes, dispatched, deferred, traced, load }) = next else {
                 let mut conn = conn.borrow_mut();
                 conn.rare().publishing.end_committing();
                 // A SUBSCRIBE may have waited for these messages.
@@ -94,10 +97,14 @@ impl Shard {
                 self.trace_stored(&conn.borrow().identity.tenant.id, &message, outcome.inboxes, is_retained);
             }
             self.node.open.leave(bytes);
+            if let Some(load) = load {
+                drop(load);
+                self.check_stalled(&conn.borrow().turn.share);
+            }
             match op {
                 Some(op) => {
                     if outcome.for_publisher == NO_SPACE {
-                        self.lacks_space_for(&conn);
+                        self.lacks_space_for(&conn, None);
                     }
                     let me = conn.borrow().me;
                     self.dispatch(me, Event::PublishDone(op, outcome.for_publisher));

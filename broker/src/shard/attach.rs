@@ -9,7 +9,8 @@ use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::DeliveryPath;
 use crate::records::refusals::Reason;
-use crate::tenants::admission::Admission;
+use crate::tenants::admission::{Admission, Applicant};
+use crate::tenants::quotas::Shortage;
 use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
 use futures_util::FutureExt;
@@ -155,7 +156,7 @@ impl Shard {
             node: self.node.run,
             since: stamp.0,
             will: request.will,
-            limits: self.node.tenants.find(&id.tenant).settings.queue_limits(),
+            limits: self.node.tenants.settings(&id.tenant).queue_limits(),
             expected: None,
         };
         let result = self.node.inbox.attach(attach).await;
@@ -188,9 +189,17 @@ impl Shard {
             return Err(ReasonCode::NotAuthorized);
         }
         let is_stored = request.expiry_secs > 0 || request.will.is_some();
-        let Ok(admission) = conn.identity.tenant.admit_session(&self.node.inbox, id, is_stored) else {
-            conn.report.refusal = Some(Reason::TooManySessions);
-            return Err(ReasonCode::QuotaExceeded);
+        let (tenant, now) = (&conn.identity.tenant, self.node.clock.now());
+        let is_here = || self.node.registry.find(id).is_some();
+        let admission = match tenant.admit(&self.node.inbox, Applicant { id, is_stored, is_here: &is_here }, now) {
+            Ok(admission) => admission,
+            Err(quota) => {
+                // The end of the connection is logged with this reason.
+                let shortage = Shortage::Quota(quota);
+                tenant.count_refusal(shortage, now);
+                conn.report.refusal = Some(Reason::Quota { setting: shortage.setting(), text: shortage.text() });
+                return Err(ReasonCode::QuotaExceeded);
+            }
         };
         let principal = conn.identity.principal.as_ref();
         let owner = self.node.owners.owner(principal.and_then(|principal| principal.user.as_ref()));
@@ -206,8 +215,9 @@ impl Shard {
             self.node.client_connections.tell(ClientConnection { id: id.clone(), user: owner.clone(), stamp });
         }
         conn.identity.is_claimed = true;
+        self.node.tenants.enter(&conn.identity.tenant, self.index);
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
-        conn.attachment.young_until = Some(self.node.clock.now() + SETTLES);
+        conn.attachment.young_until = Some(now + SETTLES);
         Ok(Claimed { admission, owner, adopts, stamp, older })
     }
 

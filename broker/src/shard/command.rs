@@ -107,14 +107,15 @@ impl Shard {
         }
     }
 
-    /// Ends the connections of clients that an operator has banned, or that the access rules no longer allow to
-    /// connect.
+    /// Ends the connections of clients that an operator has banned, whose tenant is disabled, or that the access rules
+    /// no longer allow to connect.
     fn end_unauthorized(self: &Rc<Self>) {
         for conn in self.connections() {
             let reason = self.reason_to_leave(&mut conn.borrow_mut());
             match reason {
                 Some(reason) => self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard }),
                 None => {
+                    self.end_pause(&mut conn.borrow_mut());
                     let has_room = self.drop_denied(&mut conn.borrow_mut());
                     if has_room {
                         self.dispatch_to(&conn, Event::Queued);
@@ -150,6 +151,10 @@ impl Shard {
         {
             conn.report.refusal = Some(Reason::Banned(kind));
             return Some(ReasonCode::Banned);
+        }
+        if conn.is_open() && conn.identity.principal.is_some() && !conn.identity.tenant.settings().enabled {
+            conn.report.refusal = Some(Reason::TenantDisabled);
+            return Some(ReasonCode::NotAuthorized);
         }
         if !conn.session.is_connected() {
             return None;

@@ -10,14 +10,15 @@ use super::read::Input;
 use super::report::Report;
 use super::retained::Cursor;
 use super::subscribe::Subscriptions;
+use super::turns::{Share, Turn};
 use super::write::Output;
 use crate::delivery::arrival::ConnectionPermit;
 use crate::delivery::live::SessionRef;
-use crate::tenants::Tenant;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Session, Unfinished};
 use mqtt_transport::{Peer, Transport};
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Instant;
@@ -40,6 +41,7 @@ pub(crate) struct Conn {
     /// New subscriptions that have not got all their retained messages yet, each with its progress.
     pub(super) retained: VecDeque<Cursor>,
     pub(super) report: Report,
+    pub(super) turn: Turn,
     /// State that most connections never need; created by [`Conn::rare`].
     pub(super) rare: Option<Box<Rare>>,
     /// Waker of the task that reads this connection.
@@ -89,7 +91,7 @@ impl Conn {
         (transport, peer): (Transport, Peer),
         permit: ConnectionPermit,
         input: Input,
-        tenant: Arc<Tenant>,
+        share: Rc<Share>,
         now: Instant,
     ) -> Self {
         Self {
@@ -100,7 +102,8 @@ impl Conn {
             input,
             output: Output::new(permit.output(), &transport, now),
             transport,
-            identity: Identity::new(tenant),
+            identity: Identity::new(Arc::clone(&share.tenant)),
+            turn: Turn::new(share),
             attachment: Attachment::default(),
             subscriptions: Subscriptions::default(),
             retained: VecDeque::new(),

@@ -10,11 +10,7 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::task::Waker;
 use std::time::{Duration, Instant};
-
-/// Interval at which a shard checks whether publishers must still wait, because too many messages wait on this node.
-const STALL_CHECK: Duration = Duration::from_millis(1);
 
 /// Time after which a client that reads nothing of its output is disconnected.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -71,6 +67,10 @@ impl Conn {
     fn timer_fired(&mut self, now: Instant) {
         self.scheduled = self.scheduled.filter(|at| *at > now);
         self.input.timer_fired(now);
+        // The next packet of the client may be there, but the node does not read it now.
+        if self.turn.is_waiting() || self.input.throttle.next_start(now).is_some() && !self.is_closed_by_client() {
+            self.session.progress(now);
+        }
     }
 }
 
@@ -81,7 +81,7 @@ impl Shard {
         loop {
             self.timers.wait(&*self.node.clock).await;
             let now = self.node.clock.now();
-            self.wake_stalled(now);
+            self.list_postponed();
             while let Some(session) = self.timers.due(now) {
                 let Some(conn) = self.find(session) else { continue };
                 isolate(&conn, || self.handle_timer(&conn, now));
@@ -122,28 +122,6 @@ impl Shard {
         }
         if let Some(at) = conn.input.next_packet_timer() {
             self.timers.set(at, Some(conn.me));
-        }
-    }
-
-    /// Wakes the task of a connection once fewer messages wait on this node, so that the task can read from its client
-    /// again.
-    pub(super) fn stall(&self, waker: &Waker) {
-        let mut stalled = self.stalled.borrow_mut();
-        if stalled.is_empty() {
-            self.timers.set(self.node.clock.now() + STALL_CHECK, None);
-        }
-        stalled.push(waker.clone());
-    }
-
-    fn wake_stalled(&self, now: Instant) {
-        let mut stalled = self.stalled.borrow_mut();
-        if stalled.is_empty() {
-            return;
-        }
-        if self.node.is_congested() {
-            self.timers.set(now + STALL_CHECK, None);
-        } else {
-            stalled.drain(..).for_each(Waker::wake);
         }
     }
 }

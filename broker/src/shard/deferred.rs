@@ -104,7 +104,7 @@ impl Shard {
             owner,
             inbound,
             since: batch.at.now,
-            tenant: batch.tenant.clone(),
+            tenant: batch.share.tenant.id.clone(),
             message: Arc::clone(message),
             source: batch.source,
             live: std::mem::take(&mut batch.receivers.live),
@@ -152,7 +152,7 @@ impl Shard {
             origin: Origin::None,
             is_traced: false,
         };
-        let mut courier = ShardCourier { shard: self, conn, at, source };
+        let mut courier = ShardCourier { shard: self, conn, at, source, share: None };
         self.node.publish(publication, &mut receivers, &mut courier).map(|it| it.commits).unwrap_or_default()
     }
 

@@ -115,7 +115,7 @@ impl Shard {
             return;
         }
         if target.qos == QoS::AtMostOnce
-            && conn_ref.output.is_full(conn_ref.identity.tenant.settings.out_bound_buffer_bytes, at.now)
+            && conn_ref.output.is_full(conn_ref.session.settings().out_bound_buffer_bytes, at.now)
         {
             self.report_dropped(&conn_ref, counters::SLOW_RECEIVER, 1);
             return;

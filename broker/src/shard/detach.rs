@@ -33,7 +33,7 @@ impl Shard {
         }
         let waiting = conn.rare.as_mut().map(|rare| std::mem::take(&mut rare.waiting_for_end));
         let (claimed, inbox) = (conn.identity.claimed(), conn.inbox());
-        conn.identity.is_claimed = false;
+        self.unclaim(conn);
         conn.attachment.inbox = None;
         let Some((inbox, version)) = inbox else {
             if let Some(id) = claimed {
@@ -84,8 +84,15 @@ impl Shard {
     pub(super) fn release(&self, conn: &mut Conn) {
         self.remove_subscriptions(conn);
         if let Some(id) = conn.identity.claimed() {
-            conn.identity.is_claimed = false;
+            self.unclaim(conn);
             self.node.release(&id, conn.me);
+        }
+    }
+
+    /// Records that a connection no longer counts as a client of its tenant.
+    fn unclaim(&self, conn: &mut Conn) {
+        if std::mem::replace(&mut conn.identity.is_claimed, false) {
+            self.node.tenants.leave(&conn.identity.tenant);
         }
     }
 

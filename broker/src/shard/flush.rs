@@ -1,15 +1,67 @@
 //! Task of a shard that writes the output of the connections (the flusher). The task runs after the other ready tasks
-//! of its thread, so that it can write all new output of a connection together.
+//! of its thread, so that it can write all new output of a connection together. Each of its runs is a round of
+//! `turns.rs`.
 
 use super::connection::Conn;
 use super::isolation::isolate;
+use super::turns::Share;
 use super::{Moment, Shard};
 use crate::delivery::live::SessionRef;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Maximum time for which the output of a busy tenant waits for more, while tenants compete.
+const COLLECTING_MAX: Duration = Duration::from_millis(20);
+/// Minimum duration of a flush after which the tenant's next one waits, if that is due already.
+const LONG_FLUSH: Duration = Duration::from_millis(1);
+
+/// Connections of a tenant whose output is not written yet.
+#[derive(Default)]
+pub(super) struct Unwritten {
+    /// Connections for the next flush.
+    dirty: RefCell<VecDeque<Rc<RefCell<Conn>>>>,
+    /// Time of the first round that left them for later.
+    dirty_since: Cell<Option<Instant>>,
+    /// Rest of a flush that the end of a turn has interrupted, and the time at which that flush began.
+    flushing: RefCell<VecDeque<Rc<RefCell<Conn>>>>,
+    flushing_since: Cell<Option<Instant>>,
+    /// Earliest time of the next flush.
+    pause_until: Cell<Option<Instant>>,
+}
+
+impl Unwritten {
+    pub(super) fn is_interrupted(&self) -> bool {
+        !self.flushing.borrow().is_empty()
+    }
+
+    fn is_paused(&self, now: Instant) -> bool {
+        self.pause_until.get().is_some_and(|until| now < until)
+    }
+
+    /// Begins a flush if there is output. Short turns must not make the writes short, because each costs as much as
+    /// many messages. So if `more_comes`, or after a long flush, the output waits for a while.
+    fn begin_flush(&self, more_comes: bool, now: Instant) {
+        if self.is_interrupted() || self.dirty.borrow().is_empty() {
+            return;
+        }
+        let since = self.dirty_since.take().unwrap_or(now);
+        if more_comes && now < since + COLLECTING_MAX || self.is_paused(now) {
+            return self.dirty_since.set(Some(since));
+        }
+        self.flushing.swap(&self.dirty);
+        self.flushing_since.set(Some(now));
+    }
+
+    fn end_flush(&self, now: Instant) {
+        let Some(since) = self.flushing_since.take() else { return };
+        let is_behind = now >= since + LONG_FLUSH && !self.dirty.borrow().is_empty();
+        self.pause_until.set(is_behind.then(|| now + COLLECTING_MAX.min(3 * (now - since))));
+    }
+}
 
 impl Conn {
     /// Returns whether [`Shard::flush`] has something to do for the connection. After most acknowledgements of a
@@ -29,8 +81,8 @@ impl Shard {
     pub(super) fn mark_dirty(&self, conn: &Rc<RefCell<Conn>>, conn_ref: &mut Conn) {
         if !conn_ref.is_dirty {
             conn_ref.is_dirty = true;
-            self.dirty.borrow_mut().push(Rc::clone(conn));
-            self.wake_flusher();
+            conn_ref.turn.share.output.dirty.borrow_mut().push_back(Rc::clone(conn));
+            self.list(&conn_ref.turn.share);
         }
     }
 
@@ -43,6 +95,7 @@ impl Shard {
     /// Sends messages to other shards and nodes, and writes the output of all connections that were marked since the
     /// last flush.
     pub(super) async fn flush_loop(self: Rc<Self>) {
+        let mut shares = Vec::new();
         loop {
             poll_fn(|cx| {
                 if !self.has_output() {
@@ -53,30 +106,52 @@ impl Shard {
             })
             .await;
             self.send_outgoing();
-            let dirty = std::mem::take(&mut *self.dirty.borrow_mut());
-            let at = self.moment();
-            for conn in &dirty {
-                isolate(conn, || self.flush(conn, at));
+            std::mem::swap(&mut shares, &mut self.shares.listed.borrow_mut());
+            let (mut at, mut has_called) = (self.moment(), false);
+            for share in shares.drain(..) {
+                share.is_listed.set(false);
+                share.begin_round();
+                self.flush_share(&share, &mut at);
+                has_called |= self.call_waiting(&share, at.now);
+                let (output, is_dirty) = (&share.output, !share.output.dirty.borrow().is_empty());
+                if share.has_waiting() || output.is_interrupted() || is_dirty && !output.is_paused(at.now) {
+                    self.list(&share);
+                } else if is_dirty {
+                    self.list_later(&share, at.now);
+                }
             }
-            self.reuse_list(dirty);
-            if self.has_output() {
-                // Tasks that became ready meanwhile run first, so that the next flush covers their output.
+            if has_called || self.has_output() {
+                // Tokio polls the sockets, and the tasks that became ready run first. The next flush covers their
+                // output.
                 tokio::task::yield_now().await;
             }
         }
     }
 
     fn has_output(&self) -> bool {
-        !self.dirty.borrow().is_empty() || self.outgoing.is_ready()
+        !self.shares.listed.borrow().is_empty() || self.outgoing.is_ready()
     }
 
-    /// Reuses the memory of the list of flushed connections for the next flush, unless connections are already marked
-    /// for that flush.
-    fn reuse_list(&self, mut flushed: Vec<Rc<RefCell<Conn>>>) {
-        let mut list = self.dirty.borrow_mut();
-        if list.is_empty() {
-            flushed.clear();
-            *list = flushed;
+    /// Writes the output of a tenant's connections, until the end of its turn.
+    fn flush_share(self: &Rc<Self>, share: &Rc<Share>, at: &mut Moment) {
+        let competes = self.node.tenants.compete();
+        share.output.begin_flush(competes && share.has_waiting(), at.now);
+        while share.has_time() {
+            let Some(conn) = share.output.flushing.borrow_mut().pop_front() else { break };
+            isolate(&conn, || self.flush(&conn, *at));
+            if competes {
+                at.now = self.charge(share, at.now);
+            }
+        }
+        if !share.output.is_interrupted() {
+            share.output.end_flush(at.now);
+        }
+    }
+
+    /// Drops the output that waits when the shard ends. A connection and its share would keep each other alive.
+    pub(super) fn forget_output(&self) {
+        for share in self.shares.listed.take().into_iter().chain(self.shares.later.take()) {
+            drop((share.output.dirty.take(), share.output.flushing.take()));
         }
     }
 
@@ -94,7 +169,7 @@ impl Shard {
     }
 
     pub(super) fn write(&self, conn: &mut Conn, now: Instant) {
-        let bytes_per_sec = conn.identity.tenant.settings.out_bound_band_width;
+        let bytes_per_sec = conn.session.settings().out_bound_band_width;
         conn.write(&mut self.spare_buffers.borrow_mut(), &self.metrics, bytes_per_sec, now);
     }
 

@@ -164,8 +164,8 @@ impl Shard {
         })
     }
 
-    /// Records the identity that a provider has verified. Refuses a banned user, and a connected client that has
-    /// authenticated again with another identity.
+    /// Records the identity that a provider has verified. Refuses a banned user, a client whose tenant this node does
+    /// not serve, and a connected client that has authenticated again with another identity.
     fn accept_login(&self, conn: &mut Conn, grant: Grant, acceptance: Acceptance) -> Result<AuthOutcome, ReasonCode> {
         let Grant { tenant, user, client: client_id, until, data, response_information, .. } = grant;
         if let Some(principal) = &mut conn.identity.principal {
@@ -183,7 +183,9 @@ impl Shard {
             }
         } else {
             conn.identity.tenant = self.node.tenants.find(&tenant);
-            conn.session.use_settings(Arc::clone(&conn.identity.tenant.settings));
+            conn.turn.share = self.shares.of(&conn.identity.tenant);
+            conn.session.use_settings(Arc::clone(&conn.identity.tenant.settings()));
+            conn.input.set_max_packet_size(conn.session.settings().max_packet_size());
             conn.identity.user = user.map_or_else(ByteString::new, |user| user.as_bytestring().clone());
             conn.identity.accepted = Some(acceptance);
             if conn.identity.sent_user.as_deref() == Some(&*conn.identity.user) {
@@ -193,6 +195,15 @@ impl Shard {
             if let Some(kind) = self.find_ban(conn, client_id.as_ref()) {
                 conn.report.refusal = Some(Reason::Banned(kind));
                 return Err(ReasonCode::Banned);
+            }
+            if !conn.session.settings().enabled {
+                conn.report.refusal = Some(Reason::TenantDisabled);
+                return Err(ReasonCode::NotAuthorized);
+            }
+            let (groups, group) = (self.node.tenants.groups.load(), &conn.session.settings().node_group);
+            if groups.own != *group {
+                conn.report.refusal = Some(Reason::OtherGroup);
+                return Ok(AuthOutcome::Redirect { server: groups.address(group, conn.me.generation) });
             }
         }
         let valid_for = until.map(|until| Duration::from_millis(until.0.saturating_sub(self.node.calendar.wall().0)));

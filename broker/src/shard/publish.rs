@@ -5,6 +5,7 @@ use super::acknowledge::Committing;
 use super::connection::Conn;
 use super::outcome::origin;
 use super::topic_order::TopicOrder;
+use super::turns::Share;
 use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
 use crate::delivery::batch::BatchTarget;
@@ -13,9 +14,11 @@ use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::publish::{Courier, DiskFull, Publication, Reach};
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
+use crate::tenants::backlog::weight;
+use crate::tenants::quotas::Shortage;
 use base_types::{Chain, ClientKey, Message, NodeId, PacketId, TenantId};
 use inbox_api::SessionVersion;
-use mqtt_codec::ReasonCode;
+use mqtt_codec::{ReasonCode, Version};
 use mqtt_session::{OpId, PublishOutcome};
 use std::cell::{RefCell, RefMut};
 use std::collections::VecDeque;
@@ -88,7 +91,10 @@ impl Conn {
 pub(super) struct Batch<'a> {
     pub(super) conn: &'a Rc<RefCell<Conn>>,
     pub(super) at: Moment,
-    pub(super) tenant: TenantId,
+    /// Share of the client's tenant.
+    pub(super) share: Rc<Share>,
+    /// Reason why the tenant may queue no messages for persistent sessions, if there is one.
+    pub(super) queue_shortage: Option<Shortage>,
     /// Stored session of the client, if it has one, and the identifier by which its store recognizes this connection.
     pub(super) owner: Option<(ClientKey, SessionVersion)>,
     pub(super) source: PublisherConnection,
@@ -100,6 +106,11 @@ pub(super) struct Batch<'a> {
     /// Outcomes of messages that need no commit.
     done: Vec<(OpId, PublishOutcome)>,
     committing: Vec<Committing>,
+    /// Weight of all messages, and of those in `committing`.
+    weight: u64,
+    committing_weight: u64,
+    /// Whether several tenants have clients, so that messages count for the backlog of theirs.
+    competes: bool,
 }
 
 impl Shard {
@@ -117,7 +128,8 @@ impl Shard {
     /// Publishes messages with the subscription routes that this node knows now.
     pub(super) fn route_now(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, published: Vec<Published>) {
         let mut batch = self.begin_batch(conn, at);
-        batch.receivers.begin_batch(published.len() > 1);
+        let count = published.len();
+        batch.receivers.begin_batch(count > 1);
         for published in published {
             if published.is_allowed {
                 self.publish(&mut batch, published);
@@ -125,8 +137,15 @@ impl Shard {
                 self.refuse_publish(&mut batch, &published);
             }
         }
-        let Batch { receivers, done, committing, .. } = batch;
+        let Batch { share, receivers, done, mut committing, weight, committing_weight, competes, .. } = batch;
         drop(receivers);
+        conn.borrow_mut().turn.weigh(weight, count);
+        if competes {
+            if let Some(last) = committing.last_mut() {
+                last.load = Some(Box::new(share.tenant.commits.enter(committing_weight)));
+            }
+            self.follow_handed_over(&share);
+        }
         self.acknowledge_later(conn, committing);
         self.acknowledge_now(conn, at, done);
     }
@@ -136,7 +155,8 @@ impl Shard {
         Batch {
             conn,
             at,
-            tenant: conn_ref.identity.tenant.id.clone(),
+            share: Rc::clone(&conn_ref.turn.share),
+            queue_shortage: conn_ref.identity.tenant.queue_shortage(),
             owner: conn_ref.inbox(),
             source: conn_ref.source(at.now),
             receivers: self.receivers.borrow_mut(),
@@ -144,13 +164,22 @@ impl Shard {
             keeps_topic_order: conn_ref.keeps_topic_order(),
             done: Vec::new(),
             committing: Vec::new(),
+            weight: 0,
+            committing_weight: 0,
+            competes: self.node.tenants.compete(),
         }
     }
 
     /// Refuses a message that the client is not allowed to publish.
     fn refuse_publish(&self, batch: &mut Batch<'_>, published: &Published) {
         let message = &published.message;
-        self.trace_denied(batch.at.wall, &batch.tenant, message.publisher.as_ref(), Some(&message.topic), "PUBLISH");
+        self.trace_denied(
+            batch.at.wall,
+            &batch.share.tenant.id,
+            message.publisher.as_ref(),
+            Some(&message.topic),
+            "PUBLISH",
+        );
         let action = counters::denied_publish(message);
         self.node.metrics.node().denied.inc(action);
         if let Some(client) = batch.conn.borrow().identity.claimed() {
@@ -177,18 +206,31 @@ impl Shard {
     /// Publishes a message of the client.
     #[inline]
     fn publish(self: &Rc<Self>, batch: &mut Batch<'_>, published: Published) {
-        let Published { op, message, inbound, .. } = published;
+        let Published { op, mut message, inbound, .. } = published;
         if let Some(op) = op
             && batch.conn.borrow().publishing().is_some_and(|publishing| publishing.has_unanswered)
         {
             return batch.done.push((op, NO_SPACE));
+        }
+        if let Some(shortage) = self.shortage(batch, &message) {
+            let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };
+            self.report_shortage(&batch.conn.borrow(), shortage, action, message.topic.as_str());
+            if let Some(op) = op {
+                // The reason string of the other outcome blames the disk. Before 5.0, it leaves the message unanswered.
+                let is_told =
+                    shortage != Shortage::DiskShare && batch.conn.borrow().session.version() == Some(Version::V5);
+                self.lacks_space_for(batch.conn, Some(message));
+                let outcome = if is_told { PublishOutcome::Refused(ReasonCode::QuotaExceeded) } else { NO_SPACE };
+                return batch.done.push((op, outcome));
+            }
+            Arc::make_mut(&mut message).retain = false;
         }
         let path = self.choose_path(batch, &message);
         let is_deferred = Self::must_defer(batch, inbound);
         let bytes = message.cost();
         let is_traced = batch.conn.borrow().is_traced(&self.node.trace);
         let publication = Publication {
-            tenant: &batch.tenant,
+            tenant: &batch.share.tenant.id,
             message: &message,
             source: batch.source,
             publisher: Some(batch.me),
@@ -197,19 +239,22 @@ impl Shard {
             origin: origin(batch.owner.as_ref(), inbound),
             is_traced,
         };
-        let mut courier = ShardCourier { shard: self, conn: batch.conn, at: batch.at, source: batch.source };
+        let share = batch.competes.then_some(&*batch.share);
+        let mut courier = ShardCourier { shard: self, conn: batch.conn, at: batch.at, source: batch.source, share };
         let dispatched = match self.node.publish(publication, &mut batch.receivers, &mut courier) {
             Ok(dispatched) => dispatched,
             Err(DiskFull) => {
-                self.lacks_space_for(batch.conn);
+                self.lacks_space_for(batch.conn, None);
                 batch.done.extend(op.map(|op| (op, NO_SPACE)));
                 return;
             }
         };
+        let weight = weight(dispatched.receivers, bytes);
+        batch.weight += weight;
         if dispatched.receivers == 0 {
             self.metrics.unrouted.inc();
             if !message.retain {
-                self.unheard.note(&self.node.events.unheard, batch.at.wall, &batch.tenant, &message);
+                self.unheard.note(&self.node.events.unheard, batch.at.wall, &batch.share.tenant.id, &message);
             }
         }
         if path.ordered {
@@ -225,7 +270,9 @@ impl Shard {
         }
         let deferred = if is_deferred { Self::defer(batch, inbound, &message, path) } else { None };
         self.node.open.enter(bytes);
-        batch.committing.push(Committing { op, bytes, dispatched, deferred, traced: is_traced.then_some(message) });
+        batch.committing_weight += weight;
+        let traced = is_traced.then_some(message);
+        batch.committing.push(Committing { op, bytes, dispatched, deferred, traced, load: None });
     }
 
     /// Records that clients of this node get messages from this connection. From then on, the node drops late messages
@@ -246,6 +293,8 @@ pub(super) struct ShardCourier<'a> {
     pub(super) conn: &'a RefCell<Conn>,
     pub(super) at: Moment,
     pub(super) source: PublisherConnection,
+    /// Share that counts the messages for other shards and nodes.
+    pub(super) share: Option<&'a Share>,
 }
 
 impl Courier for ShardCourier<'_> {
@@ -261,6 +310,9 @@ impl Courier for ShardCourier<'_> {
         if self.source.is_recent {
             self.shard.record_connection(self.conn, self.at.now, self.source);
         }
+        if let Some(share) = self.share {
+            share.handed_over.borrow_mut().count_for_shards(self.shard.index, targets, message.payload.len());
+        }
         if at_once {
             self.shard.node.deliver_from_outside(message, targets);
         } else {
@@ -270,6 +322,9 @@ impl Courier for ShardCourier<'_> {
 
     #[inline]
     fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>) {
+        if let Some(share) = self.share {
+            share.handed_over.borrow_mut().count_for_nodes(nodes, message.payload.len());
+        }
         self.shard.pack(tenant, message, self.source, nodes);
     }
 

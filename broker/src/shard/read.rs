@@ -5,7 +5,8 @@ use super::publish::{Published, Publishing};
 use super::throttle::Throttle;
 use super::{Moment, Shard};
 use crate::records::counters;
-use bytes::BytesMut;
+use crate::tenants::quotas::{Quota, Shortage};
+use bytes::{BufMut, BytesMut};
 use mqtt_codec::{Decoder, Packet, ReasonCode, Role};
 use mqtt_session::Event;
 use std::pin::Pin;
@@ -17,6 +18,10 @@ use tracing::debug;
 
 /// Maximum number of bytes in one read from a client.
 const READ_BYTES: usize = 64 * 1024;
+/// The same while back pressure stops messages. The bytes behind a PUBLISH then wait in memory, for each connection.
+const SHORT_READ_BYTES: usize = 1024;
+/// The same while several tenants have clients.
+const SHARED_READ_BYTES: usize = 16 * 1024;
 
 /// Maximum size of an incomplete packet that is copied to the read buffer of the shard, which all its connections use
 /// in turn. A longer packet has a buffer of its own.
@@ -35,6 +40,20 @@ pub(super) struct Input {
     /// Whether the connection's task read nothing when it last ran, because the MQTT session accepted no packets, or
     /// because a received packet had to wait for earlier ones.
     pub(super) is_paused: bool,
+    /// Whether `bytes` begins with a PUBLISH that did not fit into the last step.
+    pub(super) has_more: bool,
+}
+
+/// Messages that a connection handles in one step.
+pub(super) struct Step {
+    pub(super) at: Moment,
+    /// Maximum number of PUBLISH packets.
+    pub(super) size: usize,
+    pub(super) published: Vec<Published>,
+}
+
+fn is_publish(first: Option<&u8>) -> bool {
+    matches!(first, Some(0x30..0x40))
 }
 
 impl Input {
@@ -46,7 +65,16 @@ impl Input {
             packet_timer: None,
             throttle: Throttle::default(),
             is_paused: false,
+            has_more: false,
         }
+    }
+
+    pub(super) fn set_max_packet_size(&mut self, bytes: u32) {
+        self.decoder.set_max_packet_size(bytes);
+    }
+
+    pub(super) fn begins_with_publish(&self) -> bool {
+        is_publish(self.bytes.first())
     }
 
     /// Returns whether all received bytes are decoded.
@@ -124,37 +152,28 @@ impl Conn {
 
 impl Shard {
     /// Handles the packets that had to wait, or else the packets of one read. Pending if the client has sent nothing.
-    pub(super) fn poll_packets(
-        self: &Rc<Self>,
-        conn: &mut Conn,
-        cx: &mut Context<'_>,
-        at: Moment,
-        published: &mut Vec<Published>,
-    ) -> Poll<()> {
-        if !conn.input.bytes.is_empty() && self.decode_waiting(conn, at, published) {
+    pub(super) fn poll_packets(self: &Rc<Self>, conn: &mut Conn, cx: &mut Context<'_>, step: &mut Step) -> Poll<()> {
+        if !conn.input.bytes.is_empty() && self.decode_waiting(conn, step) {
             return Poll::Ready(());
         }
-        self.read(conn, cx, at, published)
+        self.read(conn, cx, step)
     }
 
     /// Decodes bytes of earlier reads. Returns whether they contained a complete packet that need not wait any more.
-    fn decode_waiting(self: &Rc<Self>, conn: &mut Conn, at: Moment, published: &mut Vec<Published>) -> bool {
+    fn decode_waiting(self: &Rc<Self>, conn: &mut Conn, step: &mut Step) -> bool {
         let mut bytes = std::mem::take(&mut conn.input.bytes);
         let before = bytes.len();
-        self.decode(conn, &mut bytes, at, published);
+        self.decode(conn, &mut bytes, step);
         let is_decoded = bytes.len() < before || !conn.is_open();
-        conn.input.bytes = bytes;
+        if !bytes.is_empty() {
+            conn.input.bytes = bytes;
+        }
         is_decoded
     }
 
     /// Reads once from the transport, and handles the packets of this read.
-    fn read(
-        self: &Rc<Self>,
-        conn: &mut Conn,
-        cx: &mut Context<'_>,
-        at: Moment,
-        published: &mut Vec<Published>,
-    ) -> Poll<()> {
+    fn read(self: &Rc<Self>, conn: &mut Conn, cx: &mut Context<'_>, step: &mut Step) -> Poll<()> {
+        let at = step.at;
         // Connections read into a buffer that they share, behind a copy of the incomplete packet. A long packet grows
         // in a buffer of its own instead, so that it is not copied with each read.
         let is_long = conn.input.bytes.len() > COPIED_MAX;
@@ -166,18 +185,22 @@ impl Shard {
             buffer.reserve(COPIED_MAX + READ_BYTES);
             buffer.extend_from_slice(&conn.input.bytes);
         }
-        match poll_read_buf(Pin::new(&mut conn.transport), cx, &mut buffer) {
+        let bytes_max = match step.size {
+            0 => SHORT_READ_BYTES,
+            _ if !is_long && self.node.tenants.compete() => SHARED_READ_BYTES,
+            _ => usize::MAX,
+        };
+        match poll_read_buf(Pin::new(&mut conn.transport), cx, &mut (&mut buffer).limit(bytes_max)) {
             Poll::Ready(Ok(count)) if count > 0 => {
                 self.metrics.reads.inc();
                 self.metrics.bytes_received.add(count as u64);
                 // The incomplete packet is in the buffer now. Clearing keeps the memory for its next part.
                 conn.input.bytes.clear();
-                let delay =
-                    conn.input.throttle.record(at.now, count, conn.identity.tenant.settings.in_bound_band_width);
+                let delay = self.throttle_reading(conn, at.now, count);
                 conn.input.packet_due = None;
                 // A client that sends a large packet over a slow line can't send a PINGREQ meanwhile.
                 conn.session.progress(at.now);
-                self.decode(conn, &mut buffer, at, published);
+                self.decode(conn, &mut buffer, step);
                 // The client does not have to make up for the delay by the bandwidth limit.
                 conn.input.packet_due = conn.input.packet_due.and_then(|due| due.checked_add(delay));
             }
@@ -188,7 +211,7 @@ impl Shard {
                 }
                 // The client may have closed only its own direction, and wait for the answers to its packets.
                 self.write(conn, at.now);
-                self.handle(conn, at, Event::TransportClosed, published);
+                self.handle(conn, at, Event::TransportClosed, &mut step.published);
                 conn.phase = Phase::Gone;
             }
             Poll::Pending => {
@@ -218,18 +241,37 @@ impl Shard {
         Poll::Ready(())
     }
 
+    /// Counts bytes that were read against the bandwidth limits. Returns the time until the next read.
+    fn throttle_reading(&self, conn: &mut Conn, now: Instant, bytes: usize) -> Duration {
+        let delay = conn.input.throttle.record(now, bytes, conn.session.settings().in_bound_band_width);
+        // Only the login tells whose quota applies.
+        let tenant = Some(&conn.identity.tenant).filter(|_| conn.identity.is_claimed);
+        let Some(pause) = tenant.and_then(|tenant| tenant.count_read(self.index, now, bytes as u64)) else {
+            return delay;
+        };
+        conn.input.throttle.pause(now + pause);
+        self.report_shortage(conn, Shortage::Quota(Quota::InboundRate), "paused reading from", "");
+        delay.max(pause)
+    }
+
     /// Decodes packets, and passes them to the session until one must wait. Leaves the remaining bytes in `bytes`.
-    fn decode(self: &Rc<Self>, conn: &mut Conn, bytes: &mut BytesMut, at: Moment, published: &mut Vec<Published>) {
+    fn decode(self: &Rc<Self>, conn: &mut Conn, bytes: &mut BytesMut, step: &mut Step) {
+        let Step { at, size, ref mut published } = *step;
         let mut packets = false;
+        conn.input.has_more = false;
         while conn.is_open() && !conn.session.inbound_paused() && !conn.must_wait(bytes.first(), !published.is_empty())
         {
+            if published.len() >= size && is_publish(bytes.first()) {
+                conn.input.has_more = true;
+                break;
+            }
             match conn.input.decoder.decode(bytes) {
                 Ok(Some(packet)) => {
                     packets = true;
                     self.count_received(conn, &packet);
                     self.trace_received(conn, at.wall, &packet);
                     if let Packet::Connect(_) = packet {
-                        conn.input.decoder.set_max_packet_size(conn.identity.tenant.settings.max_packet_size());
+                        conn.input.set_max_packet_size(conn.session.settings().max_packet_size());
                     }
                     self.handle(conn, at, Event::Packet(packet), published);
                 }
@@ -248,8 +290,10 @@ impl Shard {
         if !conn.is_open() {
             bytes.clear();
         }
-        let waits =
-            !conn.is_open() || conn.session.inbound_paused() || conn.must_wait(bytes.first(), !published.is_empty());
+        let waits = conn.input.has_more
+            || !conn.is_open()
+            || conn.session.inbound_paused()
+            || conn.must_wait(bytes.first(), !published.is_empty());
         conn.input.await_rest(bytes.len(), packets, waits, at.now, self.node.limits.packet_timeout);
     }
 
@@ -258,6 +302,9 @@ impl Shard {
         if let Packet::Publish(publish) = packet {
             self.metrics.messages_received[publish.qos].inc();
             self.metrics.payload_received[publish.qos].add(publish.payload.len() as u64);
+            let of_tenant = conn.identity.tenant.meter.of_shard(self.index);
+            of_tenant.received.inc();
+            of_tenant.received_bytes.add(publish.payload.len() as u64);
             if let Some(record) = &conn.report.record {
                 record.received.count(publish.payload.len());
             }

@@ -52,7 +52,7 @@ impl Conn {
         trace.concerns(&self.report.interest, self.identity.key().as_ref())
     }
 
-    fn who(&self) -> EventClient<'_> {
+    pub(super) fn who(&self) -> EventClient<'_> {
         let is_logged_in = self.identity.accepted.is_some() || self.identity.principal.is_some();
         EventClient {
             tenant: is_logged_in.then_some(&self.identity.tenant.id),
@@ -213,6 +213,7 @@ impl Shard {
     /// Counts and reports messages that did not reach the client of a connection.
     pub(super) fn report_dropped(&self, conn: &Conn, cause: &'static str, count: u64) {
         self.count_dropped(cause, count);
+        conn.identity.tenant.meter.of_shard(self.index).dropped.add(count);
         if self.node.trace.is_on() {
             let (client, wall) = (conn.session.client_id(), self.node.clock.wall());
             let text = || format!("dropped {count} messages: {cause}");

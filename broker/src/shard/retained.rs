@@ -266,7 +266,7 @@ impl Shard {
     /// Reads the next page of retained messages for the subscription that has waited longest. Returns `None` if there
     /// are no more messages for it.
     fn next_page(&self, conn: &mut Conn, room: usize) -> Option<Vec<Arc<Message>>> {
-        let limit = conn.identity.tenant.settings.retain_message_match_limit as usize;
+        let limit = conn.session.settings().retain_message_match_limit as usize;
         let cursor = conn.retained.front_mut()?;
         if !conn.subscriptions.filters.contains(cursor.filter.as_str()) {
             // The client has unsubscribed meanwhile [MQTT-3.10.4-2].
@@ -275,8 +275,8 @@ impl Shard {
         if !cursor.is_sys_read {
             cursor.is_sys_read = true;
             if cursor.filter.as_str().starts_with('$') {
-                let sys = self.node.sys.read();
-                return Some(sys.values().filter(|m| cursor.filter.matches(&m.topic)).cloned().collect());
+                let sys = self.node.sys_messages(&conn.identity.tenant);
+                return Some(sys.into_iter().filter(|message| cursor.filter.matches(&message.topic)).collect());
             }
         }
         if cursor.is_finished {

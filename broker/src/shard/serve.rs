@@ -3,6 +3,8 @@
 use super::Shard;
 use super::connection::{Conn, Phase};
 use super::isolation::isolate;
+use super::read::Step;
+use super::turns::TURN;
 use crate::records::counters;
 use bytes::BytesMut;
 use mqtt_session::Event;
@@ -16,8 +18,8 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 
-/// Number of reads in a row from one connection before the others of its thread get their turn.
-const READS_IN_A_ROW: usize = 4;
+/// Number of steps in a row of one connection before the others of its thread get their turn.
+const STEPS_IN_A_ROW: usize = 4;
 
 /// Maximum time for which a closed connection waits until the client has closed it too.
 const LINGER: Duration = Duration::from_secs(2);
@@ -44,7 +46,29 @@ impl Shard {
     }
 
     fn poll_conn(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, cx: &mut Context<'_>) -> Poll<()> {
-        for _ in 0..READS_IN_A_ROW {
+        let is_called = conn.borrow_mut().turn.answer_call();
+        if !self.node.tenants.compete() {
+            return self.poll_steps(conn, cx, is_called, None);
+        }
+        let (share, began) = (Rc::clone(&conn.borrow().turn.share), self.node.clock.now());
+        let is_behind = !is_called && conn.borrow().turn.is_behind_others();
+        let polled = self.poll_steps(conn, cx, is_called, Some(if is_behind { began } else { began + TURN }));
+        let now = self.charge(&share, began);
+        if is_called {
+            self.call_next(&share, now);
+        }
+        polled
+    }
+
+    /// Writes, and reads in a few steps. From `until` on, the connection must wait for its next turn to read.
+    fn poll_steps(
+        self: &Rc<Self>,
+        conn: &Rc<RefCell<Conn>>,
+        cx: &mut Context<'_>,
+        is_called: bool,
+        until: Option<Instant>,
+    ) -> Poll<()> {
+        for number in 0..=STEPS_IN_A_ROW {
             let at = self.moment();
             let mut conn_ref = conn.borrow_mut();
             conn_ref.set_waker(cx);
@@ -55,11 +79,18 @@ impl Shard {
                     ControlFlow::Break(()) => return Poll::Ready(()),
                 }
             }
-            if !self.may_read(&mut conn_ref, at.now, cx) {
+            if !self.may_read(&mut conn_ref, at.now) {
                 return Poll::Pending;
             }
-            let mut published = Vec::new();
-            let handled = self.poll_packets(&mut conn_ref, cx, at, &mut published);
+            let size = self.batch_size(&conn_ref.turn, is_called, at.now);
+            let has_had_its_turn = number == STEPS_IN_A_ROW || number > 0 && !is_called && conn_ref.input.has_more;
+            let is_late = until.is_some_and(|until| until <= at.now);
+            if is_late || has_had_its_turn || size == 0 && conn_ref.input.begins_with_publish() {
+                self.wait_for_turn(&mut conn_ref, is_called && number == 0);
+                return Poll::Pending;
+            }
+            let mut step = Step { at, size, published: Vec::new() };
+            let handled = self.poll_packets(&mut conn_ref, cx, &mut step);
             if handled.is_ready() {
                 if conn_ref.needs_flush() {
                     self.mark_dirty(conn, &mut conn_ref);
@@ -68,15 +99,15 @@ impl Shard {
                 }
             }
             drop(conn_ref);
-            if !published.is_empty() {
-                self.route(conn, at, published);
+            if !step.published.is_empty() {
+                self.route(conn, at, step.published);
             }
             ready!(handled);
             if conn.borrow().has_read_all(cx) {
                 return Poll::Pending;
             }
         }
-        // The other connections of the shard get their turn.
+        // The connection is being closed, which takes more steps.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -123,21 +154,13 @@ impl Shard {
 
     /// Returns whether packets may be read from the client now. If not, the task of the connection is woken when they
     /// may.
-    fn may_read(&self, conn: &mut Conn, now: Instant, cx: &Context<'_>) -> bool {
-        conn.input.is_paused = conn.is_paused();
+    fn may_read(&self, conn: &mut Conn, now: Instant) -> bool {
+        conn.input.is_paused = conn.is_paused() || conn.has_unrouted() && self.node.unrouted.is_high();
         if conn.input.is_paused {
             conn.input.packet_due = None;
             return false;
         }
-        if conn.input.throttle.next_start(now).is_some() {
-            return false;
-        }
-        if self.node.is_congested() || conn.has_unrouted() && self.node.unrouted.is_high() {
-            conn.input.packet_due = None;
-            self.stall(cx.waker());
-            return false;
-        }
-        true
+        conn.input.throttle.next_start(now).is_none() && !conn.turn.is_waiting()
     }
 
     /// Removes a connection whose transport is gone. If the connection owned the session of its client,

@@ -128,6 +128,9 @@ impl Shard {
         self.metrics.packets_sent[PacketKind::Publish].inc();
         self.metrics.messages_sent[delivery.qos].inc();
         self.metrics.payload_sent[delivery.qos].add(delivery.message.payload.len() as u64);
+        let of_tenant = conn.identity.tenant.meter.of_shard(self.index);
+        of_tenant.sent.inc();
+        of_tenant.sent_bytes.add(delivery.message.payload.len() as u64);
         if let Some(record) = &conn.report.record {
             record.sent.count(delivery.message.payload.len());
         }

@@ -10,6 +10,7 @@ use super::unrouted::FRESH_WAIT;
 use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
+use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::Attached;
@@ -153,15 +154,19 @@ impl Shard {
     /// above the maximum number for a session (`MaxTopicFiltersPerInbox`). Returns the filters that were not on the
     /// list yet.
     fn add_filters(&self, conn: &mut Conn, request: &mut Request) -> Vec<Box<str>> {
-        let limit = conn.identity.tenant.settings.max_topic_filters_per_inbox as usize;
+        let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
         let filters = &mut conn.subscriptions.filters;
-        let mut added = Vec::new();
+        let (mut added, mut over_quota) = (Vec::new(), Vec::new());
         request.granted.retain(|(index, entry)| {
             let text = entry.filter.to_text().into_boxed_str();
             if filters.contains(&text) {
                 return true;
             }
-            let has_room = filters.len() < limit;
+            let mut has_room = filters.len() < limit;
+            if has_room && !conn.identity.tenant.grant_persistent_subscription() {
+                has_room = false;
+                over_quota.push(text.clone());
+            }
             if has_room {
                 filters.insert(text.clone());
                 added.push(text);
@@ -170,17 +175,25 @@ impl Shard {
             }
             has_room
         });
+        self.report_over_quota(conn, Quota::PersistentSubscriptions, &over_quota);
         added
+    }
+
+    fn report_over_quota(&self, conn: &Conn, quota: Quota, filters: &[Box<str>]) {
+        for filter in filters {
+            self.report_shortage(conn, Shortage::Quota(quota), "refused a subscription of", filter);
+        }
     }
 
     fn subscribe_live(self: &Rc<Self>, conn: &mut Conn, request: Request) {
         let Request { me, op, mut turn, granted, mut outcomes } = request;
-        let limit = conn.identity.tenant.settings.max_topic_filters_per_inbox as usize;
-        let members_max = conn.identity.tenant.settings.max_shared_group_members as usize;
+        let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
+        let members_max = conn.session.settings().max_shared_group_members as usize;
         let tenant = conn.identity.tenant.id.clone();
         let Some(principal) = &conn.identity.principal else { return };
         let filters = &mut conn.subscriptions.filters;
         let mut added = Vec::with_capacity(granted.len());
+        let (quota, mut over_quota) = (conn.identity.tenant.transient_subscriptions_max(), Vec::new());
         let committed = {
             let mut live = self.node.live_write();
             let mut routes = Vec::with_capacity(granted.len());
@@ -195,6 +208,11 @@ impl Shard {
                     outcomes[index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
                     continue;
                 }
+                if is_new && live.subscriptions_of(&tenant) >= quota {
+                    outcomes[index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
+                    over_quota.push(text.into_boxed_str());
+                    continue;
+                }
                 let filter = entry.filter.detached();
                 let change = live.add(&tenant, &filter, me, entry.options, principal);
                 filters.insert(text.into_boxed_str());
@@ -205,6 +223,7 @@ impl Shard {
             }
             self.node.routes.add(&tenant, routes)
         };
+        self.report_over_quota(conn, Quota::TransientSubscriptions, &over_quota);
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             let mut cursors = Vec::new();

@@ -21,6 +21,11 @@ impl Throttle {
         delay
     }
 
+    /// Lets the next transfer wait at least until `until`, because of another limit.
+    pub(super) fn pause(&mut self, until: Instant) {
+        self.until = self.until.max(Some(until));
+    }
+
     /// Returns whether a transfer was counted against a bandwidth limit.
     pub(super) fn is_used(&self) -> bool {
         self.until.is_some()

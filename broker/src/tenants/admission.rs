@@ -1,44 +1,79 @@
-//! Enforces the limit of stored sessions of a tenant (`MaxSessionsPerTenant`).
+//! Decides whether the quotas of a tenant let a client connect.
 
-use super::Tenant;
+use super::quotas::Quota;
+use super::{Tenant, Tenants};
 use base_types::ClientKey;
 use inbox_store::InboxStore;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
-/// Reservation for a new session within the session limit of its tenant. It is dropped once the session is stored,
-/// because the limit then counts the stored session itself.
+/// Reservation for a new session within the session quota of its tenant. It is dropped once the session is stored,
+/// because the quota then counts the stored session itself.
 #[derive(Debug)]
 pub(crate) struct Admission(Option<Arc<Tenant>>);
-
-/// Error: the tenant has its maximum number of sessions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TooManySessions;
 
 impl Drop for Admission {
     fn drop(&mut self) {
         if let Some(tenant) = &self.0 {
-            tenant.admitted.fetch_sub(1, Ordering::Relaxed);
+            tenant.limits.admitted.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
+/// Client that wants to connect.
+pub(crate) struct Applicant<'a> {
+    pub(crate) id: &'a ClientKey,
+    /// Whether the client needs a stored session, because it wants a persistent one or has a will.
+    pub(crate) is_stored: bool,
+    /// Returns whether this node has an older connection of the client, which the new one replaces.
+    pub(crate) is_here: &'a dyn Fn() -> bool,
+}
+
 impl Tenant {
-    /// Reserves a place for the session of a client. Sessions that are in `store` already, or that are not stored at
-    /// all (`kept` is false), need no place.
-    pub(crate) fn admit_session(
+    /// Lets a client connect, or returns the quota that it would exceed.
+    pub(crate) fn admit(
         self: &Arc<Self>,
         store: &InboxStore,
-        id: &ClientKey,
-        kept: bool,
-    ) -> Result<Admission, TooManySessions> {
-        let max = self.settings.max_sessions_per_tenant;
-        if max == 0 || !kept || store.incarnation(id).is_some() {
-            return Ok(Admission(None));
+        Applicant { id, is_stored, is_here }: Applicant<'_>,
+        now: Instant,
+    ) -> Result<Admission, Quota> {
+        let settings = self.settings();
+        if let Some(max) = Quota::Connections.limit(&settings) {
+            let elsewhere = self.meter.tally().others.sum[Quota::Connections];
+            let is_full = self.meter.connections.load(Ordering::Relaxed) + elsewhere >= max;
+            if is_full && !is_here() && store.holder(id).is_none() {
+                return Err(Quota::Connections);
+            }
         }
-        // Several nodes that admit sessions at the same moment may slightly exceed the limit.
-        let before = self.admitted.fetch_add(1, Ordering::Relaxed);
-        let admission = Admission(Some(Arc::clone(self)));
-        if store.count_of(&self.id).saturating_add(before) >= max { Err(TooManySessions) } else { Ok(admission) }
+        let mut admission = Admission(None);
+        if let Some(max) = Quota::Sessions.limit(&settings)
+            && is_stored
+            && store.incarnation(id).is_none()
+        {
+            let before = self.limits.admitted.fetch_add(1, Ordering::Relaxed);
+            admission.0 = Some(Arc::clone(self));
+            if store.count_of(&self.id).saturating_add(before) >= max {
+                return Err(Quota::Sessions);
+            }
+        }
+        if self.limits.connects.try_take(now) { Ok(admission) } else { Err(Quota::ConnectRate) }
+    }
+}
+
+impl Tenants {
+    /// Counts a client that was admitted, until [`Tenants::leave`].
+    pub(crate) fn enter(&self, tenant: &Tenant, shard: u16) {
+        tenant.meter.of_shard(shard).connects.inc();
+        let is_first = tenant.meter.connections.fetch_add(1, Ordering::Relaxed) == 0;
+        if is_first && self.connected.fetch_add(1, Ordering::Relaxed) > 0 {
+            self.compete.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn leave(&self, tenant: &Tenant) {
+        if tenant.meter.connections.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.connected.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }

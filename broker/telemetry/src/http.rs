@@ -121,8 +121,15 @@ fn report(good: &str, reasons: &[Reason], warnings: &[Reason]) -> Response {
     json(status, &body)
 }
 
-async fn metrics(State(state): State<Arc<ApiState>>) -> Response {
+async fn metrics(
+    State(state): State<Arc<ApiState>>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+) -> Response {
     let mut samples = state.metrics.samples();
+    if state.gate.open(Role::View, peer, &headers).is_ok() {
+        state.metrics.add_private(&mut samples);
+    }
     samples.add(&table::READY, &[], if state.readiness.not_ready().is_empty() { 1.0 } else { 0.0 });
     if let Some(logs) = &state.logs {
         samples.add(&table::LOG_LINES_DROPPED, &[], logs.dropped() as f64);

@@ -28,6 +28,8 @@ pub struct Metrics {
     node: NodeMetrics,
     shards: Mutex<Vec<Arc<ShardCounters>>>,
     asked: Mutex<Vec<Arc<Read>>>,
+    /// The same for the metrics that not everybody may see.
+    private: Mutex<Vec<Arc<Read>>>,
     build: BuildInfo,
     started: Instant,
     started_unix: Duration,
@@ -59,6 +61,7 @@ impl Metrics {
             node: NodeMetrics::default(),
             shards: Mutex::default(),
             asked: Mutex::default(),
+            private: Mutex::default(),
             build,
             started: Instant::now(),
             started_unix,
@@ -119,6 +122,16 @@ impl Metrics {
             read(&mut out);
         }
         out
+    }
+
+    /// Registers a function like [`Self::on_scrape`], for metrics that only callers with the role `view` get.
+    pub fn on_private_scrape(&self, read: impl Fn(&mut Samples) + Send + Sync + 'static) {
+        self.private.lock().push(Arc::new(Box::new(read)));
+    }
+
+    pub(crate) fn add_private(&self, out: &mut Samples) {
+        let private = self.private.lock().clone();
+        private.iter().for_each(|read| read(out));
     }
 
     /// Returns the current values of all metrics in Prometheus text format 0.0.4.

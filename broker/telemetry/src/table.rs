@@ -238,6 +238,28 @@ metrics! {
             now, otherwise 1.";
         DRAINED [], Gauge, "hermod_drained", "1",
             "1 while this node refuses clients because an operator has drained it (`hermod drain`), otherwise 0.";
+        TENANT_CLIENTS ["tenant"], Gauge, "hermod_tenant_clients", "clients",
+            "Clients of a tenant on this node. Up to 100 tenants have metrics, first those with settings of their own. \
+            The metrics of tenants need the role `view`.";
+        TENANT_RECEIVED ["tenant"], Counter, "hermod_tenant_messages_received_total", "messages",
+            "Messages from the clients of a tenant.";
+        TENANT_SENT ["tenant"], Counter, "hermod_tenant_messages_sent_total", "messages",
+            "Messages to the clients of a tenant.";
+        TENANT_RECEIVED_BYTES ["tenant"], Counter, "hermod_tenant_payload_received_bytes_total", "bytes",
+            "Payloads from the clients of a tenant.";
+        TENANT_SENT_BYTES ["tenant"], Counter, "hermod_tenant_payload_sent_bytes_total", "bytes",
+            "Payloads to the clients of a tenant.";
+        TENANT_DROPPED ["tenant"], Counter, "hermod_tenant_messages_dropped_total", "messages",
+            "Messages that were dropped for connected clients of a tenant.";
+        TENANT_STORED_BYTES ["tenant"], Gauge, "hermod_tenant_stored_bytes", "bytes",
+            "Queued and retained messages of a tenant in the ranges that this node leads.";
+        TENANT_SHARD_SECONDS ["tenant"], Counter, "hermod_tenant_shard_seconds_total", "seconds",
+            "Time for which this node has read and written for a tenant, while several tenants had clients.";
+        TENANT_QUOTA_USED ["tenant", "quota"], Gauge, "hermod_tenant_quota_used_ratio", "1",
+            "Part of a quota that a tenant uses in the whole cluster; 1 is all of it. Only for quotas that are set.";
+        TENANT_REFUSALS ["tenant", "quota"], Counter, "hermod_tenant_refusals_total", "refusals",
+            "Clients, subscriptions and messages that a quota has refused, and reads that it has delayed. The quota \
+            `diskAlarmPercent` stands for the tenant's share of a disk that fills up.";
         LISTENER_CONNECTIONS ["listener"], Gauge, "hermod_listener_connections", "connections",
             "Open client connections of each listener.";
         CERTIFICATE_ALARM ["port"], Gauge, "hermod_certificate_alarm", "1",

@@ -3,6 +3,7 @@
 use super::{Notice, State, Timer, later};
 use crate::corrupt;
 use crate::inbox::{Inbox, NewEntry, Released};
+use crate::ledger::TenantUsage;
 use crate::reply;
 use crate::schema::adopted::{self, Adopted};
 use crate::schema::cursor::EVERY;
@@ -187,6 +188,7 @@ impl State {
                 space.put(&key, &subscription::encode(options));
                 inbox.subscriptions.add(filter);
                 self.ledger.stats.subscriptions.add(filter);
+                self.ledger.change_usage(&inbox.id.tenant, TenantUsage::NOTHING, TenantUsage::of_subscriptions(1));
             }
         }
         if self.ledger.leads {

@@ -7,6 +7,7 @@
 use super::{EndedInbox, State, Timer, WaitingWill};
 use crate::corrupt;
 use crate::inbox::{Inbox, Released};
+use crate::ledger::TenantUsage;
 use crate::schema::inbox::{Holder, InboxRecord};
 use crate::schema::{
     KeyKind, all_below, counter, cursor, doomed, ended, entry, inbound, inbox, incarnation_of, released, source,
@@ -149,6 +150,7 @@ impl State {
         stats.subscriptions += inbox.subscriptions;
         stats.queued_messages += inbox.queue.messages;
         stats.queued_bytes += inbox.queue.bytes;
+        self.ledger.change_usage(&inbox.id.tenant, TenantUsage::NOTHING, inbox.usage());
         if let Holder::Attached(run) = inbox.record.holder {
             if run.node == self.config.node {
                 inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));

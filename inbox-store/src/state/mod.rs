@@ -31,7 +31,7 @@ pub(crate) use read::later;
 use crate::InboxConfig;
 use crate::command::Command;
 use crate::inbox::Inbox;
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, TenantUsage};
 use crate::reply;
 use crate::schema::ended::RemainingQueue;
 use crate::schema::inbox::Holder;
@@ -369,6 +369,7 @@ impl State {
         if let Some(at) = inbox.record.expires_at() {
             self.timers.remove(&(at, Timer::Expire(incarnation)));
         }
+        self.ledger.change_usage(&inbox.id.tenant, inbox.usage(), TenantUsage::NOTHING);
         let stats = &mut self.ledger.stats;
         stats.inboxes -= 1;
         stats.subscriptions -= inbox.subscriptions;

@@ -6,6 +6,7 @@ use crate::fetched::Account;
 use crate::inbox::Inbox;
 use crate::index::KnownSessions;
 use crate::ledger::Ledger;
+use crate::ledger::TenantUsage;
 use crate::schema::ended::RemainingQueue;
 use crate::schema::inbox::Holder;
 use crate::tail::Page;
@@ -153,6 +154,18 @@ impl State {
         std::iter::successors(first, next).collect()
     }
 
+    /// Returns each tenant that has sessions, with their number and their usage.
+    pub(crate) fn usage(&self) -> Vec<(TenantId, u64, TenantUsage)> {
+        // Both maps have the same order, and only a tenant with sessions has a usage.
+        let mut used = self.ledger.tenants.iter().peekable();
+        let each = self.counts.iter().map(|(tenant, sessions)| {
+            while used.next_if(|(other, _)| *other < tenant).is_some() {}
+            let usage = used.next_if(|(other, _)| *other == tenant).map(|(_, usage)| *usage);
+            (tenant.clone(), *sessions, usage.unwrap_or_default())
+        });
+        each.collect()
+    }
+
     /// Returns how many messages each session lost since the last call, see [`Ledger::take_losses`].
     pub(crate) fn take_losses(&mut self) -> Vec<(ClientKey, DropCause, u64)> {
         self.ledger.take_losses()
@@ -273,7 +286,7 @@ impl State {
             (
                 self.next_incarnation,
                 &self.names,
-                &self.counts,
+                (&self.counts, &self.ledger.tenants),
                 inboxes,
                 wills,
                 &self.holders,

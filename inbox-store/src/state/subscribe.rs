@@ -1,12 +1,13 @@
 //! Subscriptions of persistent sessions in the replicated state.
 
 use super::State;
+use crate::ledger::TenantUsage;
 use crate::schema::subscription::{self, Due};
 use crate::{corrupt, reply};
 use base_kv_api::{KvError, KvSpace};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::Bytes;
-use inbox_api::SessionVersion;
+use inbox_api::{SessionVersion, SubscriptionCount};
 
 fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<(SubscriptionOptions, Due)>, KvError> {
     space
@@ -17,6 +18,15 @@ fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<(SubscriptionOptions, 
 }
 
 impl State {
+    /// Updates the counters after the subscriptions of a session have changed. `before` is their former number.
+    fn count_subscriptions(&mut self, version: SessionVersion, before: SubscriptionCount) {
+        let Some(inbox) = self.inboxes.get(&version.incarnation) else { return };
+        self.ledger.stats.subscriptions -= before;
+        self.ledger.stats.subscriptions += inbox.subscriptions;
+        let [before, now] = [before.all, inbox.subscriptions.all].map(TenantUsage::of_subscriptions);
+        self.ledger.change_usage(&inbox.id.tenant, before, now);
+    }
+
     pub(super) fn subscribe(
         &mut self,
         version: SessionVersion,
@@ -39,9 +49,7 @@ impl State {
             }
             existed.push(there);
         }
-        let now = inbox.subscriptions;
-        self.ledger.stats.subscriptions -= before;
-        self.ledger.stats.subscriptions += now;
+        self.count_subscriptions(version, before);
         Ok(reply::flags(&existed))
     }
 
@@ -82,9 +90,7 @@ impl State {
             }
             existed.push(there);
         }
-        let now = inbox.subscriptions;
-        self.ledger.stats.subscriptions -= before;
-        self.ledger.stats.subscriptions += now;
+        self.count_subscriptions(version, before);
         Ok(reply::flags(&existed))
     }
 }

@@ -2,8 +2,8 @@
 
 use clap::Parser;
 use hermod_tests::load::{
-    Accounts, BackupFigures, Figures, ListFigures, LoginFigures, SCENARIOS, Target, back_up, list_sleepers, logins,
-    scenario,
+    Accounts, BackupFigures, Figures, Flood, FloodFigures, ListFigures, LoginFigures, SCENARIOS, Stage, Target,
+    back_up, idle_tenants, list_sleepers, logins, scenario,
 };
 use hermod_tests::raise_file_limit;
 use hermod_tests::wire::Level;
@@ -20,8 +20,8 @@ struct Arguments {
     /// MQTT address of the broker.
     #[arg(long, default_value = "127.0.0.1:1883")]
     address: SocketAddr,
-    /// Process id of the broker. The scenarios `logins`, `sleepers` and `backup` don't need it, because they start
-    /// nodes of their own.
+    /// Process id of the broker. The scenarios `logins`, `sleepers`, `backup` and those about tenants don't need it,
+    /// because they start nodes of their own.
     #[arg(long)]
     pid: Option<u32>,
     /// Number of devices that log in at the same time (`logins`), or of sessions to list (`sleepers`).
@@ -30,6 +30,12 @@ struct Arguments {
     /// Number of queued messages of 256 bytes that are backed up and restored (`backup`).
     #[arg(long, default_value_t = 1_000_000)]
     messages: usize,
+    /// Number of nodes on which tenants compete (`tenants`).
+    #[arg(long, default_value_t = 1)]
+    nodes: usize,
+    /// Number of threads for connections on each of these nodes (`tenants`).
+    #[arg(long, default_value_t = 1)]
+    shards: usize,
     /// Protocol level of the clients: 4 (MQTT 3.1.1) or 5 (MQTT 5.0).
     #[arg(long, default_value_t = 4)]
     protocol: u8,
@@ -68,6 +74,10 @@ const SLEEPERS: &str = "sleepers";
 /// Name of the scenario that backs up a node.
 const BACKUP: &str = "backup";
 
+/// Names of the scenarios in which a tenant floods, and in which 10,000 tenants are idle.
+const TENANTS: &str = "tenants";
+const IDLE_TENANTS: &str = "idle-tenants";
+
 fn run(arguments: &Arguments) -> io::Result<bool> {
     let _ = raise_file_limit();
     if arguments.scenarios == [LOGINS] {
@@ -79,6 +89,15 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     if arguments.scenarios == [BACKUP] {
         return backup(arguments.messages).map(|()| false);
     }
+    let measure = Duration::from_secs_f64(arguments.seconds);
+    if arguments.scenarios == [TENANTS] {
+        return tenants(Stage { nodes: arguments.nodes, shards: arguments.shards, measure });
+    }
+    if arguments.scenarios == [IDLE_TENANTS] {
+        let [without, with] = idle_tenants(10_000, measure)?.map(|part| 100.0 * part);
+        println!("an idle node uses {without:.2} % of a processor, and {with:.2} % with 10,000 idle tenants");
+        return Ok(false);
+    }
     let is_list = arguments.scenarios.iter().all(|name| name == "list");
     let pid = arguments.pid.or(is_list.then_some(0));
     let target = Target {
@@ -86,7 +105,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         pid: pid.ok_or_else(|| io::Error::other("--pid is missing: the process id of the broker"))?,
         level: if arguments.protocol == 5 { Level::V5 } else { Level::V4 },
         login: None,
-        measure: Duration::from_secs_f64(arguments.seconds),
+        measure,
         disk: arguments.disk.clone(),
     };
     let mut faulty = false;
@@ -98,6 +117,8 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
             );
             println!("{SLEEPERS:<16} list of sessions whose clients are disconnected (run it alone, without --pid)");
             println!("{BACKUP:<16} backup and restore of queued messages (run it alone, without --pid)");
+            println!("{TENANTS:<16} a quiet tenant beside floods of another one (run it alone, without --pid)");
+            println!("{IDLE_TENANTS:<16} processor time for 10,000 idle tenants (run it alone, without --pid)");
             continue;
         }
         let all = SCENARIOS.iter().filter(|scenario| name == "all" || scenario.name == name);
@@ -115,6 +136,33 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         }
     }
     Ok(faulty)
+}
+
+/// Returns whether the quiet tenant has lost a message.
+fn tenants(stage: Stage) -> io::Result<bool> {
+    let (ms, mut has_lost) = (|time: Duration| time.as_secs_f64() * 1e3, false);
+    println!("nodes: {}, shards: {}; times in ms", stage.nodes, stage.shards);
+    println!("flood          alone/s  own ping or login  rate kept  quiet p99  control  ratio  worst for  lost");
+    for flood in Flood::ALL {
+        let FloodFigures { rates: [alone, beside], own_wait, quiet: (p99, kind), control, lost } =
+            stage.flood(flood)?;
+        println!(
+            "{:<12} {alone:>9.0} {:>18.0} {:>8.0} % {:>10.1} {:>8.1} {:>6.1}  {kind:<9} {lost:>5}",
+            format!("{flood:?}"),
+            ms(own_wait),
+            100.0 * beside / alone,
+            ms(p99),
+            ms(control),
+            p99.div_duration_f64(control),
+        );
+        has_lost |= lost > 0;
+    }
+    for flood in [Flood::Live, Flood::Stored] {
+        let [one, many] = stage.two_floods(flood)?;
+        let (all, part) = (one + many, 100.0 * one / (one + many));
+        println!("two floods ({flood:?}) with 1 and 1,000 connections: the first gets {part:.0} % of {all:.0}/s");
+    }
+    Ok(has_lost)
 }
 
 fn all_sleepers(sessions: usize) -> io::Result<()> {

@@ -98,6 +98,9 @@ struct Ports {
     cluster: u16,
 }
 
+/// Token of the HTTP port of all nodes.
+const TOKEN: &str = "the token of the laboratory";
+
 /// Names of the stores.
 pub const STORES: [&str; 3] = ["dist", "inbox", "retain"];
 
@@ -467,7 +470,7 @@ impl<'a> Cluster<'a> {
              mqttServiceConfig:\n  server:\n    \
              tcpListener: {{ host: \"{host}\", port: {mqtt} }}\n    \
              wsListener: {{ enable: false }}\n\
-             apiServerConfig: {{ host: \"{host}\", httpPort: {http}, token: the token of the laboratory }}\n\
+             apiServerConfig: {{ host: \"{host}\", httpPort: {http}, token: {TOKEN} }}\n\
              allowAnonymous: true\n",
             self.data(node).display()
         );

@@ -8,6 +8,7 @@ mod faults;
 mod operator;
 mod shrink;
 mod site;
+mod tenants;
 
 pub use shrink::shrink;
 
@@ -99,7 +100,9 @@ impl WeekPlan {
             if released.is_some() {
                 actions::upgrade(&mut site, &self.program)?;
             }
+            tenants::add_neighbour(&mut site)?;
             for number in self.numbers() {
+                site.neighbours = tenants::connect_neighbours(&site);
                 let step = number.checked_sub(1).and_then(|index| steps.get(index));
                 match *step.ok_or_else(|| io::Error::other(format!("the week has no step {number}")))? {
                     Step::Action(action, seed) => {

@@ -8,6 +8,9 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
+/// Released keys with a number as their value that have another name now.
+const RENAMED_KEYS: [&str; 1] = ["tenantSettings.MaxSessionsPerTenant"];
+
 /// Returns the commands, flags, configuration keys, metrics and HTTP routes of a program, one per line.
 ///
 /// # Errors
@@ -22,6 +25,12 @@ pub fn surface(program: &Path) -> io::Result<BTreeSet<String>> {
             path.truncate(depth);
             path.push(key);
             found.insert(format!("key {}", path.join(".")));
+        }
+    }
+    // `config print` shows only the new name of a key. The old one counts if it sets the value.
+    for key in RENAMED_KEYS {
+        if output(program, &["config", "print", "-D", &format!("{key}=4711")])?.contains(": 4711") {
+            found.insert(format!("key {key}"));
         }
     }
     let top = format!("clusterConfig: {{ env: surface, host: 127.0.0.1, port: {} }}\n", free_port()?);

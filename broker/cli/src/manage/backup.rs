@@ -12,6 +12,7 @@ use super::{Access, output, read};
 use crate::CliError;
 use crate::node::Node;
 use backup_file::{FileError, Glance, Totals, glance};
+use base_types::TenantId;
 use clap::{Args, Subcommand};
 use management::model::Backup;
 use management::words::{count, date, duration, grouped, list, now_millis, size};
@@ -48,6 +49,9 @@ enum BackupCommand {
         /// Store only what differs from this earlier backup. `hermod restore` then needs both files, in one directory
         #[arg(long, value_name = "FILE")]
         since: Option<PathBuf>,
+        /// Store only the data of this tenant, for example to move it to another cluster
+        #[arg(long, value_name = "NAME", value_parser = tenant, conflicts_with = "since")]
+        tenant: Option<TenantId>,
     },
     /// List the backups in a directory
     ///
@@ -72,7 +76,9 @@ impl BackupArgs {
     /// not complete.
     pub fn run(&self) -> Result<(), CliError> {
         match &self.command {
-            BackupCommand::Create { file, since } => create::create(&self.access.node()?, file, since.as_deref()),
+            BackupCommand::Create { file, since, tenant } => {
+                create::create(&self.access.node()?, file, since.as_deref(), tenant.as_ref())
+            }
             BackupCommand::List { directory } => self.list(directory),
             BackupCommand::Check { file } => {
                 let (head, totals) = file::check(file)?;
@@ -133,6 +139,10 @@ impl BackupArgs {
         }
         output::print(table)
     }
+}
+
+fn tenant(name: &str) -> Result<TenantId, String> {
+    TenantId::new(name.to_owned()).map_err(|error| error.to_string())
 }
 
 /// Describes the content of a backup: `2 sessions with 5 waiting messages, 3 retained messages and 1 user`.

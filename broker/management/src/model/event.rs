@@ -15,7 +15,7 @@ pub enum EventKind {
     Disconnected,
     /// A client was refused when it tried to connect.
     Refused,
-    /// Access rules denied a request of a client to publish or subscribe.
+    /// Access rules or a quota denied a request of a client to publish or subscribe.
     Denied,
     /// Messages for a client were lost.
     Dropped,

@@ -36,6 +36,7 @@ impl Cluster for Fake {
                 let member = Member { id: "1".into(), address, state: "alive".into(), ..Member::default() };
                 Ok(json!(Health { nodes: vec![member], tolerates: Some(0), ..Health::default() }))
             }
+            Question::HasTenants => Ok(json!(false)),
             Question::CurrentFigures => {
                 Ok(json!(NodeFigures { address, clients: self.clients.load(Relaxed), ..NodeFigures::default() }))
             }

@@ -4,9 +4,9 @@ use super::chart::{Chart, Series};
 use super::cluster::{NodeRow, node_rows};
 use super::{Failure, Frame, InTenant, Visitor, show as page, unexpected};
 use crate::findings::{Finding, Grade, Verdict, hints, troubles, verdict};
-use crate::model::{Health, Incidents, Moment, NodeFigures, Span};
-use crate::words::{count, now_millis};
-use crate::{Management, Problem, incidents};
+use crate::model::{Health, Incidents, Moment, NodeFigures, Span, Tenant};
+use crate::words::{count, grouped, now_millis, size};
+use crate::{Management, Problem, ask, incidents};
 use askama::Template;
 use axum::extract::Query;
 use axum::response::Html;
@@ -39,6 +39,8 @@ struct Overview {
 struct TenantOverview {
     frame: Frame,
     tenant: String,
+    /// `None` if the tenant has no clients, no data and no settings.
+    usage: Option<Tenant>,
     notes: Vec<Finding>,
     more_notes: u64,
 }
@@ -89,7 +91,9 @@ async fn of_tenant(management: &Management, visitor: &Visitor, tenant: &str) -> 
     let mut notes = incidents::notes(&incidents);
     let more_notes = cut(&mut notes, &incidents);
     frame.missing = incidents.missing;
-    Ok(TenantOverview { frame, tenant: tenant.to_owned(), notes, more_notes })
+    // The answer is about this tenant alone, so its own token may see it.
+    let usage = management.of_cluster().ask_here(ask::Tenant { name: tenant.to_owned() }).await.ok();
+    Ok(TenantOverview { frame, tenant: tenant.to_owned(), usage, notes, more_notes })
 }
 
 /// Keeps the first notes, and returns the number of problems that the page then lacks.

@@ -52,10 +52,6 @@ macro_rules! client_settings {
                 /// Whether every session ends with its connection. If true, the broker keeps no subscriptions and no
                 /// messages for disconnected clients, whatever they request.
                 force_transient: bool = false, "ForceTransient";
-                /// Maximum number of sessions that the broker stores for the tenant. It stores a session that outlives
-                /// its connection or has a will, whether the client is connected or not. A client that would need one
-                /// more is refused with Quota exceeded (0x97; 3.1 and 3.1.1: return code 3). 0: no limit.
-                max_sessions_per_tenant: u64 = 0, "MaxSessionsPerTenant" in 0..=u64::MAX, "sessions";
                 /// Maximum size of a packet from a client, including topic and properties. CONNACK announces it to 5.0
                 /// clients as Maximum Packet Size. A client that sends a larger packet is disconnected. A larger value
                 /// allows larger messages, but a single client can then use more memory. In a cluster, the limit is at
@@ -174,6 +170,42 @@ macro_rules! client_settings {
                 /// Maximum number of bytes per second that the broker writes to one connection. Further data waits. 0:
                 /// no limit.
                 out_bound_band_width: u64 = 0, "OutBoundBandWidth" in 0..=u64::MAX, "B/s";
+                /// Whether the clients of the tenant may connect. If it becomes false, the connected ones are
+                /// disconnected, and no will of the tenant is published.
+                enabled: bool = true, "Enabled";
+                /// Group of the nodes that accept the clients of the tenant: those with this value of the label `group`
+                /// (clusterConfig.labels). These nodes refuse the clients of tenants with another group or none. Empty:
+                /// the nodes that belong to no tenant's group.
+                node_group: Option<String> = None, "NodeGroup";
+                /// Quota: maximum number of connected clients of the tenant in the whole cluster. Further ones are
+                /// refused with Quota exceeded (0x97; 3.1 and 3.1.1: return code 3). 0: no limit.
+                total_connections: u64 = 0, "TotalConnections" in 0..=u64::MAX, "clients";
+                /// Quota: maximum number of clients of the tenant that connect in one second. Further ones are refused
+                /// with Quota exceeded. 0: no limit.
+                total_connect_per_second: u64 = 0, "TotalConnectPerSecond" in 0..=u64::MAX, "clients/s";
+                /// Quota: maximum number of sessions that the broker stores for the tenant. It stores a session that
+                /// outlives its connection or has a will, whether the client is connected or not. A client that would
+                /// need one more is refused with Quota exceeded. 0: no limit. Another name of this key is
+                /// MaxSessionsPerTenant.
+                total_persistent_sessions: u64 = 0, "TotalPersistentSessions" in 0..=u64::MAX, "sessions";
+                /// Quota: maximum number of subscriptions in all persistent sessions of the tenant. Further ones are
+                /// refused with Quota exceeded. 0: no limit.
+                total_persistent_subscriptions: u64 = 0, "TotalPersistentSubscriptions" in 0..=u64::MAX, "filters";
+                /// Quota: maximum number of subscriptions of the tenant that end with their connection. Further ones
+                /// are refused with Quota exceeded. 0: no limit.
+                total_transient_subscriptions: u64 = 0, "TotalTransientSubscriptions" in 0..=u64::MAX, "filters";
+                /// Quota: size of the messages in all queues of the tenant's persistent sessions. From this size on,
+                /// messages for these sessions are refused, as with a full disk. 0: no limit.
+                total_session_bytes: u64 = 0, "TotalPersistentSessionSpaceBytes" in 0..=u64::MAX, "B";
+                /// Quota: maximum number of the tenant's topics with a retained message. Retained messages on further
+                /// topics are refused, as with a full disk. 0: no limit.
+                total_retain_topics: u64 = 0, "TotalRetainTopics" in 0..=u64::MAX, "topics";
+                /// Quota: maximum size of the payloads of the tenant's retained messages. Messages that would exceed it
+                /// are refused, as with a full disk. 0: no limit.
+                total_retain_bytes: u64 = 0, "TotalRetainMessageSpaceBytes" in 0..=u64::MAX, "B";
+                /// Quota: maximum number of bytes per second that the cluster reads from all clients of the tenant.
+                /// Clients that send more are slowed down, not disconnected. 0: no limit.
+                total_inbound_bytes_per_second: u64 = 0, "TotalInboundBytesPerSecond" in 0..=u64::MAX, "B/s";
             }
         }
     };

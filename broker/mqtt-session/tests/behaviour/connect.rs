@@ -81,8 +81,18 @@ fn a_client_without_id_gets_one_where_the_version_lets_it() {
 #[test]
 fn a_version_that_is_off_is_refused_as_unsupported() {
     let mut rig = Rig::new(with(|it| it.mqtt5_enabled = false));
-    let out = rig.packet(Packet::Connect(Box::new(connect(Version::V5))));
-    assert_eq!(refused(&out), ReasonCode::UnsupportedProtocolVersion);
+    rig.packet(Packet::Connect(Box::new(connect(Version::V5))));
+    assert_eq!(refused(&rig.event(accept())), ReasonCode::UnsupportedProtocolVersion);
+}
+
+#[test]
+fn connect_is_compared_with_the_settings_of_the_tenant_that_the_login_tells() {
+    let mut rig = Rig::new(with(|it| (it.mqtt4_enabled, it.maximum_qos) = (false, QoS::AtMostOnce)));
+    let persistent = mqtt_codec::Connect { clean_start: false, will: Some(will()), ..connect(Version::V4) };
+    rig.packet(Packet::Connect(Box::new(persistent)));
+    rig.session.use_settings(with(|it| it.max_session_expiry_seconds = 77).into());
+    let out = rig.event(accept());
+    assert!(matches!(&out[..], [Action::Attach(it)] if it.expiry_secs == 77 && it.will.is_some()), "{out:?}");
 }
 
 /// Only 5.0 clients learn Server Keep Alive (5.0 §3.2.2.3.14 [MQTT-3.2.2-21]). Corresponds to Paho's
@@ -437,6 +447,7 @@ fn a_refusal_names_the_restriction_that_the_client_violated() {
     let mut connect = connect(Version::V5);
     connect.will = Some(mqtt_codec::Will { payload: Bytes::from(vec![0; 65_537]), ..will() });
     rig.packet(Packet::Connect(Box::new(connect)));
+    rig.event(accept());
     assert_eq!(rig.session.restriction(), Some(Restriction::WillSize));
 
     let mut rig = Rig::transient(Version::V5);
@@ -478,7 +489,8 @@ fn a_will_beyond_the_limits_refuses_the_client() {
         let mut will = will();
         change(&mut will);
         connect.will = Some(will);
-        assert_eq!(refused(&rig.packet(Packet::Connect(Box::new(connect)))), reason);
+        rig.packet(Packet::Connect(Box::new(connect)));
+        assert_eq!(refused(&rig.event(accept())), reason);
     }
 }
 

@@ -40,6 +40,7 @@ pub(crate) enum Matching {
 struct Tenant {
     filters: TopicTrie<Subscribers>,
     groups: HashMap<SharedFilter, Group>,
+    subscriptions: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +72,15 @@ pub(crate) struct Removed {
 impl LiveTable {
     pub(crate) fn subscription_count(&self) -> SubscriptionCount {
         self.subscriptions
+    }
+
+    pub(crate) fn subscriptions_of(&self, tenant: &TenantId) -> u64 {
+        self.tenants.get(tenant).map_or(0, |of_tenant| of_tenant.subscriptions)
+    }
+
+    /// Returns each tenant that has subscriptions, with their number.
+    pub(crate) fn subscriptions_by_tenant(&self) -> Vec<(TenantId, u64)> {
+        self.tenants.iter().map(|(tenant, of_tenant)| (tenant.clone(), of_tenant.subscriptions)).collect()
     }
 
     /// Returns all topic filters with a subscription, each once.
@@ -127,6 +137,7 @@ impl LiveTable {
         };
         if !existed {
             self.subscriptions.add(filter);
+            of_tenant.subscriptions += 1;
         }
         Added { existed }
     }
@@ -236,6 +247,10 @@ impl LiveTable {
             }
         };
         self.subscriptions.remove(filter);
+        of_tenant.subscriptions -= 1;
+        if of_tenant.subscriptions == 0 {
+            self.tenants.remove(tenant);
+        }
         removed
     }
 

@@ -42,7 +42,7 @@ impl Handler for Receiver {
                 put_varint(&mut answer, arrived);
             }
         }
-        reply_when_uncongested(&node, answer.freeze(), reply);
+        reply_when_uncongested(&node, answer.freeze(), is_question && node.tenants.compete(), reply);
     }
 }
 
@@ -138,15 +138,18 @@ fn warn_of_unreadable(from: NodeRun, error: &WireError) {
 }
 
 /// Sends the answer to a batch. Delays the answer while shards (threads that serve clients) are congested, so that the
-/// sending node slows down.
-fn reply_when_uncongested(node: &Arc<Node>, answer: Bytes, reply: Reply) {
+/// sending node slows down. With `after_delivery`, also delays it until they have delivered all earlier messages.
+fn reply_when_uncongested(node: &Arc<Node>, answer: Bytes, after_delivery: bool, reply: Reply) {
     let is_congested = |node: &Node| node.shards.iter().any(ShardHandle::is_congested);
-    if !is_congested(node) {
+    if !after_delivery && !is_congested(node) {
         return reply.send(answer);
     }
     let node = Arc::clone(node);
     base_task::critical("received batch").spawn(async move {
         let deadline = Instant::now() + CONGESTION_WAIT;
+        if after_delivery {
+            drop(tokio::time::timeout(CONGESTION_WAIT, node.shards_have_delivered()).await);
+        }
         while is_congested(&node) && Instant::now() < deadline {
             tokio::time::sleep(LOOK_AGAIN).await;
         }

@@ -204,8 +204,8 @@ impl Backups {
             format!(". The restore of backup {} was interrupted: repeat it with the same file", progress.wanted.backup)
         });
         Err(AskError::conflict(format!(
-            "the cluster is not empty: it has {}. A whole backup can only fill a new cluster; `--only` adds a part of \
-             it to this one{begun}",
+            "the cluster is not empty: it has {}. A whole backup can only fill a new cluster; `--only` or `--tenant` \
+             adds a part of it to this one{begun}",
             list(&found)
         )))
     }
@@ -252,12 +252,12 @@ impl Backups {
         .await
     }
 
-    /// Adds users, bans and tokens, except for existing ones, which stay as they are.
+    /// Adds users, bans, tokens and settings of tenants, except for existing ones, which stay as they are.
     async fn restore_settings(&self, settings: Vec<(SettingKind, String, Value)>) -> Result<(), AskError> {
         if settings.is_empty() {
             return Ok(());
         }
-        let (mut users, mut bans, mut tokens) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut users, mut bans, mut tokens, mut tenants) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let now = self.node.calendar.wall().0;
         for (kind, key, value) in settings {
             if value["untilMillis"].as_u64().is_some_and(|until| until <= now) {
@@ -266,6 +266,7 @@ impl Backups {
             match kind {
                 SettingKind::Ban => bans.push((key, value)),
                 SettingKind::Token => tokens.push((key, value)),
+                SettingKind::Tenant => tenants.push((key, value)),
                 SettingKind::User if self.users.users.last_change(&key).is_some_and(|it| it.account.is_some()) => {}
                 SettingKind::User => {
                     let account: Result<Account, _> = serde_json::from_value(value);
@@ -280,6 +281,7 @@ impl Backups {
         if !users.is_empty() {
             self.users.change(users).await.map_err(not_agreed)?;
         }
+        self.tenants.add(tenants).await.map_err(not_agreed)?;
         self.bans.add(bans).await.map_err(not_agreed)?;
         Arc::clone(&self.tokens).add(tokens).await.map_err(not_agreed)
     }

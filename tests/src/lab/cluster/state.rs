@@ -1,7 +1,7 @@
 //! Requests the state of the nodes of a cluster over HTTP: their Raft groups, events and health.
 
-use super::{Cluster, STORES};
-use crate::{accepts_clients, http_get, wait_until};
+use super::{Cluster, STORES, TOKEN};
+use crate::{accepts_clients, http, http_get, wait_until};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -36,6 +36,14 @@ impl Cluster<'_> {
     /// The node does not run or does not answer.
     pub fn get(&self, node: usize, path: &str) -> io::Result<(u16, String)> {
         http_get(self.api(node), path, ANSWER)
+    }
+
+    /// Sends a request such as `GET /metrics` to a node, with a token that permits everything.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn ask(&self, node: usize, request: &str, body: &str) -> io::Result<(u16, String)> {
+        http(self.api(node), request, &[("Authorization", &format!("Bearer {TOKEN}"))], body, ANSWER)
     }
 
     fn look(&self, node: usize, path: &str) -> io::Result<(u16, String)> {

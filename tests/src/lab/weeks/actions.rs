@@ -1,6 +1,7 @@
 //! Actions of the operator in a week. Each follows the manual, and fails if the cluster does not keep its word.
 
 use super::site::{Site, TIMEOUT};
+use super::tenants;
 use serde_json::Value;
 use std::io;
 use std::path::Path;
@@ -24,6 +25,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action { name: "restore sessions", play: restore_sessions },
     Action { name: "restore the cluster", play: restore_cluster },
     Action { name: "lose the majority and recover", play: recover },
+    Action { name: "export, delete and restore a tenant", play: tenants::export_delete_restore },
     Action { name: "wait", play: wait },
 ];
 

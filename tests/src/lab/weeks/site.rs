@@ -9,6 +9,7 @@ use crate::lab::load::{ClientStates, Load};
 use crate::lab::net::Net;
 use crate::random::Random;
 use std::io;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -34,6 +35,8 @@ pub(super) struct Site<'n> {
     pub(super) backup: Option<(PathBuf, u64)>,
     /// Whether a fault that is due has to wait, because the manual demands that the nodes run.
     pub(super) holds_fault: bool,
+    /// Connections of another tenant, which stay open during a step.
+    pub(super) neighbours: Vec<TcpStream>,
     arguments: Vec<String>,
     fault: Option<Timed>,
     /// Last moment at which a fault lasted.
@@ -79,6 +82,7 @@ impl<'n> Site<'n> {
             gone: Vec::new(),
             backup: None,
             holds_fault: false,
+            neighbours: Vec::new(),
             arguments: plan.arguments.clone(),
             fault: None,
             disturbed: None,
@@ -213,5 +217,5 @@ impl<'n> Site<'n> {
 }
 
 fn named(arguments: &[String], name: &str) -> Vec<String> {
-    [arguments, &[format!("-DclusterConfig.name={name}")]].concat()
+    [arguments, &[format!("-DclusterConfig.name={name}"), "-Dauth.providers=[clusterUsers]".to_owned()]].concat()
 }

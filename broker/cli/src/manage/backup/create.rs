@@ -4,7 +4,8 @@ use super::content;
 use super::file::{Progress, unusable};
 use crate::node::Node;
 use crate::{CliError, output};
-use backup_file::{Block, Difference, Earlier, FileError, Head, Parser, Totals};
+use backup_file::{Block, Difference, Earlier, FileError, Head, Parser, Totals, Writer, records};
+use base_types::TenantId;
 use management::model::Backup;
 use management::words::{list, size};
 use serde_json::json;
@@ -107,16 +108,22 @@ impl Write for Target {
     }
 }
 
-/// Makes a backup. With `since`, it contains only what differs from that earlier backup.
+/// Makes a backup. With `since`, it contains only what differs from that earlier backup. With `tenant`, it contains
+/// only the data of this tenant, and does not count as the last backup of the cluster.
 ///
 /// # Errors
 /// Fails if the node can't be reached or refuses the request, if the earlier backup is damaged, or if the file can't be
 /// written. There is no file then.
-pub(super) fn create(node: &Node, path: &Path, since: Option<&Path>) -> Result<(), CliError> {
+pub(super) fn create(
+    node: &Node,
+    path: &Path,
+    since: Option<&Path>,
+    tenant: Option<&TenantId>,
+) -> Result<(), CliError> {
     let failed = || CliError::io(format!("cannot write the backup to {}", path.display()));
     let earlier = since.map(|since| read_earlier(since, path)).transpose()?;
     let mut target = Target::open(path).map_err(failed())?;
-    let written = receive(node, &mut target, earlier).and_then(|received| {
+    let written = receive(node, &mut target, earlier, tenant).and_then(|received| {
         target.complete(path).map_err(failed())?;
         Ok(received)
     });
@@ -128,11 +135,17 @@ pub(super) fn create(node: &Node, path: &Path, since: Option<&Path>) -> Result<(
             list(&head.unconfirmed)
         ));
     }
+    if let Some(tenant) = tenant.filter(|_| totals == Totals::default()) {
+        let name = tenant.as_str();
+        output::warn(format_args!("the tenant {name:?} has no data; compare its name with `hermod tenants`"));
+    }
     let name = if path == Path::new("-") { "standard output".to_owned() } else { full_name(path) };
     let (Totals { sessions, messages, retained, .. }, bytes) = (totals, target.bytes);
     let backup = Backup { id: head.id, name, at_millis: head.at_millis, bytes, sessions, messages, retained };
     // The backup is complete, so this is no failure.
-    if let Err(error) = node.post("/api/v1/backup/last", &json!(backup)) {
+    if tenant.is_none()
+        && let Err(error) = node.post("/api/v1/backup/last", &json!(backup))
+    {
         output::warn(format_args!("the cluster does not know of this backup: {error}"));
     }
     output::note(format_args!("backed up {} to {} ({})", content(&totals), path.display(), size(bytes)));
@@ -154,17 +167,45 @@ fn read_earlier(since: &Path, path: &Path) -> Result<Earlier, CliError> {
 enum Copy<'a> {
     Whole(&'a mut Target),
     Difference(Difference<&'a mut Target>),
+    /// Only the records of a tenant. The writer begins with the head of the backup.
+    OfTenant(&'a TenantId, Option<&'a mut Target>, Option<Writer<&'a mut Target>>),
+}
+
+impl Copy<'_> {
+    /// Writes a block, unless the bytes are copied as they come. Returns the totals of the file after its last block.
+    fn add(&mut self, block: &Block) -> io::Result<Option<Totals>> {
+        match (self, block) {
+            (Self::Whole(_), _) => {}
+            (Self::Difference(difference), _) => difference.add(block)?,
+            (Self::OfTenant(_, target, writer), Block::Head(head)) => {
+                *writer = target.take().map(|target| Writer::begin(target, head)).transpose()?;
+            }
+            (Self::OfTenant(tenant, _, Some(writer)), Block::Records(block)) => {
+                // The parser has decoded the records before.
+                records(block.clone()).flatten().filter(|it| it.is_of(tenant)).try_for_each(|it| writer.add(&it))?;
+            }
+            (Self::OfTenant(_, _, writer), Block::Totals(_)) => return writer.take().map(Writer::finish).transpose(),
+            (Self::OfTenant(..), Block::Records(_) | Block::Same(_)) => {}
+        }
+        Ok(if let Block::Totals(totals) = block { Some(*totals) } else { None })
+    }
 }
 
 /// Writes the backup that a node sends to `target`, and checks it. Returns its origin and the number of its records.
-fn receive(node: &Node, target: &mut Target, earlier: Option<Earlier>) -> Result<(Head, Totals), CliError> {
+fn receive(
+    node: &Node,
+    target: &mut Target,
+    earlier: Option<Earlier>,
+    tenant: Option<&TenantId>,
+) -> Result<(Head, Totals), CliError> {
     let unwritten = || CliError::io("cannot write the backup");
     let (mut parser, mut progress) = (Parser::default(), Progress::new("backed up", 0));
     let (mut head, mut totals, mut bytes) = (Head::default(), Totals::default(), 0);
     let broken = |error: FileError| CliError::Backup(format!("the node did not send a valid backup: {error}"));
-    let mut copy = match earlier {
-        None => Copy::Whole(target),
-        Some(earlier) => Copy::Difference(Difference::begin(target, earlier).map_err(unwritten())?),
+    let mut copy = match (earlier, tenant) {
+        (_, Some(tenant)) => Copy::OfTenant(tenant, Some(target), None),
+        (None, None) => Copy::Whole(target),
+        (Some(earlier), None) => Copy::Difference(Difference::begin(target, earlier).map_err(unwritten())?),
     };
     let mut take = |data: &[u8]| -> Result<(), CliError> {
         if let Copy::Whole(target) = &mut copy {
@@ -173,16 +214,10 @@ fn receive(node: &Node, target: &mut Target, earlier: Option<Earlier>) -> Result
         bytes += data.len() as u64;
         parser.feed(data);
         while let Some(block) = parser.read().map_err(broken)? {
-            if let Copy::Difference(difference) = &mut copy {
-                difference.add(&block).map_err(unwritten())?;
-            }
-            match block {
-                Block::Head(first) => {
-                    progress.expect(first.expected_bytes);
-                    head = first;
-                }
-                Block::Records(_) | Block::Same(_) => {}
-                Block::Totals(last) => totals = last,
+            totals = copy.add(&block).map_err(unwritten())?.unwrap_or(totals);
+            if let Block::Head(first) = block {
+                progress.expect(first.expected_bytes);
+                head = first;
             }
         }
         progress.report(bytes);

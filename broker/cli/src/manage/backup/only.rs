@@ -60,7 +60,9 @@ impl Only {
         match (&self.part, record) {
             (Part::Retained(filter), Record::Retained { message, .. }) => filter.matches(&message.topic),
             (Part::Sessions(pattern), Record::Session(part)) => fits(pattern, part.client.client.as_str()),
-            (Part::Users(pattern), Record::Setting { kind: SettingKind::User, key, .. }) => fits(pattern, key),
+            (Part::Users(pattern), Record::Setting { kind: SettingKind::User, key, .. }) => {
+                fits(pattern, key.split_once('\0').map_or(key, |(_, name)| name))
+            }
             (Part::Bans, Record::Setting { kind: SettingKind::Ban, .. })
             | (Part::Tokens, Record::Setting { kind: SettingKind::Token, .. }) => true,
             _ => false,

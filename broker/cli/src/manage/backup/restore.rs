@@ -1,20 +1,25 @@
 //! `hermod restore`: brings a backup, or a part of it, into a running cluster.
 
-use super::super::{Access, read};
+use super::super::{Access, escape, read};
 use super::content;
 use super::file::{check, is_stream, read_all};
 use super::only::Only;
 use crate::node::Node;
 use crate::{CliError, output};
-use backup_file::{Block, Head, Totals, records};
+use backup_file::{Block, Head, Record, Totals, records};
+use base_types::TenantId;
 use bytes::Bytes;
 use clap::Args;
 use management::model::{Restore, RestoreEnd, ToRestore};
+use management::words::list;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// Maximum number of other tenants that a note names.
+const NAMED_MAX: usize = 5;
 /// Size at which a request is sent. A single message may be larger.
 const PART_BYTES: usize = 1 << 20;
 /// Time for which a request is repeated if the node can't store its records, for example because the cluster elects a
@@ -35,7 +40,8 @@ const REPEAT_AFTER: Duration = Duration::from_secs(1);
   hermod restore monday.backup
   zstdcat monday.backup.zst | hermod restore -
   hermod restore monday.backup --only 'retained:site/#'
-  hermod restore monday.backup --only 'sessions:pump-*' --only users")]
+  hermod restore monday.backup --only 'sessions:pump-*' --only users
+  hermod restore monday.backup --tenant acme")]
 pub struct RestoreArgs {
     /// File with the backup; `-` reads it from standard input
     file: PathBuf,
@@ -43,6 +49,10 @@ pub struct RestoreArgs {
     /// `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` stands for any text. Can be repeated
     #[arg(long, value_name = "PART")]
     only: Vec<Only>,
+    /// Add only the data and the settings of this tenant, also to a cluster with data. Without it, `--only` means the
+    /// default tenant
+    #[arg(long, value_name = "NAME", value_parser = super::tenant)]
+    tenant: Option<TenantId>,
     #[command(flatten)]
     access: Access,
 }
@@ -59,10 +69,11 @@ impl RestoreArgs {
         }
         let node = self.access.node()?;
         let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
+        let mut left_out = BTreeSet::new();
         let (_, all) = read_all(&self.file, "restored", |block| {
             match block {
                 Block::Head(head) => run = self.begin(&node, head)?,
-                Block::Records(block) => self.select(block, &mut part, &mut sent),
+                Block::Records(block) => self.select(block, &mut part, &mut sent, &mut left_out),
                 Block::Same(_) | Block::Totals(_) => {}
             }
             if part.len() < PART_BYTES { Ok(()) } else { put(&node, &run, std::mem::take(&mut part)) }
@@ -77,13 +88,32 @@ impl RestoreArgs {
             }
             output::note("the node is still connecting the sessions with their topics");
         }
-        let restored = if self.only.is_empty() { all } else { sent };
-        output::line(format_args!("restored {}", content(&restored)))
+        output::line(format_args!("restored {}", content(&if self.is_whole() { all } else { sent })))?;
+        if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
+            let names: Vec<_> = left_out.iter().map(|name| format!("{name:?}")).collect();
+            output::note(format_args!(
+                "The backup has such data of other tenants, for example {}; `--tenant NAME` restores it.",
+                list(&names)
+            ));
+        }
+        if let Some(tenant) = &self.tenant
+            && node
+                .get(&format!("/api/v1/tenants/{}", escape(tenant.as_str())))
+                .is_ok_and(|it| it["isEnabled"] == false)
+        {
+            output::note("The tenant is disabled; `hermod tenant unset NAME Enabled` lets its clients connect.");
+        }
+        Ok(())
+    }
+
+    fn is_whole(&self) -> bool {
+        self.only.is_empty() && self.tenant.is_none()
     }
 
     /// Begins the restore of a backup, and returns its number.
     fn begin(&self, node: &Node, head: Head) -> Result<String, CliError> {
-        let only = self.only.iter().map(|part| part.text().to_owned()).collect();
+        let tenant = self.tenant.iter().map(|tenant| format!("tenant:{}", tenant.as_str()));
+        let only = self.only.iter().map(|part| part.text().to_owned()).chain(tenant).collect();
         let wanted = ToRestore { backup: head.id, at_millis: head.at_millis, only };
         let Restore { run, goes_on } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
         if goes_on {
@@ -92,15 +122,22 @@ impl RestoreArgs {
         Ok(run)
     }
 
-    /// Adds the wanted records of a block to `part`. Counts them if they are only a part of the backup.
-    fn select(&self, block: Bytes, part: &mut Vec<u8>, totals: &mut Totals) {
-        if self.only.is_empty() {
+    /// Adds the wanted records of a block to `part`. Counts them if they are only a part of the backup. Adds some of
+    /// the other tenants with such records to `left_out`.
+    fn select(&self, block: Bytes, part: &mut Vec<u8>, totals: &mut Totals, left_out: &mut BTreeSet<String>) {
+        if self.is_whole() {
             return part.extend_from_slice(&block);
         }
+        let (tenant, default) = (self.tenant.clone().unwrap_or_default(), TenantId::default());
         // The records were decoded before, when the block was checked.
-        for record in records(block).flatten().filter(|it| self.only.iter().any(|only| only.selects(it))) {
-            totals.add(&record);
-            record.encode_to(part);
+        let is_wanted = |record: &Record| self.only.is_empty() || self.only.iter().any(|only| only.selects(record));
+        for record in records(block).flatten().filter(is_wanted) {
+            if record.is_of(&tenant) {
+                totals.add(&record);
+                record.encode_to(part);
+            } else if left_out.len() < NAMED_MAX {
+                left_out.insert(record.tenant().unwrap_or(default.as_str()).to_owned());
+            }
         }
     }
 }

@@ -1,0 +1,194 @@
+//! `hermod tenants` and `hermod tenant`: the usage, settings and quotas of tenants, and their deletion.
+
+use super::table::{Table, shown};
+use super::{Access, escape, name_last_backup, output, read};
+use crate::CliError;
+use crate::ask::confirmed;
+use crate::node::Node;
+use clap::{Args, Subcommand};
+use management::model::{DeletedTenant, Tenant};
+use management::words::{count, grouped, size};
+use serde_json::{Map, Value, json};
+use std::time::{Duration, Instant};
+
+/// Time without progress after which a deletion gives up, and time between two of its requests then.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+const TRY_AGAIN: Duration = Duration::from_millis(250);
+
+/// List the tenants with their clients, message rates, storage and fullest quota
+#[derive(Args, Debug)]
+pub struct TenantsArgs {
+    #[command(flatten)]
+    access: Access,
+}
+
+impl TenantsArgs {
+    /// Runs `hermod tenants`.
+    ///
+    /// # Errors
+    /// Fails if the node can't be reached or refuses the request.
+    pub fn run(&self) -> Result<(), CliError> {
+        self.access.print(self.access.node()?.get("/api/v1/tenants")?, |tenants: Vec<Tenant>| usage(&tenants))
+    }
+}
+
+fn usage(tenants: &[Tenant]) -> String {
+    let mut table =
+        Table::new(["tenant", "clients", "sessions", "in/s", "out/s", "retained", "stored", "fullest quota"]);
+    for tenant in tenants {
+        table.row([
+            if tenant.is_enabled { tenant.name.clone() } else { format!("{} (disabled)", tenant.name) },
+            grouped(tenant.clients),
+            grouped(tenant.sessions),
+            grouped(tenant.received_per_second),
+            grouped(tenant.sent_per_second),
+            grouped(tenant.retained_messages),
+            size(tenant.stored_bytes),
+            tenant.fullest_quota(),
+        ]);
+    }
+    table.to_string()
+}
+
+fn settings(tenant: &Tenant) -> String {
+    let mut table = Table::new(["setting", "value", "used"]);
+    for quota in &tenant.quotas {
+        table.row([
+            quota.name.clone(),
+            grouped(quota.limit),
+            format!("{} ({} %)", grouped(quota.used), quota.percent()),
+        ]);
+    }
+    for (name, value) in tenant.settings.iter().filter(|(name, _)| tenant.quotas.iter().all(|it| it.name != **name)) {
+        table.row([name.clone(), value.clone(), String::new()]);
+    }
+    if table.is_empty() {
+        "the tenant has the settings of tenantSettings, and no quota\n".into()
+    } else {
+        table.to_string()
+    }
+}
+
+/// Show, change or delete a tenant
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  hermod tenant show acme
+  hermod tenant set acme TotalConnections=5000 MaximumQoS=1
+  hermod tenant unset acme MaximumQoS
+  hermod tenant delete acme")]
+pub struct TenantArgs {
+    #[command(subcommand)]
+    command: TenantCommand,
+    #[command(flatten)]
+    access: Access,
+}
+
+#[derive(Debug, Subcommand)]
+enum TenantCommand {
+    /// Show the usage, quotas and settings of a tenant
+    Show {
+        /// Name of the tenant
+        name: String,
+    },
+    /// Change settings or quotas of a tenant on all nodes
+    ///
+    /// The values win over those in the configuration files. Quotas and `Enabled` apply at once, other settings when a
+    /// client connects the next time.
+    Set {
+        /// Name of the tenant
+        name: String,
+        /// Key of tenantSettings with its new value
+        #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
+        values: Vec<(String, String)>,
+    },
+    /// Return to the configured values of settings
+    Unset {
+        /// Name of the tenant
+        name: String,
+        /// Key that `hermod tenant set` has set
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
+    },
+    /// Disconnect the clients of a tenant, and delete its sessions, retained messages, users, bans and tokens
+    ///
+    /// No will is published. The tenant stays disabled until `hermod tenant unset NAME Enabled`. If the command is
+    /// interrupted, repeat it: it continues.
+    Delete {
+        /// Name of the tenant
+        name: String,
+        /// Don't ask for a confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("must be a key and its value, such as TotalConnections=5000")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+impl TenantArgs {
+    /// Runs `hermod tenant`.
+    ///
+    /// # Errors
+    /// Fails if the node can't be reached or refuses the request, or if a deletion is not confirmed or can't be
+    /// completed.
+    pub fn run(&self) -> Result<(), CliError> {
+        let node = self.access.node()?;
+        let change = |name: &str, changes: Map<String, Value>| {
+            let answer = node.put("/api/v1/tenants", &json!({ "name": name, "settings": changes }))?;
+            self.access.print(answer, |tenant: Tenant| settings(&tenant))
+        };
+        match &self.command {
+            TenantCommand::Show { name } => self.access.print(node.get(&path_of(name))?, |tenant: Tenant| {
+                format!("{}\n{}", usage(std::slice::from_ref(&tenant)), settings(&tenant))
+            }),
+            TenantCommand::Set { name, values } => {
+                change(name, values.iter().map(|(key, value)| (key.clone(), json!(value))).collect())
+            }
+            TenantCommand::Unset { name, keys } => {
+                change(name, keys.iter().map(|key| (key.clone(), Value::Null)).collect())
+            }
+            TenantCommand::Delete { name, yes } => self.delete(&node, name, *yes),
+        }
+    }
+
+    fn delete(&self, node: &Node, name: &str, is_confirmed: bool) -> Result<(), CliError> {
+        if !is_confirmed {
+            name_last_backup(node);
+            if !confirmed(&format!("Delete all data of the tenant {name:?}?"), "--yes")? {
+                return output::line("nothing was deleted");
+            }
+        }
+        let (mut all, mut progressed) = (DeletedTenant::default(), Instant::now());
+        loop {
+            let answer = node.delete(&path_of(name)).inspect_err(|error| {
+                if matches!(error, CliError::Answered { status: 503, .. } | CliError::Api { .. }) {
+                    output::note("The tenant may be disabled and deleted in part. Repeat this command to continue.");
+                }
+            });
+            let step: DeletedTenant = read(answer?)?;
+            all.sessions += step.sessions;
+            all.retained_messages += step.retained_messages;
+            if !step.is_unfinished {
+                break;
+            } else if step.sessions + step.retained_messages > 0 {
+                progressed = Instant::now();
+            } else if progressed.elapsed() < STUCK_AFTER {
+                std::thread::sleep(TRY_AGAIN);
+            } else {
+                let why = "the tenant is disabled, but some of its data is left; see `hermod status`, and repeat this command";
+                return Err(CliError::Unfinished(why.to_owned()));
+            }
+        }
+        self.access.print(json!(all), |all: DeletedTenant| {
+            let (sessions, retained) =
+                (count(all.sessions, "session"), count(all.retained_messages, "retained message"));
+            format!("deleted the tenant {} with {sessions} and {retained}; it stays disabled\n", shown(name))
+        })
+    }
+}
+
+fn path_of(name: &str) -> String {
+    format!("/api/v1/tenants/{}", escape(name))
+}

@@ -1,0 +1,73 @@
+//! HTTP routes that list, change and delete tenants.
+
+use super::openapi::{DELETE, GET, PUT, Route};
+use super::{Management, Role};
+use crate::cluster::ask_all;
+use crate::model::{DeletedTenant, Tenant};
+use crate::{Problem, ask};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use telemetry::{Caller, audit};
+
+pub(super) fn routes() -> [Route; 4] {
+    use Role::{Administer, View};
+    [
+        Route::new(GET, "/tenants", View, "Lists the tenants with their usage, quotas and settings").ask(ask::Tenants),
+        Route::new(GET, "/tenants/{name}", View, "Shows a tenant").ask_with(|OneTenant { name }| ask::Tenant { name }),
+        Route::new(PUT, "/tenants", Administer, "Changes settings and quotas of a tenant on all nodes").take(change),
+        Route::new(DELETE, "/tenants/{name}", Administer, "Disables a tenant, and deletes all its data").act(delete),
+    ]
+}
+
+/// Tenant to which a request applies.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct OneTenant {
+    /// Name of the tenant.
+    name: String,
+}
+
+/// Change of a tenant's settings.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct TenantChange {
+    /// Name of the tenant.
+    name: String,
+    /// New values by the name of their setting, such as `{"TotalConnections": 5000}`. The value null restores the
+    /// configured value. Other settings stay as they are.
+    settings: BTreeMap<String, Value>,
+}
+
+async fn change(management: Arc<Management>, caller: Caller, change: TenantChange) -> Result<Tenant, Problem> {
+    let TenantChange { name, settings } = change;
+    let text = |(key, value): (String, Value)| match value {
+        Value::Null => Ok((key, None)),
+        Value::String(text) => Ok((key, Some(text))),
+        Value::Bool(_) | Value::Number(_) => Ok((key, Some(value.to_string()))),
+        Value::Array(_) | Value::Object(_) => Err(Problem::Wrong(format!("{key}: must be a single value"))),
+    };
+    let changes = settings.into_iter().map(text).collect::<Result<BTreeMap<_, _>, _>>()?;
+    management.ask_here(ask::ChangeTenant { name: name.clone(), changes: changes.clone() }).await?;
+    let each =
+        changes.iter().map(|(key, value)| value.as_ref().map_or(format!("unset {key}"), |it| format!("{key}={it}")));
+    let changed = each.collect::<Vec<_>>().join(", ");
+    audit!(management.gate, &caller, {}, "changed settings of the tenant {name:?}: {changed:?}");
+    management.ask_here(ask::Tenant { name }).await
+}
+
+async fn delete(
+    management: Arc<Management>,
+    caller: Caller,
+    OneTenant { name }: OneTenant,
+) -> Result<DeletedTenant, Problem> {
+    management.ask_here(ask::DisableTenant { name: name.clone() }).await?;
+    // If a node does not answer, its sessions are left, and the next question finds that out.
+    let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;
+    let sessions = ended.all.iter().map(|(_, sessions)| sessions).sum();
+    let deleted = DeletedTenant { sessions, ..management.ask_here(ask::DeleteTenant { name: name.clone() }).await? };
+    let part = if deleted.is_unfinished { "a part of " } else { "" };
+    audit!(management.gate, &caller, { sessions, }, "deleted {part}the tenant {name:?}");
+    Ok(deleted)
+}

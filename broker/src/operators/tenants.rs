@@ -1,0 +1,194 @@
+//! Shows the tenants to operators, as a list and as metrics, and deletes the data of one.
+
+use super::{Nodes, ending, messages};
+use crate::delivery::node::Node;
+use crate::services::errors::{not_agreed, refused};
+use crate::tenants::Tenant;
+use crate::tenants::quotas::{Quota, Shortage};
+use crate::tenants::usage::{Tally, Traffic};
+use base_types::{Message, QoS, TenantId};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use management::AskError;
+use management::model::{self, DeletedTenant, EndedSessions, QuotaUse};
+use node_config::Overrides;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use telemetry::{Samples, table};
+use tokio::time::{Instant, timeout};
+
+/// Maximum number of tenants that have metrics of their own.
+const LABELLED_MAX: usize = 100;
+/// Number of sessions or retained messages that are deleted together.
+const AT_ONCE: usize = 1024;
+/// Time after which a step of a deletion ends, although data is left. The next request continues.
+const STEP_WITHIN: Duration = Duration::from_secs(3);
+const ENABLED: &str = "Enabled";
+
+fn id(name: String) -> Result<TenantId, AskError> {
+    TenantId::new(name).map_err(|error| refused(format_args!("this is no name of a tenant: {error}")))
+}
+
+fn failed(error: impl ToString) -> AskError {
+    AskError::Failed(error.to_string())
+}
+
+/// Deletes all retained messages of a tenant.
+async fn delete_retained(node: &Node, tenant: &TenantId) -> Result<(), AskError> {
+    let mut after = None;
+    loop {
+        let (topics, from) =
+            (node.retain.topics(tenant, after.as_ref(), AT_ONCE).map_err(failed)?, messages::newest(node));
+        let Some(last) = topics.last().cloned() else { return Ok(()) };
+        let deletions = topics.into_iter().map(|topic| {
+            let (payload, properties, qos) = (Bytes::new(), Bytes::new(), QoS::AtMostOnce);
+            let empty = Message { topic, payload, qos, retain: true, properties, expires_at: None, publisher: None };
+            node.retain.retain(tenant, Arc::new(empty), from)
+        });
+        // The caller finds out whether any message is left.
+        join_all(deletions).await;
+        after = Some(last);
+    }
+}
+
+impl Nodes {
+    fn describe(&self, tenant: &Tenant, set: Option<&Overrides>) -> model::Tenant {
+        let (all, settings) = (tenant.meter.tally().all, tenant.settings());
+        let used = |quota: Quota| {
+            Some(QuotaUse { name: quota.name().to_owned(), used: all[quota], limit: quota.limit(&settings)? })
+        };
+        let mut quotas: Vec<_> = Quota::ALL.into_iter().filter_map(used).collect();
+        quotas.sort_by_key(|quota| Reverse(quota.percent()));
+        model::Tenant {
+            name: tenant.id.as_str().to_owned(),
+            is_enabled: settings.enabled,
+            clients: all[Quota::Connections],
+            sessions: all[Quota::Sessions],
+            subscriptions: all.subscriptions(),
+            retained_messages: all[Quota::RetainTopics],
+            stored_bytes: all.stored_bytes(),
+            received_per_second: all[Traffic::ReceivedPerSecond],
+            sent_per_second: all[Traffic::SentPerSecond],
+            quotas,
+            settings: self.services.tenants.overrides(&tenant.id, set),
+        }
+    }
+
+    pub(super) fn tenants(&self) -> Vec<model::Tenant> {
+        let (mut all, set) = (self.node.tenants.all(), self.services.tenants.set_by_operators());
+        all.sort_by(|a, b| a.id.cmp(&b.id));
+        all.iter().map(|tenant| self.describe(tenant, set.get(&tenant.id))).collect()
+    }
+
+    pub(super) fn tenant(&self, name: String) -> Result<model::Tenant, AskError> {
+        let (id, set) = (id(name)?, self.services.tenants.set_by_operators());
+        let why = || format!("the tenant {:?} has no clients, no data and no settings", id.as_str());
+        let tenant = self.node.tenants.known(&id).ok_or_else(|| AskError::absent(why()))?;
+        Ok(self.describe(&tenant, set.get(&id)))
+    }
+
+    pub(super) async fn change_tenant(
+        &self,
+        name: String,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> Result<(), AskError> {
+        self.services.tenants.change(&id(name)?, changes).await
+    }
+
+    pub(super) async fn disable_tenant(&self, name: String) -> Result<(), AskError> {
+        let id = id(name)?;
+        if id == TenantId::default() {
+            return Err(refused(
+                "the default tenant can't be deleted; delete its sessions and retained messages instead",
+            ));
+        }
+        self.services.tenants.change(&id, [(ENABLED.to_owned(), Some(false.to_string()))].into()).await?;
+        // First the tokens, with which somebody could add data again.
+        self.services.tokens.remove_tenant(&id).await.map(drop).map_err(not_agreed)
+    }
+
+    /// Returns a tenant that is being deleted. An operator may have enabled it again meanwhile.
+    fn disabled(&self, name: String) -> Result<TenantId, AskError> {
+        let id = id(name)?;
+        let set = self.services.tenants.set_by_operators().remove(&id).unwrap_or_default();
+        match set.get(ENABLED).is_some_and(|enabled| *enabled == false.to_string()) {
+            true => Ok(id),
+            false => Err(AskError::conflict(format!("the tenant {:?} was enabled while it was deleted", id.as_str()))),
+        }
+    }
+
+    pub(super) async fn end_sessions_of_tenant(&self, name: String) -> Result<u64, AskError> {
+        let (id, until) = (self.disabled(name)?, Instant::now() + STEP_WITHIN);
+        let (mut ended, mut after) = (0, None);
+        while Instant::now() < until {
+            let sessions = self.node.inbox.list(&id, after.as_ref(), AT_ONCE);
+            let Some(last) = sessions.last() else { break };
+            after = Some(last.inbox.client.clone());
+            let clients = sessions.iter().map(|session| session.inbox.client.as_str().to_owned()).collect();
+            match ending::end_sessions(&self.node, &id, clients).await {
+                Some(EndedSessions::All(some) | EndedSessions::Partly { ended: some, .. }) => {
+                    ended += some.len() as u64
+                }
+                None => break,
+            }
+        }
+        Ok(ended)
+    }
+
+    pub(super) async fn delete_tenant(&self, name: String) -> Result<DeletedTenant, AskError> {
+        let (id, node) = (self.disabled(name)?, &self.node);
+        node.inbox.linearize().await.map_err(failed)?;
+        node.retain.fresh().await.map_err(failed)?;
+        let before = node.retain.usage_of(&id).topics;
+        if node.inbox.count_of(&id) == 0 {
+            timeout(STEP_WITHIN, delete_retained(node, &id)).await.unwrap_or(Ok(()))?;
+            node.retain.fresh().await.map_err(failed)?;
+        }
+        let left = node.retain.usage_of(&id).topics;
+        let is_unfinished = node.inbox.count_of(&id) > 0 || left > 0;
+        if !is_unfinished {
+            self.users.remove_tenant(&id).await.map_err(not_agreed)?;
+            self.services.bans.remove_tenant(&id).await?;
+            let set = self.services.tenants.set_by_operators().remove(&id).unwrap_or_default();
+            let others = set.into_keys().filter(|name| name != ENABLED).map(|name| (name, None));
+            self.services.tenants.change(&id, others.collect()).await?;
+        }
+        Ok(DeletedTenant { sessions: 0, retained_messages: before.saturating_sub(left), is_unfinished })
+    }
+}
+
+/// Adds the metrics of the tenants. Those with settings of their own come first, then the others by name.
+#[allow(clippy::cast_precision_loss, reason = "Prometheus knows only floats")]
+pub(super) fn read(node: &Node, out: &mut Samples) {
+    let mut tenants: Vec<Arc<Tenant>> = node.tenants.all();
+    tenants.sort_by_cached_key(|it| (it.id != TenantId::default(), !node.tenants.is_configured(it), it.id.clone()));
+    for tenant in tenants.iter().take(LABELLED_MAX) {
+        let (name, meter, settings) = (tenant.id.as_str(), &tenant.meter, tenant.settings());
+        let Tally { own, all, .. } = *meter.tally();
+        for (metric, value) in [
+            (&table::TENANT_CLIENTS, own[Quota::Connections]),
+            (&table::TENANT_RECEIVED, meter.sum(|it| &it.received)),
+            (&table::TENANT_SENT, meter.sum(|it| &it.sent)),
+            (&table::TENANT_RECEIVED_BYTES, meter.sum(|it| &it.received_bytes)),
+            (&table::TENANT_SENT_BYTES, meter.sum(|it| &it.sent_bytes)),
+            (&table::TENANT_DROPPED, meter.sum(|it| &it.dropped)),
+            (&table::TENANT_STORED_BYTES, own.stored_bytes()),
+        ] {
+            out.add(metric, &[name], value as f64);
+        }
+        out.add(&table::TENANT_SHARD_SECONDS, &[name], meter.sum(|it| &it.busy_nanos) as f64 / 1e9);
+        for shortage in Shortage::all() {
+            let limit =
+                if let Shortage::Quota(quota) = shortage { quota.limit(&settings).map(|it| (quota, it)) } else { None };
+            if let Some((quota, limit)) = limit {
+                out.add(&table::TENANT_QUOTA_USED, &[name, quota.name()], all[quota] as f64 / limit as f64);
+            }
+            let refusals = tenant.refusals(shortage);
+            if refusals > 0 || limit.is_some() {
+                out.add(&table::TENANT_REFUSALS, &[name, shortage.setting()], refusals as f64);
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Counts what each tenant uses on this node once a second, shares it by gossip, and adds the figures of the other nodes.
+
+use crate::delivery::node::Node;
+use crate::tenants::Tenant;
+use crate::tenants::quotas::Quota;
+use crate::tenants::usage::Figures;
+use base_cluster::Cluster;
+use base_types::{NodeId, TenantId};
+use bytes::Bytes;
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+pub(super) const COUNT_EVERY: Duration = Duration::from_secs(1);
+/// Number of values by which a node shares its figures. Gossip sends only the values that have changed, so idle tenants
+/// cause little traffic.
+const PARTS: usize = 64;
+/// A tenant with less than this part of the disk is not the reason why the disk fills up.
+const NEGLIGIBLE_PART: u64 = 1000;
+
+/// Figures of some tenants on another node, as they were shared and decoded.
+struct Part {
+    shared: Bytes,
+    tenants: Vec<(TenantId, Figures)>,
+}
+
+/// Name of a tenant with [`Figures::lists`], as JSON has them.
+type Shared = (String, (Vec<u64>, Vec<u64>));
+
+struct Census {
+    node: Arc<Node>,
+    cluster: Option<Cluster>,
+    keys: [String; PARTS],
+    parts: HashMap<(NodeId, usize), Part>,
+}
+
+/// Takes a census each second, until `stop`.
+pub(super) async fn run(node: Arc<Node>, cluster: Option<Cluster>, stop: CancellationToken) {
+    let keys = std::array::from_fn(|part| format!("tenant-usage/{part}"));
+    let mut last = node.clock.now();
+    let mut census = Census { node, cluster, keys, parts: HashMap::new() };
+    loop {
+        let now = census.node.clock.now();
+        census.take(now.duration_since(std::mem::replace(&mut last, now)));
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(COUNT_EVERY) => {}
+        }
+    }
+}
+
+fn part_of(tenant: &TenantId) -> usize {
+    let mut hasher = DefaultHasher::new();
+    tenant.hash(&mut hasher);
+    (hasher.finish() % PARTS as u64) as usize
+}
+
+fn decode(shared: &[u8]) -> Vec<(TenantId, Figures)> {
+    let lists: Vec<Shared> = serde_json::from_slice(shared).unwrap_or_default();
+    let tenant =
+        |(name, (quotas, traffic)): Shared| Some((TenantId::new(name).ok()?, Figures::from_lists(&quotas, &traffic)));
+    lists.into_iter().filter_map(tenant).collect()
+}
+
+impl Census {
+    fn take(&mut self, passed: Duration) {
+        self.count_stored();
+        self.add_other_nodes();
+        let tenants = self.node.tenants.all();
+        let (mut changed, mut connected, mut in_use, mut stored) = ([false; PARTS], 0, 0, 0);
+        for tenant in &tenants {
+            let (has_changed, all) = tenant.complete_census(passed);
+            if has_changed {
+                changed[part_of(&tenant.id)] = true;
+            }
+            connected += usize::from(all[Quota::Connections] > 0);
+            in_use += u64::from(all.is_in_use());
+            stored += all.stored_bytes();
+        }
+        self.node.tenants.set_connected_in_cluster(connected);
+        // A single tenant has exactly the average.
+        let disk_share =
+            self.node.disk.size_in_alarm().map(|size| (stored / in_use.max(1)).max(size / NEGLIGIBLE_PART));
+        for tenant in &tenants {
+            tenant.set_exceeds_disk_share(
+                disk_share.is_some_and(|share| tenant.meter.tally().all.stored_bytes() > share),
+            );
+        }
+        if changed.contains(&true) {
+            self.share(&tenants, &changed);
+        }
+        drop(tenants);
+        self.node.tenants.forget_unused();
+    }
+
+    /// Counts the subscriptions on this node, and the data in the ranges that it leads.
+    fn count_stored(&self) {
+        let add = |tenant: &TenantId, used: &[(Quota, u64)]| {
+            let tenant = self.node.tenants.find(tenant);
+            let mut tally = tenant.meter.tally();
+            used.iter().for_each(|(quota, more)| tally.next_own[*quota] += more);
+        };
+        for (tenant, sessions, usage) in self.node.inbox.usage() {
+            let subscriptions = (Quota::PersistentSubscriptions, usage.subscriptions);
+            add(&tenant, &[(Quota::Sessions, sessions), subscriptions, (Quota::SessionBytes, usage.bytes)]);
+        }
+        for (tenant, usage) in if self.node.retain.leads() { self.node.retain.usage() } else { Vec::new() } {
+            add(&tenant, &[(Quota::RetainTopics, usage.topics), (Quota::RetainBytes, usage.bytes)]);
+        }
+        let transient = self.node.live_read().subscriptions_by_tenant();
+        for (tenant, subscriptions) in transient {
+            add(&tenant, &[(Quota::TransientSubscriptions, subscriptions)]);
+        }
+    }
+
+    fn add_other_nodes(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
+        let mut before = std::mem::take(&mut self.parts);
+        for node in members.live_peers().map(|member| member.run.node) {
+            for (index, shared) in self.keys.iter().enumerate().filter_map(|(i, key)| Some((i, facts.get(node, key)?)))
+            {
+                let same = before.remove(&(node, index)).filter(|part| part.shared == *shared);
+                let part = same.unwrap_or_else(|| Part { shared: shared.clone(), tenants: decode(shared) });
+                for (id, figures) in &part.tenants {
+                    // The totals of a tenant that has left must not keep it in use.
+                    let tenants = &self.node.tenants;
+                    let tenant = if figures.is_in_use() { Some(tenants.find(id)) } else { tenants.known(id) };
+                    tenant.inspect(|tenant| tenant.meter.tally().next_others.add(figures));
+                }
+                self.parts.insert((node, index), part);
+            }
+        }
+    }
+
+    /// Shares the parts that have changed.
+    fn share(&self, tenants: &[Arc<Tenant>], changed: &[bool; PARTS]) {
+        let Some(cluster) = &self.cluster else { return };
+        let mut parts: [Vec<(&str, Figures)>; PARTS] = std::array::from_fn(|_| Vec::new());
+        for (tenant, part) in tenants.iter().map(|it| (it, part_of(&it.id))).filter(|(_, part)| changed[*part]) {
+            let own = tenant.meter.tally().own;
+            parts[part].extend((own != Figures::default()).then_some((tenant.id.as_str(), own)));
+        }
+        for ((key, part), _) in self.keys.iter().zip(&parts).zip(changed).filter(|(_, changed)| **changed) {
+            let lists: Vec<_> = part.iter().map(|(name, figures)| (name, figures.lists())).collect();
+            if let Err(error) = cluster.publish(key, serde_json::to_vec(&lists).unwrap_or_default()) {
+                debug!(%error, "the other nodes don't learn what tenants use on this node, so quotas can be exceeded");
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Counts what a tenant uses: on this node as it happens, and in the whole cluster once a second.
+
+use super::Tenant;
+use super::quotas::Quota;
+use crossbeam_utils::CachePadded;
+use parking_lot::{Mutex, MutexGuard};
+use std::ops::{AddAssign, Index, IndexMut};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use telemetry::Counter;
+
+/// Figure about the messages of a tenant for which there is no quota. Nodes send each other the figures in this order,
+/// so a new one belongs at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    Received,
+    Sent,
+    /// Bytes of the received payloads.
+    ReceivedBytes,
+    SentBytes,
+    Dropped,
+    ReceivedPerSecond,
+    SentPerSecond,
+}
+
+/// What a tenant uses on one node, or on several together. Only the leader of a range counts what is stored in it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Figures {
+    quotas: [u64; Quota::ALL.len()],
+    traffic: [u64; Traffic::SentPerSecond as usize + 1],
+}
+
+macro_rules! index {
+    ($($index:ty => $field:ident),*) => {$(
+        impl Index<$index> for Figures {
+            type Output = u64;
+
+            fn index(&self, index: $index) -> &u64 {
+                &self.$field[index as usize]
+            }
+        }
+
+        impl IndexMut<$index> for Figures {
+            fn index_mut(&mut self, index: $index) -> &mut u64 {
+                &mut self.$field[index as usize]
+            }
+        }
+    )*};
+}
+index!(Quota => quotas, Traffic => traffic);
+
+impl AddAssign<&Self> for Figures {
+    fn add_assign(&mut self, other: &Self) {
+        let pairs = self.quotas.iter_mut().zip(other.quotas).chain(self.traffic.iter_mut().zip(other.traffic));
+        pairs.for_each(|(sum, more)| *sum = sum.saturating_add(more));
+    }
+}
+
+impl Figures {
+    /// Returns the figures as they are sent to other nodes.
+    pub(crate) fn lists(&self) -> (&[u64], &[u64]) {
+        (&self.quotas, &self.traffic)
+    }
+
+    /// Reads the figures of another node, whose release may know more or fewer of them.
+    pub(crate) fn from_lists(quotas: &[u64], traffic: &[u64]) -> Self {
+        let at = |list: &[u64], index: usize| list.get(index).copied().unwrap_or(0);
+        Self { quotas: std::array::from_fn(|i| at(quotas, i)), traffic: std::array::from_fn(|i| at(traffic, i)) }
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self[Quota::SessionBytes] + self[Quota::RetainBytes]
+    }
+
+    pub(crate) fn subscriptions(&self) -> u64 {
+        self[Quota::PersistentSubscriptions] + self[Quota::TransientSubscriptions]
+    }
+
+    /// Returns whether the tenant has clients or data.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.quotas.iter().any(|used| *used > 0)
+    }
+}
+
+/// Counters of a tenant that one shard updates.
+#[derive(Debug, Default)]
+pub(crate) struct ShardCounters {
+    pub(crate) received: Counter,
+    pub(crate) received_bytes: Counter,
+    pub(crate) sent: Counter,
+    pub(crate) sent_bytes: Counter,
+    pub(crate) dropped: Counter,
+    /// All bytes that were read from the clients.
+    pub(crate) read_bytes: Counter,
+    pub(crate) connects: Counter,
+    /// Time for which the shard has worked for the tenant while several tenants had clients.
+    pub(crate) busy_nanos: Counter,
+}
+
+/// Figures of the other nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Others {
+    pub(crate) sum: Figures,
+    /// Number of nodes at which clients have connected in the last second, and from whose clients they have read.
+    pub(super) connecting: u64,
+    pub(super) reading: u64,
+}
+
+impl Others {
+    pub(crate) fn add(&mut self, node: &Figures) {
+        self.sum += node;
+        self.connecting += u64::from(node[Quota::ConnectRate] > 0);
+        self.reading += u64::from(node[Quota::InboundRate] > 0);
+    }
+}
+
+/// Result of the last census, and what the next one has counted so far.
+#[derive(Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) own: Figures,
+    pub(super) others: Others,
+    /// Figures of the whole cluster.
+    pub(crate) all: Figures,
+    pub(crate) next_own: Figures,
+    pub(crate) next_others: Others,
+    /// Counters of the last census that are in `own` only as rates.
+    connects: u64,
+    read_bytes: u64,
+}
+
+/// Counters of a tenant.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    shards: Box<[CachePadded<ShardCounters>]>,
+    /// Number of clients on this node.
+    pub(super) connections: AtomicU64,
+    tally: Mutex<Tally>,
+}
+
+impl Meter {
+    pub(super) fn new(shards: usize) -> Self {
+        let shards = (0..shards).map(|_| CachePadded::default()).collect();
+        Self { shards, connections: AtomicU64::new(0), tally: Mutex::default() }
+    }
+
+    /// Returns the counters that only the shard with this index may change.
+    pub(crate) fn of_shard(&self, index: u16) -> &ShardCounters {
+        &self.shards[usize::from(index)]
+    }
+
+    pub(crate) fn sum(&self, counter: fn(&ShardCounters) -> &Counter) -> u64 {
+        self.shards.iter().map(|shard| counter(shard).get()).sum()
+    }
+
+    pub(crate) fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock()
+    }
+}
+
+impl Tenant {
+    /// Completes a census that comes `passed` after the one before. Returns whether the figures of this node have
+    /// changed, and those of the cluster.
+    pub(crate) fn complete_census(&self, passed: Duration) -> (bool, Figures) {
+        let (meter, mut tally) = (&self.meter, self.meter.tally());
+        let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);
+        let rate = |now: u64, before: u64| (now.saturating_sub(before).saturating_mul(1000)).div_ceil(millis);
+        let (connects, read_bytes) = (meter.sum(|it| &it.connects), meter.sum(|it| &it.read_bytes));
+        let mut own = std::mem::take(&mut tally.next_own);
+        own[Quota::Connections] = meter.connections.load(Ordering::Relaxed);
+        own[Quota::ConnectRate] = rate(connects, tally.connects);
+        own[Quota::InboundRate] = rate(read_bytes, tally.read_bytes);
+        own[Traffic::Received] = meter.sum(|it| &it.received);
+        own[Traffic::ReceivedBytes] = meter.sum(|it| &it.received_bytes);
+        own[Traffic::Sent] = meter.sum(|it| &it.sent);
+        own[Traffic::SentBytes] = meter.sum(|it| &it.sent_bytes);
+        own[Traffic::Dropped] = meter.sum(|it| &it.dropped);
+        own[Traffic::ReceivedPerSecond] = rate(own[Traffic::Received], tally.own[Traffic::Received]);
+        own[Traffic::SentPerSecond] = rate(own[Traffic::Sent], tally.own[Traffic::Sent]);
+
+        let (has_changed, others) = (own != tally.own, std::mem::take(&mut tally.next_others));
+        let mut all = own;
+        all += &others.sum;
+        let is_same = !has_changed && all == tally.all;
+        *tally = Tally { own, others, all, connects, read_bytes, ..Tally::default() };
+        self.forget_granted();
+        if !is_same {
+            self.update_limits(&tally);
+        }
+        (has_changed, all)
+    }
+}

@@ -1,0 +1,381 @@
+//! Tests of the settings, quotas, groups of nodes, export and deletion of tenants. The user name of a client is its tenant.
+
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{self, Connect, Incoming, Level, Publish, Will};
+use hermod_tests::{Client, Node, NodeSetup, tenant_logins, wait_until};
+use serde_json::Value;
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// Time limit for a test that hangs.
+const LIMIT: Duration = Duration::from_secs(300);
+const QUOTA_EXCEEDED: u8 = 0x97;
+const NOT_AUTHORIZED: u8 = 0x87;
+
+fn live<'a>(tenant: &'a str, id: &'a str) -> Connect<'a> {
+    Connect { login: Some((tenant, "secret")), ..Connect::clean(Level::V5, id) }
+}
+
+fn stored<'a>(tenant: &'a str, id: &'a str) -> Connect<'a> {
+    Connect { login: Some((tenant, "secret")), ..Connect::persistent(Level::V5, id) }
+}
+
+fn node(top: &str) -> io::Result<Node> {
+    Node::start(NodeSetup { top: top.to_owned(), arguments: tenant_logins()?, ..NodeSetup::default() })
+}
+
+/// Runs a command that must succeed, and returns its output.
+fn run(cluster: &Cluster<'_>, node: usize, command: &str) -> io::Result<String> {
+    let (code, text) = cluster.run(node, &command.split(' ').collect::<Vec<_>>())?;
+    assert_eq!(code, Some(0), "{command}: {text}");
+    Ok(text)
+}
+
+fn show(cluster: &Cluster<'_>, node: usize, tenant: &str) -> io::Result<Value> {
+    let (status, text) = cluster.ask(node, &format!("GET /api/v1/tenants/{tenant}"), "")?;
+    assert_eq!(status, 200, "{text}");
+    Ok(serde_json::from_str(&text)?)
+}
+
+/// Waits until all nodes know that a tenant uses at least this much of a quota.
+fn until_used(cluster: &Cluster<'_>, tenant: &str, quota: &str, used: u64) -> io::Result<()> {
+    (0..cluster.len()).try_for_each(|node| {
+        wait_until(&format!("all nodes know the usage of {quota}"), LIMIT, || {
+            let shown = show(cluster, node, tenant)?;
+            let mut quotas = shown["quotas"].as_array().into_iter().flatten();
+            Ok(quotas.any(|it| it["name"] == quota && it["used"].as_u64() >= Some(used)))
+        })
+    })
+}
+
+fn retained(to: SocketAddr, tenant: &str) -> io::Result<Vec<String>> {
+    let mut reader = Client::connect(to, &live(tenant, "reader"))?;
+    let mut found = Vec::new();
+    for filter in ["#", "$own/#"] {
+        reader.subscribe(filter, 0)?;
+    }
+    // This message follows the retained ones.
+    reader.publish("end", "end", 0, false)?;
+    while let Some(message) = Some(reader.message()?).filter(|message| message.topic != "end") {
+        found.push(format!("{} {}", message.topic, message.payload));
+    }
+    found.extend(reader.drain()?.into_iter().map(|message| format!("{} {}", message.topic, message.payload)));
+    found.sort();
+    Ok(found)
+}
+
+#[test]
+fn each_tenant_has_its_own_settings_from_the_file_and_from_commands() -> io::Result<()> {
+    let mut node = node("tenantSettings: {MaximumQoS: 1}\ntenants:\n  acme: {MaximumQoS: 2, MQTT4Enabled: false}\n")?;
+    let granted = |node: &Node, tenant| Client::connect(node.mqtt(), &live(tenant, "a"))?.subscribe("t", 2);
+    assert_eq!((granted(&node, "acme")?, granted(&node, "other")?), (2, 1));
+    let old = |tenant| Connect { level: Level::V4, ..live(tenant, "b") };
+    assert_eq!([Client::refused(node.mqtt(), &old("acme"))?, Client::refused(node.mqtt(), &old("other"))?], [1, 0]);
+
+    let (is_set, why) = node.run(&["tenant", "set", "acme", "MaximumQos=0"])?;
+    assert!(!is_set && why.contains("did you mean \"MaximumQoS\""), "{why}");
+    assert!(node.run(&["tenant", "set", "acme", "MaximumQoS=0", "MaxSessionsPerTenant=3"])?.0);
+    node.daemon().kill()?;
+    node.restart()?;
+    assert_eq!((granted(&node, "acme")?, granted(&node, "other")?), (0, 1));
+    let (_, list) = node.run(&["tenants"])?;
+    assert!(
+        list.lines().any(|line| line.starts_with("acme") && line.ends_with("TotalPersistentSessions 0 %")),
+        "{list}"
+    );
+    assert!(node.run(&["tenant", "unset", "acme", "MaximumQoS"])?.0);
+    assert_eq!(granted(&node, "acme")?, 2);
+    Ok(())
+}
+
+#[test]
+fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    run(&cluster, 0, "tenant set few TotalConnections=2 TotalTransientSubscriptions=1")?;
+    run(&cluster, 1, "tenant set acme TotalPersistentSessions=1 TotalPersistentSubscriptions=1")?;
+    run(&cluster, 2, "tenant set acme TotalPersistentSessionSpaceBytes=1000 TotalRetainTopics=2")?;
+    run(&cluster, 0, "tenant set acme TotalRetainMessageSpaceBytes=10")?;
+
+    let mut sleeper = Client::connect(cluster.mqtt(0), &stored("acme", "sleeper"))?;
+    assert_eq!(sleeper.subscribe("queue", 1)?, 1);
+    sleeper.disconnect()?;
+    let mut publisher = Client::connect(cluster.mqtt(1), &live("acme", "publisher"))?;
+    assert_eq!(publisher.publish("queue", &"x".repeat(1000), 1, false)?, 0);
+    for topic in ["kept/1", "kept/2"] {
+        assert!(publisher.publish(topic, "four", 1, true)? < 0x80);
+    }
+    for round in 0..2 {
+        let mut few = [0, 1].map(|node| Client::connect(cluster.mqtt(node), &live("few", ["a", "b"][node])).unwrap());
+        assert_eq!(few[0].subscribe("t", 0)?, 0);
+        for (tenant, quota, used) in [
+            ("few", "TotalConnections", 2),
+            ("few", "TotalTransientSubscriptions", 1),
+            ("acme", "TotalPersistentSubscriptions", 1),
+            ("acme", "TotalPersistentSessionSpaceBytes", 1000),
+            ("acme", "TotalRetainTopics", 2),
+        ] {
+            until_used(&cluster, tenant, quota, used)?;
+        }
+        let to = cluster.mqtt(2);
+        assert_eq!(Client::refused(to, &live("few", "c"))?, QUOTA_EXCEEDED);
+        assert_eq!(few[1].subscribe("t", 0)?, QUOTA_EXCEEDED);
+        assert_eq!(Client::refused(cluster.mqtt(0), &live("few", "a"))?, 0, "a client may replace its connection");
+        assert_eq!(Client::refused(to, &stored("acme", "second"))?, QUOTA_EXCEEDED);
+        let mut sleeper = Client::connect(to, &stored("acme", "sleeper"))?;
+        sleeper.be_silent();
+        assert_eq!([sleeper.subscribe("queue", 1)?, sleeper.subscribe("more", 1)?], [1, QUOTA_EXCEEDED]);
+        drop(sleeper);
+        for (tenant, code) in [("acme", QUOTA_EXCEEDED), ("other", 0)] {
+            let mut subscriber = Client::connect(to, &live(tenant, "subscriber"))?;
+            subscriber.subscribe("#", 0)?;
+            let mut publisher = Client::connect(to, &live(tenant, "publisher"))?;
+            for (topic, payload, retain) in [("queue", "x", false), ("kept/3", "x", true), ("kept/1", "too long", true)]
+            {
+                assert_eq!(publisher.publish(topic, payload, 2, retain)?, code, "{tenant} {topic}");
+            }
+            assert_eq!(
+                [publisher.publish("kept/1", "same", 1, true)?, publisher.publish("live", "x", 1, false)?],
+                [0, 0]
+            );
+        }
+
+        let (log, metrics) = (std::fs::read_to_string(cluster.log(2))?, cluster.ask(2, "GET /metrics", "")?.1);
+        let events = run(&cluster, 0, "events --tenant acme")?;
+        for quota in ["PersistentSessions", "PersistentSubscriptions", "PersistentSessionSpaceBytes", "RetainTopics"] {
+            let counted = format!("hermod_tenant_refusals_total{{tenant=\"acme\",quota=\"Total{quota}\"}} 1");
+            assert!(log.contains(quota) && events.contains(quota) && metrics.contains(&counted), "{quota}: {events}");
+        }
+        assert!(!cluster.get(2, "/metrics")?.1.contains("acme"), "the names of tenants need a token");
+        if round == 0 {
+            (0..3).try_for_each(|node| cluster.kill(node))?;
+            cluster.launch_all(LIMIT)?;
+        }
+    }
+
+    // Deleting always works, and makes room.
+    let mut publisher = Client::connect(cluster.mqtt(1), &live("acme", "publisher"))?;
+    assert!(publisher.publish("kept/2", "", 1, true)? < 0x80);
+    wait_until("there is room for a topic", LIMIT, || Ok(publisher.publish("kept/3", "x", 1, true)? < 0x80))?;
+    let mut sleeper = Client::connect(cluster.mqtt(0), &stored("acme", "sleeper"))?;
+    assert_eq!(sleeper.message()?.payload.len(), 1000);
+    wait_until("there is room in the queues", LIMIT, || Ok(publisher.publish("queue", "x", 1, false)? == 0))
+}
+
+#[test]
+fn the_rates_of_a_tenant_are_limited_for_all_its_clients_together() -> io::Result<()> {
+    let node = node("tenants: {acme: {TotalConnectPerSecond: 2}, slow: {TotalInboundBytesPerSecond: 20000}}\n")?;
+    let (began, mut accepted) = (Instant::now(), 0);
+    wait_until("a client is refused", LIMIT, || {
+        let code = Client::refused(node.mqtt(), &live("acme", "a"))?;
+        accepted += u32::from(code == 0);
+        Ok(code == QUOTA_EXCEEDED)
+    })?;
+    assert!(accepted >= 2 && f64::from(accepted) <= 2.0 * (1.0 + began.elapsed().as_secs_f64()), "{accepted}");
+
+    let mut clients = ["a", "b", "c"].map(|id| Client::connect(node.mqtt(), &live("slow", id)).unwrap());
+    let (began, payload) = (Instant::now(), "x".repeat(1000));
+    for number in 0..66 {
+        assert!(clients[number % 3].publish("t", &payload, 1, false)? < 0x80);
+    }
+    // One second's amount, and one read of each client, pass at once.
+    assert!(began.elapsed() >= Duration::from_secs(2), "{:?}", began.elapsed());
+    assert!(node.log().contains("TotalInboundBytesPerSecond"));
+
+    // This message costs a pause of more than an hour, which ends with the quota.
+    assert!(node.run(&["tenant", "set", "slow", "TotalInboundBytesPerSecond=1"])?.0);
+    clients[0].publish("t", &"x".repeat(5000), 1, false)?;
+    assert!(node.run(&["tenant", "set", "slow", "TotalInboundBytesPerSecond=0"])?.0);
+    assert_eq!(clients[0].drain()?, []);
+    Ok(())
+}
+
+#[test]
+fn a_client_of_3_1_1_repeats_its_messages_in_order_once_its_tenant_has_room() -> io::Result<()> {
+    let node = node("tenants: {acme: {TotalRetainTopics: 1}}\n")?;
+    let mut old = Client::connect(node.mqtt(), &Connect { level: Level::V4, ..live("acme", "old") })?;
+    old.publish("first", "1", 1, true)?;
+    let mut out = Vec::new();
+    for (packet_id, topic, retain) in [(7, "second", true), (8, "later", false)] {
+        let publish = Publish { dup: false, qos: 1, retain, packet_id, topic: topic.as_bytes(), payload: b"2" };
+        wire::publish(&mut out, Level::V4, &publish);
+    }
+    wire::ping(&mut out);
+    old.send(&out)?;
+    let is_answered = old.wait("an answer", |packet| Some(*packet != Incoming::PingResp))?;
+    assert!(!is_answered, "MQTT 3.1.1 can't refuse a message, and the later one must not overtake it");
+    assert!(node.run(&["tenant", "set", "acme", "TotalRetainTopics=2"])?.0);
+    old.closed().map(drop)
+}
+
+#[test]
+fn the_statistics_under_sys_are_those_of_the_own_tenant() -> io::Result<()> {
+    let node = node("")?;
+    let _others = ["a", "b", "c"].map(|id| Client::connect(node.mqtt(), &live("other", id)).unwrap());
+    for tenant in ["acme", "default"] {
+        let mut own = Client::connect(node.mqtt(), &live(tenant, "a"))?;
+        own.subscribe("$SYS/broker/#", 0)?;
+        wait_until("the client is counted", LIMIT, || {
+            let message = own.message()?;
+            assert!(!message.topic.contains("/load/") && !message.topic.contains("/heap/"), "{message:?}");
+            let is_count = message.topic == "$SYS/broker/clients/connected";
+            assert!(!is_count || ["0", "1"].contains(&&*message.payload), "{message:?}");
+            Ok(is_count && message.payload == "1")
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_group_of_nodes_serves_only_its_tenants_and_others_send_clients_there() -> io::Result<()> {
+    let (net, scratch, logins) = (Net::loopback(3), TempDir::new()?, tenant_logins()?);
+    let setup = ClusterSetup { arguments: logins.clone(), ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let blue = ["-D", "clusterConfig.labels=group=blue", "-D", "clusterConfig.clientAddress=blue.example.org:1883"];
+    cluster.change_arguments(logins.into_iter().chain(blue.map(str::to_owned)).collect());
+    cluster.kill(2)?;
+    cluster.launch(2)?;
+    cluster.wait_whole(LIMIT)?;
+    let code = |node, tenant| Client::refused(cluster.mqtt(node), &stored(tenant, "a"));
+    assert_eq!(code(2, "other")?, 0, "a label that no tenant names changes nothing");
+
+    run(&cluster, 0, "tenant set acme NodeGroup=blue")?;
+    let expected = [(2, "other", 0x9C), (0, "acme", 0x9C), (2, "acme", 0), (0, "other", 0)];
+    for (node, tenant, expected) in expected {
+        wait_until("the node has applied the group", LIMIT, || Ok(code(node, tenant)? == expected))?;
+    }
+    run(&cluster, 0, "tenant set typo NodeGroup=bleu")?;
+    wait_until("a group without nodes raises an alarm", LIMIT, || Ok(cluster.get(0, "/ready")?.1.contains("bleu")))?;
+    wait_until("a wrong node names the right one", LIMIT, || {
+        let (mut stream, mut connect, mut connack) = (TcpStream::connect(cluster.mqtt(1))?, Vec::new(), Vec::new());
+        wire::connect(&mut connect, &live("acme", "b"));
+        stream.write_all(&connect)?;
+        stream.read_to_end(&mut connack)?;
+        Ok(connack.ends_with(b"\x1c\x00\x15blue.example.org:1883"))
+    })
+}
+
+/// Gives a tenant sessions in all ranges with a waiting message each, retained messages, a ban, a token and a quota.
+fn fill(cluster: &Cluster<'_>, tenant: &str) -> io::Result<()> {
+    for number in 0..8 {
+        let id = format!("meter-{number}");
+        let mut meter = Client::connect(cluster.mqtt(number % 4), &stored(tenant, &id))?;
+        assert_eq!(meter.subscribe("orders", 2)?, 2);
+        meter.disconnect()?;
+    }
+    let mut publisher = Client::connect(cluster.mqtt(0), &live(tenant, "publisher"))?;
+    assert_eq!(publisher.publish("orders", tenant, 2, false)?, 0);
+    assert!(publisher.publish("state", tenant, 1, true)? < 0x80);
+    run(cluster, 0, &format!("ban add client thief --tenant {tenant}"))?;
+    run(cluster, 0, &format!("token add eve --role view --tenant {tenant}"))?;
+    run(cluster, 0, &format!("tenant set {tenant} TotalConnections=50")).map(drop)
+}
+
+/// Checks that a tenant has exactly what [`fill`] gave it.
+fn check(cluster: &Cluster<'_>, tenant: &str) -> io::Result<()> {
+    for number in 0..8 {
+        let id = format!("meter-{number}");
+        let mut meter = Client::connect(cluster.mqtt(number % 4), &stored(tenant, &id))?;
+        assert!(meter.session_present(), "{tenant} {id}");
+        assert_eq!((meter.message()?.payload.as_str(), meter.drain()?), (tenant, Vec::new()), "{id}");
+    }
+    assert_eq!(retained(cluster.mqtt(1), tenant)?, [format!("state {tenant}")]);
+    assert_eq!(Client::refused(cluster.mqtt(2), &live(tenant, "thief"))?, 0x8A);
+    assert!(run(cluster, 0, &format!("token list --tenant {tenant}"))?.contains("eve"));
+    let shown = show(cluster, 3, tenant)?;
+    assert_eq!(shown["settings"]["TotalConnections"], "50");
+    Ok(())
+}
+
+#[test]
+fn a_tenant_is_exported_deleted_and_restored_across_crashes_and_the_other_stays_as_it_was() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(4)?.in_eight_ranges() };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    cluster.wait_settled(LIMIT)?;
+    ["acme", "other"].iter().try_for_each(|tenant| fill(&cluster, tenant))?;
+    let file = scratch.path().join("acme.backup").display().to_string();
+    // The asked node is killed while the command runs, or just before or after. Then the command is repeated.
+    let with_crash = |cluster: &mut Cluster<'_>, node: usize, command: &str| {
+        let arguments: Vec<_> = command.split(' ').collect();
+        let mut first = cluster.command(node, &arguments)?;
+        cluster.ask(node, "GET /api/v1/clients", "")?;
+        cluster.kill(node)?;
+        wait_until("the command has ended", LIMIT, || Ok(first.exited()?.is_some()))?;
+        cluster.launch(node)?;
+        cluster.wait_whole(LIMIT)?;
+        let is_done = |(code, text): (Option<i32>, String)| code == Some(0) || text.contains("exists already");
+        wait_until(command, LIMIT, || cluster.run(node, &arguments).map(is_done))
+    };
+
+    with_crash(&mut cluster, 1, &format!("backup create {file} --tenant acme"))?;
+    assert!(!std::fs::read(&file)?.windows(5).any(|bytes| bytes == b"other"));
+    let will = Will { topic: "gone", payload: "will", delay: 0 };
+    let mut connected =
+        Client::connect(cluster.mqtt(0), &Connect { will: Some(will), retains_will: true, ..stored("acme", "w") })?;
+    with_crash(&mut cluster, 2, "tenant delete acme --yes")?;
+    assert_eq!(connected.closed()?, Some(NOT_AUTHORIZED));
+    assert_eq!(Client::refused(cluster.mqtt(3), &live("acme", "a"))?, NOT_AUTHORIZED);
+    wait_until("the tenant has nothing", LIMIT, || {
+        let shown = show(&cluster, 0, "acme")?;
+        Ok(["sessions", "retainedMessages", "storedBytes", "subscriptions"].iter().all(|figure| shown[figure] == 0))
+    })?;
+    assert_eq!(cluster.ask(0, "GET /api/v1/bans?tenant=acme", "")?.1, "[]");
+    assert!(!run(&cluster, 0, "token list --tenant acme")?.contains("eve"));
+
+    with_crash(&mut cluster, 3, &format!("restore {file} --tenant acme"))?;
+    run(&cluster, 0, "tenant unset acme Enabled")?;
+    ["acme", "other"].iter().try_for_each(|tenant| {
+        let is_enabled = |node| Client::refused(cluster.mqtt(node), &live(tenant, "a")).is_ok_and(|code| code == 0);
+        wait_until("all nodes accept the tenant", LIMIT, || Ok((0..4).all(is_enabled)))?;
+        check(&cluster, tenant)
+    })
+}
+
+#[test]
+fn a_part_of_a_backup_goes_to_one_tenant_only() -> io::Result<()> {
+    let node = node("")?;
+    let publish =
+        |tenant, payload| Client::connect(node.mqtt(), &live(tenant, "a"))?.publish("state", payload, 1, true);
+    let file = node.scratch().join("all.backup").display().to_string();
+    let tenants = ["default", "acme", "other"];
+    tenants.iter().try_for_each(|tenant| publish(tenant, "1").map(drop))?;
+    assert!(node.run(&["backup", "create", &file])?.0);
+    tenants.iter().try_for_each(|tenant| publish(tenant, "").map(drop))?;
+    let counts = || tenants.map(|tenant| retained(node.mqtt(), tenant).unwrap().len());
+
+    assert!(node.run(&["restore", &file, "--only", "retained", "--tenant", "acme"])?.0);
+    assert_eq!(counts(), [0, 1, 0]);
+    let (_, text) = node.run(&["restore", &file, "--only", "retained"])?;
+    assert_eq!(counts(), [1, 1, 0]);
+    assert!(text.contains("\"other\"") && text.contains("--tenant"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn only_a_cluster_with_several_tenants_shows_their_list_and_a_deleted_tenant_has_no_users() -> io::Result<()> {
+    let top = "allowAnonymous: true\nauth: {providers: [clusterUsers]}\n".to_owned();
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    let ask = |request: &str, body: &str| node.ask(request, &[], body).map(|(_, text)| text);
+    assert!(!ask("GET /ui/clients", "")?.contains("Tenants"));
+    for tenant in ["acme", "other"] {
+        ask(&format!("POST /api/v1/users?tenant={tenant}"), r#"{"name": "ann", "password": "secret"}"#)?;
+    }
+    ask("PUT /api/v1/tenants", r#"{"name": "acme", "settings": {"TotalConnections": 4}}"#)?;
+    let _client = Client::connect(node.mqtt(), &live("acme/ann", "a"))?;
+    wait_until("the client is counted", LIMIT, || Ok(ask("GET /ui/tenants", "")?.contains("TotalConnections 25 %")))?;
+    assert!(
+        ask("GET /ui/clients", "")?.contains("Tenants")
+            && ask("GET /ui/overview?tenant=acme", "")?.contains("1 (25 %)")
+    );
+
+    assert!(node.run(&["tenant", "delete", "acme", "--yes"])?.0);
+    assert_eq!(
+        [ask("GET /api/v1/users?tenant=acme", "")?, ask("GET /api/v1/users?tenant=other", "")?],
+        ["[]", r#"["ann"]"#]
+    );
+    Ok(())
+}
