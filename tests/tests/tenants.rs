@@ -1,4 +1,5 @@
-//! Tests of the settings, quotas, groups of nodes, export and deletion of tenants. The user name of a client is its tenant.
+//! Tests of the settings, quotas, groups of nodes, export and deletion of tenants. The user name of a client is its
+//! tenant.
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{self, Connect, Incoming, Level, Publish, Will};
@@ -87,6 +88,8 @@ fn each_tenant_has_its_own_settings_from_the_file_and_from_commands() -> io::Res
     );
     assert!(node.run(&["tenant", "unset", "acme", "MaximumQoS"])?.0);
     assert_eq!(granted(&node, "acme")?, 2);
+    let (is_unset, why) = node.run(&["tenant", "unset", "unused", "Enabled"])?;
+    assert!(is_unset, "a repetition succeeds although the tenant has nothing left: {why}");
     Ok(())
 }
 

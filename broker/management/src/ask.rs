@@ -257,7 +257,7 @@ questions! {
         name: String,
         /// New values by the name of their setting. `None` restores the configured value.
         changes: BTreeMap<String, Option<String>>,
-    } -> ();
+    } -> model::Tenant;
     /// Begins to delete a tenant: disables it, which disconnects its clients, and removes its tokens.
     DisableTenant {
         /// Name of the tenant.

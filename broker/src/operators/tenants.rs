@@ -93,8 +93,11 @@ impl Nodes {
         &self,
         name: String,
         changes: BTreeMap<String, Option<String>>,
-    ) -> Result<(), AskError> {
-        self.services.tenants.change(&id(name)?, changes).await
+    ) -> Result<model::Tenant, AskError> {
+        let (id, settings) = (id(name)?, &self.services.tenants);
+        settings.change(&id, changes).await?;
+        // A tenant without data is forgotten with its last setting.
+        Ok(self.describe(&self.node.tenants.find(&id), settings.set_by_operators().get(&id)))
     }
 
     pub(super) async fn disable_tenant(&self, name: String) -> Result<(), AskError> {

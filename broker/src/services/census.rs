@@ -1,4 +1,5 @@
-//! Counts what each tenant uses on this node once a second, shares it by gossip, and adds the figures of the other nodes.
+//! Counts what each tenant uses on this node once a second, shares it by gossip, and adds the figures of the other
+//! nodes.
 
 use crate::delivery::node::Node;
 use crate::tenants::Tenant;

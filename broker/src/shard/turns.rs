@@ -4,9 +4,9 @@
 //! round, the task in `flush.rs` calls a few of them and polls the sockets. So a ping or a login never waits for all
 //! connections that flood.
 //!
-//! While several tenants have clients, each may also use only [`TURN`] in each round (deficit round robin). A tenant with
-//! time left reads at once. The connections of the others wait in the lists. Connections before their login count as one
-//! more tenant.
+//! While several tenants have clients, each may also use only [`TURN`] in each round (deficit round robin). A tenant
+//! with time left reads at once. The connections of the others wait in the lists. Connections before their login count
+//! as one more tenant.
 //!
 //! Back pressure stops only PUBLISH packets. A connection waits for it once such a packet is its next one.
 

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 /// Smallest limit for commits. Fewer messages would not be worth the fsync.
 pub(super) const COMMITS_MIN: u64 = 32;
-/// Smallest limit for deliveries. A message to another node has the weight 1, but may have thousands of receivers there.
+/// Smallest limit for deliveries. A message to another node has the weight 1, but may have thousands of receivers
+/// there.
 pub(super) const DELIVERIES_MIN: u64 = 2;
 /// Limit that a tenant gets without using it, as a multiple of the smallest one.
 const UNUSED_FACTOR: u64 = 16;

@@ -16,7 +16,7 @@ use super::cluster::Cluster;
 use super::findings::Findings;
 use super::net::Net;
 use crate::random::Random;
-use actions::{ACTIONS, Action};
+use actions::{ACTIONS, Action, SHORT_ACTIONS};
 use faults::Fault;
 use site::Site;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ impl WeekPlan {
             steps.push(if may_fail && random.below(2) == 0 {
                 Step::Fault(Fault::draw(&mut random, longest), seed)
             } else {
-                Step::Action(random.pick(ACTIONS), seed)
+                Step::Action(random.pick(if self.is_short { SHORT_ACTIONS } else { ACTIONS }), seed)
             });
         }
         (nodes, steps)

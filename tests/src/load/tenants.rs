@@ -1,7 +1,7 @@
 //! Measures how a tenant that floods a cluster delays a quiet one.
 //!
-//! The load generator and the nodes share the processors of this machine, so a flood delays each program on it. The quiet
-//! tenant is therefore compared with a *control*: the same clients at the same time, on nodes without a flood.
+//! The load generator and the nodes share the processors of this machine, so a flood delays each program on it. The
+//! quiet tenant is therefore compared with a *control*: the same clients at the same time, on nodes without a flood.
 
 mod flood;
 mod quiet;

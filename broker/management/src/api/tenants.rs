@@ -49,12 +49,12 @@ async fn change(management: Arc<Management>, caller: Caller, change: TenantChang
         Value::Array(_) | Value::Object(_) => Err(Problem::Wrong(format!("{key}: must be a single value"))),
     };
     let changes = settings.into_iter().map(text).collect::<Result<BTreeMap<_, _>, _>>()?;
-    management.ask_here(ask::ChangeTenant { name: name.clone(), changes: changes.clone() }).await?;
+    let tenant = management.ask_here(ask::ChangeTenant { name: name.clone(), changes: changes.clone() }).await?;
     let each =
         changes.iter().map(|(key, value)| value.as_ref().map_or(format!("unset {key}"), |it| format!("{key}={it}")));
     let changed = each.collect::<Vec<_>>().join(", ");
     audit!(management.gate, &caller, {}, "changed settings of the tenant {name:?}: {changed:?}");
-    management.ask_here(ask::Tenant { name }).await
+    Ok(tenant)
 }
 
 async fn delete(

@@ -25,9 +25,13 @@ pub(super) const ACTIONS: &[Action] = &[
     Action { name: "restore sessions", play: restore_sessions },
     Action { name: "restore the cluster", play: restore_cluster },
     Action { name: "lose the majority and recover", play: recover },
-    Action { name: "export, delete and restore a tenant", play: tenants::export_delete_restore },
     Action { name: "wait", play: wait },
+    Action { name: "export, delete and restore a tenant", play: tenants::export_delete_restore },
 ];
+
+/// Actions of a short week, which also runs with debug builds. These are too slow for the many commands of the last
+/// one.
+pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 1).0;
 
 /// Smallest and largest number of nodes that the operator wants.
 const NODES: (usize, usize) = (3, 6);

@@ -13,7 +13,8 @@ use std::time::Duration;
 const MOVED: &str = "acme";
 /// Tenant whose clients are only connected, so that the nodes divide their time between tenants all week.
 const NEIGHBOUR: &str = "neighbour";
-const PASSWORD: &str = "secret";
+/// A long password can have a hash that is quick to check. The nodes of a week have no processor time to spare.
+const PASSWORD: &str = "qT7vK2xW9mB4nR6zL8cH3jF5";
 
 /// Returns the answer of a member to an HTTP request. Asks again until one answers with status 200.
 fn ask(site: &mut Site<'_>, request: &str, body: &str) -> io::Result<String> {
@@ -28,7 +29,7 @@ fn ask(site: &mut Site<'_>, request: &str, body: &str) -> io::Result<String> {
 }
 
 fn add_user(site: &mut Site<'_>, tenant: &str) -> io::Result<()> {
-    let users = format!(r#"[{{"name": "device", "password": "{PASSWORD}"}}]"#);
+    let users = format!(r#"[{{"name": "device", "password": "{PASSWORD}", "isRandom": true}}]"#);
     ask(site, &format!("POST /api/v1/users/import?tenant={tenant}"), &users).map(drop)
 }
 
