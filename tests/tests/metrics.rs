@@ -16,7 +16,7 @@ const MOMENTARY: &str = "commands wait only for moments while the disk keeps up"
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 17] = [
+const ZERO: [(&str, &str); 21] = [
     ("hermod_certificate_alarm", "the node has no certificate"),
     ("hermod_cluster_nodes", NO_CLUSTER),
     ("hermod_cluster_packets_total", NO_CLUSTER),
@@ -31,6 +31,10 @@ const ZERO: [(&str, &str); 17] = [
     ("hermod_range_waiting_bytes", MOMENTARY),
     ("hermod_range_waiting_commands", MOMENTARY),
     ("hermod_rpc_bytes_total", NO_CLUSTER),
+    ("hermod_tenant_messages_dropped_total", "all connected clients keep up"),
+    ("hermod_tenant_quota_used_ratio", "no quota is set"),
+    ("hermod_tenant_refusals_total", "no quota is set"),
+    ("hermod_tenant_shard_seconds_total", "there is only one tenant"),
     ("hermod_rpc_dropped_total", NO_CLUSTER),
     ("hermod_rpc_frames_total", NO_CLUSTER),
     ("hermod_store_ranges", NO_CLUSTER),
