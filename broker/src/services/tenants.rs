@@ -29,7 +29,7 @@ const SEPARATOR: char = '\0';
 /// Gossip key of [`ForClients`].
 const FOR_CLIENTS: &str = "for-clients";
 
-/// What other nodes must know to send clients to a node.
+/// Facts that other nodes need to send clients to a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct ForClients {

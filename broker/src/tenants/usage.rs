@@ -23,7 +23,7 @@ pub(crate) enum Traffic {
     SentPerSecond,
 }
 
-/// What a tenant uses on one node, or on several together. Only the leader of a range counts what is stored in it.
+/// Usage of a tenant on one node, or on several together. Only the leader of a range counts what is stored in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Figures {
     quotas: [u64; Quota::ALL.len()],
