@@ -61,7 +61,7 @@ fn unavailable(cause: &str) -> InboxError {
 }
 
 impl InboxStore {
-    /// Records that the cluster has the ranges of [`super::Division::Spread`] besides its single one, because its
+    /// Records that the cluster has the ranges of [`crate::Division::Spread`] besides its single one, because its
     /// sessions move there, or have moved.
     pub fn expect_spreading(&self) {
         self.redirect().iter().for_each(|redirect| redirect.expect());
