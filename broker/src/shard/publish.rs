@@ -15,7 +15,7 @@ use crate::delivery::publish::{Courier, DiskFull, Publication, Reach};
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
 use crate::tenants::backlog::weight;
-use crate::tenants::quotas::Shortage;
+use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{Chain, ClientKey, Message, NodeId, PacketId, TenantId};
 use inbox_api::SessionVersion;
 use mqtt_codec::{ReasonCode, Version};
@@ -216,9 +216,10 @@ impl Shard {
             let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };
             self.report_shortage(&batch.conn.borrow(), shortage, action, message.topic.as_str());
             if let Some(op) = op {
-                // The reason string of the other outcome blames the disk. Before 5.0, it leaves the message unanswered.
-                let is_told =
-                    shortage != Shortage::DiskShare && batch.conn.borrow().session.version() == Some(Version::V5);
+                // Queues and disks get room again, so their outcome makes a bridge wait instead of dropping the
+                // message. Before 5.0, only that outcome leaves the message unanswered.
+                let is_lasting = matches!(shortage, Shortage::Quota(Quota::RetainTopics | Quota::RetainBytes));
+                let is_told = is_lasting && batch.conn.borrow().session.version() == Some(Version::V5);
                 self.lacks_space_for(batch.conn, Some(message));
                 let outcome = if is_told { PublishOutcome::Refused(ReasonCode::QuotaExceeded) } else { NO_SPACE };
                 return batch.done.push((op, outcome));
