@@ -215,6 +215,33 @@ fn a_client_of_3_1_1_repeats_its_messages_in_order_once_its_tenant_has_room() ->
 }
 
 #[test]
+fn a_quota_is_named_to_the_client_and_each_loss_is_counted() -> io::Result<()> {
+    let node = node("tenants: {acme: {TotalRetainTopics: 1, TotalPersistentSessionSpaceBytes: 1}}\n")?;
+    let dropped = |cause: &str| {
+        let metric = format!("hermod_messages_dropped_total{{cause=\"{cause}\"}}");
+        wait_until(cause, Duration::from_secs(30), || Ok(node.metric(&metric)? == 1.0))
+    };
+    let mut sleeper = Client::connect(node.mqtt(), &stored("acme", "sleeper"))?;
+    sleeper.subscribe("queue", 1)?;
+    sleeper.disconnect()?;
+    let will = Will { topic: "gone", payload: "will", delay: 10 };
+    let mut publisher = Client::connect(node.mqtt(), &Connect { will: Some(will), ..stored("acme", "publisher") })?;
+    wait_until("the queues are full", LIMIT, || Ok(publisher.publish("queue", "x", 1, false)? == QUOTA_EXCEEDED))?;
+    let arguments = format!("pub -p {} -u acme -P secret -q 1 -t queue -m x", node.mqtt().port());
+    let done = std::process::Command::new(hermod_tests::hermod()?).args(arguments.split(' ')).output()?;
+    let why = String::from_utf8_lossy(&done.stderr);
+    assert!(why.contains("the tenant has used up its storage"), "{why}");
+
+    publisher.publish("first", "1", 1, true)?;
+    publisher.publish("second", "2", 0, true)?;
+    dropped("tenant_quota")?;
+    drop(publisher);
+    wait_until("the will waits", LIMIT, || Ok(node.metric("hermod_sessions{state=\"connected\"}")? == 0.0))?;
+    assert!(node.run(&["tenant", "set", "acme", "Enabled=false"])?.0);
+    dropped("tenant_disabled")
+}
+
+#[test]
 fn the_statistics_under_sys_are_those_of_the_own_tenant() -> io::Result<()> {
     let node = node("")?;
     let _others = ["a", "b", "c"].map(|id| Client::connect(node.mqtt(), &live("other", id)).unwrap());
@@ -249,6 +276,10 @@ fn a_group_of_nodes_serves_only_its_tenants_and_others_send_clients_there() -> i
     let expected = [(2, "other", 0x9C), (0, "acme", 0x9C), (2, "acme", 0), (0, "other", 0)];
     for (node, tenant, expected) in expected {
         wait_until("the node has applied the group", LIMIT, || Ok(code(node, tenant)? == expected))?;
+    }
+    for command in ["can-stop", "drain"] {
+        let (code, why) = cluster.run(0, &[command, &cluster.addresses()[2].ip().to_string()])?;
+        assert!(code != Some(0) && why.contains("the group \"blue\""), "{command}: {why}");
     }
     run(&cluster, 0, "tenant set typo NodeGroup=bleu")?;
     wait_until("a group without nodes raises an alarm", LIMIT, || Ok(cluster.get(0, "/ready")?.1.contains("bleu")))?;
@@ -367,6 +398,9 @@ fn only_a_cluster_with_several_tenants_shows_their_list_and_a_deleted_tenant_has
     for tenant in ["acme", "other"] {
         ask(&format!("POST /api/v1/users?tenant={tenant}"), r#"{"name": "ann", "password": "secret"}"#)?;
     }
+    assert!(node.run(&["tenants"])?.1.contains("other"), "a tenant with nothing but users is listed");
+    let (is_deleted, why) = node.run(&["tenant", "delete", "acne", "--yes"])?;
+    assert!(!is_deleted && why.contains("\"acne\" has no clients"), "{why}");
     ask("PUT /api/v1/tenants", r#"{"name": "acme", "settings": {"TotalConnections": 4}}"#)?;
     let _client = Client::connect(node.mqtt(), &live("acme/ann", "a"))?;
     wait_until("the client is counted", LIMIT, || Ok(ask("GET /ui/tenants", "")?.contains("TotalConnections 25 %")))?;

@@ -355,6 +355,8 @@ pub fn advice(cause: &str) -> &'static str {
         "persistent_fanout" | "group_fanout" => {
             "Raise MaxPersistentFanout or MaxGroupFanout if so many receivers are intended."
         }
+        "tenant_quota" => "Delete retained messages of the tenant, or raise its quota with `hermod tenant set`.",
+        "tenant_disabled" => "Do nothing if the tenant is disabled on purpose.",
         "disk_alarm" => "Free space on the disk with the data directory.",
         "session_ended" => "Raise MaxSessionExpirySeconds, or the session expiry that the client requests.",
         "session_taken_over" => "Give each device a client id of its own.",

@@ -125,6 +125,9 @@ pub enum PublishOutcome {
     ///
     /// A client sends an unacknowledged message again on its next connection.
     Failed(ReasonCode),
+    /// The tenant has no room for the message now. The client is treated as for a full disk, with another reason
+    /// string.
+    TenantIsFull,
 }
 
 /// Outcome for one topic filter of a SUBSCRIBE.

@@ -101,6 +101,11 @@ pub const NOBODY_GETS_IT: &str = "a limit for waiting or retained messages is re
 /// Reason string for a message that is refused because a disk is full. Bridges recognize it, so it never changes.
 pub const DISK_IS_FULL: &str = "a disk of the broker is full: send the message again later";
 
+/// Reason string for a message for which its tenant has no room now. It ends with [`DISK_IS_FULL`], so that bridges of
+/// all releases wait.
+pub(crate) const TENANT_IS_FULL: &str =
+    "the tenant has used up its storage, or a disk of the broker is full: send the message again later";
+
 /// State of the acknowledgement for a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckState {
@@ -110,6 +115,8 @@ pub(crate) enum AckState {
     Ack(ReasonCode),
     /// The client gets a PUBACK or PUBREC with the code Quota exceeded and the reason [`NOBODY_GETS_IT`].
     NobodyGetsIt,
+    /// The same with the reason [`TENANT_IS_FULL`].
+    TenantIsFull,
     /// The client gets no acknowledgement for the PUBLISH.
     Silent,
 }
@@ -124,7 +131,8 @@ pub(crate) fn published(is_v5: bool, outcome: PublishOutcome) -> AckState {
         (PublishOutcome::Refused(ReasonCode::QuotaExceeded), true) => AckState::NobodyGetsIt,
         (PublishOutcome::Refused(reason) | PublishOutcome::Failed(reason), true) => AckState::Ack(in_pub_ack(reason)),
         (PublishOutcome::Refused(_), false) => AckState::Ack(ReasonCode::Success),
-        (PublishOutcome::Failed(_), false) => AckState::Silent,
+        (PublishOutcome::TenantIsFull, true) => AckState::TenantIsFull,
+        (PublishOutcome::Failed(_) | PublishOutcome::TenantIsFull, false) => AckState::Silent,
     }
 }
 
@@ -329,6 +337,11 @@ mod tests {
         let refused = PublishOutcome::Refused(R::NotAuthorized);
         assert_eq!(published(false, refused), AckState::Ack(R::Success));
         assert_eq!(published(true, refused), AckState::Ack(R::NotAuthorized));
+    }
+
+    #[test]
+    fn a_bridge_takes_a_full_tenant_for_a_full_disk() {
+        assert!(TENANT_IS_FULL.ends_with(DISK_IS_FULL));
     }
 
     #[test]

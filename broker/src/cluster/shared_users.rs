@@ -261,6 +261,12 @@ impl SharedUsers {
         Ok(names.len())
     }
 
+    /// Returns the tenants that have users, except for the default one.
+    pub(crate) fn tenants(&self) -> BTreeSet<String> {
+        let keys = self.users.names();
+        keys.iter().filter_map(|key| ClusterUsers::split_key(key).0).map(str::to_owned).collect()
+    }
+
     async fn tell_others(&self, changes: &[UserChange]) -> Result<(), AgreeError> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let request = Request::Change(changes.to_vec());

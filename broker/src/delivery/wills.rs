@@ -147,6 +147,7 @@ async fn publish_will(
         deletion.await.map(|_| Outcome::Published)
     };
     if !node.tenants.settings(&inbox.tenant).enabled {
+        node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
     }
     if !node.may_publish_will(inbox, &will.owner, &will.message) {

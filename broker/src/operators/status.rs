@@ -136,6 +136,7 @@ impl Nodes {
                     for_seconds: since.map(|since| since.elapsed().as_secs()),
                     is_draining: about.draining,
                     stop_breaks: status.would_break_without(node),
+                    serves_alone: self.node.tenants.groups.load().served_only_by(node),
                     leads: leads(&id),
                     id,
                 },

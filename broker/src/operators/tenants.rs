@@ -13,7 +13,7 @@ use management::AskError;
 use management::model::{self, DeletedTenant, EndedSessions, QuotaUse};
 use node_config::Overrides;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::{Samples, table};
@@ -76,17 +76,34 @@ impl Nodes {
         }
     }
 
+    /// Returns the tenants that have users, tokens or bans. They may have nothing else.
+    fn named_tenants(&self) -> BTreeSet<TenantId> {
+        let tokens = self.services.tokens.list(&TenantId::default()).into_iter().map(|token| token.tenant);
+        let bans = self.services.bans.list_all().into_iter().map(|ban| ban.tenant);
+        let names = tokens.chain(bans).flatten().chain(self.users.tenants());
+        names.filter_map(|name| TenantId::new(name).ok()).collect()
+    }
+
+    /// Returns a tenant of which the cluster has anything. The census may not have counted its data yet.
+    fn existing(&self, id: &TenantId) -> Result<Arc<Tenant>, AskError> {
+        let Node { tenants, inbox, retain, .. } = &*self.node;
+        let exists = || inbox.count_of(id) > 0 || retain.usage_of(id).topics > 0 || self.named_tenants().contains(id);
+        let why = || format!("the tenant {:?} has no clients, no data and no settings", id.as_str());
+        tenants.known(id).or_else(|| exists().then(|| tenants.find(id))).ok_or_else(|| AskError::absent(why()))
+    }
+
     pub(super) fn tenants(&self) -> Vec<model::Tenant> {
-        let (mut all, set) = (self.node.tenants.all(), self.services.tenants.set_by_operators());
+        let mut all: Vec<_> = self.named_tenants().iter().map(|id| self.node.tenants.find(id)).collect();
+        all.extend(self.node.tenants.all());
         all.sort_by(|a, b| a.id.cmp(&b.id));
+        all.dedup_by(|a, b| a.id == b.id);
+        let set = self.services.tenants.set_by_operators();
         all.iter().map(|tenant| self.describe(tenant, set.get(&tenant.id))).collect()
     }
 
     pub(super) fn tenant(&self, name: String) -> Result<model::Tenant, AskError> {
         let (id, set) = (id(name)?, self.services.tenants.set_by_operators());
-        let why = || format!("the tenant {:?} has no clients, no data and no settings", id.as_str());
-        let tenant = self.node.tenants.known(&id).ok_or_else(|| AskError::absent(why()))?;
-        Ok(self.describe(&tenant, set.get(&id)))
+        Ok(self.describe(&*self.existing(&id)?, set.get(&id)))
     }
 
     pub(super) async fn change_tenant(
@@ -107,6 +124,7 @@ impl Nodes {
                 "the default tenant can't be deleted; delete its sessions and retained messages instead",
             ));
         }
+        self.existing(&id)?;
         self.services.tenants.change(&id, [(ENABLED.to_owned(), Some(false.to_string()))].into()).await?;
         // First the tokens, with which somebody could add data again.
         self.services.tokens.remove_tenant(&id).await.map(drop).map_err(not_agreed)

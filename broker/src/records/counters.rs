@@ -30,6 +30,10 @@ pub(crate) const GROUP_FANOUT: &str = "group_fanout";
 pub(crate) const PERSISTENT_FANOUT: &str = "persistent_fanout";
 /// Message that was delivered but not retained: it has QoS 0, and the disk is fuller than `diskRefusePercent`.
 pub(crate) const DISK_ALARM: &str = "disk_alarm";
+/// Message that was delivered but not retained: it has QoS 0, and its tenant has no room for it.
+pub(crate) const TENANT_QUOTA: &str = "tenant_quota";
+/// Dropped will: it fell due while its tenant is disabled. Each will counts once, however many subscribers it has.
+pub(crate) const TENANT_DISABLED: &str = "tenant_disabled";
 /// Dropped message: the message queue of a connected client was full.
 const QUEUE_FULL: &str = "queue_full";
 /// Dropped message: it was the oldest one in the full queue of a persistent session, and made room for a new one.
@@ -95,7 +99,7 @@ pub(crate) fn expect(node: &NodeMetrics) {
     ];
     node.dropped.expect(drops.map(drop_cause));
     node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE]);
-    node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM]);
+    node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM, TENANT_QUOTA, TENANT_DISABLED]);
     node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN]);
     node.handshakes_failed.expect([
         "proxy_header",

@@ -104,6 +104,9 @@ impl Drain {
             if !membership.others_stay() {
                 return Err(LAST_ONE.to_owned());
             }
+            if let Some(tenants) = self.node.tenants.groups.load().served_only_by(self.node.run.node) {
+                return Err(format!("no other node accepts the clients of {tenants}; start one first"));
+            }
             self.ask_to_drain(membership).await?;
         }
         self.node.drained.store(is_drained, Ordering::Relaxed);

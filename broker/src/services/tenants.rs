@@ -156,12 +156,9 @@ impl TenantSettings {
     fn update_groups(&self, named: &BTreeSet<String>) {
         let group = |node: &ForClients| node.label.clone().filter(|label| named.contains(label));
         let mut groups = Groups { own: group(&self.own), ..Groups::default() };
-        if !named.is_empty() {
-            let of_default = self.node.tenants.default.settings().node_group.clone();
-            groups.unserved = named.iter().cloned().map(Some).chain([of_default]).collect();
-        }
+        let mut accepting = BTreeMap::<_, Vec<_>>::new();
         if !self.own().is_drained {
-            groups.unserved.remove(&groups.own);
+            accepting.insert(groups.own.clone(), vec![self.node.run.node]);
         }
         if let Some(cluster) = &self.cluster {
             let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
@@ -172,9 +169,17 @@ impl TenantSettings {
                     groups.strangers.insert(node);
                 }
                 if !other.is_drained {
-                    groups.unserved.remove(&group(&other));
+                    accepting.entry(group(&other)).or_default().push(node);
                     groups.addresses.entry(group(&other)).or_default().extend(other.address.map(Into::into));
                 }
+            }
+        }
+        let of_default = (!named.is_empty()).then(|| self.node.tenants.default.settings().node_group.clone());
+        for needed in named.iter().cloned().map(Some).chain(of_default) {
+            match accepting.get(&needed).map(Vec::as_slice) {
+                None => drop(groups.unserved.insert(needed)),
+                Some(&[only]) => drop(groups.last.insert(only, needed)),
+                Some(_) => {}
             }
         }
         self.node.tenants.groups.store(Arc::new(groups));

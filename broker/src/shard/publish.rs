@@ -221,9 +221,10 @@ impl Shard {
                 let is_lasting = matches!(shortage, Shortage::Quota(Quota::RetainTopics | Quota::RetainBytes));
                 let is_told = is_lasting && batch.conn.borrow().session.version() == Some(Version::V5);
                 self.lacks_space_for(batch.conn, Some(message));
-                let outcome = if is_told { PublishOutcome::Refused(ReasonCode::QuotaExceeded) } else { NO_SPACE };
-                return batch.done.push((op, outcome));
+                let refused = PublishOutcome::Refused(ReasonCode::QuotaExceeded);
+                return batch.done.push((op, if is_told { refused } else { PublishOutcome::TenantIsFull }));
             }
+            self.count_dropped(counters::TENANT_QUOTA, 1);
             Arc::make_mut(&mut message).retain = false;
         }
         let path = self.choose_path(batch, &message);

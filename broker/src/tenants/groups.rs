@@ -20,9 +20,19 @@ pub(crate) struct Groups {
     pub(crate) addresses: BTreeMap<Option<String>, Vec<ByteString>>,
     /// Groups that tenants need, and in which no node accepts clients.
     pub(crate) unserved: BTreeSet<Option<String>>,
+    /// Nodes that alone accept the clients of a group that tenants need.
+    pub(crate) last: BTreeMap<NodeId, Option<String>>,
 }
 
 impl Groups {
+    /// Returns the clients that would have no node if this one stopped, in words.
+    pub(crate) fn served_only_by(&self, node: NodeId) -> Option<String> {
+        Some(match self.last.get(&node)? {
+            Some(group) => format!("the tenants of the group {group:?}"),
+            None => "the tenants without a group".to_owned(),
+        })
+    }
+
     /// Returns the alarm for operators if the clients of a tenant have no node.
     pub(crate) fn warning(&self) -> Option<Reason> {
         let why = match self.unserved.first()? {

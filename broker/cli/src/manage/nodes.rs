@@ -18,7 +18,7 @@ const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
 /// Check whether the cluster keeps working if a node is stopped
 ///
 /// The exit code is 0 if the node can be stopped, 2 if the cluster could no longer store subscriptions, sessions or
-/// retained messages without the node, and 1 after an error.
+/// retained messages without the node, or a group of nodes would be empty, and 1 after an error.
 #[derive(Args, Debug)]
 pub struct CanStopArgs {
     /// Name or address of the node, or the first digits of its id
@@ -35,7 +35,7 @@ impl CanStopArgs {
     pub fn run(&self) -> Result<bool, CliError> {
         let health: Health = read(self.access.node()?.get("/api/v1/cluster")?)?;
         let node = find(&health.nodes, &self.node)?;
-        let can_stop = !node.is_there() || node.stop_breaks.is_empty();
+        let can_stop = node.can_stop();
         if self.access.json {
             output::line(
                 serde_json::json!({ "node": node.name, "canStop": can_stop, "breaks": node.stop_breaks, "leads": node.leads }),
@@ -43,6 +43,9 @@ impl CanStopArgs {
             return Ok(can_stop);
         }
         output::line(match (can_stop, node.is_there(), node.leads.is_empty()) {
+            (false, ..) if node.stop_breaks.is_empty() => {
+                format!("no: only node {} accepts the clients of {}", node.name, node.serves_alone.unwrap_or_default())
+            }
             (false, ..) => {
                 format!(
                     "no: these stores need node {} for their Raft majority: {}",

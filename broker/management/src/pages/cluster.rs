@@ -71,7 +71,7 @@ fn row(member: &Member, figures: Option<&NodeFigures>) -> NodeRow {
         disk: shown(|it| format!("{} %", it.disk_used_percent)),
         uptime: shown(|it| duration(it.uptime_seconds)),
         version: shown(|it| it.version.clone()),
-        can_stop: !member.is_there() || member.stop_breaks.is_empty(),
+        can_stop: member.can_stop(),
         cost,
         consequence,
     }
@@ -87,6 +87,9 @@ fn cost(member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
             "Data can't be stored".to_owned(),
             format!("Too few copies would be left: {}.", list(&member.stop_breaks)),
         );
+    }
+    if let Some(tenants) = &member.serves_alone {
+        return ("Clients can't connect".to_owned(), format!("No other node accepts the clients of {tenants}."));
     }
     let clients = figures.map_or(0, |figures| figures.clients);
     let move_on = match clients {
@@ -141,7 +144,7 @@ pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Manageme
             copies / 2 + 1
         ),
     };
-    let can_move = |node: &&Member| node.is_there() && !node.is_draining && node.stop_breaks.is_empty();
+    let can_move = |node: &&Member| node.is_there() && !node.is_draining && node.can_stop();
     let movable = health.nodes.iter().filter(can_move).map(|node| (node.id.clone(), node.name.clone())).collect();
     Ok(page(&ClusterPage {
         frame,

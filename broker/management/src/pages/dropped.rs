@@ -112,6 +112,8 @@ fn in_words(cause: &str) -> &'static str {
         "node_away" => "Another node did not accept the message in time",
         "unavailable" => "A store could not save the message",
         "persistent_fanout" | "group_fanout" => "The message had too many receivers",
+        "tenant_quota" => "The tenant had no room: delivered, but not retained",
+        "tenant_disabled" => "The will belongs to a disabled tenant",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
         "not_authorized" | "will_not_authorized" => "Access rules denied the message",
         _ => "Another cause",

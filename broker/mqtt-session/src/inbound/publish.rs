@@ -1,7 +1,7 @@
 //! Handles PUBLISH and PUBREL from the client (5.0 §3.3, §4.3).
 
 use super::{AliasesIn, EarlierUse, PendingAck, Waiting};
-use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction};
+use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, TENANT_IS_FULL};
 use crate::session::{Phase, Session};
 use crate::{Action, OpId, PublishOutcome};
 use base_types::{Message, PacketId, QoS, TopicName, WallMs};
@@ -177,7 +177,12 @@ impl Session {
             }
             _ => reason::published(is_v5, outcome),
         };
-        if let PublishOutcome::Failed(reason) = outcome {
+        let failure = match outcome {
+            PublishOutcome::Failed(reason) => Some(reason),
+            PublishOutcome::TenantIsFull => Some(ReasonCode::QuotaExceeded),
+            PublishOutcome::Accepted { .. } | PublishOutcome::Refused(_) => None,
+        };
+        if let Some(reason) = failure {
             // A client repeats an unacknowledged message only on its next connection, and takes an error in PUBACK as
             // final.
             //
@@ -206,6 +211,7 @@ impl Session {
                 AckState::Ack(ReasonCode::QuotaExceeded) => Some(self.over_quota(id, DISK_IS_FULL)),
                 AckState::Ack(code) => Some(Ack::new(id, code)),
                 AckState::NobodyGetsIt => Some(self.over_quota(id, NOBODY_GETS_IT)),
+                AckState::TenantIsFull => Some(self.over_quota(id, TENANT_IS_FULL)),
             };
             if let Some(ack) = ack {
                 if exactly_once && ack.reason_code.is_error() {
