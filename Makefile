@@ -5,7 +5,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick picture test check lints clusters unpatched fix bench tools compare logins tenants durability powercut cluster lab weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters unpatched fix bench tools compare logins tenants streams durability powercut cluster lab weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -80,6 +80,9 @@ logins: tools ## measures how fast 5,000 devices with passwords log in at once; 
 
 tenants: tools ## measures how a tenant that floods delays a quiet one; ARGS="--nodes 3 --shards 4"
 	./target/release/hermod-load $(ARGS) tenants
+
+streams: tools ## measures how fast a stream is written and read; ARGS="--nodes 3" lets workers and nodes fail
+	./target/release/hermod-load $(ARGS) streams
 
 durability: tools ## kills a node 25 times under load, and checks that no acknowledged message is lost; ARGS="--runs 5"
 	./target/release/hermod-lab run kill-one $(ARGS)

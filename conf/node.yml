@@ -430,6 +430,11 @@ tenantSettings:
 # ones on all nodes, or use `hermod tenant set`, whose values win (docs/tenants.md).
 tenants:
 
+# Streams that the node creates at its start if they don't exist, such as
+# `telemetry: {topics: 'dev/+/data/#', keep: 7d, maxSize: 5GB}`. Further keys are `partitions` and `key`. The name
+# `acme/telemetry` gives the stream to a tenant. Only `hermod stream change` changes one (docs/streams.md).
+streams:
+
 # The three replicated stores: subscription routes, persistent sessions and retained messages.
 stateStoreConfig:
   # Protection of acknowledged messages.

@@ -24,6 +24,7 @@ mount losetup
 nginx /usr/sbin/nginx
 npm npm
 openssl openssl
+postgresql /usr/lib/postgresql/*/bin/initdb
 prometheus promtool
 util-linux setpriv
 LIST
@@ -34,7 +35,7 @@ LIST
     return 1
   fi
   echo "Installing ${missing[*]}." >&2
-  [ ! -d /run/systemd/system ] || echo "Debian starts mosquitto, nginx and prometheus as services, which you can stop." >&2
+  [ ! -d /run/systemd/system ] || echo "Debian starts mosquitto, nginx, postgresql and prometheus as services, which you can stop." >&2
   { apt-get update && apt-get install -y --no-install-recommends "${missing[@]}"; } > .cache/apt.log 2>&1 ||
     { tail .cache/apt.log >&2; return 1; }
 }
@@ -54,7 +55,7 @@ install_nextest() {
 }
 
 install_python() {
-  local packages="playwright==1.66.1 paho-mqtt==2.1.0 ruff==0.17.8 mypy==2.5.0"
+  local packages="playwright==1.66.1 paho-mqtt==2.1.0 psycopg==3.3.11 psycopg-binary==3.3.11 ruff==0.17.8 mypy==2.5.0"
   [ "$(cat tests/.venv/packages 2>/dev/null)" != "$packages" ] || return 0
   echo "Installing $packages into tests/.venv." >&2
   rm -rf tests/.venv

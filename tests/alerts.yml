@@ -150,6 +150,20 @@ tests:
               summary: Node a recovered the store inbox without its majority
               description: "`hermod recover --report` lists the losses that are possible."
 
+  - name: a group falls behind its stream
+    interval: 15s
+    input_series:
+      - { series: 'hermod_stream_groups_at_risk{instance="a"}', values: "0x8 1x20" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: HermodStreamGroupBehind, exp_alerts: [] }
+      - eval_time: 4m
+        alertname: HermodStreamGroupBehind
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: A stream is about to remove messages that a group has not read
+              description: "`hermod status` names the group. Start more workers, or keep more with `hermod stream change`."
+
   - name: disks fill, break and become slow
     interval: 15s
     input_series:

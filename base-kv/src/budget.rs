@@ -36,6 +36,10 @@ impl Share {
         Self { budget: Arc::clone(budget), used: AtomicU64::new(0) }
     }
 
+    pub(crate) fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set(&self, used: u64) {
         let before = self.used.swap(used, Ordering::Relaxed);
         // The sum wraps around if it has to become smaller.

@@ -51,7 +51,7 @@ pub struct KvConfig {
     /// Total size of log entries, in bytes, after which a range flushes its data and purges its Raft log. The ranges of
     /// a store share this limit. Together with [`KvConfig::log_entries`] it limits how much a restart replays. With
     /// more than one replica, the Raft log keeps up to twice this amount, so that followers that were away can catch up
-    /// from it. Default 64 MiB.
+    /// from it, and more while one is away from a large range (`range/purge.rs`). Default 64 MiB.
     pub log_bytes: u64,
     /// Number of log entries after which a range flushes its data and purges its Raft log. The ranges of a store share
     /// this limit. Default 100,000.

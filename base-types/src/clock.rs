@@ -1,5 +1,6 @@
 //! Monotonic and wall-clock time behind the trait [`Clock`], so that tests can control both.
 
+use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 ///
 /// Used only for times that must survive a restart (message expiry, session expiry, wills). Timers of a running process
 /// use [`Instant`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct WallMs(pub u64);
 
 impl WallMs {

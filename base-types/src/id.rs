@@ -1,6 +1,7 @@
 //! Checked identifiers of tenants, clients and nodes.
 
 use bytestring::ByteString;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Reason why a text is refused as a tenant or client id.
@@ -120,7 +121,7 @@ impl Default for TenantId {
 
 /// Identifier of a node: a random number that the node draws at its first start and keeps in its data directory. Ids
 /// are never reused; a node with a new data directory gets a new one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
 impl fmt::Debug for NodeId {
@@ -137,12 +138,12 @@ impl fmt::Display for NodeId {
 
 /// Number of a node's run: how many times the node had been started when the run began, 1 for the first run. The larger
 /// of two numbers belongs to the newer run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
 /// One run of a node, from its start to its end: the id of the node, and the number of the run, which differs after
 /// each restart. Used as the key of data that becomes invalid when the run ends, such as the routes to its connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeRun {
     /// Id of the node, which stays the same after a restart.
     pub node: NodeId,

@@ -10,6 +10,7 @@ mod clock;
 mod id;
 mod message;
 mod qos;
+mod serialize;
 mod subscription;
 mod topic;
 pub mod wire;

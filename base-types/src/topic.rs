@@ -297,6 +297,16 @@ impl SubscriptionFilter {
         }
     }
 
+    /// Returns the rest of the share name if this is a subscription to a stream, `$share/stream:…/FILTER`. Such a
+    /// subscription has no route, because its client reads the stream.
+    #[must_use]
+    pub fn stream(&self) -> Option<&str> {
+        match self {
+            Self::Shared(SharedFilter { mode: SharedMode::Any, group, .. }) => group.strip_prefix("stream:"),
+            Self::Shared(_) | Self::Normal(_) => None,
+        }
+    }
+
     /// Returns whether the subscription is normal or shared.
     #[must_use]
     pub fn kind(&self) -> MatchKind {

@@ -196,6 +196,16 @@ impl Message {
         self.cost() + self.publisher.as_ref().map_or(0, |p| p.as_str().len()) + 2 + 3 * 5 + 10
     }
 
+    /// Returns the topic of an encoded message without copying anything, or `None` if the bytes are no message.
+    #[must_use]
+    pub fn topic_in(encoded: &[u8]) -> Option<&str> {
+        let [MESSAGE_FORMAT, _, rest @ ..] = encoded else { return None };
+        // The length of a topic has at most three bytes.
+        let (length, rest) = rest.split_at(rest.iter().take(3).position(|byte| *byte < 0x80)? + 1);
+        let length = length.iter().rev().fold(0, |length, byte| length << 7 | usize::from(byte & 0x7f));
+        std::str::from_utf8(rest.get(..length)?).ok()
+    }
+
     /// Decodes a message. Topic, payload, properties and publisher are slices of `bytes`.
     ///
     /// # Errors

@@ -24,6 +24,7 @@ pub(crate) mod routing;
 #[cfg(test)]
 mod spread_test;
 pub(crate) mod store_events;
+pub(crate) mod streams;
 pub(crate) mod tasks;
 pub(crate) mod wills;
 #[cfg(test)]

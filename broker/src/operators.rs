@@ -16,6 +16,7 @@ pub(crate) mod messages;
 pub(crate) mod readiness;
 mod recovery;
 mod status;
+mod streams;
 mod subscriptions;
 mod tenants;
 mod users;
@@ -175,6 +176,15 @@ impl Nodes {
             Retain(message) => messages::retain(node, tenant, message).await?,
             DeleteRetained { filter } => messages::delete_retained(node, tenant, &filter).await?,
 
+            Streams => self.streams(tenant).await?,
+            Stream { name } => self.stream(tenant, &name).await?,
+            CreateStream(settings) => self.create_stream(tenant, settings).await?,
+            ChangeStream(settings) => self.change_stream(tenant, settings).await?,
+            DeleteStream { name } => self.delete_stream(tenant, &name).await?,
+            SeekGroup { group, to } => self.seek_group(tenant, group, &to).await?,
+            DeleteGroup(group) => self.delete_group(tenant, group).await?,
+            StreamMessages(search) => self.stream_messages(tenant, search).await?,
+
             Trace(search) => self.trace(tenant, &search)?,
             Events(search) => self.events(search).await,
             Incidents { since_millis } => incidents::since(node, None, since_millis),
@@ -216,7 +226,8 @@ impl Nodes {
             Import(data) => self.import(tenant, data).await?,
 
             CommitAll => backups.commit_all().await?,
-            OpenSessions { backup } => backups.open_sessions(backup).await?,
+            OpenSessions { backup } => backups.open_sessions(backup, false).await?,
+            OpenSessionsAndStreams { backup } => backups.open_sessions(backup, true).await?,
             ReadSessions { backup, number } => backups.read_sessions(&backup, number).await?,
             LastBackup => backups.last_backup(),
             RecordBackup(backup) => backups.record_backup(backup).await?,
@@ -286,8 +297,8 @@ impl management::Cluster for Nodes {
         call(&*membership.rpc, member.run.node, &question).await
     }
 
-    async fn back_up(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
-        self.services.backups.begin_backup().await
+    async fn back_up(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+        self.services.backups.begin_backup(with_streams).await
     }
 
     async fn restore(&self, run: &str, records: Bytes) -> Result<(), AskError> {

@@ -13,6 +13,7 @@ mod outlets;
 pub(crate) mod peers;
 mod rebalance;
 pub(crate) mod receivers;
+pub(crate) mod streams;
 mod sys_topics;
 pub(crate) mod tenants;
 pub(crate) mod tokens;
@@ -28,6 +29,7 @@ use history::History;
 use node_config::Loaded;
 use rebalance::Rebalance;
 use std::sync::Arc;
+use streams::StreamService;
 use tenants::TenantSettings;
 use tokens::{LOGINS_MAX, OwnToken, TOKENS_MAX, Tokens};
 use tokio_util::sync::CancellationToken;
@@ -39,6 +41,7 @@ pub(crate) struct Services {
     pub(crate) drain: Arc<Drain>,
     pub(crate) history: Arc<History>,
     pub(crate) rebalance: Arc<Rebalance>,
+    pub(crate) streams: StreamService,
     pub(crate) tenants: Arc<TenantSettings>,
     pub(crate) tokens: Tokens,
 }
@@ -74,6 +77,8 @@ impl Services {
         let tenants = TenantSettings::new(parts, shared("tenants", tenants::VALUES_MAX));
         service("tenant settings", stop, Arc::clone(&tenants).run(stopped()));
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
+        let streams = StreamService::new(parts);
+        service("streams", stop, streams.clone().run(config.streams.0.clone(), stopped()));
         let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX), &bans, &tokens, &tenants);
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
 
@@ -98,6 +103,6 @@ impl Services {
         if let Some(url) = config.events.webhook.as_ref().and_then(|url| base_http::parse_url(url).ok()) {
             service("webhook", stop, outlets::to_webhook(own(), url, loaded.webhook_token.clone(), stopped()));
         }
-        Self { backups, bans, drain, history, rebalance, tenants, tokens }
+        Self { backups, bans, drain, history, rebalance, streams, tenants, tokens }
     }
 }

@@ -23,6 +23,8 @@
 //! 3. `retained` sends the matching retained messages.
 //! 4. `latest` makes sure that the last message that a persistent session gets on a topic is the newest one.
 //!
+//! A subscription to a stream has no route. `streams` reads the stream for it.
+//!
 //! The other files serve the connection as a whole:
 //!
 //! - `accept` begins a connection with the handshake of its transport. `login` authenticates the client.
@@ -64,6 +66,7 @@ mod report;
 mod retained;
 mod serve;
 mod session;
+mod streams;
 mod subscribe;
 mod subscribe_order;
 mod takeover;

@@ -95,6 +95,14 @@ groups:
           summary: "One of 100 disk writes on node {{ $labels.instance }} takes longer than {{ $value | humanizeDuration }}"
           description: "Publishers wait for these writes before they get an acknowledgement. The disk is too slow, or shared with other programs."
 
+      - alert: HermodStreamGroupBehind
+        expr: max(hermod_stream_groups_at_risk) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A stream is about to remove messages that a group has not read"
+          description: "`hermod status` names the group. Start more workers, or keep more with `hermod stream change`."
+
       - alert: HermodMessagesDropped
         expr: sum by (instance, cause) (rate(hermod_messages_dropped_total[5m])) > 1
         for: 10m

@@ -66,7 +66,7 @@ impl Coproc for DistCoproc {
                     space.put(&entry.key, &entry.value);
                     // A client that reconnects subscribes again to the filters that it had. Then only the owner of the
                     // route changes, which the index does not store.
-                    if seen(&stored) != seen(&entry.route) {
+                    if seen(&stored).is_none() || seen(&stored) != seen(&entry.route) {
                         self.changes.push(Change::Add(entry.route));
                     }
                 }
@@ -173,7 +173,7 @@ impl DistCoproc {
 /// Returns the fields of a route that the index stores besides its key.
 fn seen(route: &Route) -> Option<(u64, SubscriptionOptions)> {
     match route.receiver {
-        Receiver::Node(_) => None,
+        Receiver::Node(_) | Receiver::Stream(_) => None,
         Receiver::Inbox { incarnation, options, .. } => Some((incarnation, options)),
     }
 }

@@ -5,7 +5,7 @@ mod routes;
 use crate::api::{DistListener, Matches, Receiver, Route};
 use crate::clients::Clients;
 use crate::index::routes::Routes;
-use base_types::{NodeRun, TenantId, TopicName};
+use base_types::{NodeRun, TenantId, TopicFilter, TopicName};
 use crossbeam_utils::sync::ShardedLock;
 use foldhash::fast::RandomState;
 use std::collections::{BTreeMap, HashMap};
@@ -112,6 +112,10 @@ impl RouteIndex {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(&run, &routes)| (run, routes)).collect()
     }
 
+    pub(crate) fn stream_routes(&self) -> Vec<Route> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner).streams.values().cloned().collect()
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.leads.load(Ordering::Acquire)
     }
@@ -189,6 +193,8 @@ pub(crate) enum Change {
 pub(crate) struct State {
     tenants: HashMap<TenantId, Tenant, RandomState>,
     filters: usize,
+    /// Routes to streams, by tenant, filter and name.
+    streams: BTreeMap<(TenantId, TopicFilter, String), Route>,
 }
 
 #[derive(Debug, Default)]
@@ -203,6 +209,10 @@ impl State {
     pub(crate) fn add(&mut self, route: &Route, own: NodeRun) {
         if is_left_out(route, own) {
             return;
+        }
+        if let Some(key) = stream_key(route) {
+            let (tenant, filter, receiver) = (key.0.clone(), route.filter.detached(), route.receiver.clone());
+            self.streams.insert(key, Route { tenant, filter, receiver });
         }
         let tenant = match self.tenants.get_mut(&route.tenant) {
             Some(tenant) => tenant,
@@ -219,6 +229,9 @@ impl State {
         if is_left_out(route, own) {
             return;
         }
+        if let Some(key) = stream_key(route) {
+            self.streams.remove(&key);
+        }
         let Some(tenant) = self.tenants.get_mut(&route.tenant) else { return };
         let filter = route.filter.topic_filter();
         let Some(routes) = tenant.filters.get_mut(filter) else { return };
@@ -231,6 +244,11 @@ impl State {
             self.tenants.remove(&route.tenant);
         }
     }
+}
+
+fn stream_key(route: &Route) -> Option<(TenantId, TopicFilter, String)> {
+    let Receiver::Stream(stream) = &route.receiver else { return None };
+    Some((route.tenant.detached(), route.filter.topic_filter().detached(), stream.name.clone()))
 }
 
 /// Returns whether the index on node `own` leaves out a route. It does so for normal subscriptions of this node's own

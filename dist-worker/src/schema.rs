@@ -24,6 +24,7 @@ impl KeyKind {
 
 const NODE: u8 = 0;
 const INBOX: u8 = 1;
+const STREAM: u8 = 2;
 /// Value format of a route to a node: the value is only this byte, because the key has all fields. Older versions used
 /// the format for routes to persistent sessions too, with the number of the session (8 bytes) and the subscription
 /// options.
@@ -31,13 +32,15 @@ const PLAIN: u8 = 1;
 /// Value format of a route to a persistent session. Its fields are the number of the session (8 bytes), the number of
 /// the connection that set the route (8 bytes), and the subscription options.
 const OWNED: u8 = 2;
+/// Value format of a route to a stream: a [`StreamRoute`](stream_api::StreamRoute).
+const TO_STREAM: u8 = 3;
 
 /// Appends the key of a route, which identifies it.
 ///
 /// Layout: kind (1 byte), tenant id after its length (1 byte), filter as [`SubscriptionFilter::encode_to`] writes it,
 /// and receiver. The receiver is a process of a node (the byte 0, then node id and number of the process, 8 bytes each,
-/// big-endian) or a persistent session (the byte 1, then the client id). All keys of a tenant are adjacent, and among
-/// them all keys of a filter.
+/// big-endian), a persistent session (the byte 1, then the client id) or a stream (the byte 2, then its name). All keys
+/// of a tenant are adjacent, and among them all keys of a filter.
 pub(crate) fn encode_key(route: &Route, out: &mut impl BufMut) {
     let tenant = route.tenant.as_str().as_bytes();
     out.put_u8(KeyKind::Route as u8);
@@ -54,6 +57,10 @@ pub(crate) fn encode_key(route: &Route, out: &mut impl BufMut) {
             out.put_u8(INBOX);
             out.put_slice(client.as_str().as_bytes());
         }
+        Receiver::Stream(stream) => {
+            out.put_u8(STREAM);
+            out.put_slice(stream.name.as_bytes());
+        }
     }
 }
 
@@ -67,6 +74,7 @@ pub(crate) fn encode_value(route: &Route, out: &mut impl BufMut) {
             out.put_u64(*attach);
             options.encode_to(out);
         }
+        Receiver::Stream(stream) => out.put_slice(&stream_api::encode(stream, vec![TO_STREAM])),
     }
 }
 
@@ -84,7 +92,7 @@ pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<Route, WireError> {
         kind => return Err(WireError::Invalid { what: "the kind of a route key", value: u64::from(kind) }),
     }
     let owned = match value.u8()? {
-        PLAIN => false,
+        PLAIN | TO_STREAM => false,
         OWNED => true,
         other => return Err(WireError::UnknownFormat(other)),
     };
@@ -103,6 +111,9 @@ pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<Route, WireError> {
             attach: if owned { value.u64()? } else { 0 },
             options: SubscriptionOptions::decode(&mut value)?,
         },
+        STREAM => {
+            return Ok(Route { tenant, filter, receiver: Receiver::Stream(stream_api::decode(&value.rest())?) });
+        }
         other => return Err(WireError::Invalid { what: "the kind of a route's receiver", value: u64::from(other) }),
     };
     value.finish()?;

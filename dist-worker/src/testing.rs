@@ -143,6 +143,7 @@ impl Model {
                 (SubscriptionFilter::Shared(shared), Receiver::Inbox { client, incarnation, options, .. }) => {
                     Some(format!("{shared:?} {client} {incarnation} {options:?}"))
                 }
+                (_, Receiver::Stream(_)) => unreachable!("the model has no streams"),
             })
             .collect();
         found.sort();
@@ -156,7 +157,7 @@ impl Model {
 /// Returns zeros for a route to a node.
 fn ownership(route: &Route) -> (u64, u64) {
     match route.receiver {
-        Receiver::Node(_) => (0, 0),
+        Receiver::Node(_) | Receiver::Stream(_) => (0, 0),
         Receiver::Inbox { incarnation, attach, .. } => (incarnation, attach),
     }
 }
@@ -165,6 +166,7 @@ pub(crate) fn identity(route: &Route) -> Identity {
     let receiver = match &route.receiver {
         Receiver::Node(run) => Ok(*run),
         Receiver::Inbox { client, .. } => Err(client.clone()),
+        Receiver::Stream(_) => unreachable!("the model has no streams"),
     };
     (route.tenant.clone(), route.filter.clone(), receiver)
 }

@@ -81,6 +81,7 @@ impl DistWorker {
     /// Returns those of the given routes that have to be added. Leaves out a route if it is stored already, or if a
     /// newer connection of the same client has stored its own.
     fn missing(&self, mut routes: Vec<Route>) -> Result<Vec<Route>, DistError> {
+        routes.retain(|route| route.filter.stream().is_none());
         let mut failed = None;
         let read = self.range.read(&mut |keys| {
             routes.retain(|route| {
@@ -135,8 +136,9 @@ impl DistWorker {
     }
 
     async fn change(&self, op: Op, routes: &[Route]) -> Result<(), DistError> {
-        let mut replies =
-            stream::iter(Command::encode(op, routes)).map(|command| self.propose(command)).buffered(COMMANDS_AT_ONCE);
+        let mut replies = stream::iter(Command::encode(op, routes))
+            .map(|command| self.propose(op, command))
+            .buffered(COMMANDS_AT_ONCE);
         while let Some(reply) = replies.next().await {
             if *reply? != [Reply::Done as u8] {
                 return Err(DistError::Unavailable {
@@ -147,8 +149,13 @@ impl DistWorker {
         Ok(())
     }
 
-    async fn propose(&self, command: Bytes) -> Result<Bytes, DistError> {
-        patiently(|| self.range.mutate(command.clone())).await
+    /// Proposes a command until its outcome is known. Routes can be removed although the disk is nearly full.
+    async fn propose(&self, op: Op, command: Bytes) -> Result<Bytes, DistError> {
+        patiently(|| match op {
+            Op::Remove => self.range.mutate_from_reserve(command.clone()),
+            _ => self.range.mutate(command.clone()),
+        })
+        .await
     }
 }
 
@@ -186,11 +193,12 @@ where
 impl DistWorker {
     /// Adds routes. Returns when they are committed and in the index of this node. A stored route that outranks a new
     /// one ([`Route::outranks`]) stays as it is: a connection that lost its session to another one can't change the
-    /// subscriptions of the new owner.
+    /// subscriptions of the new owner. A subscription to a stream gets no route.
     ///
     /// # Errors
     /// When the Raft group refuses the change or does not answer.
-    pub async fn add(&self, routes: Vec<Route>) -> Result<(), DistError> {
+    pub async fn add(&self, mut routes: Vec<Route>) -> Result<(), DistError> {
+        routes.retain(|route| route.filter.stream().is_none());
         self.change(Op::Add, &routes).await
     }
 
@@ -258,7 +266,7 @@ impl DistWorker {
     /// before the error stay removed.
     pub async fn sweep(&self, lives: &InboxLives<'_>) -> Result<u64, DistError> {
         self.remove_where(Op::Remove, |route| match &route.receiver {
-            Receiver::Node(_) => false,
+            Receiver::Node(_) | Receiver::Stream(_) => false,
             Receiver::Inbox { client, incarnation, .. } => !lives(&route.tenant, client, *incarnation),
         })
         .await
@@ -268,6 +276,11 @@ impl DistWorker {
     /// microsecond when little matches.
     pub fn matches(&self, tenant: &TenantId, topic: &TopicName, into: &mut Matches) {
         self.index.matches(tenant, topic, into);
+    }
+
+    /// Returns all routes to streams. Reads only local memory.
+    pub fn stream_routes(&self) -> Vec<Route> {
+        self.index.stream_routes()
     }
 
     /// Returns how many routes the cluster has, according to this node's replica.

@@ -21,6 +21,7 @@ use self::insert::read_insert;
 use self::spread::{read_assign, read_forget, read_number};
 use crate::schema::inbox::{client_id, read_u32, tenant_id};
 use crate::schema::subscription::{self, Due};
+use crate::streams::StreamCommand;
 use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions};
@@ -66,6 +67,7 @@ const INSERT_DURING: u8 = 24;
 /// [`SUBSCRIBE`] that also stores which subscriptions get retained messages.
 const SUBSCRIBE_RETAINED: u8 = 25;
 const RETAINED_QUEUED: u8 = 26;
+const STREAM: u8 = 27;
 
 /// First format version of the Raft log with [`RESUME`], and with the seconds of [`WillFate::Defer`]. Older versions
 /// deferred each will by [`DEFERRED_SECS_BEFORE`].
@@ -213,6 +215,7 @@ pub(crate) enum Command {
         attempt: u64,
         insert: InsertCommand,
     },
+    Stream(StreamCommand),
 }
 
 fn begin(kind: u8, capacity: usize) -> BytesMut {
@@ -414,6 +417,10 @@ pub(crate) fn sweep(incarnation: u64, max: u64) -> Bytes {
     out.freeze()
 }
 
+pub(crate) fn stream(command: &StreamCommand) -> Bytes {
+    stream_api::encode(command, vec![FORMAT, STREAM]).into()
+}
+
 impl Command {
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut r = Reader::new(bytes);
@@ -424,6 +431,7 @@ impl Command {
         let command = match r.u8()? {
             // The rest of an insert is its message, so no bytes can be left over.
             INSERT => return read_insert(r).map(Self::Insert),
+            STREAM => return stream_api::decode(&r.rest()).map(Self::Stream),
             INSERT_DURING => {
                 return read_insert_during(r).map(|(attempt, insert)| Self::InsertDuring { attempt, insert });
             }
@@ -512,7 +520,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(kind in 0u8..22, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn any_bytes_are_read_or_refused(kind in 0u8..=STREAM, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let mut command = vec![FORMAT, kind];
             command.extend(bytes);
             let _ = Command::decode(command.into());

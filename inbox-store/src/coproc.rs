@@ -5,6 +5,7 @@ use crate::command;
 use crate::index::{KnownSessions, SessionIndex};
 use crate::schema::spreading::Spreading;
 use crate::state::{Notice, State};
+use crate::streams::transfer;
 use crate::transfer::adoption;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeId, Visit};
 use base_types::ClientKey;
@@ -208,8 +209,21 @@ impl Coproc for InboxCoproc {
         after: &[u8],
         each: &mut dyn FnMut(&[u8], Bytes) -> Visit,
     ) -> Result<(), KvError> {
+        if transfer::is_place(after) {
+            return Ok(());
+        }
+        let mut last = Visit::More;
         adoption::parts(keys, after, &mut |place, incarnation, part| {
-            each(place, command::adopt(from.lineage, incarnation, &part, None, false))
+            last = each(place, command::adopt(from.lineage, incarnation, &part, None, false));
+            last
+        })?;
+        if last == Visit::Enough {
+            return Ok(());
+        }
+        // Streams are not imported, but they are data that nobody may discard. A command without effect shows this.
+        transfer::pieces(keys, &[], &mut |place, _| {
+            each(place, command::settle_ended(&[]));
+            Visit::Enough
         })
     }
 }

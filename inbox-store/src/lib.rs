@@ -16,6 +16,8 @@
 //! The sessions are in a single range (`range`), or are spread over eight ranges with a Raft group each. `store` hides
 //! this, and makes sure that a message for sessions in several ranges is queued once in each (`store/insert.rs`).
 //!
+//! The same ranges have the partitions of streams (`streams`), which get a message by the same command as the queues.
+//!
 //! The replicated part, `state`, is a plain value that applies commands. It reads no clock, draws no random numbers,
 //! and never depends on the order of a hash map, so that all replicas reach the same state. Read `schema` first, then
 //! `state`.
@@ -39,6 +41,7 @@ pub mod sim;
 mod split;
 mod state;
 mod store;
+mod streams;
 mod tail;
 mod timer;
 mod transfer;
@@ -53,6 +56,7 @@ pub use coproc::{InboxCoproc, InboxHandle};
 pub use ledger::TenantUsage;
 pub use range::{DueWill, ImportedSession, ImportedState};
 pub use store::{Division, InboxStore, MovePhase, RANGES, RangeParts, SessionSnapshot};
+pub use streams::{Catalog, StreamError, Streams};
 
 use base_kv_api::KvError;
 use base_types::wire::WireError;

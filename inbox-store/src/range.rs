@@ -346,7 +346,10 @@ impl SessionRange {
     }
 
     pub(crate) fn usage(&self) -> Vec<(TenantId, u64, TenantUsage)> {
-        self.handle.shared.state.lock().usage()
+        let state = self.handle.shared.state.lock();
+        let of_streams =
+            state.streams.usage().map(|(tenant, _, bytes)| (tenant.clone(), 0, TenantUsage::of_bytes(bytes)));
+        state.usage().into_iter().chain(of_streams).collect()
     }
 
     pub(crate) fn tenants(&self) -> Vec<TenantId> {

@@ -8,6 +8,7 @@ use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes};
 use inbox_api::{AttachError, Attached, DropCause, InboxError, InboxReceiver, InsertOutcome, SessionVersion};
+use stream_api::Refusal;
 
 const OK: u8 = 0;
 const FENCED: u8 = 1;
@@ -206,6 +207,15 @@ fn open(reply: Bytes) -> Result<Reader, InboxError> {
 /// Returns the error for a reply that can't be decoded: the command was applied, but its outcome is unknown.
 fn unreadable(_: WireError) -> InboxError {
     InboxError::Unknown
+}
+
+/// Encodes the outcome of a command that changes a stream.
+pub(crate) fn stream(outcome: Result<(), Refusal>) -> Bytes {
+    stream_api::encode(&outcome, vec![OK]).into()
+}
+
+pub(crate) fn read_stream(reply: Bytes) -> Result<Result<(), Refusal>, InboxError> {
+    stream_api::decode(&open(reply)?.rest()).map_err(unreadable)
 }
 
 pub(crate) fn read_done(reply: Bytes) -> Result<(), InboxError> {

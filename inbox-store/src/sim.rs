@@ -14,6 +14,8 @@ pub enum Fault {
     LoseNotices,
     /// A range does not remember which messages from sessions in other ranges it has queued.
     ForgetSources,
+    /// A worker moves the position of its group although it has read under an earlier epoch.
+    StaleAdvance,
 }
 
 /// Puts a fault into the code of all nodes of the simulation on this thread.

@@ -475,7 +475,7 @@ impl InboxStore {
     }
 
     /// Returns the tenants in the ranges that this node leads, each with the number of its sessions and their usage.
-    /// A tenant comes once for each of these ranges.
+    /// A tenant comes once for each of these ranges, and once more for each of its streams there.
     pub fn usage(&self) -> impl Iterator<Item = (TenantId, u64, TenantUsage)> {
         self.ranges().all().iter().filter(|range| range.leads()).flat_map(|range| range.usage())
     }
@@ -618,7 +618,7 @@ impl InboxStore {
     }
 
     /// Returns the numbers of all ranges, in the order of [`Ranges::all`].
-    fn numbers(&self) -> RangeInclusive<u64> {
+    pub(crate) fn numbers(&self) -> RangeInclusive<u64> {
         if self.is_spread() { Division::Spread.ranges() } else { Division::Whole.ranges() }
     }
 

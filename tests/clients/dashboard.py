@@ -24,6 +24,7 @@ PAGES = {
     "client": f"/ui/client?id={CLIENT}",
     "events": "/ui/events",
     "topics": "/ui/topics?topic=plant/press/state",
+    "streams": "/ui/streams?stream=plant",
     "dropped": "/ui/dropped",
     "bans": "/ui/bans",
     "users": "/ui/users",

@@ -16,7 +16,9 @@ pub enum Program {
     OpenSsl,
     /// The browser Chromium.
     Chromium,
-    /// Python with paho-mqtt and Playwright.
+    /// The server of PostgreSQL.
+    PostgreSql,
+    /// Python with paho-mqtt, psycopg and Playwright.
     Python,
     /// Node.js with mqtt.js and axe.
     NodeJs,
@@ -33,10 +35,18 @@ impl Program {
             Self::Nginx => exists("/usr/sbin/nginx") && exists("/usr/lib/nginx/modules/ngx_stream_module.so"),
             Self::OpenSsl => is_on_path("openssl"),
             Self::Chromium => exists("/usr/bin/chromium"),
+            Self::PostgreSql => postgres_programs().is_some(),
             Self::Python => exists(".venv/packages"),
             Self::NodeJs => is_on_path("node") && exists("node_modules/.package.json"),
         }
     }
+}
+
+/// Returns the directory with the programs of Debian's PostgreSQL, if it is installed.
+#[must_use]
+pub fn postgres_programs() -> Option<PathBuf> {
+    let versions = Path::new("/usr/lib/postgresql").read_dir().ok()?.flatten();
+    versions.map(|version| version.path().join("bin")).find(|programs| programs.join("initdb").exists())
 }
 
 /// Returns whether one of the programs is missing, so that the calling test must end. If so, reports the test as

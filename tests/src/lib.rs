@@ -30,7 +30,7 @@ pub use daemon::{Daemon, free_port, loopback, raise_file_limit};
 pub use disk::Disk;
 pub use histogram::Histogram;
 pub use http::{http, http_get, sample};
-pub use installed::{Program, lacks};
+pub use installed::{Program, lacks, postgres_programs};
 pub use login_service::{login_service, tenant_logins};
 pub use nginx::Nginx;
 pub use node::{Node, NodeSetup, accepts_clients, hermod};

@@ -30,6 +30,7 @@ mod retained;
 mod rules;
 mod scenario;
 mod sleepers;
+mod streams;
 mod tenants;
 
 pub use backup::{BackupFigures, back_up};
@@ -39,6 +40,7 @@ pub use logins::{Accounts, LoginFigures, logins};
 pub use rules::{LOGIN, RuleKind};
 pub use scenario::{SCENARIOS, Scenario, scenario};
 pub use sleepers::{ListFigures, list_sleepers};
+pub use streams::{streams_in_cluster, streams_on_one_node};
 pub use tenants::{Flood, FloodFigures, Stage, idle_tenants};
 
 use crate::wire::{self, Incoming};

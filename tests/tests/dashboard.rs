@@ -3,7 +3,9 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Event, Nginx, Program, Swarm, Tool, http, lacks, python, raise_file_limit, script};
+use hermod_tests::{
+    Client, Event, Nginx, Program, Swarm, Tool, http, lacks, python, raise_file_limit, script, wait_until,
+};
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
@@ -34,6 +36,7 @@ fn an_operator_solves_the_tasks_of_a_day_and_learns_of_a_dead_node() -> io::Resu
         swarm.turn(Duration::ZERO, |_, _, _| {})?;
     }
     plant_problems(&cluster)?;
+    create_stream(&cluster)?;
     let direct = format!("http://{}", cluster.api(0));
     let locations = format!("location /broker/ {{ proxy_pass {direct}/; }}");
     let nginx = Nginx::start(&scratch.path().join("nginx"), "root", &locations, cluster.mqtt(0))?;
@@ -75,6 +78,18 @@ fn plant_problems(cluster: &Cluster<'_>) -> io::Result<()> {
     Client::refused(cluster.mqtt(2), &Connect::clean(Level::V5, "meter-33"))?;
     let devices = (0..12).map(|turn| Client::connect(cluster.mqtt(turn % 2), &Connect::clean(Level::V5, "hmi-7")));
     devices.collect::<io::Result<Vec<_>>>().map(drop)
+}
+
+/// Creates a stream with a group that has no worker, and a message that must stay text.
+fn create_stream(cluster: &Cluster<'_>) -> io::Result<()> {
+    wait_until("the stream exists", LIMIT, || {
+        Ok(cluster.run(0, &["stream", "create", "plant", "plant/+"])?.0 == Some(0))
+    })?;
+    let mut worker = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "worker"))?;
+    worker.subscribe("$share/stream:plant:archive/plant/#", 1)?;
+    worker.unsubscribe("$share/stream:plant:archive/plant/#")?;
+    worker.publish("plant/<img src=x>", "<script>alert(1)</script>", 1, false)?;
+    worker.disconnect()
 }
 
 /// Publishes messages until `is_done` is set.

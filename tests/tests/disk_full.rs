@@ -402,3 +402,27 @@ fn from_the_alarm_on_only_the_tenant_that_fills_the_disk_is_refused() -> io::Res
     disk.free()?;
     wait_until("the greedy tenant is served again", LIMIT, || Ok(greedy.publish("queue", "x", 1, false)? == 0))
 }
+
+#[test]
+fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_and_deleted() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let node = start(&disk.data_dir())?;
+    assert!(node.run(&["stream", "create", "t", "dev/#", "--max-size", "1MB"])?.0);
+    let mut device = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "device"))?;
+    assert_eq!(device.publish("dev/a", "first", 1, false)?, 0);
+    // This is too little for new messages, and enough for acknowledgements and deletions.
+    disk.fill_up_to(48 << 20)?;
+    let mut stored = 1;
+    wait_until("a message is refused", LIMIT, || {
+        let code = device.publish("dev/a", "x", 1, false)?;
+        stored += usize::from(code == 0);
+        Ok(code == 0x97)
+    })?;
+    let mut worker = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "worker"))?;
+    assert_eq!(worker.subscribe("$share/stream:t:g/#", 1)?, 1);
+    assert_eq!(worker.messages(stored)?[0].1, "first");
+    let (is_deleted, why) = node.run(&["stream", "delete", "t", "--yes"])?;
+    assert!(is_deleted, "{why}");
+    assert_eq!(device.publish("dev/a", "x", 1, false)?, 0x10);
+    Ok(())
+}

@@ -20,7 +20,17 @@ const LAYERS: &[&[&str]] = &[
         "hermod-version",
         "skipped",
     ],
-    &["base-http", "base-kv-api", "base-rpc", "inbox-api", "mqtt-codec", "mqtt-transport", "telemetry", "topic-trie"],
+    &[
+        "base-http",
+        "base-kv-api",
+        "base-rpc",
+        "inbox-api",
+        "mqtt-codec",
+        "mqtt-transport",
+        "stream-api",
+        "telemetry",
+        "topic-trie",
+    ],
     &[
         "backup-file",
         "base-cluster",
@@ -37,7 +47,7 @@ const LAYERS: &[&[&str]] = &[
     &["hermod-cli"],
     &["hermod"],
     &["hermod-tests"],
-    &["data-centres", "fleet-key", "own-node"],
+    &["data-centres", "fleet-key", "own-node", "stream-to-postgres"],
 ];
 
 /// Modules of the crate `broker`, which are the folders of `broker/src`, the lowest one last. The files of a module may

@@ -41,6 +41,7 @@ mod restart;
 mod retained;
 mod sessions;
 mod shared;
+mod streams;
 mod supervised;
 mod tenant_operators;
 mod tenants;

@@ -16,7 +16,7 @@ const MOMENTARY: &str = "commands wait only for moments while the disk keeps up"
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 21] = [
+const ZERO: [(&str, &str); 24] = [
     ("hermod_certificate_alarm", "the node has no certificate"),
     ("hermod_cluster_nodes", NO_CLUSTER),
     ("hermod_cluster_packets_total", NO_CLUSTER),
@@ -38,6 +38,9 @@ const ZERO: [(&str, &str); 21] = [
     ("hermod_rpc_dropped_total", NO_CLUSTER),
     ("hermod_rpc_frames_total", NO_CLUSTER),
     ("hermod_store_ranges", NO_CLUSTER),
+    ("hermod_stream_groups_at_risk", "the stream is nearly empty"),
+    ("hermod_stream_group_lost_messages", "the stream is not full"),
+    ("hermod_stream_group_retention_used_ratio", "the stream is nearly empty"),
 ];
 
 /// Returns the names of all metrics in docs/metrics.md. A test of the crate `telemetry` compares that page with the
@@ -109,6 +112,10 @@ fn each_metric_has_a_value_once_a_node_has_served_one_of_each_thing() -> io::Res
         assert!(documented.iter().any(|documented| documented == name), "there is no metric {name} any more");
     }
     let node = node()?;
+    assert!(node.run(&["stream", "create", "log", "news"])?.0);
+    let mut worker = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "worker"))?;
+    worker.be_silent();
+    worker.subscribe("$share/stream:log:g/#", 1)?;
     let _clients = serve_one_of_each(&node)?;
     let mut empty = documented;
     empty.retain(|name| ZERO.iter().all(|(zero, _)| zero != name));

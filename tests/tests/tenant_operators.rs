@@ -88,6 +88,14 @@ fn fill(node: &Node, tenant: &str, word: &str) -> io::Result<Client> {
     sleeper.disconnect()?;
     let mut pump = connect(node, tenant, &format!("{word}-user"), "pump")?;
     pump.subscribe(&format!("{word}/commands"), 1)?;
+    for stream in ["log", &format!("{word}-stream")] {
+        let settings = json!({ "name": stream, "topics": ["site/#"], "maxSize": "1MB" });
+        call(node, &format!("POST /api/v1/streams?tenant={tenant}"), &settings)?;
+    }
+    for group in ["idle", word].map(|group| format!("$share/stream:log:{group}@now/site/#")) {
+        pump.subscribe(&group, 1)?;
+        pump.unsubscribe(&group)?;
+    }
     for topic in ["site/a", &format!("site/{word}")] {
         pump.publish(topic, word, 1, true)?;
     }
@@ -120,7 +128,11 @@ const IN_TENANT: &[Request] = &[
     ("GET /api/v1/tokens", ""),
     ("GET /api/v1/users", ""),
     ("GET /api/v1/users/ann", ""),
+    ("GET /api/v1/streams", ""),
+    ("GET /api/v1/streams/log", ""),
+    ("GET /api/v1/streams/log/messages", ""),
     ("GET /", ""),
+    ("GET /ui/streams?stream=log", ""),
     ("GET /ui/overview", ""),
     ("GET /ui/clients", ""),
     ("GET /ui/clients?search=e", ""),
@@ -135,6 +147,11 @@ const IN_TENANT: &[Request] = &[
     ("GET /ui/users", ""),
     ("GET /session", ""),
     ("GET /session/inbox", ""),
+    ("POST /api/v1/streams", r#"{"name": "new", "topics": ["a"], "maxSize": "1MB"}"#),
+    ("PUT /api/v1/streams", r#"{"name": "log", "keep": "1h"}"#),
+    ("POST /api/v1/streams/log/groups/idle/seek?to=first", ""),
+    ("DELETE /api/v1/streams/log/groups/idle", ""),
+    ("DELETE /api/v1/streams/log", ""),
     ("POST /pub", "x"),
     ("POST /retain", "x"),
     ("PUT /sub", ""),

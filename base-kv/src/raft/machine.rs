@@ -322,6 +322,11 @@ impl Machine {
         }
     }
 
+    /// Returns the size of the entries that were applied since the last flush.
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.limits.unflushed[1].used()
+    }
+
     fn is_purge_due(&self) -> bool {
         self.limits.unflushed.iter().any(|since| since.lacks(1))
     }

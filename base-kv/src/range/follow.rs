@@ -1,5 +1,4 @@
-//! Two tasks that run as long as a replica does. One reacts when the role or the leader of the replica changes. The
-//! other purges the Raft log of the replica.
+//! Task that reacts when the role or the leader of a replica changes.
 
 use super::election_timer::MAJORITY_LOST;
 use super::replica::{Phase, Replica};
@@ -12,8 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-const PURGE_AGAIN: Duration = Duration::from_millis(20);
-const FLUSH_WAIT: Duration = Duration::from_secs(1);
+const CHECK_AGAIN: Duration = Duration::from_millis(20);
 /// Time after which the leader completes a change of voters that is only half done (Raft's joint configuration).
 /// Normally the task that began the change completes it, but that task may have failed.
 const LEFT_HALFWAY: Duration = Duration::from_secs(1);
@@ -87,7 +85,7 @@ pub(super) async fn follow(replica: Arc<Replica>) {
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { break },
             () = replica.majority_changed.notified() => {}
-            () = sleep(PURGE_AGAIN), if unsure => {}
+            () = sleep(CHECK_AGAIN), if unsure => {}
             () = sleep(replica.stretch(LEFT_HALFWAY)), if halfway && led_in.is_some() => finish_change(&replica),
         }
     }
@@ -119,41 +117,4 @@ fn finish_change(replica: &Arc<Replica>) {
             }
         }
     });
-}
-
-/// Flushes the data and purges the Raft log whenever enough entries were applied.
-pub(super) async fn purge(replica: Arc<Replica>) {
-    let mut phase = replica.phase.subscribe();
-    let mut before = None;
-    loop {
-        tokio::select! {
-            () = replica.machine.purge_due() => {}
-            _ = phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))) => return,
-        }
-        if replica.raft.trigger().snapshot().await.is_err() {
-            return;
-        }
-        // openraft ignores a request for a snapshot while it still creates an earlier one. Then the loop tries again.
-        let mut metrics = replica.raft.metrics();
-        let built = timeout(FLUSH_WAIT, metrics.wait_until(|now| now.snapshot.map(|id| id.index) != before)).await;
-        if built.is_err() {
-            sleep(PURGE_AGAIN).await;
-        }
-        let (flushed, alone) = {
-            let now = metrics.borrow_watched();
-            (now.snapshot.map(|id| id.index), now.membership_config.membership().nodes().nth(1).is_none())
-        };
-        if flushed == before {
-            continue;
-        }
-        // If there are other replicas, the Raft log keeps some more entries. A replica that was away for a while finds
-        // what it missed there, and needs no snapshot.
-        let upto = if alone { flushed } else { before };
-        before = flushed;
-        if let Some(upto) = upto
-            && replica.raft.trigger().purge_log(upto).await.is_err()
-        {
-            return;
-        }
-    }
 }

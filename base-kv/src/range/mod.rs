@@ -9,6 +9,7 @@ mod growth;
 mod majority_clock;
 mod merge;
 mod proposer;
+mod purge;
 mod queue;
 mod reads;
 mod remote;

@@ -2,9 +2,10 @@
 //! operators. Elections are in `election_timer.rs`, requests of other nodes in `requests.rs`.
 
 use super::election_timer::ElectionTimer;
-use super::follow::{follow, purge};
+use super::follow::follow;
 use super::growth::Growth;
 use super::majority_clock::MajorityClock;
+use super::purge::purge;
 use super::requests::RequestQueues;
 use crate::budget::{Budgets, Limit};
 use crate::config::{AckPolicy, KvConfig};

@@ -107,7 +107,7 @@ pub(crate) fn read_all(mut reader: Reader<impl Read>) -> Result<(Head, Vec<Recor
 
 #[test]
 fn a_backup_is_read_as_it_was_written() {
-    let totals = Totals { sessions: 1, messages: 4, retained: 1, users: 1, bans: 1, tokens: 1 };
+    let totals = Totals { sessions: 1, messages: 4, retained: 1, users: 1, bans: 1, tokens: 1, ..Totals::default() };
     assert_eq!(read(&file(&samples())).unwrap(), (head(), samples(), totals));
     assert_eq!(read(&file(&[])).unwrap(), (head(), Vec::new(), Totals::default()));
     // More records than fit into a block.

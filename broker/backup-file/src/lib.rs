@@ -1,5 +1,5 @@
-//! File format of backups. A backup contains the sessions, the retained messages, the bans, the tokens and the users of
-//! a cluster.
+//! File format of backups. A backup contains the sessions, the streams, the retained messages, the bans, the tokens and
+//! the users of a cluster.
 //!
 //! The file begins with the line `hermod backup 1`, in which 1 is the version of the format. *Blocks* follow: the
 //! [`Head`] as JSON, then the [`Record`]s, and at the end the [`Totals`] as JSON. Each block has its kind (1 byte), the
@@ -98,6 +98,16 @@ pub struct Totals {
     pub bans: u64,
     /// Number of tokens for the HTTP port.
     pub tokens: u64,
+    /// Number of streams.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub streams: u64,
+    /// Number of messages in the streams.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub stream_messages: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Totals {
@@ -107,6 +117,11 @@ impl Totals {
             Record::Session(part) => {
                 self.sessions += u64::from(part.state.is_some());
                 self.messages += part.messages.len() as u64;
+            }
+            Record::Stream(piece) => {
+                // Only the last piece of a partition has no messages.
+                self.streams += u64::from(piece.partition == 0 && piece.records.is_empty());
+                self.stream_messages += piece.records.len() as u64;
             }
             Record::Will { .. } => {}
             Record::Retained { .. } => self.retained += 1,

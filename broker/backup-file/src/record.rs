@@ -2,6 +2,7 @@
 //!
 //! Each record has its kind (1 byte), its length as a varint, and its fields. `base_types::wire` encodes messages,
 //! topic filters and subscription options. Numbers are varints, and a length precedes each text and each list.
+//! [`stream_api::encode`] encodes the pieces of streams.
 
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{
@@ -11,12 +12,14 @@ use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{Entry, FullPolicy, PendingWill, QueueLimits};
 use std::sync::Arc;
+use stream_api::Piece;
 
 // These numbers are in files: never change or reuse one.
 const SESSION: u8 = 1;
 const WILL: u8 = 2;
 const RETAINED: u8 = 3;
 const SETTING: u8 = 4;
+const STREAM: u8 = 5;
 
 /// Part of the data of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +53,8 @@ pub enum Record {
         /// Value as JSON.
         value: String,
     },
+    /// Piece of a partition of a stream. The pieces of a partition follow one another.
+    Stream(Box<Piece>),
 }
 
 /// Kind of a setting that all nodes share.
@@ -74,6 +79,7 @@ impl Record {
             Self::Session(part) => Some(part.client.tenant.as_str()),
             Self::Will { client, .. } => Some(client.tenant.as_str()),
             Self::Retained { tenant, .. } => Some(tenant.as_str()),
+            Self::Stream(piece) => Some(piece.stream.tenant.as_str()),
             // The key of a ban begins with its kind. A null character separates the parts of each key.
             Self::Setting { kind: SettingKind::Ban, key, .. } => key.split('\0').nth(1),
             Self::Setting { key, .. } => key.split_once('\0').map(|(tenant, _)| tenant),
@@ -214,6 +220,10 @@ impl Record {
                 put_text(&mut fields, value);
                 SETTING
             }
+            Self::Stream(piece) => {
+                fields = stream_api::encode(piece, fields);
+                STREAM
+            }
         };
         out.push(kind);
         put_prefixed(out, &fields);
@@ -242,6 +252,7 @@ impl Record {
                 key: text(&mut r, "name of a setting")?,
                 value: text(&mut r, "value of a setting")?,
             },
+            STREAM => return stream_api::decode(&r.rest()).map(Self::Stream),
             other => return Err(WireError::Invalid { what: "the kind of a record", value: other.into() }),
         };
         r.finish().map(|()| record)

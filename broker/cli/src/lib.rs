@@ -38,8 +38,8 @@ pub use health::HealthArgs;
 pub use import::{CheckFiles, ImportArgs, import};
 pub use manage::{
     BackupArgs, BanArgs, CanStopArgs, ClientArgs, ClientsArgs, CompletionsArgs, DrainArgs, EventsArgs, ManualArgs,
-    RebalanceArgs, RestoreArgs, RetainedArgs, SessionsArgs, SubscriptionsArgs, SupportArgs, TenantArgs, TenantsArgs,
-    TokenArgs, TopArgs, TraceArgs,
+    RebalanceArgs, RestoreArgs, RetainedArgs, SessionsArgs, StreamArgs, SubscriptionsArgs, SupportArgs, TenantArgs,
+    TenantsArgs, TokenArgs, TopArgs, TraceArgs,
 };
 pub use publish::{PubArgs, run_pub};
 pub use recover::{RecoverArgs, run_recover};

@@ -8,6 +8,7 @@ mod messages;
 mod nodes;
 mod openapi;
 mod parameters;
+mod streams;
 mod tenants;
 mod users;
 
@@ -114,6 +115,7 @@ fn routes() -> RouteList {
     RouteList::new()
         .with(clients::routes().map(Route::in_tenant))
         .with(messages::routes().map(Route::in_tenant))
+        .with(streams::routes().map(Route::in_tenant))
         .with(access::routes())
         .with(users::routes().map(Route::in_tenant))
         .with(tenants::routes())

@@ -153,6 +153,11 @@ questions! {
         /// Number of the backup.
         backup: String,
     } -> Vec<usize>;
+    /// Like [`OpenSessions`], with the streams in these ranges. Nodes of release 0.2.0 refuse it.
+    OpenSessionsAndStreams {
+        /// Number of the backup.
+        backup: String,
+    } -> Vec<usize>;
     /// Requests a block of such a snapshot. The answer is the block in base64, or `None` after the last one.
     ReadSessions {
         /// Number of the backup.
@@ -218,6 +223,33 @@ questions! {
         /// Topic filter that selects the messages.
         filter: String,
     } -> usize;
+    /// Requests the streams, in the order of their names.
+    Streams -> Vec<model::Stream>;
+    /// Requests one stream.
+    Stream {
+        /// Name of the stream.
+        name: String,
+    } -> model::Stream;
+    /// Creates a stream.
+    CreateStream(StreamSettings) -> model::Stream;
+    /// Changes settings of a stream.
+    ChangeStream(StreamSettings) -> model::Stream;
+    /// Deletes a stream. The answer is the stream as it was.
+    DeleteStream {
+        /// Name of the stream.
+        name: String,
+    } -> model::Stream;
+    /// Moves a group to another place in its stream.
+    SeekGroup {
+        /// Group to move.
+        group: GroupChoice,
+        /// New place, such as `first` or `-1h`.
+        to: String,
+    } -> model::Stream;
+    /// Deletes a group without workers.
+    DeleteGroup(GroupChoice) -> model::Stream;
+    /// Requests messages of a stream.
+    StreamMessages(StreamSearch) -> StreamPage;
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.

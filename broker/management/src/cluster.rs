@@ -107,7 +107,8 @@ pub trait Cluster: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns an error when the backup can't begin.
-    async fn back_up(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+    async fn back_up(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+        let _ = with_streams;
         Err(AskError::Refused("this node makes no backups".to_owned()))
     }
 

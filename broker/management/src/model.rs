@@ -11,6 +11,7 @@ mod message;
 mod node;
 mod recovery;
 mod status;
+mod stream;
 mod tenant;
 mod tenant_clients;
 mod trace;
@@ -35,6 +36,10 @@ pub(crate) use status::BalancerState;
 pub use status::{
     BalancerList, ChangedBalancer, ClusterStatus, EvictedNode, Named, NodeReplicas, NodeStatus, RangeStatus,
     ReplicaStatus, StoreBalancers, StoreLandscape, StoreStatus, Stores, ToEvict,
+};
+pub use stream::{
+    GroupChoice, STREAMS_ALARM, Stream, StreamGroup, StreamMessage, StreamPage, StreamSearch, StreamSettings,
+    StreamWorker,
 };
 pub use tenant::{DeletedTenant, QuotaUse, Tenant};
 pub use tenant_clients::{Banned, TenantClient, TopClients};

@@ -14,6 +14,7 @@ mod messages;
 mod overview;
 mod relative;
 mod renders;
+mod streams;
 mod tenant;
 mod tenants;
 mod topics;
@@ -51,6 +52,7 @@ pub(crate) fn router(management: Arc<Management>) -> Router {
         .route("/ui/clients/{client}", any(client::moved))
         .route("/ui/events", get(events::show))
         .route("/ui/topics", get(topics::show).post(topics::delete))
+        .route("/ui/streams", get(streams::show))
         .route("/ui/dropped", get(dropped::show))
         .route("/ui/messages", get(messages::show).post(messages::publish))
         .route("/ui/bans", get(access::bans).post(access::change_bans))
@@ -126,21 +128,22 @@ struct Band {
 /// A link in the navigation: the path and the name of a page, and the pages that belong together below it.
 type Entry = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const NAVIGATION: [Entry; 9] = [
+const NAVIGATION: [Entry; 10] = [
     ("/", "Overview", &[]),
     ("/ui/cluster", "Cluster", &[("/ui/cluster", "Nodes and stores"), ("/ui/balancers", "Balancers")]),
     ("/ui/tenants", "Tenants", &[]),
     ("/ui/clients", "Clients", &[]),
     ("/ui/events", "Events", &[]),
     ("/ui/topics", "Topics", &[]),
+    ("/ui/streams", "Streams", &[]),
     ("/ui/dropped", "Dropped", &[]),
     ("/ui/bans", "Access", &[("/ui/bans", "Bans"), ("/ui/users", "Users"), ("/ui/tokens", "Tokens")]),
     ("/ui/messages", "Try it", &[]),
 ];
 
 /// Links of the navigation that the token of a tenant may follow.
-const IN_TENANT: [&str; 7] =
-    ["/", "/ui/clients", "/ui/events", "/ui/topics", "/ui/dropped", "/ui/bans", "/ui/messages"];
+const IN_TENANT: [&str; 8] =
+    ["/", "/ui/clients", "/ui/events", "/ui/topics", "/ui/streams", "/ui/dropped", "/ui/bans", "/ui/messages"];
 
 impl Frame {
     /// Returns the links of the navigation, each with whether it leads to the current page.

@@ -98,6 +98,14 @@ impl Question {
             | Self::ChangeSubscription { .. }
             | Self::EndSessionsOfTenant { .. }
             | Self::Import(_)
+            | Self::Streams
+            | Self::Stream { .. }
+            | Self::CreateStream(_)
+            | Self::ChangeStream(_)
+            | Self::DeleteStream { .. }
+            | Self::SeekGroup { .. }
+            | Self::DeleteGroup(_)
+            | Self::StreamMessages(_)
             | Self::EndRestore { .. }
             | Self::OwnSurveys(_)
             | Self::RecoverOwn(_)
@@ -130,6 +138,14 @@ impl Question {
                     | Self::Publish(_)
                     | Self::Retain(_)
                     | Self::DeleteRetained { .. }
+                    | Self::Streams
+                    | Self::Stream { .. }
+                    | Self::CreateStream(_)
+                    | Self::ChangeStream(_)
+                    | Self::DeleteStream { .. }
+                    | Self::SeekGroup { .. }
+                    | Self::DeleteGroup(_)
+                    | Self::StreamMessages(_)
                     | Self::Trace(_)
                     | Self::TenantIncidents { .. }
                     | Self::StoredTime

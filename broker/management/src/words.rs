@@ -119,6 +119,12 @@ pub fn date(millis: u64) -> String {
     format!("{} {} {} {} UTC", at.day(), &at.month().to_string()[..3], at.year(), minute_of(millis))
 }
 
+/// Formats a time in UTC so that commands can read it again: `2031-11-28T06:11:07.250Z`.
+#[must_use]
+pub fn instant(millis: u64) -> String {
+    format!("{}T{}.{:03}Z", utc(millis).date(), clock_of(millis), millis % 1000)
+}
+
 /// Formats a number with its noun: `1 client`, `5,214 clients`.
 #[must_use]
 pub fn count(value: u64, one: &str) -> String {

@@ -87,6 +87,14 @@ impl ForwardedBuilder {
         Self::default()
     }
 
+    /// Continues a block, and reserves memory for `more` bytes.
+    #[must_use]
+    pub fn after(block: &[u8], more: usize) -> Self {
+        let mut all = BytesMut::with_capacity(block.len() + more);
+        all.extend_from_slice(block);
+        Self(all)
+    }
+
     /// Appends a property.
     ///
     /// # Errors

@@ -90,6 +90,9 @@ pub enum Action {
     /// Give messages from shared subscriptions to other clients of the same share groups, because the session of this
     /// client ends before these messages were sent and acknowledged. This action comes before `Detach`.
     Leave(Unfinished),
+    /// Record that the client has acknowledged the message from a stream that has this ticket, see
+    /// [`Session::stream`](crate::Session::stream).
+    Acknowledged(u64),
     /// Count messages that the session has dropped instead of sending them to the client.
     Dropped {
         /// Reason why the messages were dropped.

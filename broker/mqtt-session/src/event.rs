@@ -43,6 +43,8 @@ pub enum Event {
     PublishDone(OpId, PublishOutcome),
     /// Result of [`crate::Action::Subscribe`], with one outcome for each filter.
     SubscribeDone(OpId, Vec<SubscribeOutcome>),
+    /// Like [`Event::SubscribeDone`], with the cause of a refusal for the reason string.
+    SubscribeExplained(OpId, Vec<SubscribeOutcome>, String),
     /// Result of [`crate::Action::Unsubscribe`], with one outcome for each filter.
     UnsubscribeDone(OpId, Vec<UnsubscribeOutcome>),
     /// The transport has closed.

@@ -3,7 +3,7 @@
 use crate::connect::Connecting;
 use crate::inbound::{AckQueue, AliasesIn, Delayed, IdSet, Rate};
 use crate::keep_alive::KeepAlive;
-use crate::outbound::{InboxReader, LiveQueue, Sender, Unacknowledged, Window};
+use crate::outbound::{InboxReader, LiveQueue, Sender, Streamed, Unacknowledged, Window};
 use crate::pending::{Commits, PendingSubscribes};
 use crate::reason::{self, Fault, Restriction};
 use crate::{Action, CloseReason, DropReason, Event, Settings, Unfinished};
@@ -51,6 +51,8 @@ pub struct Session {
     /// Messages that were sent with QoS 1 and not acknowledged. Tracked only if the client has a shared subscription
     /// and its session is not stored.
     pub(crate) unacknowledged: Option<Box<Unacknowledged>>,
+    /// Messages from streams that are not acknowledged; `None` until the client subscribes to a stream.
+    pub(crate) streamed: Option<Box<Streamed>>,
     /// `true` while the connection has too much data to write. Messages with QoS 1 and 2 wait during this time.
     pub(crate) held: bool,
     /// Access to the stored session; `None` if the session is not stored.
@@ -165,6 +167,7 @@ impl Session {
             sender: Sender { version: None, max_packet_size: None, accepts_reasons: true, aliases: None },
             queue: LiveQueue::default(),
             unacknowledged: None,
+            streamed: None,
             held: false,
             inbox: None,
             auth: None,
@@ -201,7 +204,8 @@ impl Session {
                 Ok(())
             }
             Event::Committed(op, result) => self.committed(wall, op, result, out),
-            Event::SubscribeDone(op, outcomes) => self.subscribe_done(op, &outcomes, out),
+            Event::SubscribeDone(op, outcomes) => self.subscribe_done(op, &outcomes, String::new(), out),
+            Event::SubscribeExplained(op, outcomes, why) => self.subscribe_done(op, &outcomes, why, out),
             Event::UnsubscribeDone(op, outcomes) => self.unsubscribe_done(op, &outcomes, out),
             Event::Authenticated(outcome) => {
                 if matches!(self.phase, Phase::Connecting(_)) {

@@ -32,7 +32,7 @@ impl Session {
                             "SUBSCRIBE sets No Local for a shared subscription, which MQTT forbids",
                         ));
                     }
-                    if shared && self.inbox.is_none() {
+                    if shared && self.inbox.is_none() && filter.stream().is_none() {
                         self.unacknowledged.get_or_insert_default();
                     }
                     let options = self.options(&asked, subscription_identifier, shared);
@@ -43,7 +43,7 @@ impl Session {
             }
         }
         if entries.is_empty() {
-            return self.send_suback(packet_id, codes.into_iter().flatten().collect(), out);
+            return self.send_suback(packet_id, codes.into_iter().flatten().collect(), String::new(), out);
         }
         let op = self.subscribes.push(packet_id, codes);
         out.push(Action::Subscribe { op, entries });
@@ -54,15 +54,7 @@ impl Session {
     fn refuse_filters(&self, packet_id: PacketId, count: usize, out: &mut Vec<Action>) -> Result<(), Fault> {
         let max = self.settings.max_topic_filters_per_sub;
         let text = format!("SUBSCRIBE has {count} filters; the server allows at most {max} (MaxTopicFiltersPerSub)");
-        let properties = self.explanation(text.into());
-        let reason_codes = vec![ReasonCode::QuotaExceeded; count];
-        let mut answer = Packet::SubAck(SubAck { packet_id, reason_codes, properties });
-        if let Packet::SubAck(suback) = &mut answer
-            && !self.sender.fits(&Packet::SubAck(suback.clone()))
-        {
-            suback.properties = None;
-        }
-        self.send_codes(answer, out)
+        self.send_suback(packet_id, vec![ReasonCode::QuotaExceeded; count], text, out)
     }
 
     /// Returns the options of a subscription. A bridge before 5.0 cannot set any, so it gets Retain As Published and,
@@ -102,6 +94,7 @@ impl Session {
         &mut self,
         op: OpId,
         outcomes: &[SubscribeOutcome],
+        why: String,
         out: &mut Vec<Action>,
     ) -> Result<(), Fault> {
         let failed = outcomes.iter().find_map(|outcome| match outcome {
@@ -112,7 +105,7 @@ impl Session {
             return Err(Fault::new(reason, ""));
         }
         match self.complete(op, outcomes.iter().map(|outcome| reason::subscribed(*outcome))) {
-            Some((packet_id, codes)) => self.send_suback(packet_id, codes, out),
+            Some((packet_id, codes)) => self.send_suback(packet_id, codes, why, out),
             None => Ok(()),
         }
     }
@@ -177,13 +170,19 @@ impl Session {
         Some((pending.packet_id, pending.codes.into_iter().map(code).collect()))
     }
 
+    /// Sends SUBACK, with `why` as its reason string if that is not empty and fits.
     fn send_suback(
         &self,
         packet_id: PacketId,
         reason_codes: Vec<ReasonCode>,
+        why: String,
         out: &mut Vec<Action>,
     ) -> Result<(), Fault> {
-        self.send_codes(Packet::SubAck(SubAck { packet_id, reason_codes, properties: None }), out)
+        let mut suback = SubAck { packet_id, reason_codes, properties: self.explanation(why.into()) };
+        if suback.properties.is_some() && !self.sender.fits(&Packet::SubAck(suback.clone())) {
+            suback.properties = None;
+        }
+        self.send_codes(Packet::SubAck(suback), out)
     }
 
     fn send_unsuback(

@@ -4,7 +4,7 @@ use crate::cluster::{ClusterConfig, SecretText};
 use crate::listener::{Listener, ListenerKind, Listeners, SslConfig};
 use crate::section::{keys, section};
 use crate::store::StoreConfig;
-use crate::{Hosts, Providers, Rename, TenantOverrides};
+use crate::{DeclaredStreams, Hosts, Providers, Rename, TenantOverrides};
 use base_kv_api::{AckPolicy, Durability};
 use mqtt_auth::Anonymous;
 use mqtt_session::Settings;
@@ -39,6 +39,10 @@ section! {
         /// Settings of single tenants that differ from tenantSettings, such as `acme: {TotalConnections: 5000}`. Set
         /// the same ones on all nodes, or use `hermod tenant set`, whose values win (docs/tenants.md).
         tenants: TenantOverrides = TenantOverrides::default(), "tenants";
+        /// Streams that the node creates at its start if they don't exist, such as `telemetry: {topics: 'dev/+/data/#',
+        /// keep: 7d, maxSize: 5GB}`. Further keys are `partitions` and `key`. The name `acme/telemetry` gives the
+        /// stream to a tenant. Only `hermod stream change` changes one (docs/streams.md).
+        streams: DeclaredStreams = DeclaredStreams::default(), "streams";
         /// The three replicated stores: subscription routes, persistent sessions and retained messages.
         state_store: StateStoreConfig = StateStoreConfig::default(), "stateStoreConfig";
         /// Connection to other nodes, see docs/cluster.md. With port 0 and without addresses, the node runs alone and

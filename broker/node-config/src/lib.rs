@@ -30,6 +30,7 @@ mod secret;
 mod section;
 mod source;
 mod store;
+mod streams;
 mod tenants;
 mod words;
 
@@ -52,6 +53,7 @@ pub use rename::{Rename, RenameError};
 pub use secret::{Secret, SecretError};
 pub use source::{Place, Source, Sources};
 pub use store::{BalanceConfig, StoreConfig, VoterCount};
+pub use streams::{DeclaredStream, DeclaredStreams};
 pub use tenants::{Overrides, SettingError, TenantOverrides, override_setting, setting_name};
 
 /// File in the data directory with a token that permits everything at the HTTP port of the node.

@@ -1,6 +1,6 @@
-//! Cleans up after nodes that have crashed or restarted: removes the subscription routes to their clients, and marks
-//! the persistent sessions of these clients as disconnected. In each store, the node that leads the Raft group of the
-//! store does this for the whole cluster.
+//! Cleans up after nodes that have crashed or restarted: removes the subscription routes to their clients, marks the
+//! persistent sessions of these clients as disconnected, and removes them from the groups of streams. In each store,
+//! the node that leads the Raft group of the store does this for the whole cluster.
 
 use super::landscape::evicted;
 use crate::delivery::node::Node;
@@ -42,6 +42,9 @@ pub(crate) async fn run_dead_nodes(node: Arc<Node>, cluster: Option<Cluster>, st
         });
         let is_dead = |run: NodeRun| run != node.run && view.as_ref().is_none_or(|view| view.is_dead(run));
         remove_routes(&node, is_dead).await;
+        if let Err(error) = node.inbox.streams().evict(is_dead).await {
+            debug!(%error, "workers on a crashed or restarted node can't be removed from their groups yet; tries again");
+        }
         // A node without a cluster does this before it accepts clients (`Running::resume_sessions`). Here it only
         // repeats an attempt that failed.
         if cluster.is_some() || start.elapsed() > STARTING {

@@ -38,7 +38,7 @@ impl Space {
         // The size on disk lacks the newest data, and the size of the queues counts a shared message for each receiver.
         let stats = node.inbox.stats();
         let stored = single.first().map_or(0, |(_, bytes)| bytes + host.stats().memory_bytes);
-        let replica = stored.min(stats.queued_bytes + 512 * stats.inboxes) / 2;
+        let replica = stored.min(stats.queued_bytes + stats.stream_bytes + 512 * stats.inboxes) / 2;
         Some(Self { left: if left == 0 { 0 } else { left + sizes().sum::<u64>() }, replica })
     }
 
@@ -73,6 +73,12 @@ pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
     for (id, space) in spaces {
         landscape.nodes.entry(id).and_modify(|node| node.room = room(space.left, replica));
     }
+}
+
+/// Returns the bytes that each other live node can still store.
+pub(crate) fn left_on_others(cluster: &Cluster) -> Vec<u64> {
+    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
+    members.live_peers().filter_map(|member| Some(Space::shared_by(member.run.node, &facts)?.left)).collect()
 }
 
 /// Shares the disk space of this node by gossip, until `stop` is cancelled.

@@ -164,6 +164,11 @@ impl Confirmation {
         }
     }
 
+    /// Returns whether the leaders have confirmed nothing for longer than they need while a majority works.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.needed && self.ms(now).saturating_sub(self.latest()) > millis(self.timeout)
+    }
+
     /// Waits until [`Confirmation::covers`] returns true for a message that arrived at `since`.
     pub(crate) async fn wait(&self, clock: &dyn Clock, since: Instant) {
         loop {

@@ -7,6 +7,7 @@ use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::remote::OtherNodes;
 use crate::delivery::rights::StoredRights;
 use crate::delivery::routes::RouteKeeper;
+use crate::delivery::streams::KnownStreams;
 use crate::machine::disk::Disk;
 use crate::records::events::Events;
 use crate::records::trace::Trace;
@@ -80,6 +81,7 @@ pub(crate) struct Node {
     /// Latest `$SYS` messages about the whole cluster. Subscribers get them like retained messages.
     pub(crate) sys: parking_lot::RwLock<Vec<Arc<Message>>>,
     pub(crate) rights: StoredRights,
+    pub(crate) streams: KnownStreams,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
@@ -158,6 +160,7 @@ impl Node {
             confirmation,
             sys: parking_lot::RwLock::default(),
             rights: StoredRights::default(),
+            streams: KnownStreams::default(),
             open: OpenPublishes::default(),
             unrouted: OpenPublishes::default(),
             disk,
@@ -232,7 +235,15 @@ impl OpenPublishes {
     }
 
     pub(crate) fn is_high(&self) -> bool {
-        self.messages.load(Ordering::Relaxed) > Self::MESSAGES_HIGH
-            || self.bytes.load(Ordering::Relaxed) > Self::BYTES_HIGH
+        self.exceeds(1)
+    }
+
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.exceeds(2)
+    }
+
+    fn exceeds(&self, part: usize) -> bool {
+        self.messages.load(Ordering::Relaxed) > Self::MESSAGES_HIGH / part
+            || self.bytes.load(Ordering::Relaxed) > Self::BYTES_HIGH / part
     }
 }

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | client without a persistent session | directly, or with the retained messages, see [`DeliveryPath`] |
 //! | persistent session | through its stored queue; directly if the QoS of the delivery is 0 |
+//! | stream | in one partition, by the same command as the queues |
 //! | members of a shared subscription | one of them, as above |
 
 use crate::delivery::batch::BatchTarget;
@@ -257,7 +258,7 @@ impl Node {
                 "matched connected subscribers; all nodes deliver the message in the same order".to_owned()
             }
             _ => format!(
-                "matched {} connected subscribers here, {} persistent sessions and {} other nodes",
+                "matched {} connected subscribers here, {} persistent sessions or streams, and {} other nodes",
                 found.live.len(),
                 found.inboxes.len(),
                 found.nodes.len() + found.ordered

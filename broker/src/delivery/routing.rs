@@ -1,5 +1,5 @@
-//! Finds the receivers of a message: clients that are connected to this node, other nodes with subscribers, and
-//! persistent sessions.
+//! Finds the receivers of a message: clients that are connected to this node, other nodes with subscribers, persistent
+//! sessions and streams.
 
 mod groups;
 mod redistribute;
@@ -11,6 +11,7 @@ pub(crate) use redistribute::{Filters, Member, leave, pass_on};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Matching, SessionRef, Target, merge_overlapping};
 use crate::delivery::node::Node;
+use crate::delivery::streams::partitions;
 use crate::records::counters;
 use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
@@ -18,6 +19,7 @@ use dist_worker::api::{InboxMatch, Matches};
 use inbox_api::{ChosenMembers, InboxReceiver};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use stream_api::StreamId;
 
 /// Path of a message to its receivers. Messages of one topic must not overtake each other, so a message may have to
 /// follow the path of an earlier one.
@@ -51,7 +53,7 @@ struct Inbox {
 pub(crate) struct Receivers {
     /// Clients that are connected to this node and get the message directly.
     pub(crate) live: Vec<Target>,
-    /// Persistent sessions whose stored queue gets the message.
+    /// Persistent sessions whose stored queue gets the message, and then the partitions of streams.
     pub(crate) inboxes: Vec<InboxReceiver>,
     /// Other nodes that get the message, each with its receivers there.
     pub(crate) nodes: Vec<(NodeId, BatchTarget)>,
@@ -116,6 +118,11 @@ impl Receivers {
     /// Writes the client ids of the matching persistent sessions into `known`. Call it before [`Node::address`].
     pub(crate) fn remember_found(&mut self) {
         self.known = self.found.iter().map(|found| found.session.client.clone()).collect();
+    }
+
+    /// Returns whether the stored queue of a persistent session gets the message.
+    pub(crate) fn has_queues(&self) -> bool {
+        self.inboxes.first().is_some_and(|first| StreamId::split(first.incarnation).is_none())
     }
 
     /// Returns the number of receivers that the publisher's node knows. Each other node counts as one.
@@ -261,6 +268,8 @@ impl Node {
     ) -> impl Iterator<Item = InboxMatch> {
         matches.clear();
         self.dist.matches(tenant, &message.topic, matches);
+        // The streams have the message already.
+        matches.streams.clear();
         let is_known = move |client: &ClientId| known.iter().any(|sessions| sessions.contains(client));
         matches.inboxes.drain(..).filter(move |m| !is_known(&m.client) && self.may_get(tenant, m, message))
     }
@@ -281,12 +290,24 @@ impl Node {
         late.into_iter().map(to_receiver).collect()
     }
 
-    /// Chooses the path of a message to each matching persistent session: through its stored queue, or directly with
-    /// QoS 0. Drops receivers beyond the limits of the fan-out.
+    /// Chooses the path of a message to each matching persistent session, and its partition in each matching stream.
     pub(crate) fn address(&self, tenant: &TenantId, message: &Message, path: DeliveryPath, into: &mut Receivers) {
-        if into.found.is_empty() {
-            return;
+        if !into.found.is_empty() {
+            self.address_sessions(tenant, message, path, into);
         }
+        let streams = &mut into.matches.streams;
+        if !streams.is_empty() {
+            match (message.qos == QoS::AtMostOnce).then(|| self.streams_lack_room(tenant)).flatten() {
+                Some(cause) => self.metrics.node().dropped.add(cause, streams.len() as u64),
+                None => into.inboxes.extend(partitions(streams, message)),
+            }
+            streams.clear();
+        }
+    }
+
+    /// Sends a message to each persistent session through its stored queue, or directly with QoS 0. Drops receivers
+    /// beyond the limits of the fan-out.
+    fn address_sessions(&self, tenant: &TenantId, message: &Message, path: DeliveryPath, into: &mut Receivers) {
         // Routes to an earlier session with the same client id may remain. They count as another session.
         merge_overlapping(&mut into.found, 0);
         for mut target in into.found.drain(..) {

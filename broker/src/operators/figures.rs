@@ -102,6 +102,11 @@ impl Nodes {
         found
     }
 
+    /// Returns [`Self::findings`], and the problems that name streams. Only callers with a token may see these.
+    fn named_findings(&self) -> Vec<Finding> {
+        [self.findings(), super::streams::findings(&self.node)].concat()
+    }
+
     /// Returns the alarms that other nodes have reported.
     fn findings_of_others(&self) -> Vec<Finding> {
         self.status.as_ref().map(|status| status.alarms(false)).unwrap_or_default()
@@ -109,7 +114,7 @@ impl Nodes {
 
     /// Returns the current problems that an operator has to solve, each with the time at which it began.
     pub(super) fn alarms(&self) -> Vec<Alarm> {
-        self.with_times(self.findings().into_iter().chain(self.findings_of_others()).collect())
+        self.with_times(self.named_findings().into_iter().chain(self.findings_of_others()).collect())
     }
 
     /// Adds to each problem the time at which it began; 0 if it is not known.
@@ -144,7 +149,7 @@ impl Nodes {
             self.node.trace.end_old(self.node.clock.now());
             let now = self.node.calendar.wall();
             self.note_alarms_of_others(now.0);
-            let findings = self.findings();
+            let findings = self.named_findings();
             let events = report(&mut self.alarms.lock(), &findings, now.0);
             for (kind, text) in events {
                 self.node.events.record_node(now, kind, text);

@@ -23,12 +23,17 @@ pub(crate) fn on_scrape(
 ) {
     // The metrics are part of the node. With strong references here, neither would ever be dropped.
     let weak = Arc::downgrade(node);
-    node.metrics
-        .on_private_scrape(move |out| weak.upgrade().into_iter().for_each(|node| super::tenants::read(&node, out)));
+    node.metrics.on_private_scrape(move |out| {
+        if let Some(node) = weak.upgrade() {
+            super::tenants::read(&node, out);
+            super::streams::read(&node, out);
+        }
+    });
     let refs = (Arc::downgrade(node), Arc::downgrade(host));
     node.metrics.on_scrape(move |out| {
         if let (Some(node), Some(host)) = (refs.0.upgrade(), refs.1.upgrade()) {
             read_stores(&node, out);
+            out.add(&table::GROUPS_AT_RISK, &[], super::streams::groups_at_risk(&node) as f64);
             node.disk.read(out);
             certificates.read(out);
             for listener in &*listeners {
@@ -92,6 +97,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
         (counters::QUEUE_FULL_REJECTED, inboxes.rejected),
         (counters::EXPIRED, inboxes.expired),
         (counters::SESSION_ENDED, inboxes.discarded),
+        (counters::STREAM_RETENTION, inboxes.removed_unread),
     ] {
         out.add(&table::DROPPED, &[cause], count as f64);
     }

@@ -28,7 +28,7 @@ impl Nodes {
         let is_whole =
             |store: &StoreStatus| !store.ranges.is_empty() && store.ranges.iter().all(|range| range.available);
         let tolerates = stores.iter().map(|store| store.tolerates).min().filter(|_| stores.iter().all(is_whole));
-        let (problems, mut notes) = match &self.status {
+        let (mut problems, mut notes) = match &self.status {
             Some(status) => {
                 let restore = self.readiness.not_ready().into_iter().filter(|reason| reason.what == RESTORE);
                 let problems = status.problems().into_iter().chain(status.alarms(true));
@@ -36,6 +36,7 @@ impl Nodes {
             }
             None => (self.findings(), Vec::new()),
         };
+        problems.extend(super::streams::public_finding(&self.node));
         notes.extend(self.node.inbox.spreading_percent().map(|percent| Reason {
             what: format!("store {SESSIONS}"),
             why: format!("spreading sessions: {percent} %"),

@@ -30,7 +30,9 @@ pub(crate) const GROUP_FANOUT: &str = "group_fanout";
 pub(crate) const PERSISTENT_FANOUT: &str = "persistent_fanout";
 /// Message that was delivered but not retained: it has QoS 0, and the disk is fuller than `diskRefusePercent`.
 pub(crate) const DISK_ALARM: &str = "disk_alarm";
-/// Message that was delivered but not retained: it has QoS 0, and its tenant has no room for it.
+/// Dropped message: the retention of a stream has removed it before a group had read it. It counts for each group.
+pub(crate) const STREAM_RETENTION: &str = "stream_retention";
+/// Message that was delivered, but not retained or stored in a stream: it has QoS 0, and its tenant has no room for it.
 pub(crate) const TENANT_QUOTA: &str = "tenant_quota";
 /// Dropped will: it fell due while its tenant is disabled. Each will counts once, however many subscribers it has.
 pub(crate) const TENANT_DISABLED: &str = "tenant_disabled";
@@ -59,6 +61,8 @@ const PUBLISH: &str = "publish";
 const RETAIN: &str = "retain";
 /// Denied request: one topic filter of a SUBSCRIBE.
 pub(crate) const SUBSCRIBE: &str = "subscribe";
+/// Refused request: a subscription to a stream, for example to an unknown one.
+pub(crate) const STREAM: &str = "stream";
 
 // Causes for which connections end (`hermod_disconnects_total`, `hermod_connects_refused_total`,
 // `hermod_handshakes_failed_total`).
@@ -100,7 +104,7 @@ pub(crate) fn expect(node: &NodeMetrics) {
     node.dropped.expect(drops.map(drop_cause));
     node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE]);
     node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM, TENANT_QUOTA, TENANT_DISABLED]);
-    node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN]);
+    node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN, STREAM]);
     node.handshakes_failed.expect([
         "proxy_header",
         "tls_handshake",

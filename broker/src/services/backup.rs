@@ -1,9 +1,9 @@
 //! Makes a backup of the cluster while it runs, and restores one.
 //!
-//! A backup has the sessions and the retained messages of one moment, and the shared settings. The subscription
-//! routes are not in it, because they follow from the subscriptions of the sessions. Each store has Raft groups of its
-//! own, and several groups have no common moment. [`Source::try_run`] chooses the moment of each group so that these
-//! rules hold:
+//! A backup has the sessions, the streams and the retained messages of one moment, and the shared settings. The
+//! subscription routes are not in it, because they follow from the subscriptions of the sessions. Each store has Raft
+//! groups of its own, and several groups have no common moment. [`Source::try_run`] chooses the moment of each group so
+//! that these rules hold:
 //!
 //! 1. The backup has everything that was acknowledged before it began. All snapshots are made after their nodes have
 //!    applied everything that was committed before.
@@ -19,6 +19,7 @@ mod elsewhere;
 mod late;
 mod pace;
 mod restore;
+mod streams;
 
 use crate::cluster::SharedUsers;
 use crate::cluster::{Membership, SharedSettings};
@@ -28,6 +29,7 @@ use crate::services::Parts;
 use crate::services::bans::SharedBans;
 use crate::services::errors::not_agreed;
 use crate::services::peers;
+use crate::services::streams::StreamService;
 use crate::services::tenants::TenantSettings;
 use crate::services::tokens::Tokens;
 use backup_file::{Head, Record, SettingKind, Writer};
@@ -82,6 +84,7 @@ pub(crate) struct Backups {
     /// Locked while this node makes a backup.
     turn: Arc<Mutex<()>>,
     exports: Arc<Exports>,
+    streams: StreamService,
 }
 
 impl Backups {
@@ -104,6 +107,7 @@ impl Backups {
             notes,
             turn: Arc::default(),
             exports: Arc::default(),
+            streams: StreamService::new(parts),
         }
     }
 
@@ -138,7 +142,7 @@ async fn commit_all(node: &Node) -> Result<u64, AskError> {
 
 impl Backups {
     /// Begins a backup, and returns the blocks of its file as they are read.
-    pub(crate) async fn begin_backup(&self) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+    pub(crate) async fn begin_backup(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
         if self.node.restoring.load(Ordering::Relaxed) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
@@ -155,6 +159,7 @@ impl Backups {
             ]
             .map(|(kind, settings)| (kind, Arc::clone(settings))),
             cluster: self.cluster.clone(),
+            with_streams: with_streams && self.node.inbox.streams().are_known(),
             runtime: Handle::current(),
         };
         let (parts, mut blocks) = mpsc::channel(BLOCKS_WAITING);
@@ -226,6 +231,7 @@ struct Source {
     settings: [(SettingKind, Arc<SharedSettings>); 3],
     /// Name of the cluster, or of this node if it runs alone.
     cluster: String,
+    with_streams: bool,
     runtime: Handle,
 }
 
@@ -272,7 +278,8 @@ impl Source {
             node.inbox.snapshot(by_leaders, &mut |sessions| {
                 let mut elsewhere = Elsewhere::default();
                 if by_leaders {
-                    elsewhere = self.runtime.block_on(Elsewhere::open(self.membership.as_ref(), &id));
+                    elsewhere =
+                        self.runtime.block_on(Elsewhere::open(self.membership.as_ref(), &id, self.with_streams));
                     if !elsewhere.completes(sessions.ranges(), ranges) {
                         return Ok(());
                     }
@@ -298,12 +305,14 @@ impl Source {
         let (sessions, retained) = (self.node.inbox.stats(), &self.node.retain);
         // Each record has some bytes besides the messages.
         let records = sessions.queued_messages + sessions.inboxes * 2 + retained.topic_count() as u64;
+        let streams = self.node.streams.catalog.load().streams.values().map(|view| view.bytes).sum::<u64>();
+        let streams = if self.with_streams { streams } else { 0 };
         Head {
             id,
             cluster: self.cluster.clone(),
             release: crate::VERSION.to_owned(),
             at_millis,
-            expected_bytes: sessions.queued_bytes + retained.payload_bytes() + 30 * records,
+            expected_bytes: sessions.queued_bytes + streams + retained.payload_bytes() + 30 * records,
             unconfirmed,
             ..Head::default()
         }
@@ -344,7 +353,7 @@ impl Source {
             Some(Visit::Enough) => Visit::Enough,
             _ => add(&part),
         };
-        sessions.each(&mut |part| add_session(record(part)))?;
+        sessions.each(self.with_streams, &mut |part| add_session(record(part)))?;
         elsewhere.each(&self.runtime, &mut add_session)?;
         late.finish().iter().for_each(|missing| _ = add(missing));
         result.map_err(failed)

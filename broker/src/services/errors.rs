@@ -1,6 +1,7 @@
 //! Turns errors of the node into answers for operators.
 
 use crate::cluster::AgreeError;
+use inbox_store::StreamError;
 use management::AskError;
 use retain_store::api::RetainError;
 
@@ -24,5 +25,13 @@ pub(crate) fn not_retained(error: RetainError) -> AskError {
     match error {
         RetainError::Unavailable { .. } | RetainError::NoSpace { .. } | RetainError::Unknown => AskError::Failed(why),
         RetainError::TooMany { .. } | RetainError::Outdated | RetainError::Repeated => AskError::Refused(why),
+    }
+}
+
+/// Returns the answer to an operator whose change of a stream or group failed.
+pub(crate) fn not_changed(error: StreamError) -> AskError {
+    match error {
+        StreamError::Refused(refusal) => AskError::conflict(refusal),
+        StreamError::Store(error) => AskError::Failed(format!("{error}; the change may be incomplete, so repeat it")),
     }
 }

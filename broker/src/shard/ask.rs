@@ -4,13 +4,14 @@
 use super::connection::Conn;
 use super::publish::Published;
 use super::{Moment, Shard};
-use base_types::Message;
+use base_types::{Message, WallMs};
 use futures_util::future::join_all;
 use mqtt_auth::{Action, Principal};
 use mqtt_session::{OpId, SubscribeEntry};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use stream_api::Subscription;
 
 /// Requests of a client that wait for the decision of a service, in their order.
 #[derive(Default)]
@@ -28,13 +29,20 @@ pub(super) enum Asked {
 
 impl Asked {
     fn actions(&self) -> Vec<Action> {
-        let subscribe =
-            |entry: &SubscribeEntry| Action::Subscribe { filter: entry.filter.to_text(), qos: entry.options.qos };
+        let subscribe = |filter, entry: &SubscribeEntry| Action::Subscribe { filter, qos: entry.options.qos };
         match self {
             Self::Publish(published) => vec![publishing(&published.message)],
-            Self::Subscribe(_, entries) => entries.iter().map(subscribe).collect(),
+            Self::Subscribe(_, entries) => {
+                let filters = entries.iter().map(|entry| subscribe(entry.filter.to_text(), entry));
+                filters.chain(entries.iter().filter_map(|entry| Some(subscribe(stream_right(entry)?, entry)))).collect()
+            }
         }
     }
+}
+
+/// Returns the topic to which a client must also be allowed to subscribe, because it wants to read a stream.
+fn stream_right(entry: &SubscribeEntry) -> Option<String> {
+    Some(Subscription::parse(&entry.filter, WallMs(u64::MAX))?.ok()?.right())
 }
 
 /// Returns the action of publishing a message.
@@ -85,13 +93,16 @@ impl Shard {
                 first.map(Asked::actions).zip(conn.identity.principal.clone())
             };
             let Some((actions, client)) = next else { break };
-            let allowed = ask(&client, &actions).await;
+            let mut allowed = ask(&client, &actions).await;
             let at = self.moment();
             let request = conn.borrow_mut().rare().asking.requests.pop_front();
             match request {
                 Some(Asked::Publish(published)) => self.publish_decided(conn, at, published, &allowed),
                 Some(Asked::Subscribe(op, entries)) => {
-                    let mut conn = conn.borrow_mut();
+                    let (mut conn, rights) = (conn.borrow_mut(), allowed.split_off(entries.len()));
+                    let of_streams =
+                        allowed.iter_mut().zip(&entries).filter(|(_, entry)| stream_right(entry).is_some());
+                    of_streams.zip(rights).for_each(|((allowed, _), has_right)| *allowed &= has_right);
                     // Nobody would remove the subscriptions of a connection that has ended meanwhile.
                     if conn.session.is_connected() {
                         self.subscribe_decided(&mut conn, op, entries, &allowed);

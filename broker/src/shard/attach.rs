@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, SessionVersion, WillFate};
 use mqtt_auth::{Permissions, Principal, UserName};
 use mqtt_codec::ReasonCode;
-use mqtt_session::{AttachRequest, Event};
+use mqtt_session::{AttachRequest, Event, SubscribeEntry};
 use std::rc::Rc;
 use std::time::Instant;
 use tracing::debug;
@@ -33,7 +33,7 @@ pub(super) struct Attachment {
     /// topic.
     pub(super) resent_below: u64,
     /// Place of this connection in the order of the client's connections.
-    order: ConnectionOrder,
+    pub(super) order: ConnectionOrder,
     /// End of the time in which messages of the client's earlier connections may still arrive.
     young_until: Option<Instant>,
     /// Whether this node has recorded this connection as the latest one over which the client publishes. From then on,
@@ -253,6 +253,9 @@ impl Shard {
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
                     self.resume_retained(conn, &mut attached);
+                    for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
+                        self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });
+                    }
                 }
                 // If only a will is stored, no messages are queued, and the session ends with its connection.
                 if ends_with_connection && !attached.session_present {

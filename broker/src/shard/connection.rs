@@ -9,6 +9,7 @@ use super::publish::Publishing;
 use super::read::Input;
 use super::report::Report;
 use super::retained::Cursor;
+use super::streams::Readings;
 use super::subscribe::Subscriptions;
 use super::turns::{Share, Turn};
 use super::write::Output;
@@ -59,6 +60,7 @@ pub(crate) struct Conn {
 pub(super) struct Rare {
     pub(super) publishing: Publishing,
     pub(super) asking: Asking,
+    pub(super) streams: Readings,
     /// Last message that the client got on each topic with recent messages. It is compared with the retained message of
     /// the topic, to find out whether the client missed the newest one.
     pub(super) latest: Latest,

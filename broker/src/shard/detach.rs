@@ -98,6 +98,7 @@ impl Shard {
 
     fn remove_subscriptions(&self, conn: &mut Conn) {
         let filters = std::mem::take(&mut conn.subscriptions.filters);
+        conn.stop_unsubscribed(self.node.clock.now());
         // The subscriptions of a persistent session remain.
         if filters.is_empty() || conn.session.has_inbox() {
             return;

@@ -72,6 +72,7 @@ impl Conn {
             || self.session.has_inbox()
             || self.session.is_held()
             || !self.retained.is_empty()
+            || self.reads_streams()
     }
 }
 
@@ -160,6 +161,7 @@ impl Shard {
         conn_ref.is_dirty = false;
         self.flush_session(&mut conn_ref, at);
         self.send_retained(&mut conn_ref, at);
+        self.send_streams(&mut conn_ref, at);
         self.write(&mut conn_ref, at.now);
         if conn_ref.wants_retained() || conn_ref.can_resume() {
             self.flush_again(conn_ref.me);

@@ -65,7 +65,7 @@ impl Shard {
         self.actions.borrow_mut().push(actions);
     }
 
-    fn perform(
+    pub(super) fn perform(
         self: &Rc<Self>,
         conn: &mut Conn,
         at: Moment,
@@ -100,6 +100,7 @@ impl Shard {
                     Action::Unsubscribe { op, filters } => self.unsubscribe(conn, op, filters),
                     Action::Detach { expiry_secs, will } => self.detach(conn, expiry_secs, will),
                     Action::Leave(unfinished) => conn.rare().unfinished = Some(unfinished),
+                    Action::Acknowledged(ticket) => conn.rare().streams.acknowledge(ticket, at.now),
                     Action::Dropped { cause, count } => self.report_dropped(conn, counters::drop_cause(cause), count),
                     Action::Close(reason) => self.close(conn, &reason),
                 }

@@ -4,6 +4,7 @@ use super::Shard;
 use super::ask::Asked;
 use super::connection::Conn;
 use super::retained::Cursor;
+use super::streams::Opening;
 use super::subscribe_order::{SubscribeOrder, Turn};
 use super::takeover::taken_over;
 use super::unrouted::FRESH_WAIT;
@@ -11,7 +12,7 @@ use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use crate::tenants::quotas::{Quota, Shortage};
-use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
+use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::Attached;
 use inbox_api::{InboxError, SessionVersion};
@@ -76,6 +77,16 @@ struct Request {
     outcomes: Vec<SubscribeOutcome>,
 }
 
+/// Subscription to a stream that is being opened.
+struct ToStream {
+    /// Index in the SUBSCRIBE.
+    index: usize,
+    filter: SubscriptionFilter,
+    /// Whether the client did not have the subscription before.
+    is_new: bool,
+    opening: Opening,
+}
+
 impl Shard {
     pub(super) fn subscribe(self: &Rc<Self>, conn: &mut Conn, op: OpId, entries: Vec<SubscribeEntry>) {
         if conn.identity.principal.as_ref().is_some_and(|client| client.answers().is_some()) {
@@ -104,10 +115,39 @@ impl Shard {
         {
             let added = self.add_filters(conn, &mut request);
             conn.rare().latest.begin_subscribe();
-            self.subscribe_inbox(request, inbox, added);
+            let stored = request.granted.iter().filter(|(_, entry)| entry.filter.stream().is_some());
+            let is_new = |entry: &SubscribeEntry| added.iter().any(|text| **text == entry.filter.to_text());
+            let streams = stored.map(|(index, entry)| self.open_stream(conn, *index, entry, is_new(entry))).collect();
+            self.subscribe_inbox(request, inbox, added, streams);
         } else {
-            self.subscribe_live(conn, request);
+            let streams: Vec<_> =
+                request.granted.extract_if(.., |(_, entry)| entry.filter.stream().is_some()).collect();
+            let open = |(index, entry): (usize, SubscribeEntry)| {
+                let is_new = conn.subscriptions.filters.insert(entry.filter.to_text().into());
+                self.open_stream(conn, index, &entry, is_new)
+            };
+            let streams = streams.into_iter().map(open).collect();
+            self.subscribe_live(conn, request, streams);
         }
+    }
+
+    fn open_stream(self: &Rc<Self>, conn: &mut Conn, index: usize, entry: &SubscribeEntry, is_new: bool) -> ToStream {
+        ToStream { index, filter: entry.filter.detached(), is_new, opening: self.read_stream(conn, entry) }
+    }
+
+    /// Waits until subscriptions to streams are open, and records their outcomes. Returns the cause of a refusal.
+    async fn until_open(&self, me: SessionRef, streams: Vec<ToStream>, outcomes: &mut [SubscribeOutcome]) -> String {
+        let mut why = String::new();
+        for ToStream { index, filter, is_new, opening } in streams {
+            let (Ok(Err(refused)), Some(conn)) = (opening.await, self.find(me)) else { continue };
+            let mut conn = conn.borrow_mut();
+            self.report_refused_stream(&conn, &filter, &refused.why);
+            if is_new {
+                conn.subscriptions.filters.remove(&*filter.to_text());
+            }
+            (outcomes[index], why) = (refused.outcome, refused.why);
+        }
+        why
     }
 
     /// Checks which filters the client is allowed to subscribe to. Returns the allowed filters with their indexes in
@@ -124,7 +164,10 @@ impl Shard {
         let mut granted = Vec::with_capacity(entries.len());
         let (mut denied, mut first_denied) = (0, None);
         let mut is_covered = !conn.session.has_inbox();
-        for (index, entry) in entries.into_iter().enumerate() {
+        for (index, mut entry) in entries.into_iter().enumerate() {
+            if entry.filter.stream().is_some() {
+                entry.options.qos = entry.options.qos.min(QoS::AtLeastOnce);
+            }
             match permissions.may_subscribe(&entry.filter, entry.options.qos) {
                 Subscribing::Allowed { check_each } if allowed.get(index).is_none_or(|allowed| *allowed) => {
                     is_covered &= !check_each;
@@ -185,7 +228,7 @@ impl Shard {
         }
     }
 
-    fn subscribe_live(self: &Rc<Self>, conn: &mut Conn, request: Request) {
+    fn subscribe_live(self: &Rc<Self>, conn: &mut Conn, request: Request, streams: Vec<ToStream>) {
         let Request { me, op, mut turn, granted, mut outcomes } = request;
         let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
         let members_max = conn.session.settings().max_shared_group_members as usize;
@@ -233,6 +276,7 @@ impl Shard {
                 // The commit shows that there is a leader again.
                 shard.update_retained().await;
             }
+            let why = shard.until_open(me, streams, &mut outcomes).await;
             turn.wait().await;
             for (index, filter, options, existed) in &added {
                 // The route of a subscription that existed before is committed already. But an earlier SUBSCRIBE that
@@ -247,7 +291,7 @@ impl Shard {
             }
             let filters: Vec<_> = added.into_iter().map(|(_, filter, ..)| filter).collect();
             shard.begin_live(&tenant, &filters, me, &mut cursors);
-            shard.subscribed(me, op, outcomes, cursors);
+            shard.subscribed(me, op, (outcomes, why), cursors);
         });
     }
 
@@ -256,10 +300,13 @@ impl Shard {
         request: Request,
         (id, version): (ClientKey, SessionVersion),
         added: Vec<Box<str>>,
+        streams: Vec<ToStream>,
     ) {
-        let Request { me, op, mut turn, granted, mut outcomes } = request;
+        let Request { me, op, mut turn, mut granted, mut outcomes } = request;
         let (shard, began) = (Rc::clone(self), self.node.clock.now());
         self.spawn_for(me, async move {
+            let why = shard.until_open(me, streams, &mut outcomes).await;
+            granted.retain(|(index, _)| matches!(outcomes[*index], SubscribeOutcome::Granted(_)));
             let list: Vec<_> = granted.iter().map(|(_, e)| (e.filter.detached(), e.options)).collect();
             let route = |(filter, options): &(SubscriptionFilter, SubscriptionOptions)| {
                 Route::to_inbox(id.clone(), version.into(), filter.clone(), *options)
@@ -297,7 +344,7 @@ impl Shard {
                 }
             }
             turn.wait().await;
-            shard.subscribed(me, op, outcomes, Vec::new());
+            shard.subscribed(me, op, (outcomes, why), Vec::new());
             drop(turn);
             shard.answer_with_retained(me, cursors).await;
         });
@@ -404,10 +451,17 @@ impl Shard {
         fresh.is_ok()
     }
 
-    fn subscribed(self: &Rc<Self>, me: SessionRef, op: OpId, outcomes: Vec<SubscribeOutcome>, cursors: Vec<Cursor>) {
+    fn subscribed(
+        self: &Rc<Self>,
+        me: SessionRef,
+        op: OpId,
+        (outcomes, why): (Vec<SubscribeOutcome>, String),
+        cursors: Vec<Cursor>,
+    ) {
         if let Some(conn) = self.find(me) {
             let mut conn = conn.borrow_mut();
             conn.subscriptions.end();
+            conn.stop_unsubscribed(self.node.clock.now());
             conn.retained.extend(cursors);
         }
         let refusal = outcomes.first().and_then(|outcome| match outcome {
@@ -415,7 +469,7 @@ impl Shard {
             SubscribeOutcome::Refused(reason) | SubscribeOutcome::Failed(reason) => Some(*reason),
         });
         self.answer_operator(me, op, refusal);
-        self.dispatch(me, Event::SubscribeDone(op, outcomes));
+        self.dispatch(me, Event::SubscribeExplained(op, outcomes, why));
     }
 
     /// Removes a subscription of a client without a persistent session, because its route could not be committed.

@@ -17,27 +17,31 @@ impl Shard {
     pub(super) fn unsubscribe(self: &Rc<Self>, conn: &mut Conn, op: OpId, filters: Vec<SubscriptionFilter>) {
         let is_stored = conn.session.has_inbox();
         let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
-        for filter in &filters {
-            conn.subscriptions.filters.remove(&*filter.to_text());
-        }
+        let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();
+        conn.stop_unsubscribed(self.node.clock.now());
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
         {
             self.unsubscribe_inbox((conn.me, turn), inbox, op, filters);
         } else {
-            self.unsubscribe_live(conn, turn, op, &filters);
+            self.unsubscribe_live(conn, turn, op, &filters, existed);
         }
     }
 
-    fn unsubscribe_live(self: &Rc<Self>, conn: &Conn, mut turn: Turn, op: OpId, filters: &[SubscriptionFilter]) {
-        let mut outcomes = Vec::with_capacity(filters.len());
+    fn unsubscribe_live(
+        self: &Rc<Self>,
+        conn: &Conn,
+        mut turn: Turn,
+        op: OpId,
+        filters: &[SubscriptionFilter],
+        existed: Vec<bool>,
+    ) {
+        let outcomes = existed.into_iter().map(outcome).collect();
         let committed = {
             let mut live = self.node.live_write();
             let mut routes = Vec::new();
             for filter in filters {
-                let removed = live.remove(&conn.identity.tenant.id, filter, conn.me);
-                outcomes.push(outcome(removed.existed));
-                if removed.last {
+                if live.remove(&conn.identity.tenant.id, filter, conn.me).last {
                     routes.push(filter.detached());
                 }
             }

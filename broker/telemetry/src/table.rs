@@ -148,7 +148,8 @@ metrics! {
         disconnects: Causes = DISCONNECTS, Counter, "hermod_disconnects_total", "clients",
             "Connections of clients that ended after a successful CONNACK, by cause.";
         denied: Causes = DENIED, Counter, "hermod_denied_total", "requests",
-            "Client requests that the access rules denied, by kind of request: publish, subscribe, retain.";
+            "Client requests that the access rules denied, by kind of request: publish, subscribe, retain. The kind \
+            stream counts refused subscriptions to streams, for any cause.";
         dropped: Causes = DROPPED, Counter, "hermod_messages_dropped_total", "messages",
             "Messages that were not delivered to a client that had subscribed to them, by cause.";
         log_fsync: Histogram = LOG_FSYNC, Histogram, "hermod_log_fsync_seconds", "seconds",
@@ -238,6 +239,22 @@ metrics! {
             now, otherwise 1.";
         DRAINED [], Gauge, "hermod_drained", "1",
             "1 while this node refuses clients because an operator has drained it (`hermod drain`), otherwise 0.";
+        GROUPS_AT_RISK [], Gauge, "hermod_stream_groups_at_risk", "groups",
+            "Groups whose oldest waiting message has used up 80 % of the retention of their stream.";
+        STREAM_MESSAGES ["tenant", "stream"], Gauge, "hermod_stream_messages", "messages",
+            "Messages in a stream. One node reports the metrics with names of streams, and only to the role `view`.";
+        STREAM_BYTES ["tenant", "stream"], Gauge, "hermod_stream_bytes", "bytes",
+            "Size of the messages in a stream, as its maximum size counts it.";
+        GROUP_WORKERS ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_workers", "clients",
+            "Workers of a group that reads a stream.";
+        GROUP_WAITING ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_waiting_messages", "messages",
+            "Messages behind the positions of a group, whatever their topics.";
+        GROUP_LAG ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_lag_seconds", "seconds",
+            "Age of the oldest message that waits for a group.";
+        GROUP_RETENTION ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_retention_used_ratio", "1",
+            "Part of the stream's age or size limit that this message has used up. At 1, it is removed unread.";
+        GROUP_LOST ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_lost_messages", "messages",
+            "Messages that retention has removed before a group had read them, since the group exists.";
         TENANT_CLIENTS ["tenant"], Gauge, "hermod_tenant_clients", "clients",
             "Clients of a tenant on this node. Up to 100 tenants have metrics, first those with settings of their own. \
             The metrics of tenants need the role `view`.";
@@ -252,7 +269,7 @@ metrics! {
         TENANT_DROPPED ["tenant"], Counter, "hermod_tenant_messages_dropped_total", "messages",
             "Messages that were dropped for connected clients of a tenant.";
         TENANT_STORED_BYTES ["tenant"], Gauge, "hermod_tenant_stored_bytes", "bytes",
-            "Queued and retained messages of a tenant in the ranges that this node leads.";
+            "Queued, streamed and retained messages of a tenant in the ranges that this node leads.";
         TENANT_SHARD_SECONDS ["tenant"], Counter, "hermod_tenant_shard_seconds_total", "seconds",
             "Time for which this node has read and written for a tenant, while several tenants had clients.";
         TENANT_QUOTA_USED ["tenant", "quota"], Gauge, "hermod_tenant_quota_used_ratio", "1",

@@ -1,13 +1,15 @@
 //! Subscription routes, their receivers, and the result of matching a topic with them.
 
 use base_types::{
-    ClientId, ClientKey, ConnectionOrder, NodeRun, SharedFilter, SubscriptionFilter, SubscriptionOptions, TenantId,
+    ClientId, ClientKey, ConnectionOrder, Message, NodeRun, SharedFilter, SubscriptionFilter, SubscriptionOptions,
+    TenantId,
 };
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use stream_api::{Stream, StreamRoute, partition_id};
 
 /// Destination of a subscription route.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Receiver {
     /// Node with at least one non-persistent session that has subscribed to the filter. The node itself looks up the
     /// sessions. The route is valid only for this process of the node, until it ends.
@@ -26,6 +28,8 @@ pub enum Receiver {
         /// Options of the subscription.
         options: SubscriptionOptions,
     },
+    /// Stream, one of whose partitions gets each message. Its name identifies it.
+    Stream(Box<StreamRoute>),
 }
 
 impl Receiver {
@@ -62,18 +66,28 @@ impl Route {
         Self { tenant, filter, receiver }
     }
 
+    /// Returns the routes that a stream needs.
+    pub fn of_stream(stream: &Stream) -> impl Iterator<Item = Self> {
+        stream.routed_filters().iter().map(|filter| Self {
+            tenant: stream.tenant.clone(),
+            filter: SubscriptionFilter::Normal(filter.clone()),
+            receiver: Receiver::Stream(Box::new(stream.route())),
+        })
+    }
+
     /// Returns whether this stored route is newer than `change`, which adds or removes the same route. If so, the
     /// change is ignored. The route is newer if it was set by a later session of the client, or by a later connection
-    /// to the same session.
+    /// to the same session, or for a later revision of the stream.
     #[must_use]
     pub fn outranks(&self, change: &Self) -> bool {
         self.rank() > change.rank()
     }
 
     fn rank(&self) -> (u64, u64) {
-        match self.receiver {
+        match &self.receiver {
             Receiver::Node(_) => (0, 0),
-            Receiver::Inbox { incarnation, attach, .. } => (incarnation, attach),
+            Receiver::Inbox { incarnation, attach, .. } => (*incarnation, *attach),
+            Receiver::Stream(stream) => (stream.revision, 0),
         }
     }
 
@@ -113,6 +127,31 @@ pub struct GroupMatch {
     pub turn: Arc<AtomicUsize>,
 }
 
+/// Stream that matches a message.
+#[derive(Debug)]
+pub struct StreamMatch {
+    route: StreamRoute,
+    partitions: Vec<ClientId>,
+}
+
+impl StreamMatch {
+    pub(crate) fn new(route: StreamRoute) -> Self {
+        let partitions = (0..route.partitions).map(|partition| partition_id(&route.name, partition)).collect();
+        Self { route, partitions }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.route.name
+    }
+
+    /// Returns the client id and the number by which the partition for a message is named as its receiver.
+    #[must_use]
+    pub fn partition_for(&self, message: &Message) -> Option<(ClientId, u64)> {
+        let partition = self.route.partition_of(message);
+        Some((self.partitions.get(usize::from(partition))?.clone(), self.route.id.number(partition)))
+    }
+}
+
 /// Receivers of a message, found by its topic. Non-persistent sessions of this node with normal (not shared)
 /// subscriptions are missing, because the node has a separate table of them.
 #[derive(Clone, Debug, Default)]
@@ -127,6 +166,8 @@ pub struct Matches {
     /// Groups of shared subscriptions that match, each with all its members. Unlike `nodes`, this includes the
     /// non-persistent sessions of this node, even if a group has no other members.
     pub groups: Vec<GroupMatch>,
+    /// Streams that match, each once.
+    pub streams: Vec<Arc<StreamMatch>>,
 }
 
 impl Matches {
@@ -135,11 +176,12 @@ impl Matches {
         self.nodes.clear();
         self.inboxes.clear();
         self.groups.clear();
+        self.streams.clear();
     }
 
     /// Returns whether no route matched.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.nodes.is_empty() && self.inboxes.is_empty() && self.groups.is_empty()
+        self.nodes.is_empty() && self.inboxes.is_empty() && self.groups.is_empty() && self.streams.is_empty()
     }
 }

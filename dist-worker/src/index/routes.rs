@@ -1,6 +1,6 @@
 //! Compact set of the subscribers of one topic filter, for the index of subscription routes.
 
-use crate::api::{GroupMatch, InboxMatch, Matches, Receiver, Route};
+use crate::api::{GroupMatch, InboxMatch, Matches, Receiver, Route, StreamMatch};
 use crate::clients::Clients;
 use base_types::{ClientId, NodeRun, SharedFilter, SharedMode, SubscriptionFilter, SubscriptionOptions};
 use bytestring::ByteString;
@@ -13,14 +13,15 @@ use std::sync::{Arc, OnceLock};
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     inboxes: Inboxes,
-    more: Option<Box<NodesAndGroups>>,
+    more: Option<Box<Rare>>,
 }
 
-/// Receivers that few filters have: nodes with non-persistent sessions, and groups of shared subscriptions.
+/// Receivers that few filters have: nodes with non-persistent sessions, groups of shared subscriptions, and streams.
 #[derive(Debug, Default)]
-struct NodesAndGroups {
+struct Rare {
     nodes: BTreeSet<NodeRun>,
     groups: BTreeMap<(SharedMode, ByteString), Group>,
+    streams: BTreeMap<String, Arc<StreamMatch>>,
 }
 
 impl Routes {
@@ -37,10 +38,19 @@ impl Routes {
             }
         }
         into.groups.extend(more.groups.values().map(|group| group.found(clients)));
+        for stream in more.streams.values() {
+            if into.streams.iter().all(|known| known.name() != stream.name()) {
+                into.streams.push(Arc::clone(stream));
+            }
+        }
     }
 
     pub(crate) fn add(&mut self, route: &Route, clients: &mut Clients) {
         match (&route.filter, &route.receiver) {
+            (_, Receiver::Stream(stream)) => {
+                let found = Arc::new(StreamMatch::new((**stream).clone()));
+                self.more.get_or_insert_default().streams.insert(stream.name.clone(), found);
+            }
             (SubscriptionFilter::Normal(_), Receiver::Inbox { client, incarnation, options, .. }) => {
                 self.inboxes.add(client, *incarnation, *options, clients);
             }
@@ -66,6 +76,11 @@ impl Routes {
 
     pub(crate) fn remove(&mut self, route: &Route, clients: &mut Clients) {
         match (&route.filter, &route.receiver) {
+            (_, Receiver::Stream(stream)) => {
+                if let Some(more) = &mut self.more {
+                    more.streams.remove(&stream.name);
+                }
+            }
             (SubscriptionFilter::Normal(_), Receiver::Inbox { client, .. }) => self.inboxes.remove(client, clients),
             (SubscriptionFilter::Normal(_), Receiver::Node(run)) => {
                 if let Some(more) = &mut self.more {
@@ -84,7 +99,11 @@ impl Routes {
                 }
             }
         }
-        if self.more.as_ref().is_some_and(|more| more.nodes.is_empty() && more.groups.is_empty()) {
+        if self
+            .more
+            .as_ref()
+            .is_some_and(|more| more.nodes.is_empty() && more.groups.is_empty() && more.streams.is_empty())
+        {
             self.more = None;
         }
     }
@@ -133,6 +152,7 @@ impl Group {
             Receiver::Inbox { client, incarnation, options, .. } => {
                 self.inboxes.add(client, *incarnation, *options, clients);
             }
+            Receiver::Stream(_) => {}
         }
     }
 
@@ -143,6 +163,7 @@ impl Group {
                 self.nodes.remove(run);
             }
             Receiver::Inbox { client, .. } => self.inboxes.remove(client, clients),
+            Receiver::Stream(_) => {}
         }
     }
 }

@@ -411,6 +411,10 @@ pub struct InboxStats {
     pub ended: u64,
     /// Bytes of queued messages that this node keeps in memory, besides those on disk.
     pub cached_bytes: u64,
+    /// Number of messages in streams.
+    pub stream_messages: u64,
+    /// Size of the messages in streams, in bytes.
+    pub stream_bytes: u64,
     // The counters below count events since the process started. Only the node that leads counts them, so that the sum
     // over all nodes is right: messages queued at the start + stored = queued + done + dropped_oldest + expired +
     // discarded. Around a change of leadership, a few messages may be counted by both leaders or by none.
@@ -430,6 +434,8 @@ pub struct InboxStats {
     pub discarded: u64,
     /// Number of sessions that have ended because their client stayed away for too long.
     pub expired_sessions: u64,
+    /// Number of messages that the retention of a stream has removed before a group had read them, for each group.
+    pub removed_unread: u64,
 }
 
 impl InboxStats {
@@ -437,7 +443,8 @@ impl InboxStats {
     #[must_use]
     pub fn counts(self) -> Self {
         let Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, .. } = self;
-        let counts = Self { expired_sessions: self.expired_sessions, ..Self::default() };
+        let counts =
+            Self { expired_sessions: self.expired_sessions, removed_unread: self.removed_unread, ..Self::default() };
         Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, ..counts }
     }
 }
@@ -466,6 +473,9 @@ impl AddAssign for InboxStats {
         self.expired += expired;
         self.discarded += discarded;
         self.expired_sessions += other.expired_sessions;
+        self.stream_messages += other.stream_messages;
+        self.stream_bytes += other.stream_bytes;
+        self.removed_unread += other.removed_unread;
     }
 }
 

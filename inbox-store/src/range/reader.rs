@@ -4,7 +4,7 @@ use crate::coproc::Shared;
 use crate::remote::follow::fetch_from_leader;
 use crate::tail::Page;
 use crate::timer::ExpiredEntries;
-use base_kv_api::RangeClient;
+use base_kv_api::{KvError, KvRead, RangeClient};
 use base_types::{ClientKey, Clock};
 use inbox_api::{Entry, InboxError, InboxFuture, SessionVersion};
 use parking_lot::Mutex;
@@ -66,15 +66,34 @@ impl QueueReader {
         })
     }
 
-    /// Reads messages on another thread, as soon as few enough queues are being read.
-    async fn read_in_turn(self: &Arc<Self>, request: Request) -> Result<Vec<Entry>, InboxError> {
-        let unavailable = |cause: String| InboxError::Unavailable { cause };
-        let Some((runtime, turns)) = &self.threads else { return self.read(&request) };
+    /// Does some work on another thread, as soon as few enough queues and streams are being read.
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, InboxError> + Send + 'static,
+    ) -> Result<T, InboxError> {
+        let Some((runtime, turns)) = &self.threads else { return work() };
         // The turn ends when the caller polls this future and gets the messages.
-        let _turn = turns.acquire().await.map_err(|error| unavailable(error.to_string()))?;
+        let _turn = turns.acquire().await.map_err(unavailable)?;
+        base_task::critical("queue reader").spawn_blocking_on(runtime, work).await.map_err(unavailable)?
+    }
+
+    async fn read_in_turn(self: &Arc<Self>, request: Request) -> Result<Vec<Entry>, InboxError> {
         let reader = Arc::clone(self);
-        let read = base_task::critical("queue reader").spawn_blocking_on(runtime, move || reader.read(&request));
-        read.await.unwrap_or_else(|error| Err(unavailable(error.to_string())))
+        self.in_turn(move || reader.read(&request)).await
+    }
+
+    /// Calls `with` with a snapshot of the replica, in turn with the reads of queues.
+    pub(crate) async fn with_keys<T: Send + 'static>(
+        &self,
+        with: impl FnOnce(&dyn KvRead) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, InboxError> {
+        let (range, mut with, mut read) = (Arc::clone(&self.range), Some(with), None);
+        self.in_turn(move || {
+            let mut once = |keys: &dyn KvRead| with.take().map(|with| with(keys)).transpose().map(|it| read = it);
+            range.read(&mut once).map_err(unavailable)?;
+            read.ok_or_else(|| unavailable("the replica was not read"))
+        })
+        .await
     }
 
     /// Returns whether this node uses the replicas of other nodes, or begins to do so in a moment.
@@ -106,7 +125,7 @@ impl QueueReader {
         if !plan.disk.is_empty() {
             let mut page = Page::new(max, max_bytes);
             let read = self.read_disk(version.incarnation, plan.disk.clone(), plan.sent_upto, now, &mut page);
-            let expired = read.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+            let expired = read.map_err(unavailable)?;
             let read_upto = page.entries.iter().map(|entry| entry.seq).chain(expired.iter().copied()).max();
             let read_upto = read_upto.unwrap_or(plan.disk.start.saturating_sub(1));
             plan.expired.extend(expired);
@@ -134,6 +153,10 @@ impl QueueReader {
             self.shared.wake.notify_one();
         }
     }
+}
+
+fn unavailable(cause: impl ToString) -> InboxError {
+    InboxError::Unavailable { cause: cause.to_string() }
 }
 
 fn report_unreadable(request: &Request, error: &InboxError) {

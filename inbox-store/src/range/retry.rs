@@ -13,7 +13,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
 impl SessionRange {
     /// Waits until this node knows all changes that were acknowledged on any node before the call.
-    pub(super) async fn fresh(&self) -> Result<(), InboxError> {
+    pub(crate) async fn fresh(&self) -> Result<(), InboxError> {
         let until = Instant::now() + self.deadline;
         let fresh = timeout_at(until, repeat(until, false, || self.linearize())).await;
         let late = || "no leader confirmed in time that this node is up to date".to_owned();

@@ -7,6 +7,7 @@ use crate::command::{put_inbox, put_run, put_version, read_inbox, read_list, rea
 use crate::index::{ListedClient, ListedSession};
 use crate::schema::entry::{self, EntryBody, EntryHead};
 use crate::schema::spreading::{self, Spreading};
+use crate::streams::StreamQuery;
 use base_kv_api::RangeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Message, NodeId, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
@@ -26,6 +27,7 @@ const FINISHED: u8 = 7;
 const RECEIVED: u8 = 8;
 const SPREADING: u8 = 9;
 const HAS_WILL: u8 = 10;
+const STREAM: u8 = 11;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Query {
@@ -50,6 +52,8 @@ pub(crate) enum Query {
     HasWill { version: SessionVersion },
     /// Asks how far the sessions of the range have moved to new ranges.
     Spreading,
+    /// Asks about streams.
+    Stream(StreamQuery),
 }
 
 /// Log entry of a range, up to which a node knows all changes.
@@ -236,6 +240,7 @@ impl Query {
                 put_version(&mut out, *version);
             }
             Self::Spreading => begin(SPREADING),
+            Self::Stream(query) => return stream_api::encode(query, vec![FORMAT, STREAM]).into(),
         }
         out.freeze()
     }
@@ -253,6 +258,7 @@ impl Query {
                     read_option(&mut r, |r| Ok(RemoteNode { node: NodeId(r.u64()?), heard: r.varint()? }))?;
                 Self::Changes { since, remote_node }
             }
+            STREAM => return stream_api::decode(&r.rest()).map(Self::Stream),
             LIST => Self::List { after: read_option(&mut r, read_inbox)? },
             FETCH => Self::Fetch {
                 inbox: read_inbox(&mut r)?,

@@ -17,6 +17,7 @@ pub(crate) mod inbox;
 pub(crate) mod released;
 pub(crate) mod source;
 pub(crate) mod spreading;
+pub(crate) mod stream;
 pub(crate) mod subscription;
 pub(crate) mod will;
 
@@ -43,6 +44,11 @@ pub(crate) enum KeyKind {
     Source = 13,
     Assigned = 14,
     Spreading = 15,
+    Stream = 16,
+    Group = 17,
+    Partition = 18,
+    Position = 19,
+    Record = 20,
 }
 
 impl KeyKind {

@@ -27,7 +27,7 @@ const PAGE_BYTES: usize = if cfg!(test) { 2048 } else { 256 << 10 };
 const CHANGED_BYTES: usize = if cfg!(test) { 2048 } else { 4 << 20 };
 /// Kinds of keys that the new ranges get. Shared messages ([`KeyKind::Body`]) come with the queue entries that refer to
 /// them.
-const COPIED: [KeyKind; 10] = [
+const COPIED: [KeyKind; 15] = [
     KeyKind::Counter,
     KeyKind::Inbox,
     KeyKind::Subscription,
@@ -38,6 +38,11 @@ const COPIED: [KeyKind; 10] = [
     KeyKind::Inbound,
     KeyKind::Ended,
     KeyKind::Adopted,
+    KeyKind::Stream,
+    KeyKind::Group,
+    KeyKind::Partition,
+    KeyKind::Position,
+    KeyKind::Record,
 ];
 /// Kinds of keys of which each session has at least one: a stored session, a will that waits, or an ended session.
 const OF_EACH_SESSION: [KeyKind; 3] = [KeyKind::Inbox, KeyKind::Will, KeyKind::Ended];
@@ -182,7 +187,7 @@ impl SessionRange {
     /// Returns the number of the keys that a copy of this range has, roughly.
     pub(crate) fn count_keys(&self) -> u64 {
         let stats = self.handle.shared.state.lock().stats();
-        2 * stats.inboxes + stats.subscriptions.all + stats.queued_messages
+        2 * stats.inboxes + stats.subscriptions.all + stats.queued_messages + stats.stream_messages
     }
 
     /// Sends a step of the move. It may use the reserve of the disk, so that a move can end when a disk is full.
@@ -223,7 +228,7 @@ impl SessionRange {
     /// Returns whether the replica on this node has no sessions that clients have used there.
     pub(crate) fn has_only_copies(&self) -> bool {
         let state = self.handle.shared.state.lock();
-        state.is_closed() || state.stats().inboxes == 0
+        state.is_closed() || state.stats().inboxes == 0 && state.streams.is_empty()
     }
 
     /// Returns whether this range has given its sessions to new ones.

@@ -451,3 +451,26 @@ async fn a_range_that_was_recovered_with_half_of_its_copies_serves_and_has_no_se
     assert_eq!(cluster.count_keys(KeyKind::Inbox), 0);
     cluster.check();
 }
+
+#[tokio::test]
+async fn partitions_move_with_their_messages_and_groups() {
+    use crate::streams::streams_test::{advance, join, stream, take, write};
+    let cluster = Cluster::new();
+    let (store, streams) = (&cluster.stores[1], cluster.stores[1].streams());
+    streams.define(&stream()).await.unwrap();
+    join(streams, 1).await;
+    for partition in 0..8 {
+        write(store, partition, b"read").await;
+        advance(streams, 1, take(streams, 1, partition).await.1, false).await;
+        write(store, partition, b"before").await;
+    }
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
+    cluster.until_spread(1).await;
+    for partition in 0..8 {
+        write(store, partition, b"after").await;
+        assert_eq!(take(streams, 1, partition).await.0, [&b"before"[..], b"after"]);
+    }
+    assert!(cluster.new_ranges().iter().all(|range| range.shared().state.lock().stats().stream_messages == 3));
+    cluster.check();
+}

@@ -38,6 +38,9 @@ impl State {
         if is(KeyKind::Counter) || is(KeyKind::Adopted) {
             return Home::All;
         }
+        if key.first() >= Some(&(KeyKind::Stream as u8)) {
+            return self.streams.home_of(key);
+        }
         let tag = match is(KeyKind::Inbox) {
             true => inbox::decode_key(key).ok().map(|id| client_tag(id.client.as_str())),
             false => incarnation_of(key).and_then(|incarnation| self.tag_of(incarnation)),
@@ -173,7 +176,9 @@ impl State {
         for change in changes {
             // A deleted range of keys belongs to one session.
             let (Change::Put { key, .. } | Change::Delete { key } | Change::DeleteRange { start: key, .. }) = change;
-            if key.first() != Some(&(KeyKind::Inbox as u8)) {
+            if key.first() >= Some(&(KeyKind::Stream as u8)) {
+                continue;
+            } else if key.first() != Some(&(KeyKind::Inbox as u8)) {
                 // Keys of no session are harmless here: nothing is stored below the number that they seem to contain.
                 sessions
                     .extend(incarnation_of(key).filter(|number| !sessions.contains_key(number)).map(|it| (it, None)));

@@ -1,4 +1,4 @@
-//! Queueing of messages for persistent sessions, within the limits of their queues.
+//! Queueing of messages for persistent sessions, within the limits of their queues, and for partitions of streams.
 
 use super::State;
 use crate::command::{CommandOrigin, InsertCommand, Receiver};
@@ -15,6 +15,7 @@ use base_types::{Message, WallMs};
 use bytes::Bytes;
 use inbox_api::{DropCause, Entry, FullPolicy, InsertOutcome};
 use std::sync::Arc;
+use stream_api::StreamId;
 
 /// Maximum number of expired messages that are removed from a queue to make room for a new one.
 const EXPIRED_AT_ONCE: usize = 16;
@@ -57,7 +58,8 @@ impl State {
         progress: Option<Progress>,
         space: &mut dyn KvSpace,
     ) -> Result<Vec<InsertOutcome>, KvError> {
-        let single = insert.receivers.len() == 1;
+        let mut sessions = insert.receivers.iter().filter(|receiver| StreamId::split(receiver.incarnation).is_none());
+        let single = sessions.nth(1).is_none();
         let mut body: Option<SharedBody> = None;
         let mut message = None;
         let mut outcomes = Vec::with_capacity(insert.receivers.len());
@@ -65,6 +67,11 @@ impl State {
             if let Some(progress) = progress.filter(|progress| receiver.incarnation <= progress.upto) {
                 let rejected = InsertOutcome::Dropped(DropCause::QueueFullRejected);
                 outcomes.push(if progress.is_accepted { InsertOutcome::Stored } else { rejected });
+                continue;
+            }
+            if let Some(partition) = StreamId::split(receiver.incarnation) {
+                let exists = self.streams.append(partition, &insert.tenant, cx.stamped, &insert.body, space);
+                outcomes.push(if exists { InsertOutcome::Stored } else { InsertOutcome::NoInbox });
                 continue;
             }
             let found = self.inboxes.get_mut(&receiver.incarnation);

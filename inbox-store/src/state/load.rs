@@ -14,6 +14,7 @@ use crate::schema::{
     subscription, will,
 };
 use crate::seqs::Seqs;
+use crate::streams::StreamsState;
 use crate::tail::Tail;
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::WireError;
@@ -95,6 +96,7 @@ impl State {
 
     /// Loads the keys that belong to no single session.
     pub(super) fn load_common(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
+        self.streams = StreamsState::load(keys)?;
         if let Some(value) = keys.get(&counter::KEY)? {
             self.next_incarnation =
                 counter::decode(value).map_err(corrupt("read the number for the next new session"))?;
@@ -260,7 +262,7 @@ impl State {
 }
 
 /// Calls `visit` for each stored key in a range.
-fn each(
+pub(crate) fn each(
     keys: &dyn KvRead,
     range: Range<Vec<u8>>,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), WireError>,

@@ -26,6 +26,7 @@ pub(crate) use attach::subscriptions;
 pub(crate) use changes::ChangedKeys;
 pub(crate) use copy::{Home, shared_body};
 pub(crate) use journal::Changed;
+pub(crate) use load::each;
 pub(crate) use read::later;
 
 use crate::InboxConfig;
@@ -37,6 +38,7 @@ use crate::schema::ended::RemainingQueue;
 use crate::schema::inbox::Holder;
 use crate::schema::source::SourceKind;
 use crate::schema::spreading::Spreading;
+use crate::streams::StreamsState;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, NodeRun, SubscriptionFilter, TenantId, WallMs};
 use bytes::Bytes;
@@ -79,6 +81,7 @@ pub(crate) struct State {
     /// Tasks of the leader for persistent sessions, by the time at which they are due.
     timers: BTreeSet<(WallMs, Timer)>,
     ledger: Ledger,
+    pub(crate) streams: StreamsState,
     /// Clients whose sessions or wills have changed lately.
     journal: Journal,
     /// Nodes without a replica that ask this node for news.
@@ -160,6 +163,7 @@ impl State {
             adopted: false,
             timers: BTreeSet::new(),
             ledger: Ledger::default(),
+            streams: StreamsState::default(),
             journal: Journal::default(),
             remote_nodes: RemoteNodes::default(),
             spreading: None,
@@ -227,6 +231,7 @@ impl State {
             Command::Forget { sources } => Ok(self.forget(&sources, space)),
             Command::Step { attempt, step, value } => self.step(cx, attempt, step, value, space),
             Command::Copy { attempt, number, copies } => self.copy(attempt, number, &copies, space),
+            Command::Stream(command) => self.streams.apply(cx, command, &mut self.ledger, space).map(reply::stream),
         }
     }
 
@@ -240,6 +245,7 @@ impl State {
     /// Records that all commands of the current log entry are applied.
     pub(crate) fn settle(&mut self) {
         self.journal.settle();
+        self.streams.settle();
         self.changes.iter_mut().for_each(Changes::settle);
     }
 

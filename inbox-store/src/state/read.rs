@@ -117,7 +117,13 @@ impl State {
 
     pub(crate) fn stats(&self) -> InboxStats {
         let Ledger { leads, cached_bytes, stats, .. } = &self.ledger;
-        InboxStats { leads: *leads, ended: self.ended.len() as u64, cached_bytes: *cached_bytes as u64, ..*stats }
+        let (ended, cached_bytes) = (self.ended.len() as u64, *cached_bytes as u64);
+        let mut stats = InboxStats { leads: *leads, ended, cached_bytes, ..*stats };
+        for (_, messages, bytes) in self.streams.usage() {
+            stats.stream_messages += messages;
+            stats.stream_bytes += bytes;
+        }
+        stats
     }
 
     pub(crate) fn list(&self, tenant: &TenantId, after: Option<&ClientId>, max: usize) -> Vec<InboxSummary> {
@@ -291,7 +297,7 @@ impl State {
                 wills,
                 &self.holders,
                 ended,
-                (&self.doomed, &self.sources, &self.spreading),
+                (&self.doomed, &self.sources, &self.spreading, self.streams.digest()),
                 timers,
                 stats
             )

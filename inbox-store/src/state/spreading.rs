@@ -116,7 +116,9 @@ impl State {
                 return Ok(if is_latest { reply::flags(&[false]) } else { reply::fenced() });
             }
             (Step::Fill, Some(Filling | Filled)) => (Filling, value, true),
-            (Step::Fill, None) if self.inboxes.is_empty() && self.ended.is_empty() => (Filling, value, true),
+            (Step::Fill, None) if self.inboxes.is_empty() && self.ended.is_empty() && self.streams.is_empty() => {
+                (Filling, value, true)
+            }
             (Step::Load, Some(Filling)) if is_latest => {
                 // A late repetition must not forget the sessions that copies have loaded since.
                 if has_all {

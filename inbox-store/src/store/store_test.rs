@@ -93,7 +93,7 @@ impl Node {
     }
 
     /// Restarts the node as after a crash, so that only the data on disk is left.
-    fn restarted(self) -> Self {
+    pub(crate) fn restarted(self) -> Self {
         let (coproc, handle) = InboxCoproc::new(InboxConfig::new(NODE));
         let range = MemRange::over(self.range.space(), coproc, self.clock.clone()).unwrap();
         let store = InboxStore::start(Arc::new(range.clone()), handle, self.clock.clone());

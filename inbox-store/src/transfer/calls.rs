@@ -2,6 +2,7 @@
 
 use crate::range::{DueWill, SessionRange};
 use crate::store::InboxStore;
+use crate::streams::transfer;
 use crate::transfer::export::{Exported, export_sessions};
 use crate::{ArchivedPart, ImportedSession};
 use base_kv_api::{KvError, KvRead, Visit};
@@ -31,18 +32,24 @@ impl SessionSnapshot<'_> {
     }
 
     /// Passes all sessions to `each` in parts, until it returns [`Visit::Enough`]. The parts of a session follow one
-    /// another.
+    /// another. The streams of a range follow its sessions, if they are wanted.
     ///
     /// # Errors
     /// When the stored keys can't be read.
-    pub fn each(&self, each: &mut dyn FnMut(Exported) -> Visit) -> Result<(), KvError> {
+    pub fn each(&self, with_streams: bool, each: &mut dyn FnMut(Exported) -> Visit) -> Result<(), KvError> {
         let Some((_, keys, others)) = self.first else { return Ok(()) };
         let mut last = Visit::More;
         export_sessions(keys, &mut |part| {
             last = each(part);
             last
         })?;
-        if last == Visit::More { others.each(each) } else { Ok(()) }
+        if with_streams && last == Visit::More {
+            transfer::pieces(keys, &[], &mut |_, piece| {
+                last = each(Exported::Stream(piece));
+                last
+            })?;
+        }
+        if last == Visit::More { others.each(with_streams, each) } else { Ok(()) }
     }
 }
 

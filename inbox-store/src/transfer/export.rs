@@ -5,6 +5,7 @@ use crate::range::{DueWill, ImportedSession, ImportedState};
 use crate::schema::entry::EntryHead;
 use crate::schema::inbox;
 use crate::schema::will::WillRecord;
+use crate::streams::transfer;
 use crate::transfer::adoption::{self, Part, read_within};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::WireError;
@@ -12,6 +13,7 @@ use base_types::{ClientKey, Message};
 use bytes::Bytes;
 use inbox_api::Entry;
 use std::sync::Arc;
+use stream_api::{Piece, partition_id};
 
 /// Function that receives queued messages of one session, and the position after them.
 type TakeMessages<'a> = dyn FnMut(&[u8], &ClientKey, Vec<Message>) -> Visit + 'a;
@@ -20,12 +22,30 @@ type TakeMessages<'a> = dyn FnMut(&[u8], &ClientKey, Vec<Message>) -> Visit + 'a
 type Queue = (ClientKey, Vec<Message>);
 
 /// Passes the messages in the queues of a replica to `each`, session by session and in order, so that an operator can
-/// read them. The messages come in pieces, each with a position. With this position as `after`, the export continues
-/// after the piece. `b""` begins at the start.
+/// read them. The partitions of streams follow, each as the queue of the client `$stream/NAME/NN`. The messages come in
+/// pieces, each with a position. With this position as `after`, the export continues after the piece. `b""` begins at
+/// the start.
 ///
 /// # Errors
 /// When the stored keys can't be read.
 pub fn export_queues(keys: &dyn KvRead, after: &[u8], each: &mut TakeMessages<'_>) -> Result<(), KvError> {
+    let mut last = Visit::More;
+    if !transfer::is_place(after) {
+        queues_of_sessions(keys, after, &mut |place, client, messages| {
+            last = each(place, client, messages);
+            last
+        })?;
+    }
+    if last == Visit::Enough {
+        return Ok(());
+    }
+    transfer::pieces(keys, after, &mut |place, Piece { stream, partition, records, .. }| {
+        let client = ClientKey { client: partition_id(&stream.name, partition), tenant: stream.tenant };
+        each(place, &client, records.into_iter().map(|record| record.message).collect())
+    })
+}
+
+fn queues_of_sessions(keys: &dyn KvRead, after: &[u8], each: &mut TakeMessages<'_>) -> Result<(), KvError> {
     let mut failed = None;
     adoption::parts(keys, after, &mut |place, _, part| {
         let (Part::Entries(entries), Some((key, _))) = (part, read_within(place)) else { return Visit::More };
@@ -63,6 +83,8 @@ pub enum Exported {
         /// Will with its due time.
         will: DueWill,
     },
+    /// Piece of a partition of a stream.
+    Stream(Piece),
 }
 
 /// Passes all sessions of a replica to `each` in parts, which [`crate::InboxStore::import`] accepts in this order.

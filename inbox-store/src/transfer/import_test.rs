@@ -95,7 +95,7 @@ fn exported(node: &Node) -> Vec<Exported> {
     let mut parts = Vec::new();
     let read = node.store.snapshot(true, &mut |sessions| {
         assert_eq!(sessions.ranges(), [0]);
-        sessions.each(&mut |part| {
+        sessions.each(true, &mut |part| {
             parts.push(part);
             Visit::More
         })
@@ -121,6 +121,7 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
                 wills.extend(session.state.iter().flat_map(|state| state.will.clone()).map(|will| will.due));
                 new.store.import(ImportedSession { source: 5, ..session }).await.unwrap();
             }
+            Exported::Stream(piece) => panic!("the node has no stream: {piece:?}"),
             Exported::Will { inbox, number, connection, will } => {
                 wills.push(will.due);
                 new.store.import_will(inbox, (5, number, connection), DueWill { due, ..will }).await.unwrap();

@@ -23,6 +23,12 @@ pub struct History {
     pub tried: BTreeMap<(String, String), Duration>,
     /// Messages that subscribers received, in order.
     pub deliveries: Vec<Delivery>,
+    /// Time from which on the stream stores all messages.
+    pub stream_created: Option<Duration>,
+    /// Time at which the acknowledged seek of the stream's group began.
+    pub stream_sought: Option<Duration>,
+    /// Messages that the workers of this group have read, in order.
+    pub streamed: Vec<Streamed>,
     /// Connections that took over a persistent session.
     pub attaches: Vec<Attached>,
     /// Acknowledged changes that connections made to their persistent sessions.
@@ -61,6 +67,17 @@ pub struct History {
     /// Subscription routes at the end of the simulation: subscriber, topic, node, and whether the node routes the topic
     /// to the subscriber.
     pub routes: Vec<(String, String, usize, bool)>,
+}
+
+/// Message that a worker has read from the stream.
+#[derive(Clone, Copy, Debug)]
+pub struct Streamed {
+    /// Identity of the message.
+    pub message: MessageId,
+    /// Partition, offset and time of the message in the stream.
+    pub place: (u8, u64, u64),
+    /// Time at which the worker read it.
+    pub at: Duration,
 }
 
 /// Checksum of a replica and its number of keys, or the reason why they are unknown.
@@ -212,6 +229,9 @@ impl Default for History {
             subscriptions: BTreeMap::new(),
             tried: BTreeMap::new(),
             deliveries: Vec::new(),
+            stream_created: None,
+            stream_sought: None,
+            streamed: Vec::new(),
             attaches: Vec::new(),
             commits: Vec::new(),
             followed: BTreeSet::new(),

@@ -29,11 +29,13 @@ pub enum Mutant {
     LoseNotices,
     /// A range of the sessions queues a message from another range again when its publisher repeats it.
     InsertTwice,
+    /// A worker of a stream moves the position of its group with an acknowledgement from before a seek.
+    StaleAdvance,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::AcknowledgeBeforeCommit,
         Self::SkipFsync,
         Self::ForgetVote,
@@ -43,6 +45,7 @@ impl Mutant {
         Self::IgnoreSuspensions,
         Self::LoseNotices,
         Self::InsertTwice,
+        Self::StaleAdvance,
     ];
 
     /// Returns what must happen to the cluster so that the fault shows.
@@ -75,6 +78,7 @@ impl Mutant {
                     && matches!(first, Some([(_, Event::Hang(0, time)), (pause, _)])
                         if suspended.contains(time) && pause > time)
             }
+            Self::StaleAdvance => crate::devices::has_stream(seed),
             _ => true,
         }
     }
@@ -87,6 +91,7 @@ impl Mutant {
             Self::IgnoreSuspensions => base_kv::sim::inject(Fault::IgnoreSuspensions),
             Self::LoseNotices => inbox_store::sim::inject(inbox_store::sim::Fault::LoseNotices),
             Self::InsertTwice => inbox_store::sim::inject(inbox_store::sim::Fault::ForgetSources),
+            Self::StaleAdvance => inbox_store::sim::inject(inbox_store::sim::Fault::StaleAdvance),
             _ => {}
         }
     }

@@ -339,6 +339,8 @@ impl Node {
                     self.world.trace(format_args!("disconnected the sessions of dead node {run:?}: {outcome:?}"));
                 }
             }
+            // A failure is repeated in the next round.
+            let _ = self.inbox.streams().evict(|run| gone(&run)).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Runs a simulation: a cluster forms, gets load and faults, recovers, and is then checked.
 
 use crate::chance::Chance;
-use crate::devices::{ClientWithWill, Keeper, Publisher, Subscriber, WILLS, supervise};
+use crate::devices::{ClientWithWill, Keeper, Publisher, StreamOperator, StreamWorker, Subscriber, WILLS, has_stream, supervise};
 use crate::faults::Faults;
 use crate::growth::{Growth, Onset};
 use crate::history::History;
@@ -348,7 +348,7 @@ fn drained(history: &History) -> Result<(), String> {
             return Err(format!("subscriber {subscriber} has not received message {missing:?}"));
         }
     }
-    match invariants::missing_wills(history).pop() {
+    match invariants::missing_wills(history).pop().or_else(|| invariants::missing_in_stream(history).pop()) {
         Some(missing) => Err(missing),
         None => Ok(()),
     }
@@ -427,6 +427,12 @@ async fn devices(world: Rc<World>) -> Outcome {
     for topic in ["r/1", "r/2"] {
         for reads in [false, true] {
             tokio::task::spawn_local(supervise(Rc::clone(&world), Keeper::new(&world, topic, reads), timeout));
+        }
+    }
+    if has_stream(world.seed) {
+        tokio::task::spawn_local(supervise(Rc::clone(&world), Rc::new(StreamOperator(Rc::clone(&world))), timeout));
+        for number in [1, 2] {
+            tokio::task::spawn_local(supervise(Rc::clone(&world), StreamWorker::new(&world, number), timeout));
         }
     }
     while world.phase() != Phase::Over {

@@ -3,7 +3,7 @@
 use clap::Parser;
 use hermod_tests::load::{
     Accounts, BackupFigures, Figures, Flood, FloodFigures, ListFigures, LoginFigures, SCENARIOS, Stage, Target,
-    back_up, idle_tenants, list_sleepers, logins, scenario,
+    back_up, idle_tenants, list_sleepers, logins, scenario, streams_in_cluster, streams_on_one_node,
 };
 use hermod_tests::raise_file_limit;
 use hermod_tests::wire::Level;
@@ -20,17 +20,18 @@ struct Arguments {
     /// MQTT address of the broker.
     #[arg(long, default_value = "127.0.0.1:1883")]
     address: SocketAddr,
-    /// Process id of the broker. The scenarios `logins`, `sleepers`, `backup` and those about tenants don't need it,
-    /// because they start nodes of their own.
+    /// Process id of the broker. The scenarios `logins`, `sleepers`, `backup` and those about tenants and streams don't
+    /// need it, because they start nodes of their own.
     #[arg(long)]
     pid: Option<u32>,
     /// Number of devices that log in at the same time (`logins`), or of sessions to list (`sleepers`).
     #[arg(long, default_value_t = 5000)]
     devices: usize,
-    /// Number of queued messages of 256 bytes that are backed up and restored (`backup`).
+    /// Number of queued messages of 256 bytes that are backed up and restored (`backup`), or of messages in a stream
+    /// (`streams`).
     #[arg(long, default_value_t = 1_000_000)]
     messages: usize,
-    /// Number of nodes on which tenants compete (`tenants`).
+    /// Number of nodes on which tenants compete (`tenants`). With more than one, `streams` measures clusters.
     #[arg(long, default_value_t = 1)]
     nodes: usize,
     /// Number of threads for connections on each of these nodes (`tenants`).
@@ -78,6 +79,9 @@ const BACKUP: &str = "backup";
 const TENANTS: &str = "tenants";
 const IDLE_TENANTS: &str = "idle-tenants";
 
+/// Name of the scenario that writes and reads a stream.
+const STREAMS: &str = "streams";
+
 fn run(arguments: &Arguments) -> io::Result<bool> {
     let _ = raise_file_limit();
     if arguments.scenarios == [LOGINS] {
@@ -88,6 +92,10 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     }
     if arguments.scenarios == [BACKUP] {
         return backup(arguments.messages).map(|()| false);
+    }
+    if arguments.scenarios == [STREAMS] {
+        let measure = if arguments.nodes > 1 { streams_in_cluster } else { streams_on_one_node };
+        return measure(arguments.messages, &mut |line| println!("{line}")).map(|()| false);
     }
     let measure = Duration::from_secs_f64(arguments.seconds);
     if arguments.scenarios == [TENANTS] {
@@ -117,6 +125,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
             );
             println!("{SLEEPERS:<16} list of sessions whose clients are disconnected (run it alone, without --pid)");
             println!("{BACKUP:<16} backup and restore of queued messages (run it alone, without --pid)");
+            println!("{STREAMS:<16} a stream is written and read, and workers fail (run it alone, without --pid)");
             println!("{TENANTS:<16} a quiet tenant beside floods of another one (run it alone, without --pid)");
             println!("{IDLE_TENANTS:<16} processor time for 10,000 idle tenants (run it alone, without --pid)");
             continue;

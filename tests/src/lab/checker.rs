@@ -44,6 +44,11 @@ impl Checker {
         Self { streams: Streams::new(sources, sinks), ..Self::default() }
     }
 
+    /// Adds a subscriber, which must get the messages that are sent from now on. Returns its number.
+    pub fn add(&mut self, sink: Sink) -> usize {
+        self.streams.add(sink)
+    }
+
     /// Handles an event that happened `at` nanoseconds after the start of the run.
     pub fn see(&mut self, at: u64, event: Event) {
         let findings = &mut self.findings;

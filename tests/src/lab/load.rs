@@ -10,6 +10,7 @@ mod publisher;
 mod retained;
 mod subscriber;
 mod wills;
+mod worker;
 
 use super::checker::{Checker, Event as Seen, Sink, SinkKind, Source};
 use super::findings::Findings;
@@ -239,6 +240,17 @@ impl Load {
         load.play(Duration::from_millis(100))?;
         load.phase = Phase::Play;
         Ok(load)
+    }
+
+    /// Adds three workers that read a stream as the group `workers`, and a client that reads all of it at the end. The
+    /// stream must store the topics of the publishers from now on.
+    pub fn read_stream(&mut self, stream: &str, cast: ClientStates, run: u32) {
+        let [workers, reader] = [SinkKind::Workers, SinkKind::Reader]
+            .map(|kind| self.checker.add(Sink { publishers: (0..cast.publishers).collect(), kind }));
+        for number in 0..3 {
+            self.add(Box::new(worker::Worker::new(run, workers, cast, stream, Some(number))), number, level(number));
+        }
+        self.add(Box::new(worker::Worker::new(run, reader, cast, stream, None)), 0, Level::V5);
     }
 
     /// Runs the clients for a time.

@@ -8,6 +8,7 @@ mod faults;
 mod operator;
 mod shrink;
 mod site;
+mod streams;
 mod tenants;
 
 pub use shrink::shrink;
@@ -101,6 +102,7 @@ impl WeekPlan {
                 actions::upgrade(&mut site, &self.program)?;
             }
             tenants::add_neighbour(&mut site)?;
+            streams::begin(&mut site)?;
             for number in self.numbers() {
                 site.neighbours = tenants::connect_neighbours(&site);
                 let step = number.checked_sub(1).and_then(|index| steps.get(index));
@@ -118,7 +120,8 @@ impl WeekPlan {
                 site.check_nodes()?;
             }
             site.outlast_fault()?;
-            site.until_healthy()
+            site.until_healthy()?;
+            streams::seek(&mut site)
         };
         let result = play();
         let (story, findings) = site.close(result)?;

@@ -22,8 +22,9 @@ use std::path::{Path, PathBuf};
 
 /// Back up the cluster to a file while it runs
 ///
-/// A backup has all sessions with their subscriptions and waiting messages, the retained messages, the users, the bans
-/// and the tokens. `hermod restore` brings it into an empty cluster, or a part of it into a running one.
+/// A backup has all sessions with their subscriptions and waiting messages, the streams, the retained messages, the
+/// users, the bans and the tokens. `hermod restore` brings it into an empty cluster, or a part of it into a running
+/// one.
 ///
 /// The file contains messages, and hashes of passwords and tokens. Only the user who runs this command can read it.
 #[derive(Args, Debug)]
@@ -52,6 +53,9 @@ enum BackupCommand {
         /// Store only the data of this tenant, for example to move it to another cluster
         #[arg(long, value_name = "NAME", value_parser = tenant, conflicts_with = "since")]
         tenant: Option<TenantId>,
+        /// Leave the streams out, with the positions of their groups
+        #[arg(long)]
+        no_streams: bool,
     },
     /// List the backups in a directory
     ///
@@ -76,8 +80,8 @@ impl BackupArgs {
     /// not complete.
     pub fn run(&self) -> Result<(), CliError> {
         match &self.command {
-            BackupCommand::Create { file, since, tenant } => {
-                create::create(&self.access.node()?, file, since.as_deref(), tenant.as_ref())
+            BackupCommand::Create { file, since, tenant, no_streams } => {
+                create::create(&self.access.node()?, file, since.as_deref(), tenant.as_ref(), !no_streams)
             }
             BackupCommand::List { directory } => self.list(directory),
             BackupCommand::Check { file } => {
@@ -147,10 +151,13 @@ fn tenant(name: &str) -> Result<TenantId, String> {
 
 /// Describes the content of a backup: `2 sessions with 5 waiting messages, 3 retained messages and 1 user`.
 fn content(totals: &Totals) -> String {
-    let Totals { sessions, messages, retained, users, bans, tokens } = *totals;
+    let Totals { sessions, messages, retained, users, bans, tokens, streams, stream_messages } = *totals;
     let others = [(retained, "retained message"), (users, "user"), (bans, "ban"), (tokens, "token")];
     let others = others.into_iter().filter(|(number, _)| *number > 0).map(|(number, one)| count(number, one));
     let mut parts: Vec<String> = others.collect();
+    if streams > 0 {
+        parts.insert(0, format!("{} with {}", count(streams, "stream"), count(stream_messages, "message")));
+    }
     if sessions > 0 || parts.is_empty() {
         parts.insert(0, format!("{} with {}", count(sessions, "session"), count(messages, "waiting message")));
     }

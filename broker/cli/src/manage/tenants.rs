@@ -109,7 +109,7 @@ enum TenantCommand {
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
     },
-    /// Disconnect the clients of a tenant, and delete its sessions, retained messages, users, bans and tokens
+    /// Disconnect the clients of a tenant, and delete its sessions, streams, retained messages, users, bans and tokens
     ///
     /// No will is published. The tenant stays disabled until `hermod tenant unset NAME Enabled`. If the command is
     /// interrupted, repeat it: it continues.

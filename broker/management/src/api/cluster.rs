@@ -7,8 +7,8 @@ use crate::Problem;
 use crate::access::{Administrator, Viewer};
 use crate::ask;
 use crate::model::{
-    Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, CreatedArchives, DeletedArchive, EvictedNode,
-    ImportedPart, Named, Recovered, Recoveries, StoreBalancers, StoreStatus, Stores,
+    Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus, CreatedArchives, DeletedArchive,
+    EvictedNode, ImportedPart, Named, Recovered, Recoveries, STREAMS_ALARM, StoreBalancers, StoreStatus, Stores,
 };
 use axum::Json;
 use axum::body::Bytes;
@@ -27,7 +27,9 @@ pub(super) fn routes() -> [Route; 20] {
     let recover = "Recovers a range that has lost its majority: the most advanced replica becomes its only voter";
     let join = "Archives the data of this node's cluster, and lets the cluster join another one that it has found";
     [
-        Route::new(GET, "/cluster", ANYBODY, "Shows the nodes, stores and problems of the cluster").ask(ask::Cluster),
+        Route::new(GET, "/cluster", ANYBODY, "Shows the nodes, stores and problems of the cluster")
+            .handler(status)
+            .answers::<ClusterStatus>(),
         Route::new(POST, "/cluster/evict", Administer, "Declares that a node will not return")
             .change(ask::Evict, |it: &EvictedNode| format!("evicted node {}", it.name)),
         Route::new(GET, "/stores", ANYBODY, "Shows the ranges of all stores, and their problems")
@@ -74,6 +76,19 @@ pub(super) fn routes() -> [Route; 20] {
         Route::new(POST, "/recovery/archive/delete", Administer, "Deletes an archive")
             .change(ask::DeleteArchive, |it: &DeletedArchive| format!("deleted archive {}", it.deleted)),
     ]
+}
+
+/// Returns the state of the cluster. Only a caller with the role `view` learns which streams have a problem.
+async fn status(
+    viewer: Result<Viewer, Problem>,
+    State(management): State<Arc<Management>>,
+) -> Result<Json<ClusterStatus>, Problem> {
+    let mut status = management.ask_here(ask::Cluster).await?;
+    if let Some(at) = status.problems.iter().position(|it| it.what == STREAMS_ALARM).filter(|_| viewer.is_ok()) {
+        let named = management.ask_here(ask::Alarms).await?.into_iter().filter(|it| it.what.starts_with("stream "));
+        status.problems.splice(at..=at, named);
+    }
+    Ok(Json(status))
 }
 
 async fn store(management: Arc<Management>, named: Named) -> Result<StoreStatus, Problem> {

@@ -51,4 +51,7 @@ pub struct Restore {
 pub struct RestoreEnd {
     /// Whether the node needs more time to connect the sessions with their topics. Send the same request again then.
     pub is_unfinished: bool,
+    /// Names under which streams were restored because the cluster has streams with their own names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub renamed_streams: Vec<String>,
 }

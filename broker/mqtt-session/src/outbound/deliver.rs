@@ -49,7 +49,7 @@ impl Session {
     /// unacknowledged, or while the connection has too much data to write.
     #[inline]
     fn admits(&self, seq: u64) -> bool {
-        !self.held && self.window.admits(seq)
+        !self.held && self.window.admits(seq) && self.streamed.as_ref().is_none_or(|it| it.admits(&self.window, seq))
     }
 
     fn send_live(&mut self, delivery: Delivery, out: &mut Vec<Action>) {
@@ -164,8 +164,13 @@ impl Session {
         match self.window.find(ack.packet_id) {
             Some((seq, DeliveryState::AwaitsPubAck)) => self.done(seq, wall, out),
             Some(_) => return Err(Fault::protocol("the client sent PUBACK for a message with QoS 2")),
-            // This PUBACK belongs to an earlier connection and is ignored (5.0 §4.4).
-            None => {}
+            // Any other PUBACK than one for a stream belongs to an earlier connection and is ignored (5.0 §4.4).
+            None => {
+                if let Some(ticket) = self.streamed.as_mut().and_then(|streamed| streamed.acknowledge(ack.packet_id)) {
+                    out.push(Action::Acknowledged(ticket));
+                    self.pump(wall, out);
+                }
+            }
         }
         Ok(())
     }

@@ -3,18 +3,20 @@
 //! QoS 0 messages are sent at once, unless they would overtake another message of their topic. A [`Window`] limits the
 //! number of unacknowledged QoS 1 and 2 messages. If the client's session is stored, these messages come from its
 //! stored queue ([`InboxReader`]). Otherwise, messages that can't be sent at once wait in a queue in memory
-//! ([`LiveQueue`]).
+//! ([`LiveQueue`]). Messages from streams wait with the broker until there is room for them ([`Streamed`]).
 
 mod alias;
 mod deliver;
 mod live_queue;
 mod puller;
+mod streamed;
 mod unacknowledged;
 mod window;
 
 pub(crate) use alias::AliasesOut;
 pub(crate) use live_queue::LiveQueue;
 pub(crate) use puller::InboxReader;
+pub(crate) use streamed::Streamed;
 pub(crate) use unacknowledged::Unacknowledged;
 pub(crate) use window::{DeliveryState, Window};
 

@@ -53,6 +53,10 @@ impl Window {
         self.limit
     }
 
+    pub(crate) fn in_flight(&self) -> u16 {
+        self.in_flight
+    }
+
     /// Returns the sequence number of the next message to send. Messages below it were sent or completed on this
     /// connection.
     pub(crate) fn next(&self) -> u64 {

@@ -11,5 +11,6 @@ mod laws;
 mod pair;
 mod publish;
 mod rig;
+mod streams;
 mod subscribe;
 mod transcripts;

@@ -568,7 +568,11 @@ impl Pair {
                 Action::Commit { op, commit } => self.change(Change::Commit(op, commit)),
                 Action::Close(_) => closed = true,
                 Action::Detach { .. } => {}
-                Action::Subscribe { .. } | Action::Unsubscribe { .. } | Action::Leave(_) | Action::Dropped { .. } => {
+                Action::Subscribe { .. }
+                | Action::Unsubscribe { .. }
+                | Action::Leave(_)
+                | Action::Dropped { .. }
+                | Action::Acknowledged(_) => {
                     panic!("unexpected {action:?}")
                 }
             }

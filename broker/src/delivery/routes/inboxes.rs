@@ -109,9 +109,12 @@ impl RouteSearch {
     }
 }
 
-/// Adds the missing routes to all persistent sessions, or only to those in the range with the number `range`.
+/// Adds the missing routes to all persistent sessions and streams, or only to those in the range with the number
+/// `range`.
 async fn add_missing(node: &Node, range: Option<u64>) -> Result<u64, String> {
-    let (mut after, mut added) = (None, 0);
+    let streams = node.inbox.streams().definitions(range).await.map_err(|error| error.to_string())?;
+    let routes = streams.iter().flat_map(Route::of_stream).collect();
+    let (mut after, mut added) = (None, node.dist.ensure(routes).await.map_err(|error| error.to_string())?);
     loop {
         let page = match range {
             Some(range) => node.inbox.subscriptions_in(range, after, SUBSCRIPTIONS_PAGE).await,

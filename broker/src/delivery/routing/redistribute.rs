@@ -31,7 +31,7 @@ impl Filters {
     /// Separates the shared topic filters of a session from the others. Returns `None` if none is shared.
     pub(crate) fn new(subscriptions: impl Iterator<Item = SubscriptionFilter>) -> Option<Self> {
         let (mut shared, mut own) = (Vec::new(), Vec::new());
-        for subscription in subscriptions {
+        for subscription in subscriptions.filter(|subscription| subscription.stream().is_none()) {
             match subscription {
                 SubscriptionFilter::Shared(filter) => shared.push(filter),
                 SubscriptionFilter::Normal(filter) => own.push(filter),

@@ -7,6 +7,7 @@ use inbox_store::{DueWill, Exported, ImportedSession, ImportedState};
 pub(super) fn record(part: Exported) -> Record {
     match part {
         Exported::Session(session) => Record::Session(Box::new(session_part(session))),
+        Exported::Stream(piece) => Record::Stream(Box::new(piece)),
         Exported::Will { inbox, number, connection, will } => {
             Record::Will { client: inbox, number, connection, will: Box::new(stored(will)) }
         }

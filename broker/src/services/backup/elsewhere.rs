@@ -60,7 +60,7 @@ fn absent() -> AskError {
 impl Backups {
     /// Makes a snapshot of the sessions in the ranges that this node leads, for a backup that another node makes.
     /// Returns the indices of these ranges.
-    pub(crate) async fn open_sessions(&self, backup: String) -> Result<Vec<usize>, AskError> {
+    pub(crate) async fn open_sessions(&self, backup: String, with_streams: bool) -> Result<Vec<usize>, AskError> {
         self.node.inbox.linearize().await.map_err(|error| AskError::Failed(error.to_string()))?;
         let (out, blocks) = mpsc::channel(2);
         let (begin, begun) = oneshot::channel();
@@ -76,7 +76,7 @@ impl Backups {
                     pace.go_on();
                     if sent.is_ok() { Visit::More } else { Visit::Enough }
                 };
-                sessions.each(&mut |part| {
+                sessions.each(with_streams, &mut |part| {
                     record(part).encode_to(&mut block);
                     if block.len() < BLOCK { Visit::More } else { send(&mut block) }
                 })?;
@@ -139,12 +139,15 @@ pub(super) struct Elsewhere {
 
 impl Elsewhere {
     /// Lets all other nodes make snapshots of the sessions in the ranges that they lead.
-    pub(super) async fn open(membership: Option<&Arc<Membership>>, backup: &str) -> Self {
+    pub(super) async fn open(membership: Option<&Arc<Membership>>, backup: &str, with_streams: bool) -> Self {
         let Some(membership) = membership else { return Self::default() };
         let members = membership.cluster.members().borrow().clone();
-        let question = ask::OpenSessions { backup: backup.to_owned() };
         let opened = members.live_peers().map(async |member| {
-            let ranges = peers::ask(&*membership.rpc, member.run.node, question.clone()).await.ok()?;
+            let (rpc, node, backup) = (&*membership.rpc, member.run.node, backup.to_owned());
+            let ranges = match with_streams {
+                true => peers::ask(rpc, node, ask::OpenSessionsAndStreams { backup }).await.ok()?,
+                false => peers::ask(rpc, node, ask::OpenSessions { backup }).await.ok()?,
+            };
             (!ranges.is_empty()).then_some((member.run.node, ranges))
         });
         let nodes: Vec<_> = join_all(opened).await.into_iter().flatten().collect();

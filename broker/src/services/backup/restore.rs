@@ -24,6 +24,7 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use stream_api::Piece;
 use tokio_util::sync::CancellationToken;
 
 /// Name of the shared setting with the restore in progress.
@@ -96,6 +97,7 @@ struct Sorted {
     wills: Vec<(ClientKey, u64, u64, StoredWill)>,
     retained: Vec<(TenantId, Message)>,
     settings: Vec<(SettingKind, String, Value)>,
+    streams: Vec<Piece>,
 }
 
 impl Sorted {
@@ -118,6 +120,7 @@ impl Sorted {
                 Record::Will { client, number, connection, will } => {
                     sorted.wills.push((client, number, connection, *will));
                 }
+                Record::Stream(piece) => sorted.streams.push(*piece),
                 Record::Retained { tenant, message } => sorted.retained.push((tenant, *message)),
                 Record::Setting { kind, key, value } => {
                     let value = serde_json::from_str(&value).map_err(|error| wrong(error.to_string()))?;
@@ -227,8 +230,9 @@ impl Backups {
         let (progress, source) = self.restore_goes_on(run).await?;
         let (is_whole, now) = (progress.is_whole(), self.node.clock.wall());
         self.route_search.forget();
-        let Sorted { mut sessions, wills, retained, settings } = Sorted::read(block, source)?;
+        let Sorted { mut sessions, wills, retained, settings, streams } = Sorted::read(block, source)?;
         self.restore_settings(settings).await?;
+        self.restore_streams(streams, source, is_whole).await?;
         for some in retained.chunks(AT_ONCE) {
             let adding = some.iter().map(|(tenant, message)| self.node.retain.import(tenant, message));
             try_join_all(adding).await.map_err(not_retained)?;
@@ -288,18 +292,19 @@ impl Backups {
 
     /// Ends a restore: connects the restored sessions with their topics.
     pub(crate) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
-        let (progress, _) = self.restore_goes_on(run).await?;
+        let (progress, source) = self.restore_goes_on(run).await?;
         let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
-            return Ok(RestoreEnd { is_unfinished: true });
+            return Ok(RestoreEnd { is_unfinished: true, renamed_streams: Vec::new() });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
+        let renamed_streams = self.open_streams(source).await?;
         if progress.is_whole() {
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }
         self.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
         self.node.restoring.fetch_and(!progress.is_whole(), Ordering::Relaxed);
-        Ok(RestoreEnd { is_unfinished: false })
+        Ok(RestoreEnd { is_unfinished: false, renamed_streams })
     }
 }
 

@@ -7,11 +7,13 @@ mod keeper;
 mod mortal;
 mod publisher;
 mod subscriber;
+mod worker;
 
 pub(crate) use keeper::Keeper;
 pub(crate) use mortal::{ClientWithWill, FIRST as FIRST_WITH_WILL, WILLS};
 pub(crate) use publisher::Publisher;
 pub(crate) use subscriber::Subscriber;
+pub(crate) use worker::{StreamOperator, StreamWorker, has_stream};
 
 use crate::chance::Chance;
 use crate::world::{Phase, World};

@@ -14,6 +14,7 @@ mod order;
 mod replicas_equal;
 mod safe_recovery;
 mod sessions_stay;
+mod streams_are_whole;
 mod wills_once;
 
 use crate::history::History;
@@ -34,6 +35,7 @@ impl fmt::Display for Finding {
     }
 }
 
+pub(crate) use streams_are_whole::missing as missing_in_stream;
 pub(crate) use wills_once::missing as missing_wills;
 
 type Check = fn(&History) -> Vec<String>;
@@ -48,7 +50,7 @@ const ALWAYS: [(&str, Check); 5] = [
 ];
 
 /// Invariants that hold as long as no acknowledged data may be lost.
-const WITHOUT_LOSS: [(&str, Check); 10] = [
+const WITHOUT_LOSS: [(&str, Check); 11] = [
     ("recoveries in mode safe lose nothing", safe_recovery::check),
     ("no acknowledged message is lost", no_acked_loss::check),
     ("QoS 2 messages arrive exactly once", exactly_once::check),
@@ -58,6 +60,7 @@ const WITHOUT_LOSS: [(&str, Check); 10] = [
     ("sessions survive", sessions_stay::check),
     ("acknowledged subscriptions have routes", acked_routes_lead::check),
     ("removed subscriptions and retained messages stay away", no_resurrection::check),
+    ("the group of a stream gets all messages", streams_are_whole::check),
     ("wills are published once", wills_once::check),
 ];
 

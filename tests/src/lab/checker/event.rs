@@ -210,4 +210,14 @@ pub enum SinkKind {
     Member(usize),
     /// A session that ends with its connection. The subscriber may miss messages.
     Live,
+    /// All workers of a group that reads a stream. Each message must reach one, the first time in order.
+    Workers,
+    /// A client that reads a whole stream on each connection. It must find each QoS 2 message only once.
+    Reader,
+}
+
+impl SinkKind {
+    pub(super) fn reads_stream(self) -> bool {
+        matches!(self, Self::Workers | Self::Reader)
+    }
 }

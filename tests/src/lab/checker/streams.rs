@@ -41,6 +41,8 @@ struct Subscriber {
     known: bool,
     /// Number of the rollback, from 1, that ends after the session was last lost; 0 if it was never lost.
     lost_in: u32,
+    /// Number of the first message of each publisher that the subscriber must get, if it came later.
+    due_from: Vec<u64>,
     connection: u32,
     seen: HashMap<usize, Vec<Option<Seen>>>,
     highest: HashMap<(usize, u64), u64>,
@@ -65,21 +67,24 @@ impl Subscriber {
 impl Streams {
     pub(super) fn new(sources: Vec<Source>, sinks: Vec<Sink>) -> Self {
         let publisher = |source| Publisher { source, fates: Vec::new(), acked: 0, last_ack: None, longest_gap: 0 };
-        let subscriber = |sink| Subscriber {
+        let mut streams = Self { publishers: sources.into_iter().map(publisher).collect(), ..Self::default() };
+        sinks.into_iter().for_each(|sink| _ = streams.add(sink));
+        streams
+    }
+
+    /// Adds a subscriber, which must get the messages that are sent from now on. Returns its number.
+    pub(super) fn add(&mut self, sink: Sink) -> usize {
+        self.subscribers.push(Subscriber {
             sink,
             known: false,
             lost_in: 0,
+            due_from: self.publishers.iter().map(|publisher| publisher.fates.len() as u64).collect(),
             connection: 0,
             seen: HashMap::new(),
             highest: HashMap::new(),
             unreleased: HashSet::new(),
-        };
-        Self {
-            publishers: sources.into_iter().map(publisher).collect(),
-            subscribers: sinks.into_iter().map(subscriber).collect(),
-            faults: 0,
-            rollbacks: 0,
-        }
+        });
+        self.subscribers.len() - 1
     }
 
     /// Records that a fault began or ended. Faults excuse repeated deliveries.
@@ -92,6 +97,10 @@ impl Streams {
         self.rollbacks += 1;
         for fate in self.publishers.iter_mut().flat_map(|publisher| &mut publisher.fates) {
             fate.may_be_lost |= fate.acked.is_none_or(|at| at >= since);
+        }
+        // Unlike a session, a stream does not show whether a range has lost all its messages.
+        for subscriber in self.subscribers.iter_mut().filter(|subscriber| subscriber.sink.kind.reads_stream()) {
+            subscriber.lost_in = self.rollbacks;
         }
         // The broker may have forgotten the open QoS 2 exchanges.
         self.subscribers.iter_mut().for_each(|subscriber| subscriber.unreleased.clear());
@@ -131,7 +140,8 @@ impl Streams {
             // The session of the subscriber has ended, so the subscriber forgets its packet ids too.
             subscriber.unreleased.clear();
         }
-        if subscriber.known && !session_present && subscriber.sink.kind != SinkKind::Live {
+        let has_session = subscriber.sink.kind != SinkKind::Live && !subscriber.sink.kind.reads_stream();
+        if subscriber.known && !session_present && has_session {
             subscriber.lost_in = self.rollbacks + 1;
             findings.sessions_lost += 1;
             findings.example("sessions lost", || format!("the cluster lost the session of subscriber {sink}"));
@@ -146,12 +156,14 @@ impl Streams {
     pub(super) fn delivered(&mut self, delivery: &Delivery, findings: &mut Findings) {
         let Delivery { sink, message, qos, dup, packet_id } = *delivery;
         let subscriber = &mut self.subscribers[sink];
-        let publisher = &self.publishers[message.publisher];
+        let (publisher, kind) = (&self.publishers[message.publisher], subscriber.sink.kind);
+        let (is_once, granted) =
+            (publisher.source.qos == 2, if kind.reads_stream() { 1 } else { publisher.source.qos });
         let Some(fate) = publisher
             .fates
             .get(message.number as usize)
             .copied()
-            .filter(|_| qos == publisher.source.qos && subscriber.sink.publishers.contains(&message.publisher))
+            .filter(|_| qos == granted && subscriber.sink.publishers.contains(&message.publisher))
         else {
             findings.phantom += 1;
             findings.example("phantom", || format!("nobody published this message for the subscriber: {delivery:?}"));
@@ -176,6 +188,13 @@ impl Streams {
             self.first(delivery, fate, findings);
             return;
         };
+        if kind.reads_stream() {
+            if kind == SinkKind::Reader && is_once && before.connection == now.connection {
+                findings.qos2_duplicates += 1;
+                findings.example("QoS 2 duplicates", || format!("twice in the stream: {delivery:?}"));
+            }
+            return;
+        }
         // If the previous session ended with its connection, an equal packet id is a coincidence.
         let same_session = subscriber.sink.kind != SinkKind::Live || before.connection == now.connection;
         if qos > 0 && before.packet_id == packet_id && same_session && !dup && (swallowed || qos == 1) {
@@ -210,6 +229,10 @@ impl Streams {
         // group have no order among each other.
         let excused = match subscriber.sink.kind {
             SinkKind::Persistent => false,
+            // Messages from before the stream existed may be repeated into it.
+            SinkKind::Workers | SinkKind::Reader => {
+                number < subscriber.due_from[publisher] || self.publishers[publisher].source.qos == 0
+            }
             SinkKind::Live => fate.repeated,
             SinkKind::Member(_) => true,
         };
@@ -271,9 +294,10 @@ impl Streams {
 
     fn missing_at(&self, sink: usize) -> impl Iterator<Item = Message> {
         let subscriber = &self.subscribers[sink];
-        let publishers = subscriber.sink.publishers.iter().filter(|_| subscriber.sink.kind == SinkKind::Persistent);
+        let gets_all = subscriber.sink.kind == SinkKind::Persistent || subscriber.sink.kind.reads_stream();
+        let publishers = subscriber.sink.publishers.iter().filter(move |_| gets_all);
         let due = publishers.flat_map(|publisher| self.due_from(*publisher, subscriber.lost_in));
-        due.filter(|message| !subscriber.has(*message))
+        due.filter(|message| message.number >= subscriber.due_from[message.publisher] && !subscriber.has(*message))
     }
 
     fn missing_in_groups(&self) -> Vec<(usize, Message)> {

@@ -65,7 +65,7 @@ impl Cluster<'_> {
     /// # Errors
     /// The answer is missing, has another status than 200, or is not JSON.
     pub fn json(&self, node: usize, path: &str) -> io::Result<Value> {
-        let (status, body) = self.get(node, path)?;
+        let (status, body) = self.ask(node, &format!("GET {path}"), "")?;
         if status != 200 {
             return Err(io::Error::other(format!("node {} answers {path} with {status}: {body}", node + 1)));
         }

@@ -1,7 +1,7 @@
 //! Actions of the operator in a week. Each follows the manual, and fails if the cluster does not keep its word.
 
 use super::site::{Site, TIMEOUT};
-use super::tenants;
+use super::{streams, tenants};
 use serde_json::Value;
 use std::io;
 use std::path::Path;
@@ -26,12 +26,13 @@ pub(super) const ACTIONS: &[Action] = &[
     Action { name: "restore the cluster", play: restore_cluster },
     Action { name: "lose the majority and recover", play: recover },
     Action { name: "wait", play: wait },
+    Action { name: "move the group of a stream", play: streams::seek },
     Action { name: "export, delete and restore a tenant", play: tenants::export_delete_restore },
 ];
 
 /// Actions of a short week, which also runs with debug builds. These are too slow for the many commands of the last
-/// one.
-pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 1).0;
+/// one, and each week ends with a seek anyway.
+pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 2).0;
 
 /// Smallest and largest number of nodes that the operator wants.
 const NODES: (usize, usize) = (3, 6);
@@ -218,6 +219,7 @@ fn end_rollback(site: &mut Site<'_>, promise: &str) -> io::Result<()> {
     site.holds_fault = true;
     site.end_fault()?;
     site.until_served(promise)?;
+    streams::create(site)?;
     site.pass(Duration::from_secs(2))?;
     site.load.end_rollback(TIMEOUT)?;
     site.note("  all clients have their sessions again");

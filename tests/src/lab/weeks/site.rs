@@ -17,8 +17,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Clients of a week. They have enough sessions for each of eight ranges to get some.
-const CLIENTS: ClientStates =
+pub(super) const CLIENTS: ClientStates =
     ClientStates { sessions: 24, rate: 4.0, churn: 4.0, wills: 4, reads_in_faults: false, ..ClientStates::LIGHT };
+
+/// Number that is part of the names and topics of the clients.
+pub(super) const RUN: u32 = 1;
 
 /// State of a week.
 pub(super) struct Site<'n> {
@@ -69,7 +72,7 @@ impl<'n> Site<'n> {
             cluster.launch(node)?;
         }
         cluster.wait_whole(TIMEOUT)?;
-        let mut load = Load::start(cluster.addresses(), CLIENTS, 1, plan.seed, TIMEOUT)?;
+        let mut load = Load::start(cluster.addresses(), CLIENTS, RUN, plan.seed, TIMEOUT)?;
         if released.is_none() {
             load.hurry();
         }

@@ -119,11 +119,12 @@ pub(super) fn create(
     path: &Path,
     since: Option<&Path>,
     tenant: Option<&TenantId>,
+    with_streams: bool,
 ) -> Result<(), CliError> {
     let failed = || CliError::io(format!("cannot write the backup to {}", path.display()));
     let earlier = since.map(|since| read_earlier(since, path)).transpose()?;
     let mut target = Target::open(path).map_err(failed())?;
-    let written = receive(node, &mut target, earlier, tenant).and_then(|received| {
+    let written = receive(node, &mut target, earlier, tenant, with_streams).and_then(|received| {
         target.complete(path).map_err(failed())?;
         Ok(received)
     });
@@ -197,6 +198,7 @@ fn receive(
     target: &mut Target,
     earlier: Option<Earlier>,
     tenant: Option<&TenantId>,
+    with_streams: bool,
 ) -> Result<(Head, Totals), CliError> {
     let unwritten = || CliError::io("cannot write the backup");
     let (mut parser, mut progress) = (Parser::default(), Progress::new("backed up", 0));
@@ -225,7 +227,7 @@ fn receive(
     };
     // An error on this machine ends the download.
     let mut own = None;
-    let sent = node.download("/api/v1/backup", |data| {
+    let sent = node.download(if with_streams { "/api/v1/backup" } else { "/api/v1/backup?streams=false" }, |data| {
         take(data).map_err(|error| {
             own = Some(error);
             String::new()

@@ -18,6 +18,8 @@ enum Part {
     Sessions(String),
     /// Users whose names match a pattern.
     Users(String),
+    /// Streams whose names match a pattern.
+    Streams(String),
     Bans,
     Tokens,
 }
@@ -36,12 +38,13 @@ impl FromStr for Only {
             }
             ("sessions", _) => Part::Sessions(all()),
             ("users", _) => Part::Users(all()),
+            ("streams", _) => Part::Streams(all()),
             ("bans", None) => Part::Bans,
             ("tokens", None) => Part::Tokens,
             _ => {
                 return Err(
-                    "must be retained:FILTER, sessions:PATTERN, users:PATTERN, bans or tokens, such as 'retained:site/#' \
-                     or 'sessions:pump-*'"
+                    "must be retained:FILTER, sessions:PATTERN, streams:PATTERN, users:PATTERN, bans or tokens, such as \
+                     'retained:site/#' or 'sessions:pump-*'"
                         .to_owned(),
                 );
             }
@@ -60,6 +63,7 @@ impl Only {
         match (&self.part, record) {
             (Part::Retained(filter), Record::Retained { message, .. }) => filter.matches(&message.topic),
             (Part::Sessions(pattern), Record::Session(part)) => fits(pattern, part.client.client.as_str()),
+            (Part::Streams(pattern), Record::Stream(piece)) => fits(pattern, &piece.stream.name),
             (Part::Users(pattern), Record::Setting { kind: SettingKind::User, key, .. }) => {
                 fits(pattern, key.split_once('\0').map_or(key, |(_, name)| name))
             }

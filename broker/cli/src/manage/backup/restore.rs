@@ -46,7 +46,7 @@ pub struct RestoreArgs {
     /// File with the backup; `-` reads it from standard input
     file: PathBuf,
     /// Add only a part of the backup, also to a cluster with data: `retained:FILTER`, `sessions:PATTERN`,
-    /// `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` stands for any text. Can be repeated
+    /// `streams:PATTERN`, `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` stands for any text. Can be repeated
     #[arg(long, value_name = "PART")]
     only: Vec<Only>,
     /// Add only the data and the settings of this tenant, also to a cluster with data. Without it, `--only` means the
@@ -83,6 +83,9 @@ impl RestoreArgs {
         }
         loop {
             let end: RestoreEnd = read(node.post(&format!("/api/v1/restore/{run}/end"), &Value::Null)?)?;
+            for name in &end.renamed_streams {
+                output::warn(format_args!("a stream of the backup exists already, so it was restored as {name:?}"));
+            }
             if !end.is_unfinished {
                 break;
             }

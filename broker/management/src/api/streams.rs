@@ -1,0 +1,84 @@
+//! HTTP routes that manage and read streams.
+
+use super::Role;
+use super::openapi::{DELETE, GET, POST, PUT, Route};
+use crate::ask;
+use crate::model::{GroupChoice, StreamSettings};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use telemetry::audit;
+
+pub(super) fn routes() -> [Route; 8] {
+    use Role::{Administer, Operate, View};
+    [
+        Route::new(GET, "/streams", View, "Lists the streams with their groups").ask(ask::Streams),
+        Route::new(GET, "/streams/{name}", View, "Shows a stream").ask_with(|OneStream { name }| ask::Stream { name }),
+        Route::new(GET, "/streams/{name}/messages", View, "Lists messages of a stream").ask_with(ask::StreamMessages),
+        Route::new(POST, "/streams", Administer, "Creates a stream").take(
+            async |management, caller, settings: StreamSettings| {
+                let stream = management.ask_here(ask::CreateStream(settings)).await?;
+                audit!(management.gate, &caller, {}, "created the stream {:?} for {:?}", stream.name, stream.topics);
+                Ok(stream)
+            },
+        ),
+        Route::new(PUT, "/streams", Administer, "Changes the topics or the retention of a stream").take(
+            async |management, caller, settings: StreamSettings| {
+                let stream = management.ask_here(ask::ChangeStream(settings)).await?;
+                let (name, topics, seconds, bytes) =
+                    (&stream.name, &stream.topics, stream.keep_seconds, stream.max_bytes);
+                audit!(
+                    management.gate,
+                    &caller,
+                    {},
+                    "set the stream {name:?} to {topics:?}, {seconds} s and {bytes} bytes"
+                );
+                Ok(stream)
+            },
+        ),
+        Route::new(DELETE, "/streams/{name}", Administer, "Deletes a stream with its messages and groups").change(
+            |OneStream { name }| ask::DeleteStream { name },
+            |stream| format!("deleted the stream {:?} with {} messages", stream.name, stream.messages),
+        ),
+        Route::new(
+            POST,
+            "/streams/{name}/groups/{group}/seek",
+            Operate,
+            "Moves a group to another place in its stream",
+        )
+        .act(async |management, caller, Seek { name, group, filter, to }| {
+            let question = ask::SeekGroup { group: GroupChoice { name, group: group.clone(), filter }, to: to.clone() };
+            let stream = management.ask_here(question).await?;
+            audit!(management.gate, &caller, {}, "moved the group {group:?} of the stream {:?} to {to:?}", stream.name);
+            Ok(stream)
+        }),
+        Route::new(DELETE, "/streams/{name}/groups/{group}", Operate, "Deletes a group that has no workers").act(
+            async |management, caller, choice: GroupChoice| {
+                let group = choice.group.clone();
+                let stream = management.ask_here(ask::DeleteGroup(choice)).await?;
+                audit!(management.gate, &caller, {}, "deleted the group {group:?} of the stream {:?}", stream.name);
+                Ok(stream)
+            },
+        ),
+    ]
+}
+
+/// Stream to which a request applies.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct OneStream {
+    /// Name of the stream.
+    name: String,
+}
+
+/// Move of a group.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Seek {
+    /// Name of the stream.
+    name: String,
+    /// Name of the group.
+    group: String,
+    /// Topic filter of the group. It is needed only if several groups have the name.
+    filter: Option<String>,
+    /// New place: `first`, `now`, a time ago such as `-1h`, or a time such as `2026-12-01T08:00Z`.
+    to: String,
+}

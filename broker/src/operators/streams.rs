@@ -1,0 +1,224 @@
+//! Shows streams to operators, as a list, as alarms and as metrics, and changes their groups.
+
+mod messages;
+
+use super::Nodes;
+use crate::cluster::Finding;
+use crate::delivery::node::Node;
+use crate::services::errors::{not_changed, refused};
+use crate::services::streams::existing;
+use base_types::{TenantId, WallMs};
+use inbox_store::Catalog;
+use management::AskError;
+use management::model::{self, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker};
+use management::words::list;
+use stream_api::{Group, GroupView, Stage, Start, Stream, StreamView, Wanted};
+use telemetry::{Samples, table};
+
+fn wanted(settings: &StreamSettings) -> Wanted {
+    let StreamSettings { topics, keep, max_size, partitions, key, .. } = settings.clone();
+    Wanted { topics, partitions: partitions.map(|number| number.to_string()), key, keep, max_size }
+}
+
+fn describe_group((group, view): (&Group, &GroupView), now: WallMs) -> StreamGroup {
+    let workers = view.workers.values();
+    StreamGroup {
+        name: group.name.clone(),
+        filter: group.filter.as_str().to_owned(),
+        workers: workers
+            .map(|(id, held)| StreamWorker { client_id: id.as_str().to_owned(), partitions: *held })
+            .collect(),
+        waiting: view.waiting,
+        lag_millis: view.oldest_waiting.map(|oldest| now.since(oldest)),
+        lost: view.lost,
+        retention_percent: view.retention_percent,
+    }
+}
+
+fn describe(view: &StreamView, catalog: &Catalog, now: WallMs) -> model::Stream {
+    let (Stream { name, stage, settings, .. }, why) = (&view.stream, "it does not answer");
+    let missing = |range| Missing { what: format!("the partitions in range {range}"), why: why.to_owned() };
+    model::Stream {
+        name: name.clone(),
+        topics: settings.filters.iter().map(|filter| filter.as_str().to_owned()).collect(),
+        keep_seconds: settings.keep_secs,
+        max_bytes: settings.max_bytes,
+        partitions: settings.partitions,
+        key: settings.key.to_string(),
+        is_restoring: *stage == Stage::Restoring,
+        messages: view.messages,
+        bytes: view.bytes,
+        oldest_age_millis: view.oldest.map(|oldest| now.since(oldest)),
+        groups: view.groups.iter().map(|group| describe_group(group, now)).collect(),
+        missing: catalog.silent.iter().map(missing).collect(),
+    }
+}
+
+/// Returns the streams that are not deleted.
+fn all(catalog: &Catalog) -> impl Iterator<Item = &StreamView> {
+    catalog.streams.values().filter(|view| view.stream.stage != Stage::Deleted)
+}
+
+impl Nodes {
+    /// Returns the streams of a tenant, as far as the ranges answer.
+    async fn streams_of(&self, tenant: &TenantId) -> Result<Catalog, AskError> {
+        let streams = self.node.inbox.streams();
+        let catalog = if streams.are_known() { streams.catalog(Some(tenant), true).await } else { Catalog::default() };
+        let why = "no range of the sessions answers, so the streams are unknown; `hermod status` shows what to do";
+        let is_unknown = catalog.silent.len() >= self.node.inbox.replicas().0.max(1);
+        if is_unknown { Err(AskError::Failed(why.to_owned())) } else { Ok(catalog) }
+    }
+
+    pub(super) async fn streams(&self, tenant: &TenantId) -> Result<Vec<model::Stream>, AskError> {
+        let catalog = self.streams_of(tenant).await?;
+        Ok(all(&catalog).map(|view| describe(view, &catalog, self.node.clock.wall())).collect())
+    }
+
+    pub(super) async fn stream(&self, tenant: &TenantId, name: &str) -> Result<model::Stream, AskError> {
+        let catalog = self.streams_of(tenant).await?;
+        Ok(describe(existing(&catalog, tenant, name)?, &catalog, self.node.clock.wall()))
+    }
+
+    pub(super) async fn create_stream(
+        &self,
+        tenant: &TenantId,
+        new: StreamSettings,
+    ) -> Result<model::Stream, AskError> {
+        self.services.streams.create(tenant, &new.name, &wanted(&new)).await?;
+        self.stream(tenant, &new.name).await
+    }
+
+    pub(super) async fn change_stream(
+        &self,
+        tenant: &TenantId,
+        new: StreamSettings,
+    ) -> Result<model::Stream, AskError> {
+        self.services.streams.change(tenant, &new.name, &wanted(&new)).await?;
+        self.stream(tenant, &new.name).await
+    }
+
+    pub(super) async fn delete_stream(&self, tenant: &TenantId, name: &str) -> Result<model::Stream, AskError> {
+        let catalog = self.services.streams.catalog().await?;
+        let view = existing(&catalog, tenant, name)?;
+        self.services.streams.delete(&view.stream).await?;
+        Ok(describe(view, &catalog, self.node.clock.wall()))
+    }
+
+    /// Deletes all streams of a tenant.
+    pub(super) async fn delete_streams(&self, tenant: &TenantId) -> Result<(), AskError> {
+        if self.node.inbox.streams().are_known() {
+            for view in all(&self.services.streams.catalog().await?).filter(|view| view.stream.tenant == *tenant) {
+                self.services.streams.delete(&view.stream).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the one group that an operator means, with its stream and its number of workers.
+    async fn group(&self, tenant: &TenantId, choice: &GroupChoice) -> Result<(Stream, Group, usize), AskError> {
+        let (catalog, GroupChoice { name, group, filter }) = (self.services.streams.catalog().await?, choice);
+        let view = existing(&catalog, tenant, name)?;
+        let is_meant =
+            |it: &Group| it.name == *group && filter.as_ref().is_none_or(|filter| filter == it.filter.as_str());
+        match &view.groups.iter().filter(|(it, _)| is_meant(it)).collect::<Vec<_>>()[..] {
+            [(group, figures)] => Ok((view.stream.clone(), (*group).clone(), figures.workers.len())),
+            [] => {
+                Err(AskError::absent(format!("the stream {name:?} has no such group; `hermod stream show` lists them")))
+            }
+            several => {
+                let filters: Vec<_> = several.iter().map(|(group, _)| format!("{:?}", group.filter.as_str())).collect();
+                Err(refused(format_args!("several groups have this name; choose by their filter: {}", list(&filters))))
+            }
+        }
+    }
+
+    pub(super) async fn seek_group(
+        &self,
+        tenant: &TenantId,
+        choice: GroupChoice,
+        to: &str,
+    ) -> Result<model::Stream, AskError> {
+        let to = Start::parse(to, self.node.clock.wall()).map_err(refused)?;
+        let (stream, group, _) = self.group(tenant, &choice).await?;
+        self.node.inbox.streams().seek(&stream, &group, to).await.map_err(not_changed)?;
+        self.stream(tenant, &choice.name).await
+    }
+
+    pub(super) async fn delete_group(&self, tenant: &TenantId, choice: GroupChoice) -> Result<model::Stream, AskError> {
+        let (stream, group, workers) = self.group(tenant, &choice).await?;
+        if workers > 0 {
+            return Err(AskError::conflict(stream_api::Refusal::HasWorkers));
+        }
+        self.node.inbox.streams().delete_group(&stream, &group).await.map_err(not_changed)?;
+        self.stream(tenant, &choice.name).await
+    }
+}
+
+/// Returns an alarm for each stream whose retention will soon remove messages that a group has not read.
+pub(super) fn findings(node: &Node) -> Vec<Finding> {
+    let (catalog, now) = (node.streams.catalog.load(), node.clock.wall());
+    let finding = |StreamView { stream, groups, .. }: &StreamView| {
+        let at_risk = groups.iter().map(|group| describe_group(group, now)).filter(StreamGroup::is_at_risk);
+        let (names, name): (Vec<_>, _) = (at_risk.map(|group| group.name).collect(), &stream.name);
+        let tenant = Some(stream.tenant.as_str()).filter(|_| stream.tenant != TenantId::default());
+        let option = tenant.map(|tenant| format!(" --tenant {tenant:?}")).unwrap_or_default();
+        Some(Finding {
+            what: tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}")),
+            cause: format!("retention is about to remove messages that the group {} has not read", list(&names)),
+            to_do: vec![
+                format!("Start its workers, or more of them; `hermod stream show {name}{option}` shows the lag"),
+                format!("Or keep more, with `hermod stream change {name}{option}` and `--keep` or `--max-size`"),
+                format!(
+                    "If nobody needs the group, run `hermod stream delete {name} --group {}{option}`",
+                    names.first()?
+                ),
+            ],
+            is_urgent: false,
+        })
+    };
+    all(&catalog).filter_map(finding).collect()
+}
+
+/// Returns the number of groups whose unread messages retention will soon remove.
+pub(super) fn groups_at_risk(node: &Node) -> usize {
+    let catalog = node.streams.catalog.load();
+    let groups = all(&catalog).flat_map(|view| view.groups.values());
+    groups.filter(|group| group.retention_percent >= StreamGroup::WARNING_PERCENT).count()
+}
+
+/// Returns one alarm without names in the place of [`findings`], for requests without a token.
+pub(super) fn public_finding(node: &Node) -> Option<Finding> {
+    let groups = Some(groups_at_risk(node)).filter(|groups| *groups > 0)?;
+    Some(Finding {
+        what: model::STREAMS_ALARM.to_owned(),
+        cause: format!(
+            "retention is about to remove messages that {} not read",
+            if groups == 1 { "a group has" } else { "groups have" }
+        ),
+        to_do: vec!["Run `hermod status` with a token, or open the dashboard, to see their names".to_owned()],
+        is_urgent: false,
+    })
+}
+
+/// Adds the metrics of the streams, whose names are private. Only the leader of the routes reports them, so that each
+/// appears once.
+#[allow(clippy::cast_precision_loss, reason = "Prometheus knows only floats")]
+pub(super) fn read(node: &Node, out: &mut Samples) {
+    let (catalog, now) = (node.streams.catalog.load(), node.clock.wall());
+    for view in all(&catalog).filter(|_| node.dist.leads()) {
+        let (tenant, name) = (view.stream.tenant.as_str(), view.stream.name.as_str());
+        out.add(&table::STREAM_MESSAGES, &[tenant, name], view.messages as f64);
+        out.add(&table::STREAM_BYTES, &[tenant, name], view.bytes as f64);
+        for group in view.groups.iter().map(|group| describe_group(group, now)) {
+            for (metric, value) in [
+                (&table::GROUP_WORKERS, group.workers.len() as f64),
+                (&table::GROUP_WAITING, group.waiting as f64),
+                (&table::GROUP_LAG, group.lag_millis.unwrap_or(0) as f64 / 1000.0),
+                (&table::GROUP_RETENTION, group.retention_percent as f64 / 100.0),
+                (&table::GROUP_LOST, group.lost as f64),
+            ] {
+                out.add(metric, &[tenant, name, &group.name, &group.filter], value);
+            }
+        }
+    }
+}

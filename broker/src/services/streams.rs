@@ -1,0 +1,250 @@
+//! Creates, changes and deletes streams, and keeps them in order: applies their retention, completes changes that a
+//! crash has interrupted, and removes workers that could not leave their groups.
+
+use super::Parts;
+use super::errors::{not_changed, refused};
+use crate::cluster::room::left_on_others;
+use crate::delivery::confirmation::BOUND;
+use crate::delivery::node::Node;
+use crate::tenants::quotas::Quota;
+use base_cluster::Cluster;
+use base_types::TenantId;
+use dist_worker::api::{Receiver, Route};
+use inbox_store::{Catalog, StreamError};
+use management::AskError;
+use management::words::{list, size};
+use node_config::DeclaredStream;
+use ring::rand::{SystemRandom, generate};
+use std::sync::Arc;
+use std::time::Duration;
+use stream_api::{Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const TRIM_EVERY: Duration = Duration::from_millis(500);
+/// Maximum number of streams of a tenant, and of all definitions. That of a deleted stream stays for ten minutes.
+const OF_TENANT_MAX: usize = 64;
+const DEFINITIONS_MAX: usize = 1024;
+/// Number of nodes that have a replica of each of eight ranges by default.
+const REPLICAS: u64 = 3;
+
+/// Manages the streams of the cluster.
+#[derive(Clone)]
+pub(crate) struct StreamService {
+    node: Arc<Node>,
+    cluster: Option<Cluster>,
+}
+
+/// Returns the stream with this name, unless it is deleted.
+pub(crate) fn existing<'a>(catalog: &'a Catalog, tenant: &TenantId, name: &str) -> Result<&'a StreamView, AskError> {
+    let found = catalog.streams.get(&(tenant.clone(), name.to_owned()));
+    let why = || format!("there is no stream {name:?}; `hermod stream list` shows the streams");
+    found.filter(|view| view.stream.stage != Stage::Deleted).ok_or_else(|| AskError::absent(why()))
+}
+
+/// Returns the definition of a new stream, which follows all earlier ones with its name.
+pub(super) fn successor(
+    catalog: &Catalog,
+    (tenant, name): (&TenantId, &str),
+    id: StreamId,
+    settings: Settings,
+) -> Stream {
+    let before = catalog.streams.get(&(tenant.clone(), name.to_owned())).map_or(0, |view| view.stream.revision);
+    Stream { tenant: tenant.clone(), name: name.to_owned(), id, revision: before + 1, stage: Stage::Open, settings }
+}
+
+impl StreamService {
+    pub(super) fn new(parts: Parts<'_>) -> Self {
+        Self { node: Arc::clone(parts.node), cluster: parts.membership.map(|membership| membership.cluster.clone()) }
+    }
+
+    /// Returns all streams as they are now. A change needs the answer of every range.
+    pub(crate) async fn catalog(&self) -> Result<Catalog, AskError> {
+        if !self.node.inbox.streams().are_known() {
+            return Err(AskError::conflict(
+                "a node of the cluster may run a release without streams; upgrade all nodes",
+            ));
+        }
+        let catalog = self.node.inbox.streams().catalog(None, true).await;
+        let silent: Vec<_> = catalog.silent.iter().map(u64::to_string).collect();
+        let why = format!("range {} of the sessions does not answer; `hermod status` shows what to do", list(&silent));
+        if silent.is_empty() { Ok(catalog) } else { Err(AskError::Failed(why)) }
+    }
+
+    /// Creates a stream. A repetition with the same settings has no further effect.
+    pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
+        check_name(name).map_err(refused)?;
+        let (settings, catalog) = (wanted.apply(Settings::default()).map_err(refused)?, self.catalog().await?);
+        match existing(&catalog, tenant, name) {
+            Ok(same) if same.stream.settings == settings => return self.define(&same.stream).await,
+            Ok(_) => {
+                let why =
+                    format!("the stream {name:?} exists with other settings; `hermod stream change` changes them");
+                return Err(AskError::conflict(why));
+            }
+            Err(_) => {}
+        }
+        let own =
+            catalog.streams.values().filter(|it| it.stream.tenant == *tenant && it.stream.stage != Stage::Deleted);
+        if own.count() >= OF_TENANT_MAX || catalog.streams.len() >= DEFINITIONS_MAX {
+            return Err(refused(format_args!(
+                "a tenant can have {OF_TENANT_MAX} streams, and a cluster {DEFINITIONS_MAX} with those that were deleted \
+                 in the last ten minutes"
+            )));
+        }
+        let random =
+            generate(&SystemRandom::new()).map_err(|_| AskError::Failed("there is no random number".into()))?;
+        let stream = successor(&catalog, (tenant, name), StreamId::new(u64::from_le_bytes(random.expose())), settings);
+        self.check_room(&catalog, &stream)?;
+        self.define(&stream).await
+    }
+
+    pub(crate) async fn change(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
+        let catalog = self.catalog().await?;
+        let old = &existing(&catalog, tenant, name)?.stream;
+        let settings = wanted.apply(old.settings.clone()).map_err(refused)?;
+        if (settings.key, settings.partitions) != (old.settings.key, old.settings.partitions) {
+            return Err(refused("the key and the number of partitions never change; create another stream instead"));
+        }
+        let new = Stream { revision: old.revision + 1, settings, ..old.clone() };
+        if new.settings.max_bytes > old.settings.max_bytes {
+            self.check_room(&catalog, &new)?;
+        }
+        self.define(&new).await
+    }
+
+    pub(crate) async fn delete(&self, stream: &Stream) -> Result<(), AskError> {
+        self.define(&Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() }).await
+    }
+
+    /// Stores a definition in all ranges. Returns when all nodes route by it.
+    pub(super) async fn define(&self, stream: &Stream) -> Result<(), AskError> {
+        self.node.inbox.streams().define(stream).await.map_err(not_changed)?;
+        self.route(stream, &self.node.dist.stream_routes()).await?;
+        sleep(BOUND).await;
+        Ok(())
+    }
+
+    /// Adds the routes that a stream lacks, and removes those of its earlier revisions. `routes` are those of all streams.
+    async fn route(&self, stream: &Stream, routes: &[Route]) -> Result<(), AskError> {
+        let failed = |error| AskError::Failed(format!("the routes of the stream can't be changed yet: {error}"));
+        let missing = Route::of_stream(stream).filter(|route| !routes.contains(route)).collect();
+        self.node.dist.add(missing).await.map_err(failed)?;
+        let is_outdated = |route: &&Route| {
+            matches!(&route.receiver, Receiver::Stream(to) if to.name == stream.name && to.revision < stream.revision)
+                && route.tenant == stream.tenant
+                && !stream.routed_filters().contains(route.filter.topic_filter())
+        };
+        self.node.dist.remove(routes.iter().filter(is_outdated).cloned().collect()).await.map_err(failed)
+    }
+
+    /// Refuses a size that does not fit the quota of the tenant, or a disk, once all streams are full.
+    fn check_room(&self, catalog: &Catalog, new: &Stream) -> Result<(), AskError> {
+        let existing = || catalog.streams.values().filter(|view| view.stream.stage != Stage::Deleted);
+        let others = || existing().map(|view| &view.stream).filter(|stream| stream.id != new.id);
+        let too_large = |room: u64, limit: &str| {
+            let why = format!("a stream of {} does not fit: {limit} {}", size(new.settings.max_bytes), size(room));
+            if new.settings.max_bytes > room { Err(refused(why)) } else { Ok(()) }
+        };
+        if let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&new.tenant)) {
+            let taken = others().filter(|it| it.tenant == new.tenant).map(|it| it.settings.max_bytes).sum();
+            too_large(quota.saturating_sub(taken), "the quota TotalPersistentSessionSpaceBytes leaves")?;
+        }
+        let mut left = self.cluster.as_ref().map(left_on_others).unwrap_or_default();
+        left.extend(self.node.disk.bytes_left());
+        let Some(least) = left.iter().min() else { return Ok(()) };
+        // With eight ranges, each node has only a part of each stream.
+        let nodes = if self.node.inbox.is_spread() { (left.len() as u64).max(REPLICAS) } else { REPLICAS };
+        let space = (least / REPLICAS).saturating_mul(nodes).saturating_add(existing().map(|view| view.bytes).sum());
+        let room = (space / 2).saturating_sub(others().map(|stream| stream.settings.max_bytes).sum());
+        too_large(room, "a stream needs twice its size for snapshots and compaction, so the fullest disk leaves")
+    }
+
+    /// Creates the streams of the configuration file, and then keeps all streams in order, until `stop`.
+    pub(super) async fn run(self, declared: Vec<DeclaredStream>, stop: CancellationToken) {
+        let trim = async {
+            loop {
+                sleep(TRIM_EVERY).await;
+                if let Err(error) = self.node.inbox.streams().trim().await {
+                    debug!(%error, "old messages of a stream can't be removed yet; tries again");
+                }
+            }
+        };
+        let tend = async {
+            loop {
+                sleep(LOOK_EVERY).await;
+                if let Err(error) = self.tend().await {
+                    debug!(%error, "a change of a stream can't be completed yet; tries again");
+                }
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(self.declare(declared), trim, tend) }).await;
+    }
+
+    /// Creates the missing streams of the configuration file. It changes none, because the files of the nodes may differ.
+    async fn declare(&self, declared: Vec<DeclaredStream>) {
+        for DeclaredStream { tenant, name, wanted } in declared {
+            // Another node may create the stream at the same time, so only a lasting refusal counts.
+            let mut refusals = 0;
+            while let Err(error) = self.create(&tenant, &name, &wanted).await {
+                refusals += usize::from(self.node.inbox.streams().are_known() && !matches!(error, AskError::Failed(_)));
+                if refusals > 2 {
+                    let tenant = tenant.as_str();
+                    warn!(tenant, stream = name, "the stream {name} of the configuration is not applied: {error}");
+                    break;
+                }
+                sleep(BOUND).await;
+            }
+        }
+    }
+
+    async fn tend(&self) -> Result<(), AskError> {
+        let (node, streams, routes) = (&self.node, self.node.inbox.streams(), self.node.dist.stream_routes());
+        let is_used = streams.exist_here() || !routes.is_empty();
+        let catalog = Arc::new(if is_used { streams.catalog(None, false).await } else { Catalog::default() });
+        node.streams.catalog.store(Arc::clone(&catalog));
+        for StreamView { stream, groups, .. } in catalog.streams.values() {
+            for (group, view) in groups {
+                for worker in view.workers.keys().filter(|it| it.run == node.run && !node.streams.has_worker(it.number))
+                {
+                    streams.advance(stream, group, *worker, &[], true).await.map_err(not_changed)?;
+                }
+            }
+        }
+        if !is_used || !node.inbox.leads() {
+            return Ok(());
+        }
+        for StreamView { stream, .. } in catalog.streams.values() {
+            if catalog.unfinished.contains(stream) {
+                match streams.complete(stream).await {
+                    Ok(()) | Err(StreamError::Refused(_)) => {}
+                    Err(error) => debug!(stream = stream.name, %error, "a range lacks the definition of this stream"),
+                }
+            } else if stream.stage == Stage::Deleted && catalog.silent.is_empty() {
+                streams.forget(stream.id).await.map_err(not_changed)?;
+            }
+            self.route(stream, &routes).await?;
+        }
+        self.remove_stray_routes(&catalog, routes).await
+    }
+
+    /// Removes the routes to streams that no range knows, for example after all replicas of the sessions were lost.
+    async fn remove_stray_routes(&self, catalog: &Catalog, mut routes: Vec<Route>) -> Result<(), AskError> {
+        let is_stray = |catalog: &Catalog, route: &Route| match &route.receiver {
+            Receiver::Stream(to) => !catalog.streams.contains_key(&(route.tenant.clone(), to.name.clone())),
+            Receiver::Node(_) | Receiver::Inbox { .. } => false,
+        };
+        if routes.iter().any(|route| is_stray(catalog, route)) {
+            // A stream is defined before it gets routes, so a fresh catalog has it if it exists.
+            let fresh = self.catalog().await?;
+            routes.retain(|route| is_stray(&fresh, route));
+            routes
+                .iter()
+                .for_each(|route| info!(filter = %route.filter, "removes a route to a stream that no longer exists"));
+            self.node.dist.remove(routes).await.map_err(|error| AskError::Failed(error.to_string()))?;
+        }
+        Ok(())
+    }
+}

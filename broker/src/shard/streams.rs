@@ -1,0 +1,256 @@
+//! Serves subscriptions to streams: checks them, and sends their messages as fast as the client takes them.
+//!
+//! Each subscription has a [`Reader`] with its state, and a task (`follow`) that reads the stream for it.
+
+mod follow;
+mod reader;
+
+use super::connection::Conn;
+use super::deliver::Frames;
+use super::{Moment, Shard};
+use crate::records::counters;
+use crate::records::events::EventClient;
+use base_types::{Message, QoS, SubscriptionFilter, TopicFilter};
+use follow::Follower;
+use management::model::EventKind;
+use mqtt_auth::{Permissions, Subscribing};
+use mqtt_codec::{ForwardedBuilder, ForwardedProperty, ReasonCode, Version};
+use mqtt_session::{Delivery, SubscribeEntry, SubscribeOutcome};
+use reader::Reader;
+use std::cell::RefCell;
+use std::fmt::Write;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+use stream_api::{Record, Subscription};
+use tokio::sync::{Notify, oneshot};
+use tracing::info;
+
+/// Maximum number of subscriptions to streams on one connection, with those that still wait for acknowledgements.
+const READINGS_MAX: usize = 32;
+/// Number of low bits in a ticket that count the messages of a subscription. The others name the subscription.
+const MESSAGE_BITS: u32 = 48;
+
+/// Subscriptions of a connection to streams.
+#[derive(Default)]
+pub(super) struct Readings {
+    all: Vec<Reading>,
+    next: u16,
+}
+
+struct Reading {
+    number: u16,
+    entry: SubscribeEntry,
+    shared: Rc<Shared>,
+    /// Generation of the access rules that have allowed the subscription.
+    allowed_by: u64,
+}
+
+/// State that the connection shares with the task of a subscription.
+struct Shared {
+    subscription: Subscription,
+    reader: RefCell<Reader>,
+    /// Wakes the task when there is room for more messages, or the subscription ends.
+    wake: Notify,
+}
+
+/// Refusal of a subscription to a stream.
+#[derive(Clone, Debug)]
+pub(super) struct Refused {
+    pub(super) outcome: SubscribeOutcome,
+    pub(super) why: String,
+}
+
+impl Refused {
+    fn new(reason: ReasonCode, why: impl ToString) -> Self {
+        Self { outcome: SubscribeOutcome::Refused(reason), why: why.to_string() }
+    }
+}
+
+/// Future outcome of a subscription to a stream.
+pub(super) type Opening = oneshot::Receiver<Result<(), Refused>>;
+
+impl Readings {
+    /// Records that the client has acknowledged the message with this ticket.
+    pub(super) fn acknowledge(&self, ticket: u64, now: Instant) {
+        if let Some(reading) = self.all.iter().find(|reading| u64::from(reading.number) == ticket >> MESSAGE_BITS) {
+            reading.shared.reader.borrow_mut().acknowledge(ticket % (1 << MESSAGE_BITS), now);
+        }
+    }
+}
+
+impl Reading {
+    fn stop(&self, can_answer: bool, now: Instant) {
+        self.shared.reader.borrow_mut().stop(can_answer, now);
+        self.shared.wake.notify_one();
+    }
+}
+
+impl Conn {
+    pub(super) fn reads_streams(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| !rare.streams.all.is_empty())
+    }
+
+    /// Stops the readers whose topic filters the client no longer has.
+    pub(super) fn stop_unsubscribed(&self, now: Instant) {
+        let readings = self.rare.iter().flat_map(|rare| &rare.streams.all);
+        for reading in readings.filter(|it| !self.subscriptions.filters.contains(&*it.entry.filter.to_text())) {
+            reading.stop(self.is_open() && self.session.is_connected(), now);
+        }
+    }
+}
+
+/// Returns why the access rules don't let a client read a stream, if they don't.
+fn denial(permissions: &Permissions, subscription: &Subscription, entry: &SubscribeEntry) -> Option<String> {
+    let (whole, right) = (Subscribing::Allowed { check_each: false }, subscription.right());
+    let topic = TopicFilter::new(right.clone()).map(SubscriptionFilter::Normal);
+    if !topic.is_ok_and(|topic| permissions.may_subscribe(&topic, entry.options.qos) == whole) {
+        return Some(format!("the access rules don't let the client subscribe to {right}"));
+    }
+    match permissions.may_subscribe(&entry.filter, entry.options.qos) {
+        Subscribing::Allowed { check_each } if !check_each || subscription.group.is_none() => None,
+        _ => Some("the access rules deny topics that match the filter, and a worker must get all of them".to_owned()),
+    }
+}
+
+/// Adds the place of a message in its stream to its user properties. `text` is a buffer.
+fn with_place(partition: u8, Record { offset, time, message }: Record, text: &mut String) -> Message {
+    let publisher = message.publisher.as_ref().map(|publisher| publisher.as_str());
+    let mut properties = ForwardedBuilder::after(&message.properties, 80 + publisher.map_or(0, str::len));
+    // Neither writing to a string nor a property with at most 65,535 bytes can fail.
+    for (name, number) in [("partition", partition.into()), ("offset", offset), ("time", time.0)] {
+        text.clear();
+        let _ = write!(text, "{number}");
+        let _ = properties.push(ForwardedProperty::UserProperty(name, text));
+    }
+    let _ = properties.push(ForwardedProperty::UserProperty("publisher", publisher.unwrap_or_default()));
+    Message { properties: properties.build(), ..message }
+}
+
+impl Shard {
+    /// Begins to read a stream for a subscription. It takes the place of one with the same topic filter.
+    pub(super) fn read_stream(self: &Rc<Self>, conn: &mut Conn, entry: &SubscribeEntry) -> Opening {
+        let (outcome, opening) = oneshot::channel();
+        let (Moment { now, wall }, me) = (self.moment(), conn.me);
+        let (subscription, client) = match (self.check_stream(conn, entry), conn.identity.key()) {
+            (Ok(subscription), Some(client)) => (subscription, client),
+            (checked, _) => {
+                drop(outcome.send(checked.map(drop)));
+                return opening;
+            }
+        };
+        conn.session.begin_streams(conn.attachment.order.number);
+        let allowed_by = conn.identity.permissions(&self.node.access).generation();
+        let shared = Rc::new(Shared { subscription, reader: RefCell::default(), wake: Notify::new() });
+        let readings = &mut conn.rare().streams;
+        readings.all.iter().filter(|it| it.entry.filter == entry.filter).for_each(|it| it.stop(true, now));
+        while readings.all.iter().any(|reading| reading.number == readings.next) {
+            readings.next = readings.next.wrapping_add(1);
+        }
+        let (number, entry) = (readings.next, SubscribeEntry { filter: entry.filter.detached(), ..*entry });
+        readings.next = number.wrapping_add(1);
+        readings.all.push(Reading { number, entry, shared: Rc::clone(&shared), allowed_by });
+        let shard = Rc::clone(self);
+        self.spawn_for(me, async move {
+            Follower { shard: Rc::clone(&shard), me, client, shared, since: wall }.run(outcome).await;
+            if let Some(conn) = shard.find(me) {
+                conn.borrow_mut().rare().streams.all.retain(|reading| reading.number != number);
+            }
+        });
+        opening
+    }
+
+    /// Reads a stream for a stored subscription of a client that has connected again.
+    pub(super) fn resume_stream(self: &Rc<Self>, conn: &mut Conn, entry: SubscribeEntry) {
+        let (me, shard, opening) = (conn.me, Rc::clone(self), self.read_stream(conn, &entry));
+        self.spawn_for(me, async move {
+            if let (Ok(Err(refused)), Some(conn)) = (opening.await, shard.find(me)) {
+                shard.report_refused_stream(&conn.borrow(), &entry.filter, &refused.why);
+            }
+        });
+    }
+
+    fn check_stream(&self, conn: &mut Conn, entry: &SubscribeEntry) -> Result<Subscription, Refused> {
+        let invalid = |why: String| Refused::new(ReasonCode::TopicFilterInvalid, why);
+        let parsed =
+            Subscription::parse(&entry.filter, self.node.clock.wall()).ok_or_else(|| invalid(String::new()))?;
+        let subscription = parsed.map_err(|error| invalid(error.to_string()))?;
+        if let Some(why) = denial(conn.identity.permissions(&self.node.access), &subscription, entry) {
+            return Err(Refused::new(self.node.subscribe_denied, why));
+        }
+        // A stored subscription is resumed before CONNACK.
+        if subscription.group.is_none() && (conn.session.has_inbox() || !conn.session.is_connected()) {
+            let why = "a client without a group has no stored position, so it can't have a persistent session; name a \
+                       group, or connect with a clean session";
+            return Err(Refused::new(ReasonCode::ImplementationSpecificError, why));
+        }
+        if conn.rare().streams.all.len() >= READINGS_MAX {
+            let why = format!("a connection can have at most {READINGS_MAX} subscriptions to streams");
+            return Err(Refused::new(ReasonCode::QuotaExceeded, why));
+        }
+        Ok(subscription)
+    }
+
+    /// Logs and counts that a client can't read a stream.
+    pub(super) fn report_refused_stream(&self, conn: &Conn, filter: &SubscriptionFilter, why: &str) {
+        self.node.metrics.node().denied.inc(counters::STREAM);
+        let client = conn.session.client_id().map_or("", |client| client.as_str());
+        let (topic, text) =
+            (filter.to_text(), format!("refused the subscription of client {client:?} to {filter}: {why}"));
+        info!(client, "{text}");
+        let who = EventClient { topic: &topic, ..conn.who() };
+        self.node.events.record_client(self.node.calendar.wall(), EventKind::Denied, who, counters::STREAM, 1, text);
+    }
+
+    /// Sends the waiting messages of streams while the client has room for them. They follow the SUBACK.
+    pub(super) fn send_streams(self: &Rc<Self>, conn: &mut Conn, at: Moment) {
+        if !conn.reads_streams() || conn.subscriptions.pending > 0 {
+            return;
+        }
+        let mut readings = std::mem::take(&mut conn.rare().streams.all);
+        // The subscriptions take turns in getting the room first.
+        readings.rotate_left(1);
+        for reading in &mut readings {
+            let permissions = conn.identity.permissions(&self.node.access).clone();
+            if std::mem::replace(&mut reading.allowed_by, permissions.generation()) != permissions.generation()
+                && let Some(why) = denial(&permissions, &reading.shared.subscription, &reading.entry)
+            {
+                self.report_refused_stream(conn, &reading.entry.filter, &why);
+                reading.stop(true, at.now);
+            }
+            self.send_stream(conn, at, reading, &permissions);
+        }
+        conn.rare().streams.all = readings;
+    }
+
+    fn send_stream(self: &Rc<Self>, conn: &mut Conn, at: Moment, reading: &Reading, permissions: &Permissions) {
+        let (mut reader, options) = (reading.shared.reader.borrow_mut(), reading.entry.options);
+        let (had_room, qos) = (reader.has_room(), options.qos.min(QoS::AtLeastOnce));
+        let (mut actions, mut text) = (Vec::new(), String::new());
+        while reader.can_send()
+            && conn.session.has_room_for_stream(qos)
+            && let Some((number, partition, record)) = reader.send()
+        {
+            let is_awaited = permissions.may_receive(&record.message.topic) && {
+                let is_v5 = conn.session.version() == Some(Version::V5);
+                let message = Arc::new(if is_v5 { with_place(partition, record, &mut text) } else { record.message });
+                let (retain, subscription_identifiers) =
+                    (options.retain_as_published && message.retain, options.identifier.into_iter().collect());
+                let ticket = u64::from(reading.number) << MESSAGE_BITS | number;
+                conn.session.stream(
+                    at.wall,
+                    Delivery { message, qos, retain, subscription_identifiers },
+                    ticket,
+                    &mut actions,
+                )
+            };
+            if !is_awaited {
+                reader.acknowledge(number, at.now);
+            }
+            self.perform(conn, at, &mut actions, &mut Vec::new(), &mut Frames::new(1));
+        }
+        if !had_room && reader.has_room() {
+            reading.shared.wake.notify_one();
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Task of one subscription to a stream. It reads pages for the [`Reader`], commits its positions, and leaves the group
+//! in the end, even if the connection is gone by then.
+
+use super::reader::{COMMIT_EVERY, PAGE_BYTES, PAGE_MESSAGES, Reader, STALLED_AFTER};
+use super::{Refused, Shared};
+use crate::delivery::live::SessionRef;
+use crate::delivery::streams::LocalWorker;
+use crate::shard::Shard;
+use base_types::{ClientKey, WallMs};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use inbox_api::WillFate;
+use inbox_store::{StreamError, Streams};
+use mqtt_codec::ReasonCode;
+use mqtt_session::{Event, SubscribeOutcome};
+use std::cell::RefMut;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use stream_api::{Cursor, Group, Page, Part, Read, Refusal, Start, Stream, Worker, WorkerId};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+/// Time for which SUBACK waits for the ranges. One without a majority is joined when it is back.
+const OPENS_WITHIN: Duration = Duration::from_secs(3);
+/// Time between two searches for a stream that does not exist.
+const FIND_EVERY: Duration = Duration::from_secs(2);
+/// Pause after a read that has failed.
+const READ_AGAIN: Duration = Duration::from_millis(200);
+
+pub(super) struct Follower {
+    pub(super) shard: Rc<Shard>,
+    pub(super) me: SessionRef,
+    pub(super) client: ClientKey,
+    pub(super) shared: Rc<Shared>,
+    /// Time of the SUBSCRIBE, which stands for `now` in a range that answers only later.
+    pub(super) since: WallMs,
+}
+
+/// Stream that is being read, and the worker that reads it.
+struct Opened {
+    stream: Stream,
+    worker: Option<(Group, WorkerId)>,
+}
+
+impl Follower {
+    fn streams(&self) -> Streams<'_> {
+        self.shard.node.inbox.streams()
+    }
+
+    fn reader(&self) -> RefMut<'_, Reader> {
+        self.shared.reader.borrow_mut()
+    }
+
+    fn now(&self) -> Instant {
+        self.shard.node.clock.now()
+    }
+
+    /// Returns the start for a range that did not answer before SUBACK.
+    fn late_start(&self) -> Start {
+        Some(self.shared.subscription.start).filter(|start| *start != Start::Now).unwrap_or(Start::At(self.since))
+    }
+
+    /// Follows the stream until the subscription ends. While the stream does not exist, waits for it. `outcome` gets
+    /// the result of the first attempt.
+    pub(super) async fn run(self, outcome: oneshot::Sender<Result<(), Refused>>) {
+        let (mut outcome, mut start) = (Some(outcome), self.shared.subscription.start);
+        while !self.reader().is_stopped() {
+            let worker = LocalWorker::new(&self.shard.node);
+            let opened = self.open(worker.id, std::mem::replace(&mut start, self.late_start())).await;
+            if let Some(outcome) = outcome.take() {
+                // Nobody waits for the outcome of a stored subscription.
+                drop(outcome.send(opened.as_ref().map(drop).map_err(Refused::clone)));
+            }
+            match opened {
+                Ok(opened) => {
+                    self.follow(&opened).await;
+                    self.leave(&opened).await;
+                }
+                Err(_) => drop(timeout(FIND_EVERY, self.shared.wake.notified()).await),
+            }
+        }
+    }
+
+    /// Finds the stream and the start in each partition, and joins the group.
+    async fn open(&self, worker: WorkerId, start: Start) -> Result<Opened, Refused> {
+        let subscription = &self.shared.subscription;
+        let found = self.streams().find(&self.client.tenant, &subscription.stream).await;
+        let failed = SubscribeOutcome::Failed(ReasonCode::UnspecifiedError);
+        let found = found.map_err(|error| Refused { outcome: failed, why: error.to_string() })?;
+        let unknown =
+            || format!("there is no stream {:?}; `hermod stream list` shows the streams", subscription.stream);
+        let stream = found.ok_or_else(|| Refused::new(ReasonCode::TopicFilterInvalid, unknown()))?;
+        self.reader().begin(stream.settings.partitions, self.now());
+        let group = subscription.group.clone().map(|name| Group { name, filter: subscription.filter.clone() });
+        let opened = Opened { stream, worker: group.map(|group| (group, worker)) };
+        if let Some((group, worker)) = &opened.worker {
+            let joined = self.streams().join(&opened.stream, group, (*worker, &self.client.client), start, None);
+            return match timeout(OPENS_WITHIN, joined).await {
+                Ok(Err(StreamError::Refused(why @ (Refusal::TooManyGroups | Refusal::TooManyWorkers)))) => {
+                    Err(Refused::new(ReasonCode::QuotaExceeded, why))
+                }
+                _ => Ok(opened),
+            };
+        }
+        let reads = self.reader().begin_reads(&self.streams().range_indexes(&opened.stream), false, self.now());
+        let find_start = async |cursors: Vec<Cursor>| {
+            let read = Read { start, ..self.request(&opened, &cursors, false) };
+            let parts = match timeout(OPENS_WITHIN, self.streams().read(&opened.stream, read)).await {
+                Ok(Ok(Page::Parts(parts))) => parts,
+                _ => Vec::new(),
+            };
+            self.reader().end_read(&cursors, parts, self.now());
+        };
+        join_all(reads.into_iter().map(find_start)).await;
+        Ok(opened)
+    }
+
+    fn request(&self, opened: &Opened, cursors: &[Cursor], has_room: bool) -> Read {
+        Read {
+            stream: opened.stream.id,
+            filter: self.shared.subscription.filter.clone(),
+            worker: opened.worker.as_ref().map(|(group, id)| Worker { group: group.name.clone(), id: *id }),
+            start: self.late_start(),
+            cursors: cursors.to_vec(),
+            max_messages: if has_room { PAGE_MESSAGES } else { 0 },
+            max_bytes: PAGE_BYTES,
+            waits: has_room,
+        }
+    }
+
+    /// Reads and commits until the subscription has ended, or the stream is gone.
+    async fn follow(&self, opened: &Opened) {
+        let (mut reads, mut commits) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (is_worker, mut ranges, mut is_spread) = (opened.worker.is_some(), Vec::new(), None);
+        loop {
+            if is_spread != Some(self.shard.node.inbox.is_spread()) {
+                is_spread = Some(self.shard.node.inbox.is_spread());
+                ranges = self.streams().range_indexes(&opened.stream);
+            }
+            let now = self.now();
+            if is_worker && self.reader().is_stalled(now) {
+                self.disconnect();
+            }
+            let needs_timer = {
+                let mut reader = self.reader();
+                if reader.is_finished(now) {
+                    return;
+                }
+                if let Some((group, worker)) = &opened.worker {
+                    commits.extend(reader.begin_commits(&ranges, now).into_iter().map(async |progress| {
+                        let stored = self.streams().advance(&opened.stream, group, *worker, &progress, false).await;
+                        self.reader().end_commit(&progress, stored.is_ok(), self.now());
+                    }));
+                }
+                let (has_room, due) = (reader.has_room(), reader.begin_reads(&ranges, is_worker, now));
+                reads.extend(due.into_iter().map(|cursors| self.read(opened, cursors, has_room)));
+                reader.needs_timer(is_worker)
+            };
+            tokio::select! {
+                Some(exists) = reads.next() => if !exists { return },
+                Some(()) = commits.next() => {}
+                () = self.shared.wake.notified() => {}
+                () = sleep(COMMIT_EVERY), if needs_timer => {}
+            }
+        }
+    }
+
+    /// Reads partitions of one range, and lets the connection send the messages. Returns whether the stream exists.
+    async fn read(&self, opened: &Opened, cursors: Vec<Cursor>, has_room: bool) -> bool {
+        let (Opened { stream, worker }, streams) = (opened, self.streams());
+        let parts = match (streams.read(stream, self.request(opened, &cursors, has_room)).await, worker) {
+            (Ok(Page::Parts(parts)), _) if !parts.is_empty() => parts,
+            (Ok(Page::NoWorker), Some((group, worker))) => {
+                let (worker, only) = ((*worker, &self.client.client), cursors.first().map(|cursor| cursor.partition));
+                if streams.join(stream, group, worker, self.late_start(), only).await.is_err() {
+                    sleep(READ_AGAIN).await;
+                }
+                let without_hold = |cursor: &Cursor| Cursor::new(cursor.partition);
+                cursors.iter().map(|it| Part { records: Vec::new(), cursor: without_hold(it), is_end: true }).collect()
+            }
+            (failed, _) => {
+                debug!(client = %self.client.client, stream = stream.name, ?failed, "a stream can't be read now; tries again");
+                sleep(READ_AGAIN).await;
+                let found = streams.find(&stream.tenant, &stream.name).await;
+                if found.is_ok_and(|found| found.is_none_or(|found| found.id != stream.id)) {
+                    return false;
+                }
+                Vec::new()
+            }
+        };
+        self.reader().end_read(&cursors, parts, self.now());
+        if let Some(conn) = self.shard.find(self.me).filter(|_| self.reader().can_send()) {
+            self.shard.mark_dirty(&conn, &mut conn.borrow_mut());
+        }
+        true
+    }
+
+    /// Disconnects a worker that does not acknowledge, so that others get its partitions.
+    fn disconnect(&self) {
+        let (client, stream) = (&self.client.client, &self.shared.subscription.stream);
+        let seconds = STALLED_AFTER.as_secs();
+        warn!(
+            %client, stream,
+            "disconnected the worker {client} of the stream {stream}, because it has not acknowledged its oldest message \
+             for {seconds} s; `hermod stream seek` gets a group past a message that its workers can't process"
+        );
+        self.reader().stop(false, self.now());
+        let reason = ReasonCode::ImplementationSpecificError;
+        self.shard.dispatch(self.me, Event::Disconnect { reason, will: WillFate::Publish });
+    }
+
+    /// Commits the last positions of a worker, and removes it from its group.
+    async fn leave(&self, Opened { stream, worker }: &Opened) {
+        let progress = self.reader().progress(self.now());
+        self.reader().begin(0, self.now());
+        let Some((group, worker)) = worker else { return };
+        if let Err(error) = self.streams().advance(stream, group, *worker, &progress, true).await {
+            debug!(client = %self.client.client, stream = stream.name, %error, "a worker could not leave its group; the node removes it later");
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! State of one subscription to a stream: its cursors, the messages that wait, and those that are not acknowledged. It
+//! does no I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+use stream_api::{Cursor, Part, Progress, Record};
+
+/// Number and size of the waiting messages below which the next page is read. A page is not larger.
+pub(super) const PAGE_MESSAGES: usize = 1024;
+pub(super) const PAGE_BYTES: usize = 256 * 1024;
+/// Maximum distance between the oldest message that is not acknowledged and the next one to send.
+const SENT_MAX: usize = 16 * 1024;
+/// Time between two commits of a position. A worker whose node dies gets the messages of this time again.
+pub(super) const COMMIT_EVERY: Duration = Duration::from_millis(100);
+/// Time between two checks of the holds while no messages are read, because enough of them wait.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Time for which a worker that must give up a partition waits for its acknowledgements.
+const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
+/// Time after which a worker that does not acknowledge its oldest message is disconnected.
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Reader {
+    partitions: Vec<Partition>,
+    waiting: VecDeque<(u8, Record)>,
+    waiting_bytes: usize,
+    /// Sent messages from the oldest one that is not acknowledged on, with their partitions and offsets. `None` stands
+    /// for one that needs no acknowledgement any more.
+    sent: VecDeque<Option<(u8, u64)>>,
+    /// Number of the first message in `sent`.
+    first: u64,
+    /// Time from which on the oldest sent or waiting message has been the oldest one.
+    oldest_since: Option<Instant>,
+    /// Time until which acknowledgements are awaited after the subscription has ended.
+    ends_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Partition {
+    cursor: Cursor,
+    /// Cursor with which a read is under way, and the time at which the last read began.
+    reading: Option<Cursor>,
+    read_at: Instant,
+    /// Position that is stored for the group, and the time at which the last commit began.
+    committed: Option<u64>,
+    committed_at: Instant,
+    is_committing: bool,
+    /// Time at which the partition is given up, even without all acknowledgements.
+    ends_at: Option<Instant>,
+    /// Whether the commit under way gives the partition up, so that nothing may be read from it.
+    is_released: bool,
+}
+
+impl Reader {
+    /// Begins to read a stream with this number of partitions. Earlier messages need no acknowledgement any more.
+    pub(super) fn begin(&mut self, partitions: u8, now: Instant) {
+        let new = |partition| Partition {
+            cursor: Cursor::new(partition),
+            reading: None,
+            read_at: now,
+            committed: None,
+            committed_at: now,
+            is_committing: false,
+            ends_at: None,
+            is_released: false,
+        };
+        let (first, ends_at) = (self.first + self.sent.len() as u64, self.ends_at);
+        *self = Self { partitions: (0..partitions).map(new).collect(), first, ends_at, ..Self::default() };
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.waiting.len() < PAGE_MESSAGES && self.waiting_bytes < PAGE_BYTES
+    }
+
+    /// Returns whether time alone brings work: a commit, a check of the holds, or a deadline.
+    pub(super) fn needs_timer(&self, is_worker: bool) -> bool {
+        let is_behind =
+            |it: &Partition| it.cursor.hold.is_some_and(|hold| hold.is_ending || it.committed != it.cursor.offset);
+        self.ends_at.is_some() || is_worker && (self.oldest_since.is_some() || self.partitions.iter().any(is_behind))
+    }
+
+    /// Begins the reads that are due, and returns their cursors: a list for each range, with the oldest messages first.
+    /// `ranges` has the index of the range of each partition.
+    pub(super) fn begin_reads(&mut self, ranges: &[usize], is_worker: bool, now: Instant) -> Vec<Vec<Cursor>> {
+        let (has_room, mut reads) = (self.has_room(), BTreeMap::<_, Vec<_>>::new());
+        for (partition, range) in self.partitions.iter_mut().zip(ranges).filter(|_| self.ends_at.is_none()) {
+            let is_due = has_room || is_worker && now >= partition.read_at + LOOK_EVERY;
+            if is_due && partition.reading.is_none() && !partition.is_released {
+                (partition.reading, partition.read_at) = (Some(partition.cursor), now);
+                reads.entry(range).or_default().push(partition.cursor);
+            }
+        }
+        reads.values_mut().for_each(|cursors| cursors.sort_by_key(|cursor| cursor.time));
+        reads.into_values().collect()
+    }
+
+    /// Ends the read of the partitions in `asked`. It has no parts if it failed.
+    pub(super) fn end_read(&mut self, asked: &[Cursor], parts: Vec<Part>, now: Instant) {
+        for Part { records, cursor, .. } in parts {
+            let number = cursor.partition;
+            let Some(partition) = self.partitions.get_mut(usize::from(number)) else { continue };
+            // The partition was given up, or the subscription has ended, while the read was under way.
+            if partition.reading != Some(partition.cursor) || partition.is_released || self.ends_at.is_some() {
+                continue;
+            }
+            let is_ending = cursor.hold.is_some_and(|hold| hold.is_ending);
+            partition.ends_at = is_ending.then(|| partition.ends_at.unwrap_or(now + HAND_OVER_WITHIN));
+            if !cursor.continues(&partition.cursor) {
+                self.forget(cursor, now);
+                continue;
+            }
+            partition.cursor = cursor;
+            self.waiting_bytes += records.iter().map(|record| record.message.cost()).sum::<usize>();
+            self.waiting.extend(records.into_iter().map(|record| (number, record)));
+            if is_ending {
+                self.put_back(number);
+            }
+        }
+        for cursor in asked {
+            self.partitions.get_mut(usize::from(cursor.partition)).into_iter().for_each(|it| it.reading = None);
+        }
+        self.tidy(now);
+    }
+
+    /// Continues a partition with another hold, or without one. Its earlier messages no longer move the position.
+    fn forget(&mut self, cursor: Cursor, now: Instant) {
+        self.put_back(cursor.partition);
+        self.sent.iter_mut().for_each(|sent| *sent = sent.filter(|(partition, _)| *partition != cursor.partition));
+        let partition = &mut self.partitions[usize::from(cursor.partition)];
+        (partition.cursor, partition.committed) = (cursor, cursor.offset);
+        partition.ends_at = cursor.hold.is_some_and(|hold| hold.is_ending).then_some(now);
+    }
+
+    /// Removes the waiting messages of a partition, and moves its cursor back to the first of them.
+    fn put_back(&mut self, number: u8) {
+        if let Some((_, first)) = self.waiting.iter().find(|(partition, _)| *partition == number) {
+            self.partitions[usize::from(number)].cursor.offset = Some(first.offset);
+            self.waiting.retain(|(partition, _)| *partition != number);
+            self.waiting_bytes = self.waiting.iter().map(|(_, record)| record.message.cost()).sum();
+        }
+    }
+
+    /// Removes the acknowledged messages at the front.
+    fn tidy(&mut self, now: Instant) {
+        while self.sent.front() == Some(&None) {
+            self.sent.pop_front();
+            (self.first, self.oldest_since) = (self.first + 1, None);
+        }
+        let has_any = !self.sent.is_empty() || !self.waiting.is_empty();
+        self.oldest_since = has_any.then(|| self.oldest_since.unwrap_or(now));
+    }
+
+    pub(super) fn can_send(&self) -> bool {
+        !self.waiting.is_empty() && self.sent.len() < SENT_MAX
+    }
+
+    /// Takes the next message to send. Returns it with its number and its partition.
+    pub(super) fn send(&mut self) -> Option<(u64, u8, Record)> {
+        let (partition, record) = self.waiting.pop_front()?;
+        self.waiting_bytes -= record.message.cost();
+        self.sent.push_back(Some((partition, record.offset)));
+        Some((self.first + self.sent.len() as u64 - 1, partition, record))
+    }
+
+    /// Records that the message with this number is acknowledged, or needs no acknowledgement.
+    pub(super) fn acknowledge(&mut self, number: u64, now: Instant) {
+        let index = number.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
+        if let Some(sent) = index.and_then(|index| self.sent.get_mut(index)) {
+            *sent = None;
+        }
+        self.tidy(now);
+    }
+
+    /// Returns the position in each partition that the worker holds.
+    pub(super) fn progress(&self, now: Instant) -> Vec<Progress> {
+        let mut open = vec![None; self.partitions.len()];
+        let waiting = self.waiting.iter().map(|(partition, record)| (*partition, record.offset));
+        for (partition, offset) in self.sent.iter().flatten().copied().chain(waiting) {
+            open[usize::from(partition)].get_or_insert(offset);
+        }
+        let held = self.partitions.iter().zip(open).filter(|(partition, _)| partition.cursor.hold.is_some());
+        let progress = |(partition, open): (&Partition, Option<u64>)| Progress {
+            cursor: Cursor { offset: open.or(partition.cursor.offset), ..partition.cursor },
+            releases: partition.ends_at.is_some_and(|at| open.is_none() || now >= at),
+        };
+        held.map(progress).collect()
+    }
+
+    /// Begins the commits that are due, and returns their positions: a list for each range.
+    pub(super) fn begin_commits(&mut self, ranges: &[usize], now: Instant) -> Vec<Vec<Progress>> {
+        let is_due =
+            |it: &Partition| it.cursor.hold.is_some() && !it.is_committing && now >= it.committed_at + COMMIT_EVERY;
+        if !self.partitions.iter().any(is_due) {
+            return Vec::new();
+        }
+        let mut commits = BTreeMap::<_, Vec<_>>::new();
+        for progress in self.progress(now) {
+            let index = usize::from(progress.cursor.partition);
+            let partition = &mut self.partitions[index];
+            if !is_due(partition) {
+                continue;
+            }
+            partition.committed_at = now;
+            if progress.releases || progress.cursor.offset != partition.committed {
+                (partition.is_committing, partition.is_released) = (true, progress.releases);
+                commits.entry(ranges.get(index)).or_default().push(progress);
+            }
+        }
+        commits.into_values().collect()
+    }
+
+    pub(super) fn end_commit(&mut self, sent: &[Progress], is_stored: bool, now: Instant) {
+        for Progress { cursor, releases } in sent {
+            let partition = &mut self.partitions[usize::from(cursor.partition)];
+            (partition.is_committing, partition.is_released) = (false, false);
+            if is_stored && *releases {
+                self.forget(Cursor::new(cursor.partition), now);
+            } else if is_stored && cursor.continues(&partition.cursor) {
+                partition.committed = cursor.offset;
+            }
+        }
+        self.tidy(now);
+    }
+
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.ends_at.is_none() && self.oldest_since.is_some_and(|since| now >= since + STALLED_AFTER)
+    }
+
+    /// Ends the subscription: nothing more is sent. Acknowledgements still count for a while if the client `can_answer`.
+    pub(super) fn stop(&mut self, can_answer: bool, now: Instant) {
+        let at = if can_answer { now + HAND_OVER_WITHIN } else { now };
+        self.ends_at = Some(self.ends_at.map_or(at, |before| before.min(at)));
+        (0..self.partitions.len() as u8).for_each(|partition| self.put_back(partition));
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.ends_at.is_some()
+    }
+
+    /// Returns whether the subscription has ended, and waits for no acknowledgement.
+    pub(super) fn is_finished(&self, now: Instant) -> bool {
+        self.ends_at.is_some_and(|at| now >= at || self.sent.iter().all(Option::is_none))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_types::{Message, QoS, TopicName, WallMs};
+    use stream_api::Hold;
+
+    /// Worker that holds partition 0 with epoch 1 from offset 10 on, has sent three messages, and has one waiting.
+    fn worker(now: Instant) -> Reader {
+        let mut reader = Reader::default();
+        reader.begin(1, now);
+        answer(&mut reader, (1, false), 10..10, now);
+        answer(&mut reader, (1, false), 10..14, now);
+        assert_eq!([(); 3].map(|()| reader.send().unwrap().2.offset), [10, 11, 12]);
+        reader
+    }
+
+    fn answer(reader: &mut Reader, (epoch, is_ending): (u64, bool), offsets: std::ops::Range<u64>, now: Instant) {
+        let asked = reader.begin_reads(&[0], true, now).concat();
+        let cursor = Cursor { offset: Some(offsets.end), hold: Some(Hold { epoch, is_ending }), ..asked[0] };
+        let (topic, (payload, properties)) = (TopicName::new("t").unwrap(), Default::default());
+        let message = Message {
+            topic,
+            payload,
+            qos: QoS::AtMostOnce,
+            retain: false,
+            properties,
+            expires_at: None,
+            publisher: None,
+        };
+        let records = offsets.map(|offset| Record { offset, time: WallMs(0), message: message.clone() }).collect();
+        reader.end_read(&asked, vec![Part { records, cursor, is_end: true }], now);
+    }
+
+    fn position(reader: &Reader, now: Instant) -> (u64, bool) {
+        let Progress { cursor, releases } = reader.progress(now)[0];
+        (cursor.offset.unwrap(), releases)
+    }
+
+    #[test]
+    fn the_position_is_the_first_message_that_is_not_acknowledged() {
+        let now = Instant::now();
+        let mut reader = worker(now);
+        for (number, expected) in [(1, 10), (0, 12), (2, 13)] {
+            reader.acknowledge(number, now);
+            assert_eq!(position(&reader, now), (expected, false));
+        }
+    }
+
+    #[test]
+    fn a_partition_is_given_up_after_its_acknowledgements_or_after_a_deadline() {
+        let now = Instant::now();
+        let mut reader = worker(now);
+        answer(&mut reader, (1, true), 14..14, now);
+        assert!(!reader.can_send());
+        assert_eq!([now, now + HAND_OVER_WITHIN].map(|at| position(&reader, at)), [(10, false), (10, true)]);
+        (0..3).for_each(|number| reader.acknowledge(number, now));
+        assert_eq!(position(&reader, now), (13, true));
+    }
+
+    #[test]
+    fn acknowledgements_from_before_a_seek_move_nothing() {
+        let now = Instant::now();
+        let mut reader = worker(now);
+        answer(&mut reader, (2, false), 10..10, now);
+        answer(&mut reader, (2, false), 10..12, now);
+        reader.send();
+        (0..3).for_each(|number| reader.acknowledge(number, now));
+        assert_eq!(position(&reader, now), (10, false));
+    }
+
+    #[test]
+    fn a_worker_is_stalled_only_while_its_oldest_message_stays_the_same() {
+        let now = Instant::now();
+        let (mut reader, later) = (worker(now), now + STALLED_AFTER);
+        reader.acknowledge(1, later);
+        assert!(reader.is_stalled(later));
+        reader.acknowledge(0, later);
+        assert!(!reader.is_stalled(later));
+    }
+}

@@ -1,0 +1,103 @@
+//! Keys and values of streams.
+//!
+//! | kind | rest of the key | value |
+//! | --- | --- | --- |
+//! | `Stream` | number of partition 0 | the definition, and the time of its last change |
+//! | `Group` | number of partition 0, group | the workers |
+//! | `Partition` | number of the partition | [`Partition`] |
+//! | `Position` | number of the partition, group | [`Position`] |
+//! | `Record` | number of the partition, offset | [`Mark`], then the message |
+//!
+//! Numbers have 8 bytes, big-endian. [`stream_api::encode`] writes the group and all values but that of a record.
+
+use super::{KeyKind, below, incarnation_of, numbered};
+use base_types::WallMs;
+use base_types::wire::WireError;
+use serde::{Deserialize, Serialize};
+use stream_api::{Group, StreamId, WorkerId, decode, encode};
+
+/// Bytes that a message takes on disk besides its encoding: its key and its [`Mark`].
+const OVERHEAD: u64 = 17 + Mark::BYTES as u64;
+
+/// Time of a message, and the size of all messages that its partition had stored before. Both grow with the offset, so
+/// a binary search finds a time or a size without an index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) time: WallMs,
+    pub(crate) total: u64,
+}
+
+impl Mark {
+    const BYTES: usize = 16;
+
+    /// Returns the mark behind a message of this length, which has this mark.
+    pub(crate) fn behind(self, length: usize) -> Self {
+        Self { total: self.total + OVERHEAD + length as u64, ..self }
+    }
+}
+
+/// Bounds of the messages in a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Partition {
+    pub(crate) first: u64,
+    pub(crate) next: u64,
+    /// Mark of the first message; that of `end` if there is none.
+    pub(crate) begin: Mark,
+    /// Mark behind the last message.
+    pub(crate) end: Mark,
+}
+
+impl Partition {
+    pub(crate) fn messages(&self) -> u64 {
+        self.next - self.first
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.end.total - self.begin.total
+    }
+
+    pub(crate) fn oldest(&self) -> Option<WallMs> {
+        (self.first < self.next).then_some(self.begin.time)
+    }
+}
+
+/// State of a group in a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// Offset of the first message that is not acknowledged.
+    pub(crate) offset: u64,
+    pub(crate) holder: Option<WorkerId>,
+    pub(crate) epoch: u64,
+    /// Number of messages that retention has removed before they were acknowledged.
+    pub(crate) lost: u64,
+}
+
+/// Returns the key of a group or of its position.
+pub(crate) fn group_key(kind: KeyKind, number: u64, group: &Group) -> Vec<u8> {
+    encode(group, below(kind, number).to_vec())
+}
+
+pub(crate) fn decode_group(key: &[u8]) -> Result<Group, WireError> {
+    decode(key.get(9..).ok_or(WireError::Truncated)?)
+}
+
+/// Returns the stream and the partition to which a key belongs.
+pub(crate) fn owner(key: &[u8]) -> Option<(StreamId, u8)> {
+    StreamId::split(incarnation_of(key)?)
+}
+
+pub(crate) fn record_key(number: u64, offset: u64) -> [u8; 17] {
+    numbered(KeyKind::Record, number, offset)
+}
+
+pub(crate) fn encode_record(mark: Mark, message: &[u8], out: &mut Vec<u8>) {
+    out.clear();
+    out.extend_from_slice([mark.time.0.to_be_bytes(), mark.total.to_be_bytes()].as_flattened());
+    out.extend_from_slice(message);
+}
+
+pub(crate) fn decode_record(value: &[u8]) -> Result<(Mark, &[u8]), WireError> {
+    let (time, rest) = value.split_first_chunk().ok_or(WireError::Truncated)?;
+    let (total, message) = rest.split_first_chunk().ok_or(WireError::Truncated)?;
+    Ok((Mark { time: WallMs(u64::from_be_bytes(*time)), total: u64::from_be_bytes(*total) }, message))
+}

@@ -1,0 +1,343 @@
+//! Interface of a node to the streams of the cluster. Each change goes to all ranges, and can be repeated.
+
+use super::command::{STREAMS_FORMAT, StreamCommand};
+use super::retention::Excess;
+use crate::InboxStore;
+use crate::command;
+use crate::range::SessionRange;
+use crate::range::retry::repeat;
+use crate::reply;
+use base_types::{ClientId, NodeRun, TenantId};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use inbox_api::InboxError;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::Duration;
+use stream_api::{
+    Group, Page, Piece, Progress, Read, Refusal, Stage, Start, Stream, StreamId, StreamView, WorkerId, partition_id,
+};
+use tokio::time::{Instant, timeout};
+
+/// Time within which a range must describe its streams.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+/// Time for which the definition of a deleted stream stays. No command is under way for so long.
+const DELETED_MILLIS: u64 = 600_000;
+
+/// Reason why a change of a stream or group has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StreamError {
+    /// A range has refused the change.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// A range did not answer, or can't store the change now. Other ranges may have made it.
+    #[error(transparent)]
+    Store(#[from] InboxError),
+}
+
+/// Streams of the cluster, also deleted ones.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// Figures of each stream, by tenant and name.
+    pub streams: BTreeMap<(TenantId, String), StreamView>,
+    /// Numbers of the ranges that did not answer. The figures lack their partitions.
+    pub silent: Vec<u64>,
+    /// Streams of which a range has an older definition, or none, because a change was interrupted.
+    pub unfinished: Vec<Stream>,
+}
+
+/// Access to the streams in the ranges of an [`InboxStore`].
+#[derive(Clone, Copy)]
+pub struct Streams<'a>(&'a InboxStore);
+
+impl InboxStore {
+    /// Returns the access to the streams.
+    pub fn streams(&self) -> Streams<'_> {
+        Streams(self)
+    }
+}
+
+impl SessionRange {
+    /// Proposes a command until its outcome is known. Only imports are refused while the disk is full.
+    async fn change_stream(&self, change: &StreamCommand) -> Result<(), StreamError> {
+        let (command, is_import) = (command::stream(change), matches!(change, StreamCommand::Import(_)));
+        let attempt = || match is_import {
+            true => self.range.mutate(command.clone()),
+            false => self.range.mutate_from_reserve(command.clone()),
+        };
+        let (reply, _) = repeat(Instant::now() + self.deadline, true, attempt).await?;
+        Ok(reply::read_stream(reply)??)
+    }
+
+    /// Removes the messages beyond the retention of each stream.
+    async fn trim_streams(&self) -> Result<(), StreamError> {
+        let due: Vec<_> = {
+            let (state, now) = (self.shared().state.lock(), self.clock.wall());
+            let streams = state.streams.streams.iter().filter(|_| state.leads() && !state.is_closed());
+            streams.filter_map(|(id, stream)| Some((*id, Excess::of(stream, now)?))).collect()
+        };
+        for (id, excess) in due {
+            let cuts = self.queues.with_keys(move |keys| excess.cuts(keys)).await?;
+            self.change_stream(&StreamCommand::Trim { id, cuts }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a refusal if there is one, or else the first error. A move must be noticed before both.
+fn worst(results: Vec<Result<(), StreamError>>) -> Result<(), StreamError> {
+    let rank = |error: &StreamError| match error {
+        StreamError::Store(InboxError::Moving) => 0,
+        StreamError::Refused(_) => 1,
+        StreamError::Store(_) => 2,
+    };
+    results.into_iter().filter_map(Result::err).min_by_key(rank).map_or(Ok(()), Err)
+}
+
+fn late() -> InboxError {
+    InboxError::Unavailable { cause: "a range with partitions of the streams does not answer".to_owned() }
+}
+
+impl<'a> Streams<'a> {
+    fn ranges(self) -> &'a [Arc<SessionRange>] {
+        self.0.ranges().all()
+    }
+
+    /// Returns whether all nodes run a release that knows streams. Until then, nothing here may be changed or asked.
+    #[must_use]
+    pub fn are_known(self) -> bool {
+        self.ranges().first().is_some_and(|range| range.range.may_write(STREAMS_FORMAT))
+    }
+
+    /// Returns whether a replica on this node has the definition of a stream, or of a deleted one.
+    #[must_use]
+    pub fn exist_here(self) -> bool {
+        self.ranges().iter().any(|range| !range.shared().state.lock().streams.streams.is_empty())
+    }
+
+    /// Returns the index of the range of each partition. The indexes change when the sessions move to eight ranges.
+    #[must_use]
+    pub fn range_indexes(self, stream: &Stream) -> Vec<usize> {
+        let index = |partition| self.0.ranges().index_of(&partition_id(&stream.name, partition));
+        (0..stream.settings.partitions).map(index).collect()
+    }
+
+    fn range_of(self, stream: &Stream, partition: u8) -> &'a Arc<SessionRange> {
+        self.0.ranges().of(&partition_id(&stream.name, partition))
+    }
+
+    /// Sends a command to each range for which `command` returns one. It gets the range with its partitions.
+    async fn change(
+        self,
+        stream: &Stream,
+        command: impl Fn(&SessionRange, Vec<u8>) -> Option<StreamCommand>,
+    ) -> Result<(), StreamError> {
+        let attempt = |()| {
+            let (ranges, indexes) = (self.ranges(), self.range_indexes(stream));
+            let commands = ranges.iter().enumerate().filter_map(|(index, range)| {
+                let partitions = (0..).zip(&indexes).filter(|(_, at)| **at == index).map(|(partition, _)| partition);
+                Some((range, command(range, partitions.collect())?))
+            });
+            let sent: Vec<_> = commands.map(|(range, it)| async move { range.change_stream(&it).await }).collect();
+            async { worst(join_all(sent).await) }
+        };
+        self.0.dispatch((), attempt).await
+    }
+
+    /// Returns the streams of a tenant, or of all. If `is_fresh`, the answer has all changes that were committed before
+    /// the call. Waits two seconds at most.
+    pub async fn catalog(self, tenant: Option<&TenantId>, is_fresh: bool) -> Catalog {
+        let describe = async |range: &Arc<SessionRange>| {
+            if is_fresh {
+                range.fresh().await.ok()?;
+            }
+            range.describe(tenant.cloned()).await.ok()
+        };
+        let (numbers, ranges) = (self.0.numbers(), self.ranges());
+        let answers = join_all(ranges.iter().map(|range| timeout(ANSWERS_WITHIN, describe(range)))).await;
+        let (mut catalog, mut revisions) = (Catalog::default(), BTreeMap::<_, Vec<u64>>::new());
+        for (number, answer) in numbers.zip(answers) {
+            let Ok(Some(views)) = answer else {
+                catalog.silent.push(number);
+                continue;
+            };
+            for view in views {
+                let name = (view.stream.tenant.clone(), view.stream.name.clone());
+                revisions.entry(name.clone()).or_default().push(view.stream.revision);
+                match catalog.streams.entry(name) {
+                    Entry::Occupied(known) => known.into_mut().add(view),
+                    Entry::Vacant(new) => drop(new.insert(view)),
+                }
+            }
+        }
+        for (StreamView { stream, .. }, revisions) in catalog.streams.values().zip(revisions.values()) {
+            let is_missing = stream.stage != Stage::Deleted && revisions.len() + catalog.silent.len() < ranges.len();
+            if is_missing || revisions.iter().any(|revision| *revision < stream.revision) {
+                catalog.unfinished.push(stream.clone());
+            }
+        }
+        catalog
+    }
+
+    /// Returns the stream with this name, as the first range that answers has it.
+    ///
+    /// # Errors
+    /// Fails if no range answers.
+    pub async fn find(self, tenant: &TenantId, name: &str) -> Result<Option<Stream>, InboxError> {
+        if !self.are_known() {
+            return Ok(None);
+        }
+        let ask = async |range: &Arc<SessionRange>| range.fresh().await.and(Ok(range))?.definitions().await;
+        let mut answers: FuturesUnordered<_> = self.ranges().iter().map(|it| timeout(it.deadline, ask(it))).collect();
+        while let Some(answer) = answers.next().await {
+            if let Ok(Ok(all)) = answer {
+                return Ok(all
+                    .into_iter()
+                    .find(|it| it.tenant == *tenant && it.name == name && it.stage == Stage::Open));
+            }
+        }
+        Err(late())
+    }
+
+    /// Returns the definitions of the streams in the range with this number, or in all ranges.
+    ///
+    /// # Errors
+    /// Fails if this node has no replica of the range, and its leader does not answer.
+    pub async fn definitions(self, range: Option<u64>) -> Result<Vec<Stream>, InboxError> {
+        let asked = self.0.numbers().zip(self.ranges()).filter(|(number, _)| range.is_none_or(|it| it == *number));
+        let answers = join_all(asked.filter(|_| self.are_known()).map(|(_, range)| range.definitions())).await;
+        Ok(answers.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+    }
+
+    /// Creates, changes or deletes a stream. Of two definitions with the same revision, the range of partition 0
+    /// accepts one, and only that one goes to the other ranges.
+    ///
+    /// # Errors
+    /// Fails if another definition has won, or if a range does not answer.
+    pub async fn define(self, stream: &Stream) -> Result<(), StreamError> {
+        let define = |partitions| StreamCommand::Define { stream: stream.clone(), partitions };
+        self.change(stream, |_, partitions| partitions.contains(&0).then(|| define(partitions))).await?;
+        self.complete(stream).await
+    }
+
+    /// Brings a definition that one range has accepted to all ranges.
+    ///
+    /// # Errors
+    /// Fails if a range has a later definition, or does not answer.
+    pub async fn complete(self, stream: &Stream) -> Result<(), StreamError> {
+        self.change(stream, |_, partitions| Some(StreamCommand::Define { stream: stream.clone(), partitions })).await
+    }
+
+    /// Reads partitions of a stream. All cursors must be in the range of the first one.
+    ///
+    /// # Errors
+    /// Fails if the disk can't be read, or if this node has no replica and the leader does not answer.
+    pub async fn read(self, stream: &Stream, read: Read) -> Result<Page, InboxError> {
+        let range = self.range_of(stream, read.cursors.first().map_or(0, |cursor| cursor.partition));
+        timeout(range.deadline, range.read_stream(read)).await.unwrap_or_else(|_| Err(late()))
+    }
+
+    /// Adds a worker to a group, in the range of one partition or in all. A new group begins at `start`.
+    ///
+    /// # Errors
+    /// Fails if the stream is gone or has too many groups or workers, or if a range does not answer.
+    pub async fn join(
+        self,
+        stream: &Stream,
+        group: &Group,
+        (worker, client): (WorkerId, &ClientId),
+        start: Start,
+        only: Option<u8>,
+    ) -> Result<(), StreamError> {
+        let join =
+            || StreamCommand::Join { id: stream.id, group: group.clone(), worker, client: client.clone(), start };
+        self.change(stream, |_, partitions| only.is_none_or(|only| partitions.contains(&only)).then(join)).await
+    }
+
+    /// Moves positions of a group, and then removes the worker from all ranges if it `leaves`.
+    ///
+    /// # Errors
+    /// Fails if the stream is gone, or if a range does not answer.
+    pub async fn advance(
+        self,
+        stream: &Stream,
+        group: &Group,
+        worker: WorkerId,
+        progress: &[Progress],
+        leaves: bool,
+    ) -> Result<(), StreamError> {
+        self.change(stream, |range, partitions| {
+            // After a recovery, an offset from before may be that of a message which the worker has not seen.
+            let is_valid = |it: &&Progress| it.cursor.recovered_at == range.recovered_at();
+            let own = progress.iter().filter(|it| partitions.contains(&it.cursor.partition));
+            let progress: Vec<_> = own.filter(is_valid).copied().collect();
+            let is_needed = leaves || !progress.is_empty();
+            is_needed.then(|| StreamCommand::Advance { id: stream.id, group: group.clone(), worker, progress, leaves })
+        })
+        .await
+    }
+
+    /// Moves a group to another place in its stream.
+    ///
+    /// # Errors
+    /// Fails if the stream is gone, or if a range does not answer.
+    pub async fn seek(self, stream: &Stream, group: &Group, to: Start) -> Result<(), StreamError> {
+        self.change(stream, |_, _| Some(StreamCommand::Seek { id: stream.id, group: group.clone(), to })).await
+    }
+
+    /// Deletes a group with its positions.
+    ///
+    /// # Errors
+    /// Fails if the group has workers, or if a range does not answer.
+    pub async fn delete_group(self, stream: &Stream, group: &Group) -> Result<(), StreamError> {
+        self.change(stream, |_, _| Some(StreamCommand::DeleteGroup { id: stream.id, group: group.clone() })).await
+    }
+
+    /// Adds a piece of a backup to its stream, which must be in [`Stage::Restoring`]. The pieces of a partition must
+    /// come in order.
+    ///
+    /// # Errors
+    /// Fails if the stream is in another stage, if an earlier piece is missing, or if the range can't store the piece.
+    pub async fn import(self, piece: Piece) -> Result<(), StreamError> {
+        let import = || StreamCommand::Import(Box::new(piece.clone()));
+        self.change(&piece.stream, |_, partitions| partitions.contains(&piece.partition).then(import)).await
+    }
+
+    /// Removes the messages beyond the retention of the streams, in the ranges that this node leads.
+    ///
+    /// # Errors
+    /// Fails if a range can't be read or changed.
+    pub async fn trim(self) -> Result<(), StreamError> {
+        worst(join_all(self.ranges().iter().map(|range| range.trim_streams())).await)
+    }
+
+    /// Removes the workers of node processes that have ended, in the ranges that this node leads.
+    ///
+    /// # Errors
+    /// Fails if a range does not answer.
+    pub async fn evict(self, is_dead: impl Fn(NodeRun) -> bool) -> Result<(), StreamError> {
+        let mut evictions = Vec::new();
+        for range in self.ranges().iter().filter(|range| range.leads()) {
+            let dead = range.shared().state.lock().streams.runs().into_iter().filter(|run| is_dead(*run));
+            evictions.extend(dead.map(|run| async move { range.change_stream(&StreamCommand::Evict { run }).await }));
+        }
+        worst(join_all(evictions).await)
+    }
+
+    /// Removes the definition of a deleted stream from the ranges that this node leads, once it is old enough. Call it
+    /// only if no range has an earlier definition.
+    ///
+    /// # Errors
+    /// Fails if a range does not answer.
+    pub async fn forget(self, id: StreamId) -> Result<(), StreamError> {
+        let is_due = |range: &&Arc<SessionRange>| {
+            let state = range.shared().state.lock();
+            let age = state.streams.streams.get(&id).map(|stream| range.clock.wall().since(stream.defined_at));
+            state.leads() && age > Some(DELETED_MILLIS)
+        };
+        let forget = StreamCommand::Forget { id };
+        worst(join_all(self.ranges().iter().filter(is_due).map(|range| range.change_stream(&forget))).await)
+    }
+}

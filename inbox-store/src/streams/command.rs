@@ -1,0 +1,60 @@
+//! Commands that change streams and their groups. They are in the Raft log: add variants only at the end.
+
+use base_types::{ClientId, NodeRun};
+use serde::{Deserialize, Serialize};
+use stream_api::{Group, Piece, Progress, Start, Stream, StreamId, WorkerId};
+
+/// First format version of the Raft log with streams.
+pub(super) const STREAMS_FORMAT: u32 = 4;
+
+/// Command for one range. Applying it twice in a row has no further effect, except that a seek begins again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StreamCommand {
+    /// Creates, changes or deletes a stream, unless the range has a later definition. `partitions` are those of the
+    /// range.
+    Define {
+        stream: Stream,
+        partitions: Vec<u8>,
+    },
+    /// Removes the definition of a deleted stream.
+    Forget {
+        id: StreamId,
+    },
+    /// Removes the messages below an offset from each of these partitions.
+    Trim {
+        id: StreamId,
+        cuts: Vec<(u8, u64)>,
+    },
+    /// Adds a worker to a group. A new group begins at `start`.
+    Join {
+        id: StreamId,
+        group: Group,
+        worker: WorkerId,
+        client: ClientId,
+        start: Start,
+    },
+    /// Moves positions of a group, and then removes the worker if it `leaves`.
+    Advance {
+        id: StreamId,
+        group: Group,
+        worker: WorkerId,
+        progress: Vec<Progress>,
+        leaves: bool,
+    },
+    /// Removes the workers of a node process that has ended.
+    Evict {
+        run: NodeRun,
+    },
+    /// Moves all positions of a group.
+    Seek {
+        id: StreamId,
+        group: Group,
+        to: Start,
+    },
+    DeleteGroup {
+        id: StreamId,
+        group: Group,
+    },
+    /// Adds a piece of a backup to a stream that is being restored.
+    Import(Box<Piece>),
+}

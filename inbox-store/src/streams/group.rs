@@ -1,0 +1,83 @@
+//! A group in one range: its workers, and which of them holds each partition.
+//!
+//! Groups need no coordinator. Partition `p` belongs to worker `p mod n`, in the order of their ids. A holder keeps a
+//! partition until it releases it or leaves, so two workers never read one partition with the right to move its
+//! position.
+
+use crate::schema::KeyKind;
+use crate::schema::stream::{Position, group_key};
+use base_kv_api::KvSpace;
+use base_types::ClientId;
+use std::collections::BTreeMap;
+use stream_api::{Group, Hold, Progress, StreamId, WorkerId, encode};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct GroupState {
+    pub(super) stream: StreamId,
+    pub(super) group: Group,
+    pub(super) workers: BTreeMap<WorkerId, ClientId>,
+    pub(super) positions: BTreeMap<u8, Position>,
+}
+
+impl GroupState {
+    pub(super) fn new(stream: StreamId, group: Group) -> Self {
+        Self { stream, group, workers: BTreeMap::new(), positions: BTreeMap::new() }
+    }
+
+    /// Returns the worker that should have a partition.
+    fn assignee(&self, partition: u8) -> Option<WorkerId> {
+        self.workers.keys().nth(usize::from(partition).checked_rem(self.workers.len())?).copied()
+    }
+
+    /// Returns the hold of a worker on a partition, and the position of the group there.
+    pub(super) fn hold(&self, partition: u8, worker: WorkerId) -> Option<(Hold, u64)> {
+        let position = self.positions.get(&partition).filter(|position| position.holder == Some(worker))?;
+        Some((Hold { epoch: position.epoch, is_ending: self.assignee(partition) != Some(worker) }, position.offset))
+    }
+
+    /// Changes the position in a partition. If that has no holder among the workers then, gives it to its assignee.
+    pub(super) fn change(&mut self, partition: u8, space: &mut dyn KvSpace, change: impl FnOnce(&mut Position)) {
+        let before = self.positions.get(&partition).copied();
+        let mut position = before.unwrap_or_default();
+        change(&mut position);
+        if position.holder.is_none_or(|holder| !self.workers.contains_key(&holder)) {
+            position.holder = self.assignee(partition);
+            position.epoch += u64::from(position.holder.is_some());
+        }
+        if before != Some(position) {
+            let key = group_key(KeyKind::Position, self.stream.number(partition), &self.group);
+            space.put(&key, &encode(&position, Vec::new()));
+            self.positions.insert(partition, position);
+        }
+    }
+
+    /// Stores the workers after a change, and finds holders for the partitions without one.
+    pub(super) fn save_workers(&mut self, space: &mut dyn KvSpace) {
+        space.put(&group_key(KeyKind::Group, self.stream.number(0), &self.group), &encode(&self.workers, Vec::new()));
+        for partition in self.positions.keys().copied().collect::<Vec<_>>() {
+            self.change(partition, space, |_| {});
+        }
+    }
+
+    /// Moves a position, up to `end`, if the worker still has the hold under which it has read.
+    pub(super) fn advance(&mut self, worker: WorkerId, progress: Progress, end: u64, space: &mut dyn KvSpace) {
+        let Progress { cursor, releases } = progress;
+        let epoch = self.hold(cursor.partition, worker).map(|(hold, _)| hold.epoch);
+        #[cfg(feature = "sim")]
+        let epoch =
+            cursor.hold.filter(|_| crate::sim::has(crate::sim::Fault::StaleAdvance)).map(|it| it.epoch).or(epoch);
+        if epoch.is_some() && epoch == cursor.hold.map(|hold| hold.epoch) {
+            self.change(cursor.partition, space, |position| {
+                position.offset = position.offset.max(cursor.offset.unwrap_or(0).min(end));
+                position.holder = position.holder.filter(|_| !releases);
+            });
+        }
+    }
+
+    pub(super) fn delete(&self, space: &mut dyn KvSpace) {
+        space.delete(&group_key(KeyKind::Group, self.stream.number(0), &self.group));
+        for partition in self.positions.keys() {
+            space.delete(&group_key(KeyKind::Position, self.stream.number(*partition), &self.group));
+        }
+    }
+}

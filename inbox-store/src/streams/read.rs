@@ -1,0 +1,224 @@
+//! Answers questions about the streams in one range: from the replica on this node or, without one, by the leader.
+
+use super::describe::Outline;
+use super::log::Log;
+use crate::corrupt;
+use crate::range::SessionRange;
+use crate::remote::follow::ask;
+use crate::remote::query::Query;
+use crate::schema::stream::{decode_record, record_key};
+use crate::schema::{KeyKind, read_numbered};
+use base_kv_api::{KvError, KvRead, Visit};
+use base_types::{Message, TenantId, TopicFilter, filter_matches};
+use bytes::{Bytes, BytesMut};
+use inbox_api::InboxError;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use stream_api::{Cursor, Group, Page, Part, Read, Record, Stage, Stream, StreamView, decode, encode};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum time for which a read waits for news.
+const NEWS_WAIT: Duration = Duration::from_secs(1);
+/// Size of the messages after which a read ends although its filter has matched too few. Queues wait for their turn
+/// meanwhile.
+const SCANNED_MAX: usize = 1 << 20;
+
+/// Question of a node without a replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StreamQuery {
+    Read(Read),
+    Definitions,
+    Describe(Option<TenantId>),
+}
+
+/// Outcome of a look at the state in memory.
+enum Plan {
+    Answer(Page),
+    /// Partitions to read, with their current holds, and the notification of news.
+    Read(Vec<(Log, Cursor)>, Arc<Notify>),
+}
+
+/// Room that is left in a page.
+pub(super) struct Room {
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+    pub(super) scanned: usize,
+}
+
+impl Room {
+    fn is_left(&self) -> bool {
+        self.messages > 0 && self.bytes > 0 && self.scanned > 0
+    }
+}
+
+impl SessionRange {
+    pub(crate) async fn answer_stream_query(&self, query: StreamQuery) -> Result<Bytes, InboxError> {
+        Ok(Bytes::from(match query {
+            StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
+            StreamQuery::Definitions => encode(&self.definitions_here(), Vec::new()),
+            StreamQuery::Describe(tenant) => encode(&self.describe_here(tenant).await?, Vec::new()),
+        }))
+    }
+
+    async fn ask_leader<T: DeserializeOwned>(&self, query: StreamQuery) -> Result<T, InboxError> {
+        ask(&*self.range, &Query::Stream(query), |answer| decode(&answer)).await
+    }
+
+    pub(super) async fn read_stream(&self, read: Read) -> Result<Page, InboxError> {
+        if self.is_remote() {
+            self.ask_leader(StreamQuery::Read(read)).await
+        } else {
+            self.read_stream_here(read).await
+        }
+    }
+
+    /// Returns the definitions of all streams, also of deleted ones.
+    pub(super) async fn definitions(&self) -> Result<Vec<Stream>, InboxError> {
+        if self.is_remote() { self.ask_leader(StreamQuery::Definitions).await } else { Ok(self.definitions_here()) }
+    }
+
+    pub(super) async fn describe(&self, tenant: Option<TenantId>) -> Result<Vec<StreamView>, InboxError> {
+        match self.is_remote() {
+            true => self.ask_leader(StreamQuery::Describe(tenant)).await,
+            false => self.describe_here(tenant).await,
+        }
+    }
+
+    /// Returns the time of the last recovery of the range, or 0.
+    pub(super) fn recovered_at(&self) -> u64 {
+        self.lineage().and_then(|range| range.recovered_at()).map_or(0, |at| at.0)
+    }
+
+    fn definitions_here(&self) -> Vec<Stream> {
+        self.shared().state.lock().streams.streams.values().map(|state| state.stream.clone()).collect()
+    }
+
+    async fn describe_here(&self, tenant: Option<TenantId>) -> Result<Vec<StreamView>, InboxError> {
+        let outlines: Vec<_> = {
+            let state = self.shared().state.lock();
+            let all = state.streams.streams.values();
+            all.filter(|it| tenant.as_ref().is_none_or(|tenant| it.stream.tenant == *tenant)).map(Outline::of).collect()
+        };
+        let now = self.clock.wall();
+        self.queues.with_keys(move |keys| outlines.into_iter().map(|outline| outline.view(now, keys)).collect()).await
+    }
+
+    fn plan(&self, read: &Read) -> Plan {
+        let recovered_at = self.recovered_at();
+        let state = self.shared().state.lock();
+        let Some(stream) = state.streams.streams.get(&read.stream).filter(|it| it.stream.stage == Stage::Open) else {
+            return Plan::Answer(Page::NoStream);
+        };
+        let mut worker = None;
+        if let Some(reading) = &read.worker {
+            let group = stream.groups.get(&Group { name: reading.group.clone(), filter: read.filter.clone() });
+            let Some(group) = group.filter(|group| group.workers.contains_key(&reading.id)) else {
+                return Plan::Answer(Page::NoWorker);
+            };
+            worker = Some((group, reading.id));
+        }
+        let current = |asked: &Cursor| {
+            let (log, mut cursor) = (*stream.logs.get(&asked.partition)?, Cursor { recovered_at, ..*asked });
+            if let Some((group, id)) = worker {
+                let (hold, position) = group.hold(cursor.partition, id).unzip();
+                cursor.hold = hold;
+                if !cursor.continues(asked) {
+                    cursor.offset = position;
+                }
+            } else if recovered_at > asked.recovered_at {
+                cursor.offset = cursor.offset.map(|offset| offset.min(log.bounds.next));
+            }
+            Some((log, cursor))
+        };
+        Plan::Read(read.cursors.iter().filter_map(current).collect(), Arc::clone(&stream.news))
+    }
+
+    async fn read_stream_here(&self, read: Read) -> Result<Page, InboxError> {
+        let (until, read) = (Instant::now() + NEWS_WAIT, Arc::new(read));
+        let is_new = |cursor: &Cursor| !read.cursors.contains(cursor);
+        loop {
+            // The notification is enabled before the second look, so that no change falls between them.
+            let Plan::Read(_, news) = self.plan(&read) else { break };
+            let mut news = std::pin::pin!(news.notified());
+            news.as_mut().enable();
+            let Plan::Read(logs, _) = self.plan(&read) else { break };
+            // A worker learns a new hold first, and with it the position of its group.
+            let only_looks = read.worker.is_some() && logs.iter().any(|(_, cursor)| is_new(cursor));
+            let parts = if only_looks || !logs.iter().any(|(log, cursor)| needs_disk(&read, log, cursor)) {
+                logs.iter().map(|(log, cursor)| part(log, *cursor, Vec::new())).collect()
+            } else {
+                let read = Arc::clone(&read);
+                self.queues.with_keys(move |keys| read_parts(&read, logs, keys)).await?
+            };
+            if !read.waits || parts.iter().any(|part| is_new(&part.cursor)) || timeout_at(until, news).await.is_err() {
+                return Ok(Page::Parts(parts));
+            }
+        }
+        Ok(match self.plan(&read) {
+            Plan::Answer(page) => page,
+            Plan::Read(..) => Page::Parts(Vec::new()),
+        })
+    }
+}
+
+fn needs_disk(read: &Read, log: &Log, cursor: &Cursor) -> bool {
+    let may_read = read.worker.is_none() || cursor.hold.is_some_and(|hold| !hold.is_ending);
+    may_read && cursor.offset.is_none_or(|offset| read.max_messages > 0 && offset < log.bounds.next)
+}
+
+fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
+    Part { records, cursor, is_end: cursor.offset >= Some(log.bounds.next) }
+}
+
+fn read_parts(read: &Read, logs: Vec<(Log, Cursor)>, keys: &dyn KvRead) -> Result<Vec<Part>, KvError> {
+    let mut room = Room { messages: read.max_messages, bytes: read.max_bytes, scanned: SCANNED_MAX };
+    let read_part = |(log, mut cursor): (Log, Cursor)| {
+        if !needs_disk(read, &log, &cursor) {
+            return Ok(part(&log, cursor, Vec::new()));
+        }
+        let from = cursor.offset.map_or_else(|| log.offset_of(read.start, keys), Ok)?;
+        cursor.offset = Some(from.max(log.bounds.first));
+        let records = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;
+        Ok(part(&log, cursor, records))
+    };
+    logs.into_iter().map(read_part).collect()
+}
+
+/// Reads the matching messages from a cursor on while there is room, and moves the cursor behind all that it examined.
+pub(super) fn scan(
+    log: &Log,
+    cursor: &mut Cursor,
+    filter: Option<&TopicFilter>,
+    room: &mut Room,
+    keys: &dyn KvRead,
+) -> Result<Vec<Record>, KvError> {
+    let (from, to) = (record_key(log.number, cursor.offset.unwrap_or(0)), record_key(log.number, log.bounds.next));
+    if !room.is_left() || from >= to {
+        return Ok(Vec::new());
+    }
+    // All messages share one buffer.
+    let (mut buffer, mut found, mut result) = (BytesMut::new(), Vec::new(), Ok(()));
+    keys.scan(&from..&to, &mut |key, value| {
+        let Some((_, offset)) = read_numbered(KeyKind::Record, key) else { return Visit::More };
+        result = decode_record(value).map(|(mark, message)| {
+            (cursor.offset, cursor.time) = (Some(offset + 1), mark.time);
+            room.scanned = room.scanned.saturating_sub(value.len());
+            let matches = |filter: &TopicFilter| {
+                Message::topic_in(message).is_none_or(|topic| filter_matches(filter.as_str(), topic))
+            };
+            if filter.is_none_or(matches) {
+                buffer.extend_from_slice(message);
+                found.push((offset, mark.time, message.len()));
+                (room.messages, room.bytes) = (room.messages - 1, room.bytes.saturating_sub(message.len()));
+            }
+        });
+        if result.is_ok() && room.is_left() { Visit::More } else { Visit::Enough }
+    })?;
+    let mut buffer = buffer.freeze();
+    let record =
+        |(offset, time, length)| Ok(Record { offset, time, message: Message::decode(buffer.split_to(length))? });
+    result.and_then(|()| found.into_iter().map(record).collect()).map_err(corrupt("read a message of a stream"))
+}

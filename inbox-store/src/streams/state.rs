@@ -1,0 +1,324 @@
+//! Replicated state of the streams in one range, and the commands that change it.
+
+use super::command::StreamCommand;
+use super::group::GroupState;
+use super::log::Log;
+use crate::command::client_tag;
+use crate::ledger::Ledger;
+use crate::schema::stream::{Partition, decode_group, owner};
+use crate::schema::{KeyKind, all_below, below};
+use crate::state::{Home, each};
+use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace};
+use base_types::{ClientId, NodeRun, TenantId, WallMs};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use stream_api::{
+    GROUPS_MAX, Group, Piece, Refusal, Stage, Start, Stream, StreamId, WORKERS_MAX, WorkerId, decode, encode,
+    partition_id,
+};
+use tokio::sync::Notify;
+
+/// Outcome of a command. The outer error stops the replica.
+type Applied = Result<Result<(), Refusal>, KvError>;
+
+#[derive(Debug, Default)]
+pub(crate) struct StreamsState {
+    pub(super) streams: BTreeMap<StreamId, StreamState>,
+    /// Streams whose readers are woken when the current log entries are applied.
+    changed: BTreeSet<StreamId>,
+    scratch: Vec<u8>,
+}
+
+#[derive(Debug)]
+pub(super) struct StreamState {
+    pub(super) stream: Stream,
+    /// Time at which the range got this definition.
+    pub(super) defined_at: WallMs,
+    pub(super) logs: BTreeMap<u8, Log>,
+    pub(super) groups: BTreeMap<Group, GroupState>,
+    /// Wakes the reads that wait for messages or holds.
+    pub(super) news: Arc<Notify>,
+}
+
+impl Drop for StreamState {
+    fn drop(&mut self) {
+        self.news.notify_waiters();
+    }
+}
+
+impl StreamsState {
+    pub(crate) fn load(keys: &dyn KvRead) -> Result<Self, KvError> {
+        let mut streams = BTreeMap::new();
+        let all = |kind: KeyKind| kind.all().start.to_vec()..kind.all().end.to_vec();
+        each(keys, all(KeyKind::Stream), |_, value| {
+            let (stream, defined_at): (Stream, _) = decode(value)?;
+            streams.insert(stream.id, StreamState::new(stream, defined_at));
+            Ok(())
+        })?;
+        for kind in [KeyKind::Partition, KeyKind::Group, KeyKind::Position] {
+            each(keys, all(kind), |key, value| {
+                let Some((id, partition)) = owner(key) else { return Ok(()) };
+                let Some(state) = streams.get_mut(&id) else { return Ok(()) };
+                if kind == KeyKind::Partition {
+                    state.logs.insert(partition, Log { number: id.number(partition), bounds: decode(value)? });
+                    return Ok(());
+                }
+                let group = decode_group(key)?;
+                let group = state.groups.entry(group.clone()).or_insert_with(|| GroupState::new(id, group));
+                match kind {
+                    KeyKind::Group => group.workers = decode(value)?,
+                    _ => drop(group.positions.insert(partition, decode(value)?)),
+                }
+                Ok(())
+            })?;
+        }
+        Ok(Self { streams, ..Self::default() })
+    }
+
+    /// Returns whether the range has no stream, except for deleted ones.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.streams.values().all(|state| state.stream.stage == Stage::Deleted)
+    }
+
+    /// Returns the tenant, the number of messages and their size, for each stream.
+    pub(crate) fn usage(&self) -> impl Iterator<Item = (&TenantId, u64, u64)> {
+        let existing = self.streams.values().filter(|state| state.stream.stage != Stage::Deleted);
+        existing.map(|state| (&state.stream.tenant, state.sum(Partition::messages), state.sum(Partition::bytes)))
+    }
+
+    /// Returns the node processes that have workers.
+    pub(super) fn runs(&self) -> BTreeSet<NodeRun> {
+        let groups = self.streams.values().flat_map(|state| state.groups.values());
+        groups.flat_map(|group| group.workers.keys()).map(|worker| worker.run).collect()
+    }
+
+    /// Returns which new ranges get a key of a stream when the single range is divided.
+    pub(crate) fn home_of(&self, key: &[u8]) -> Home {
+        let Some((id, partition)) = owner(key) else { return Home::Nobody };
+        match self.streams.get(&id) {
+            None => Home::Nobody,
+            Some(_) if key[0] == KeyKind::Stream as u8 || key[0] == KeyKind::Group as u8 => Home::All,
+            Some(state) => Home::Of(client_tag(partition_id(&state.stream.name, partition).as_str())),
+        }
+    }
+
+    /// Wakes the readers of the streams that have changed. Call this when they can see the changes.
+    pub(crate) fn settle(&mut self) {
+        while let Some(id) = self.changed.pop_first() {
+            self.streams.get(&id).inspect(|state| state.news.notify_waiters());
+        }
+    }
+
+    /// Appends an encoded message to a partition. Returns whether the partition exists.
+    pub(crate) fn append(
+        &mut self,
+        (id, partition): (StreamId, u8),
+        tenant: &TenantId,
+        time: WallMs,
+        message: &[u8],
+        space: &mut dyn KvSpace,
+    ) -> bool {
+        let is_meant = |state: &&mut StreamState| state.stream.tenant == *tenant && state.stream.stage == Stage::Open;
+        let Some(state) = self.streams.get_mut(&id).filter(is_meant) else { return false };
+        let Some(log) = state.logs.get_mut(&partition) else { return false };
+        log.append(time, message, &mut self.scratch, space);
+        self.changed.insert(id);
+        true
+    }
+
+    pub(crate) fn apply(
+        &mut self,
+        cx: &ApplyCx,
+        command: StreamCommand,
+        ledger: &mut Ledger,
+        space: &mut dyn KvSpace,
+    ) -> Applied {
+        use StreamCommand as C;
+        match command {
+            C::Define { stream, partitions } => Ok(self.define(stream, &partitions, cx.stamped, space)),
+            C::Forget { id } => {
+                if self.streams.get(&id).is_some_and(|state| state.stream.stage == Stage::Deleted) {
+                    self.remove(id, space);
+                }
+                Ok(Ok(()))
+            }
+            C::Evict { run } => {
+                for (id, state) in &mut self.streams {
+                    state.groups.values_mut().for_each(|group| remove_workers(group, |it| it.run == run, space));
+                    self.changed.insert(*id);
+                }
+                Ok(Ok(()))
+            }
+            C::Trim { id, cuts } => self.change(id, Stage::Open, |state| state.trim(&cuts, ledger, space)),
+            C::Join { id, group, worker, client, start } => {
+                self.change(id, Stage::Open, |state| state.join(group, (worker, client), start, space))
+            }
+            C::Advance { id, group, worker, progress, leaves } => self.change(id, Stage::Open, |state| {
+                if let Some(group) = state.groups.get_mut(&group) {
+                    for progress in progress {
+                        let end = state.logs.get(&progress.cursor.partition).map_or(0, |log| log.bounds.next);
+                        group.advance(worker, progress, end, space);
+                    }
+                    remove_workers(group, |it| leaves && *it == worker, space);
+                }
+                Ok(Ok(()))
+            }),
+            C::Seek { id, group, to } => self.change(id, Stage::Open, |state| state.seek(&group, to, space)),
+            C::DeleteGroup { id, group } => self.change(id, Stage::Open, |state| {
+                if state.groups.get(&group).is_some_and(|group| !group.workers.is_empty()) {
+                    return Ok(Err(Refusal::HasWorkers));
+                }
+                state.groups.remove(&group).inspect(|group| group.delete(space));
+                Ok(Ok(()))
+            }),
+            C::Import(piece) => self.change(piece.stream.id, Stage::Restoring, |state| Ok(state.import(*piece, space))),
+        }
+    }
+
+    /// Changes a stream if it is in this stage.
+    fn change(&mut self, id: StreamId, stage: Stage, change: impl FnOnce(&mut StreamState) -> Applied) -> Applied {
+        let Some(state) = self.streams.get_mut(&id).filter(|state| state.stream.stage == stage) else {
+            return Ok(Err(Refusal::NoStream));
+        };
+        self.changed.insert(id);
+        change(state)
+    }
+
+    fn define(&mut self, new: Stream, partitions: &[u8], now: WallMs, space: &mut dyn KvSpace) -> Result<(), Refusal> {
+        let mut all = self.streams.values().map(|state| &state.stream);
+        if let Some(old) = all.find(|old| old.id == new.id || (&old.tenant, &old.name) == (&new.tenant, &new.name)) {
+            if *old == new {
+                return Ok(());
+            } else if old.revision >= new.revision || (&old.tenant, &old.name) != (&new.tenant, &new.name) {
+                return Err(Refusal::Outdated);
+            } else if old.id != new.id || new.stage == Stage::Deleted {
+                self.remove(old.id, space);
+            }
+        }
+        let id = new.id;
+        space.put(&below(KeyKind::Stream, id.number(0)), &encode(&(&new, now), Vec::new()));
+        let state = self.streams.entry(id).or_insert_with(|| StreamState::new(new.clone(), now));
+        for &partition in partitions.iter().filter(|_| new.stage != Stage::Deleted) {
+            let empty = Log { number: id.number(partition), bounds: Partition::default() };
+            state.logs.entry(partition).or_insert(empty).save(&mut self.scratch, space);
+        }
+        (state.stream, state.defined_at) = (new, now);
+        Ok(())
+    }
+
+    /// Removes a stream with all its keys.
+    fn remove(&mut self, id: StreamId, space: &mut dyn KvSpace) {
+        let Some(state) = self.streams.remove(&id) else { return };
+        space.delete(&below(KeyKind::Stream, id.number(0)));
+        state.groups.values().for_each(|group| group.delete(space));
+        for log in state.logs.values() {
+            let records = all_below(KeyKind::Record, log.number);
+            space.delete_range(&records.start..&records.end);
+            space.delete(&below(KeyKind::Partition, log.number));
+            space.freed(log.bounds.bytes());
+        }
+    }
+}
+
+fn remove_workers(group: &mut GroupState, is_gone: impl Fn(&WorkerId) -> bool, space: &mut dyn KvSpace) {
+    let before = group.workers.len();
+    group.workers.retain(|worker, _| !is_gone(worker));
+    if group.workers.len() < before {
+        group.save_workers(space);
+    }
+}
+
+impl StreamState {
+    fn new(stream: Stream, defined_at: WallMs) -> Self {
+        Self { stream, defined_at, logs: BTreeMap::new(), groups: BTreeMap::new(), news: Arc::default() }
+    }
+
+    pub(super) fn sum(&self, of: impl Fn(&Partition) -> u64) -> u64 {
+        self.logs.values().map(|log| of(&log.bounds)).sum()
+    }
+
+    /// Returns the part of the maximum size that the partitions in this range share.
+    pub(super) fn max_bytes(&self) -> u64 {
+        let settings = &self.stream.settings;
+        settings.max_bytes / u64::from(settings.partitions.max(1)) * self.logs.len() as u64
+    }
+
+    fn trim(&mut self, cuts: &[(u8, u64)], ledger: &mut Ledger, space: &mut dyn KvSpace) -> Applied {
+        for &(partition, upto) in cuts {
+            let Some(log) = self.logs.get_mut(&partition) else { continue };
+            log.trim(upto, space)?;
+            for group in self.groups.values_mut() {
+                group.change(partition, space, |position| {
+                    let lost = log.bounds.first.saturating_sub(position.offset);
+                    (position.offset, position.lost) = (position.offset + lost, position.lost + lost);
+                    ledger.count(|stats| stats.removed_unread += lost);
+                });
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    fn join(&mut self, group: Group, worker: (WorkerId, ClientId), start: Start, space: &mut dyn KvSpace) -> Applied {
+        if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(&group) {
+            return Ok(Err(Refusal::TooManyGroups));
+        }
+        let group = self.groups.entry(group.clone()).or_insert_with(|| GroupState::new(self.stream.id, group));
+        for (partition, log) in &self.logs {
+            if !group.positions.contains_key(partition) {
+                let offset = log.offset_of(start, space)?;
+                group.change(*partition, space, |position| position.offset = offset);
+            }
+        }
+        if group.workers.len() >= WORKERS_MAX && !group.workers.contains_key(&worker.0) {
+            return Ok(Err(Refusal::TooManyWorkers));
+        }
+        group.workers.extend([worker]);
+        group.save_workers(space);
+        Ok(Ok(()))
+    }
+
+    /// Moves a group. Its holders get a new epoch, so that their acknowledgements of earlier messages move nothing.
+    fn seek(&mut self, group: &Group, to: Start, space: &mut dyn KvSpace) -> Applied {
+        let Some(group) = self.groups.get_mut(group) else { return Ok(Ok(())) };
+        for (partition, log) in &self.logs {
+            let offset = log.offset_of(to, space)?;
+            group.change(*partition, space, |position| (position.offset, position.holder) = (offset, None));
+        }
+        Ok(Ok(()))
+    }
+
+    fn import(&mut self, piece: Piece, space: &mut dyn KvSpace) -> Result<(), Refusal> {
+        let log = self.logs.get_mut(&piece.partition).ok_or(Refusal::NoStream)?;
+        let (mut scratch, mut message) = (Vec::new(), Vec::new());
+        if log.bounds.messages() == 0 && log.bounds.next < piece.from {
+            (log.bounds.first, log.bounds.next) = (piece.from, piece.from);
+            log.save(&mut scratch, space);
+        }
+        if piece.from > log.bounds.next {
+            return Err(Refusal::Outdated);
+        }
+        let next = log.bounds.next;
+        for record in piece.records.iter().filter(|record| record.offset >= next) {
+            message.clear();
+            record.message.encode_to(&mut message);
+            log.append(record.time, &message, &mut scratch, space);
+        }
+        for imported in piece.positions.into_iter().take(GROUPS_MAX) {
+            let new = || GroupState::new(self.stream.id, imported.group.clone());
+            let group = self.groups.entry(imported.group.clone()).or_insert_with(new);
+            let offset = imported.offset.clamp(log.bounds.first, log.bounds.next);
+            group.change(piece.partition, space, |position| (position.offset, position.lost) = (offset, imported.lost));
+            group.save_workers(space);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+impl StreamsState {
+    /// Returns all state that is derived from the stored keys, as text.
+    pub(crate) fn digest(&self) -> String {
+        let each = self.streams.values().map(|it| (&it.stream, it.defined_at, &it.logs, &it.groups));
+        format!("{:#?}", each.collect::<Vec<_>>())
+    }
+}

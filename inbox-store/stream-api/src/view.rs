@@ -1,0 +1,99 @@
+//! State of a stream, for operators and backups.
+
+use crate::{Group, Record, Stream, WorkerId};
+use base_types::{ClientId, WallMs};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Figures of a stream in one range, or in several.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamView {
+    /// Definition of the stream.
+    pub stream: Stream,
+    /// Number of the partitions that the figures cover.
+    pub partitions: u8,
+    /// Number of stored messages.
+    pub messages: u64,
+    /// Size of the stored messages.
+    pub bytes: u64,
+    /// Time of the oldest message.
+    pub oldest: Option<WallMs>,
+    /// Groups of the stream.
+    pub groups: BTreeMap<Group, GroupView>,
+}
+
+/// Figures of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupView {
+    /// Workers with their clients, and the number of partitions that each holds.
+    pub workers: BTreeMap<WorkerId, (ClientId, u8)>,
+    /// Number of messages behind the positions of the group, whatever their topics.
+    pub waiting: u64,
+    /// Time of the oldest of these messages.
+    pub oldest_waiting: Option<WallMs>,
+    /// Number of messages that retention has removed while they waited.
+    pub lost: u64,
+    /// Part of the retention that the oldest waiting message has used up, by age or by size.
+    pub retention_percent: u64,
+}
+
+impl StreamView {
+    /// Adds the figures of the same stream in another range. The definition with the later revision holds.
+    pub fn add(&mut self, other: Self) {
+        if other.stream.id != self.stream.id {
+            if other.stream.revision > self.stream.revision {
+                *self = other;
+            }
+            return;
+        }
+        if other.stream.revision > self.stream.revision {
+            self.stream = other.stream;
+        }
+        self.partitions = self.partitions.saturating_add(other.partitions);
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+        self.oldest = self.oldest.into_iter().chain(other.oldest).min();
+        for (group, view) in other.groups {
+            self.groups.entry(group).or_default().add(view);
+        }
+    }
+}
+
+impl GroupView {
+    fn add(&mut self, other: Self) {
+        for (worker, (client, partitions)) in other.workers {
+            self.workers.entry(worker).or_insert((client, 0)).1 += partitions;
+        }
+        self.waiting += other.waiting;
+        self.oldest_waiting = self.oldest_waiting.into_iter().chain(other.oldest_waiting).min();
+        self.lost += other.lost;
+        self.retention_percent = self.retention_percent.max(other.retention_percent);
+    }
+}
+
+/// Position of a group in a partition, as a backup has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// Group that has the position.
+    pub group: Group,
+    /// Offset of the first message that the group has not acknowledged.
+    pub offset: u64,
+    /// See [`GroupView::lost`].
+    pub lost: u64,
+}
+
+/// Consecutive messages of a partition in a backup. The pieces of a partition follow one another, and the last one has
+/// the positions of the groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    /// Definition of the stream.
+    pub stream: Stream,
+    /// Number of the partition.
+    pub partition: u8,
+    /// Offset of the first message, or of the next one that is stored if there are none.
+    pub from: u64,
+    /// Messages in order.
+    pub records: Vec<Record>,
+    /// Positions of the groups.
+    pub positions: Vec<Position>,
+}

@@ -1,0 +1,70 @@
+//! Clients of the fault laboratory that read a stream.
+
+use super::subscriber::deliver;
+use super::{Actor, ClientStates, Identity, Io, LinkRequest, Phase, millis};
+use crate::answer;
+use crate::lab::checker::Event;
+use crate::wire::{self, Incoming};
+
+/// Worker of a group, or a client that reads the whole stream at the end of a run.
+pub(super) struct Worker {
+    run: u32,
+    sink: usize,
+    cast: ClientStates,
+    /// Number of the worker; `None` without a group. Worker 0 has a persistent session, and worker 1 changes its node.
+    number: Option<usize>,
+    filter: String,
+    is_subscribed: bool,
+    subscribes: u64,
+    moves: u64,
+}
+
+impl Worker {
+    pub(super) fn new(run: u32, sink: usize, cast: ClientStates, stream: &str, number: Option<usize>) -> Self {
+        let filter = format!("$share/stream:{stream}{}/lab/{run}/#", if number.is_some() { ":workers" } else { "" });
+        Self { run, sink, cast, number, filter, is_subscribed: false, subscribes: u64::MAX, moves: u64::MAX }
+    }
+}
+
+impl Actor for Worker {
+    fn identity(&mut self) -> Identity {
+        let name = self.number.map_or("reader".to_owned(), |number| format!("worker-{number}"));
+        Identity {
+            client_id: format!("lab-{}-{name}", self.run),
+            persistent: self.number == Some(0),
+            ..Identity::default()
+        }
+    }
+
+    fn connected(&mut self, session_present: bool, _: u16, io: &mut Io<'_>) {
+        io.see(Event::Connected { sink: self.sink, session_present });
+        self.is_subscribed &= session_present;
+        self.subscribes = if self.is_subscribed { u64::MAX } else { io.at };
+        self.moves = io.at + millis(3_000 + io.random.below(5_000));
+    }
+
+    fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
+        deliver(self.run, self.sink, self.cast, incoming, io);
+        match incoming {
+            Incoming::SubAck(_, [..0x80]) => self.is_subscribed = true,
+            Incoming::SubAck(..) => self.subscribes = io.at + millis(500),
+            _ => {}
+        }
+        answer(incoming, io.out);
+    }
+
+    fn disconnected(&mut self, _: &mut Io<'_>) {}
+
+    fn tick(&mut self, io: &mut Io<'_>) {
+        if io.online && io.at >= self.subscribes && (self.number.is_some() || io.phase == Phase::Drain) {
+            self.subscribes = u64::MAX;
+            wire::subscribe(io.out, io.level, 1, &[(&self.filter, 1)]);
+        } else if io.online && io.at >= self.moves && self.number == Some(1) && io.phase == Phase::Play {
+            (self.moves, io.wish) = (u64::MAX, LinkRequest::Hop);
+        }
+    }
+
+    fn is_done(&self, phase: Phase) -> bool {
+        phase != Phase::Drain || self.is_subscribed
+    }
+}

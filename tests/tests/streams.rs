@@ -1,0 +1,350 @@
+//! Tests of streams, their groups of workers, and their commands.
+
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{Connect, Incoming, Level, Will};
+use hermod_tests::{Client, Node, NodeSetup, Program, Tool, lacks, python, script, tenant_logins, wait_until};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::Duration;
+use std::{fs, io};
+use tempfile::TempDir;
+
+/// Time limit for a test that hangs.
+const LIMIT: Duration = Duration::from_secs(300);
+const GROUP: &str = "$share/stream:t:g/dev/#";
+const DEVICES: usize = 20;
+
+/// Runs a command that must succeed, and returns its output.
+fn run(node: &Node, command: &str) -> io::Result<String> {
+    let (is_done, text) = node.run(&command.split(' ').collect::<Vec<_>>())?;
+    assert!(is_done, "{command}: {text}");
+    Ok(text)
+}
+
+/// Repeats a command until it succeeds.
+fn insist(cluster: &Cluster<'_>, node: usize, command: &str) -> io::Result<()> {
+    wait_until(command, LIMIT, || Ok(cluster.run(node, &command.split(' ').collect::<Vec<_>>())?.0 == Some(0)))
+}
+
+/// Starts a node that has the stream `t`.
+fn node() -> io::Result<Node> {
+    let node = Node::start_default()?;
+    run(&node, "stream create t dev/#").map(|_| node)
+}
+
+fn show(node: &Node) -> io::Result<Value> {
+    Ok(serde_json::from_str(&run(node, "stream show t --json")?)?)
+}
+
+fn clean(id: &str) -> Connect<'_> {
+    Connect::clean(Level::V5, id)
+}
+
+/// Connects a client, and tries again while the node waits for a leader.
+fn connected(to: SocketAddr, connect: &Connect<'_>) -> io::Result<Client> {
+    let mut client = Err(io::ErrorKind::NotConnected.into());
+    wait_until("the node accepts the client", LIMIT, || {
+        client = Client::connect(to, connect);
+        Ok(client.is_ok())
+    })?;
+    client
+}
+
+fn subscriber(to: SocketAddr, connect: &Connect<'_>, filter: &str) -> io::Result<Client> {
+    let mut client = connected(to, connect)?;
+    assert_eq!(client.subscribe(filter, 2)?, 1, "{filter}");
+    Ok(client)
+}
+
+/// Lets each device publish these numbers.
+fn publish(to: SocketAddr, numbers: Range<usize>) -> io::Result<()> {
+    (0..DEVICES).try_for_each(|device| {
+        let id = format!("device-{device}");
+        let mut client = connected(to, &clean(&id))?;
+        for number in numbers.clone() {
+            // During an election, the node closes the connection, so that the client repeats its message.
+            while client.publish(&format!("dev/{device}"), &number.to_string(), 1, false).ok() != Some(0) {
+                client = connected(to, &clean(&id))?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Numbers that workers have received from each device, in the order of their first arrival.
+#[derive(Default)]
+struct Received {
+    numbers: BTreeMap<String, Vec<usize>>,
+    repeated: usize,
+}
+
+impl Received {
+    /// Lets the workers read until each device's `numbers` have arrived, and checks their order.
+    fn until(&mut self, workers: &mut [&mut Client], numbers: Range<usize>) -> io::Result<()> {
+        wait_until("all messages have arrived", LIMIT, || {
+            for worker in workers.iter_mut() {
+                for message in worker.drain()? {
+                    let number = message.payload.parse().map_err(io::Error::other)?;
+                    let seen = self.numbers.entry(message.topic).or_default();
+                    if seen.contains(&number) { self.repeated += 1 } else { seen.push(number) }
+                }
+            }
+            Ok(self.numbers.values().map(Vec::len).sum::<usize>() >= DEVICES * numbers.len())
+        })?;
+        assert!(self.numbers.values().all(|seen| seen.iter().copied().eq(numbers.clone())), "{:?}", self.numbers);
+        Ok(())
+    }
+}
+
+#[test]
+fn workers_come_and_go_without_a_repetition_and_a_dead_one_strands_nothing() -> io::Result<()> {
+    let (node, mut received) = (node()?, Received::default());
+    publish(node.mqtt(), 0..5)?;
+    let mut first = subscriber(node.mqtt(), &Connect::persistent(Level::V4, "first"), GROUP)?;
+    let mut second = subscriber(node.mqtt(), &Connect::clean(Level::V3, "second"), GROUP)?;
+    publish(node.mqtt(), 5..10)?;
+    received.until(&mut [&mut first, &mut second], 0..10)?;
+    wait_until("each worker has half of the partitions", LIMIT, || {
+        Ok(show(&node)?["groups"][0]["workers"].as_array().unwrap().iter().all(|it| it["partitions"] == 8))
+    })?;
+    second.unsubscribe(GROUP)?;
+    publish(node.mqtt(), 10..15)?;
+    received.until(&mut [&mut first, &mut second], 0..15)?;
+    assert_eq!(received.repeated, 0);
+
+    first.be_silent();
+    publish(node.mqtt(), 15..20)?;
+    first.message()?;
+    drop(first);
+    received.until(&mut [&mut subscriber(node.mqtt(), &clean("third"), GROUP)?], 0..20)
+}
+
+#[test]
+fn a_stored_session_joins_its_group_again_after_a_kill_and_a_seek_repeats_everything() -> io::Result<()> {
+    let (mut node, me) = (node()?, Connect::persistent(Level::V5, "worker"));
+    let mut worker = subscriber(node.mqtt(), &me, GROUP)?;
+    publish(node.mqtt(), 0..3)?;
+    Received::default().until(&mut [&mut worker], 0..3)?;
+    wait_until("the position is stored", LIMIT, || Ok(show(&node)?["groups"][0]["waiting"] == 0))?;
+    worker.disconnect()?;
+    publish(node.mqtt(), 3..6)?;
+    assert_eq!(show(&node)?["groups"][0]["waiting"], 3 * DEVICES);
+    node.daemon().kill()?;
+    node.restart()?;
+
+    let mut worker = Client::connect(node.mqtt(), &me)?;
+    Received::default().until(&mut [&mut worker], 3..6)?;
+    run(&node, "stream seek t g --to -1h")?;
+    Received::default().until(&mut [&mut worker], 0..6)?;
+    assert_eq!(node.metric("hermod_sessions{state=\"disconnected\"}")?, 0.0, "partitions are no sessions");
+    Ok(())
+}
+
+#[test]
+fn each_qos_and_wills_are_stored_once_and_readers_begin_where_they_ask() -> io::Result<()> {
+    let node = node()?;
+    run(&node, "stream change t dev/# dev/a")?;
+    let will = Some(Will { topic: "dev/a", payload: "will", delay: 0 });
+    let mut device = Client::connect(node.mqtt(), &Connect { will, ..Connect::persistent(Level::V5, "a") })?;
+    for qos in 0..3 {
+        device.publish("dev/a", &format!("qos {qos}"), qos, true)?;
+    }
+    device.publish("dev/b", "other topic", 1, false)?;
+    let mut from_now = subscriber(node.mqtt(), &clean("now"), "$share/stream:t@now/dev/a")?;
+    drop(device);
+    assert_eq!(from_now.message()?.payload, "will");
+
+    let mut from_first = subscriber(node.mqtt(), &clean("first"), "$share/stream:t@-1h/dev/a")?;
+    let all = ["qos 0", "qos 1", "qos 2", "will"];
+    assert_eq!(from_first.messages(4)?.iter().map(|(_, payload)| payload).collect::<Vec<_>>(), all);
+    let printed = run(&node, "stream read t dev/a --from -1h")?;
+    assert_eq!(printed.lines().map(|line| line.rsplit("  ").next().unwrap()).collect::<Vec<_>>(), all);
+    assert_eq!(show(&node)?["messages"], 5);
+    Ok(())
+}
+
+#[test]
+fn pages_of_a_search_have_each_message_once() -> io::Result<()> {
+    let node = node()?;
+    publish(node.mqtt(), 0..60)?;
+    let mut lines: Vec<_> = run(&node, "stream read t --limit 0")?.lines().map(str::to_owned).collect();
+    assert!(
+        lines.iter().map(|line| line.split(' ').next()).is_sorted(),
+        "the messages are in the order of their times"
+    );
+    lines.sort();
+    lines.dedup();
+    assert_eq!(lines.len(), 60 * DEVICES);
+    Ok(())
+}
+
+#[test]
+fn mistakes_are_refused_with_their_cause() -> io::Result<()> {
+    let node = node()?;
+    for (command, cause) in [
+        ("stream create big dev/# --max-size 900TB", "the fullest disk leaves"),
+        ("stream create t other/#", "exists with other settings"),
+        ("stream create none", "number of topic filters"),
+        ("stream create a/b dev/#", "the name \"a/b\""),
+        ("stream show typo", "there is no stream \"typo\""),
+        ("stream seek t typo --to now", "has no such group"),
+        ("stream read t --from yesterday", "the time \"yesterday\""),
+    ] {
+        let (is_done, why) = node.run(&command.split(' ').collect::<Vec<_>>())?;
+        assert!(!is_done && why.contains(cause), "{command}: {why}");
+    }
+    let me = Connect::persistent(Level::V5, "stored");
+    let mut client = Client::connect(node.mqtt(), &me)?;
+    for (filter, code, cause) in [
+        ("$share/stream:typo:g/#", 0x8F, "there is no stream"),
+        ("$share/stream:t:g@noon/#", 0x8F, "the time"),
+        ("$share/stream:t/#", 0x83, "has no stored position"),
+    ] {
+        assert_eq!(client.subscribe(filter, 1)?, code, "{filter}");
+        wait_until(cause, LIMIT, || Ok(node.log().contains(cause)))?;
+    }
+    assert_eq!(node.metric("hermod_subscriptions")?, 0.0, "a refused subscription is not stored");
+    Ok(())
+}
+
+#[test]
+fn a_reader_needs_the_right_to_the_stream_and_a_worker_to_its_whole_filter() -> io::Result<()> {
+    let directory = TempDir::new()?;
+    let rules = directory.path().join("acl.yml");
+    let text = "rules:\n- {deny: subscribe, topics: dev/1}\n- {allow: all, topics: ['dev/#', $stream/t]}\n";
+    fs::write(&rules, text)?;
+    let top =
+        format!("auth: {{aclFile: {}}}\nstreams: {{t: {{topics: 'dev/#'}}, u: {{topics: '#'}}}}\n", rules.display());
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    run(&node, "stream create t dev/#")?;
+    let mut client = Client::connect(node.mqtt(), &clean("a"))?;
+    for topic in ["dev/1", "dev/2"] {
+        client.publish(topic, "x", 1, false)?;
+    }
+    wait_until("the file has created its streams", LIMIT, || Ok(node.run(&["stream", "show", "u"])?.0))?;
+    for filter in ["$share/stream:u/dev/2", "$share/stream:t/other", GROUP] {
+        assert_eq!(client.subscribe(filter, 1)?, 0x87, "{filter}");
+    }
+    assert_eq!(client.subscribe("$share/stream:t/dev/#", 1)?, 1);
+    assert_eq!(client.message()?.topic, "dev/2");
+    Ok(())
+}
+
+#[test]
+fn operators_are_warned_before_retention_removes_unread_messages() -> io::Result<()> {
+    let node = node()?;
+    run(&node, "stream change t --max-size 1MB")?;
+    subscriber(node.mqtt(), &clean("worker"), GROUP)?.disconnect()?;
+    let (mut device, payload) = (Client::connect(node.mqtt(), &clean("a"))?, "x".repeat(10_000));
+    let mut send = |count| (0..count).try_for_each(|_| device.publish("dev/a", &payload, 1, false).map(drop));
+    send(90)?;
+    wait_until("the status warns", LIMIT, || Ok(node.run(&["status"])?.1.contains("the group g has not read")))?;
+    assert_eq!(show(&node)?["groups"][0]["lost"], 0);
+    send(30)?;
+    wait_until("the oldest messages are removed", LIMIT, || Ok(show(&node)?["bytes"].as_u64() <= Some(1_000_000)))?;
+    let shown = show(&node)?;
+    let lost = shown["groups"][0]["lost"].as_f64().unwrap();
+    assert_eq!(lost + shown["messages"].as_f64().unwrap(), 120.0);
+    assert_eq!(node.metric("hermod_messages_dropped_total{cause=\"stream_retention\"}")?, lost);
+    run(&node, "stream delete t --group g --yes")?;
+    wait_until("the warning ends", LIMIT, || Ok(!node.run(&["status"])?.1.contains("has not read")))
+}
+
+#[test]
+fn a_stream_belongs_to_its_tenant_and_counts_for_its_storage() -> io::Result<()> {
+    let top = "tenants: {acme: {TotalPersistentSessionSpaceBytes: 2000000}}\n".to_owned();
+    let node = Node::start(NodeSetup { top, arguments: tenant_logins()?, ..NodeSetup::default() })?;
+    let of = |tenant| Connect { login: Some((tenant, "secret")), ..clean("a") };
+    assert!(
+        node.run(&["stream", "create", "t", "dev/#", "--tenant", "acme"])?
+            .1
+            .contains("TotalPersistentSessionSpaceBytes")
+    );
+    run(&node, "stream create t dev/# --max-size 1MB --tenant acme")?;
+    let mut other = Client::connect(node.mqtt(), &of("other"))?;
+    assert_eq!((other.publish("dev/a", "other", 1, false)?, other.subscribe(GROUP, 1)?), (0x10, 0x8F));
+    let mut own = subscriber(node.mqtt(), &of("acme"), GROUP)?;
+    own.publish("dev/a", "own", 1, false)?;
+    assert_eq!(own.message()?.payload, "own");
+    let stored = || {
+        Ok::<_, io::Error>(
+            serde_json::from_str::<Value>(&run(&node, "tenant show acme --json")?)?["storedBytes"].as_u64(),
+        )
+    };
+    wait_until("the stream is counted", LIMIT, || Ok(stored()? > Some(0)))?;
+    run(&node, "tenant delete acme --yes")?;
+    assert!(run(&node, "stream list --tenant acme")?.contains("there are no streams"));
+    Ok(())
+}
+
+#[test]
+fn a_group_continues_at_its_position_after_a_restore_into_five_nodes() -> io::Result<()> {
+    let node = node()?;
+    let mut worker = subscriber(node.mqtt(), &clean("worker"), GROUP)?;
+    publish(node.mqtt(), 0..3)?;
+    Received::default().until(&mut [&mut worker], 0..3)?;
+    worker.disconnect()?;
+    wait_until("the position is stored", LIMIT, || Ok(show(&node)?["groups"][0]["waiting"] == 0))?;
+    publish(node.mqtt(), 3..6)?;
+    let file = node.scratch().join("all.backup").display().to_string();
+    assert!(run(&node, &format!("backup create {file}"))?.contains("1 stream with 120 messages"));
+    assert!(!run(&node, &format!("backup create {file}2 --no-streams"))?.contains("1 stream"));
+    assert!(run(&node, &format!("restore {file} --only streams"))?.contains("\"t-restored\""));
+    assert_eq!(run(&node, "stream read t-restored --limit 0")?, run(&node, "stream read t --limit 0")?);
+
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let cluster = Cluster::start(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path(), LIMIT)?;
+    cluster.wait_settled(LIMIT)?;
+    insist(&cluster, 1, &format!("restore {file}"))?;
+    publish(cluster.mqtt(2), 6..7)?;
+    Received::default().until(&mut [&mut subscriber(cluster.mqtt(4), &clean("worker"), GROUP)?], 3..7)
+}
+
+#[test]
+fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    insist(&cluster, 0, "stream create t dev/#")?;
+    let (mut survivor, mut received) = (subscriber(cluster.mqtt(0), &clean("survivor"), GROUP)?, Received::default());
+    let mut doomed = subscriber(cluster.mqtt(2), &clean("doomed"), GROUP)?;
+    doomed.be_silent();
+    wait_until("the second worker has partitions", LIMIT, || {
+        let shown = cluster.json(0, "/api/v1/streams/t")?;
+        Ok(shown["groups"][0]["workers"].as_array().into_iter().flatten().all(|it| it["partitions"] == 8))
+    })?;
+    publish(cluster.mqtt(1), 0..5)?;
+    doomed.wait("a message", |incoming| matches!(incoming, Incoming::Publish(_)).then_some(()))?;
+    cluster.kill(2)?;
+    received.until(&mut [&mut survivor], 0..5)?;
+
+    cluster.kill(1)?;
+    insist(&cluster, 0, "recover --yes")?;
+    wait_until("the node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))?;
+    publish(cluster.mqtt(0), 5..8)?;
+    received.until(&mut [&mut survivor], 0..8)
+}
+
+#[test]
+fn real_clients_read_as_a_group_with_both_kinds_of_session() -> io::Result<()> {
+    if lacks(&[Program::MosquittoClients, Program::Python, Program::NodeJs]) {
+        return Ok(());
+    }
+    let node = node()?;
+    publish(node.mqtt(), 0..1)?;
+    let (port, count) = (node.mqtt().port().to_string(), DEVICES.to_string());
+    for session in ["clean", "persistent"] {
+        let group = |client: &str| format!("$share/stream:t:{client}-{session}/dev/#");
+        let mosquitto = format!("-h 127.0.0.1 -p {port} -q 1 -C {count} -F %t -i mosquitto -t {}", group("mosquitto"));
+        let mosquitto: Vec<_> = mosquitto.split(' ').chain((session == "persistent").then_some("-c")).collect();
+        for printed in [
+            Tool::run("mosquitto_sub", &mosquitto)?,
+            Tool::run(python(), &[&script("paho_worker.py"), &port, &group("paho"), session, &count])?,
+            Tool::run("node", &[&script("mqttjs_worker.js"), &port, &group("js"), session, &count])?,
+        ] {
+            assert!((0..DEVICES).all(|device| printed.contains(&format!("dev/{device}\n"))), "{session}: {printed}");
+        }
+    }
+    Ok(())
+}
