@@ -113,6 +113,12 @@ impl Swim {
                 return;
             }
         };
+        if outside && self.renewed.is_some_and(|at| self.effects.now >= at + 2 * SEARCH_PAUSE) {
+            // With a new identity, foca probes nobody until its next update. If all others have died meanwhile, none
+            // comes, and they would stay alive for ever.
+            self.run_foca(|foca, effects| foca.apply_many(std::iter::empty(), false, effects));
+            self.flush();
+        }
         let mut targets: BTreeMap<SocketAddr, u32> = self.seeds.unmet(&self.view).collect();
         let evicted: BTreeSet<_> = self.evictions().into_iter().map(|run| run.node).collect();
         let others = self.view.nodes.values().filter(|member| {

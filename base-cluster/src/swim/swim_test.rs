@@ -479,6 +479,21 @@ fn a_process_that_was_stopped_accuses_nobody_and_is_taken_back() {
 }
 
 #[test]
+fn a_node_that_learns_of_its_own_death_still_notices_that_all_others_have_died() {
+    longest(10, |seed| {
+        let mut sim = Sim::cluster(seed, 3);
+        sim.stopped.insert(1);
+        sim.run(Duration::from_secs(9));
+        sim.stopped.clear();
+        // The others die between their news of the death and their answer to the new identity.
+        sim.until(5, "the node has a new identity", |sim| sim.nodes[&1].renewed.is_some());
+        sim.under_way.clear();
+        [2, 3].into_iter().for_each(|node| sim.kill(node));
+        sim.until(10, "both are dead", |sim| [2, 3].into_iter().all(|node| sim.state(1, node).is_some_and(is_dead)))
+    });
+}
+
+#[test]
 fn who_is_evicted_is_dead_for_all_until_it_starts_again() {
     let time = longest(10, |seed| {
         let mut sim = Sim::cluster(seed, 4);
