@@ -1,6 +1,7 @@
 //! Streams in the ranges of the sessions; `stream_api` explains their parts.
 //!
-//! - `state` is the replicated state of a range: `log` has its partitions, `group` its groups, and `command` changes it.
+//! - `state` is the replicated state of a range: `log` has its partitions, `group` its groups, and `command` changes
+//!   it.
 //! - `read` and `describe` answer from a replica. `retention` finds the messages that the leader removes.
 //! - `calls` is the interface of a node, which hides the ranges. `transfer` reads streams for backups and archives.
 

@@ -215,8 +215,10 @@ fn a_reader_needs_the_right_to_the_stream_and_a_worker_to_its_whole_filter() -> 
     let rules = directory.path().join("acl.yml");
     let text = "rules:\n- {deny: subscribe, topics: dev/1}\n- {allow: all, topics: ['dev/#', $stream/t]}\n";
     fs::write(&rules, text)?;
-    let top =
-        format!("auth: {{aclFile: {}}}\nstreams: {{t: {{topics: 'dev/#'}}, u: {{topics: '#'}}}}\n", rules.display());
+    let top = format!(
+        "auth: {{aclFile: {}, reloadIntervalSec: 1}}\nstreams: {{t: {{topics: 'dev/#'}}, u: {{topics: '#'}}}}\n",
+        rules.display()
+    );
     let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
     run(&node, "stream create t dev/#")?;
     let mut client = Client::connect(node.mqtt(), &clean("a"))?;
@@ -229,6 +231,18 @@ fn a_reader_needs_the_right_to_the_stream_and_a_worker_to_its_whole_filter() -> 
     }
     assert_eq!(client.subscribe("$share/stream:t/dev/#", 1)?, 1);
     assert_eq!(client.message()?.topic, "dev/2");
+
+    // A worker that loses its right goes on when it has the right again.
+    let mut worker = subscriber(node.mqtt(), &clean("worker"), "$share/stream:t:g/dev/2")?;
+    let replace = |text: &str| {
+        fs::write(rules.with_extension("new"), text).and_then(|()| fs::rename(rules.with_extension("new"), &rules))
+    };
+    worker.message()?;
+    replace(&text.replace("dev/1", "dev/2"))?;
+    wait_until("the worker has left", LIMIT, || Ok(show(&node)?["groups"][0]["workers"][0].is_null()))?;
+    client.publish("dev/2", "later", 1, false)?;
+    replace(text)?;
+    while worker.message()?.payload != "later" {}
     Ok(())
 }
 
@@ -274,6 +288,8 @@ fn a_stream_belongs_to_its_tenant_and_counts_for_its_storage() -> io::Result<()>
         )
     };
     wait_until("the stream is counted", LIMIT, || Ok(stored()? > Some(0)))?;
+    let (_, why) = node.run(&["stream", "create", "big", "#", "--max-size", "900TB", "--tenant", "other"])?;
+    assert!(why.contains("does not fit the disks") && !why.contains("leaves"), "a tenant learns no free space: {why}");
     run(&node, "tenant delete acme --yes")?;
     assert!(run(&node, "stream list --tenant acme")?.contains("there are no streams"));
     Ok(())
@@ -300,6 +316,25 @@ fn a_group_continues_at_its_position_after_a_restore_into_five_nodes() -> io::Re
     insist(&cluster, 1, &format!("restore {file}"))?;
     publish(cluster.mqtt(2), 6..7)?;
     Received::default().until(&mut [&mut subscriber(cluster.mqtt(4), &clean("worker"), GROUP)?], 3..7)
+}
+
+#[test]
+fn a_restore_keeps_a_stream_and_its_restored_copy_apart_and_can_be_repeated() -> io::Result<()> {
+    let (old, new) = (node()?, Node::start_default()?);
+    let [first, second] = ["1", "2"].map(|name| old.scratch().join(name).display().to_string());
+    publish(old.mqtt(), 0..1)?;
+    run(&old, &format!("backup create {first}"))?;
+    run(&old, &format!("restore {first} --only streams"))?;
+    publish(old.mqtt(), 1..2)?;
+    run(&old, &format!("backup create {second}"))?;
+    for _ in 0..2 {
+        assert!(!run(&new, &format!("restore {second} --only streams"))?.contains("exists already"));
+        let all: Vec<Value> = serde_json::from_str(&run(&new, "stream list --json")?)?;
+        let found: Vec<_> =
+            all.iter().map(|it| (it["name"].as_str().unwrap(), it["messages"].as_u64().unwrap())).collect();
+        assert_eq!(found, [("t", 40), ("t-restored", 20)]);
+    }
+    Ok(())
 }
 
 #[test]

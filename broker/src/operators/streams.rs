@@ -20,7 +20,11 @@ fn wanted(settings: &StreamSettings) -> Wanted {
     Wanted { topics, partitions: partitions.map(|number| number.to_string()), key, keep, max_size }
 }
 
-fn describe_group((group, view): (&Group, &GroupView), now: WallMs) -> StreamGroup {
+fn groups(stream: &StreamView, now: WallMs) -> impl Iterator<Item = StreamGroup> {
+    stream.groups.iter().map(move |(group, view)| describe_group(stream, group, view, now))
+}
+
+fn describe_group(stream: &StreamView, group: &Group, view: &GroupView, now: WallMs) -> StreamGroup {
     let workers = view.workers.values();
     StreamGroup {
         name: group.name.clone(),
@@ -31,7 +35,7 @@ fn describe_group((group, view): (&Group, &GroupView), now: WallMs) -> StreamGro
         waiting: view.waiting,
         lag_millis: view.oldest_waiting.map(|oldest| now.since(oldest)),
         lost: view.lost,
-        retention_percent: view.retention_percent,
+        retention_percent: stream.retention_percent(view),
     }
 }
 
@@ -49,7 +53,7 @@ fn describe(view: &StreamView, catalog: &Catalog, now: WallMs) -> model::Stream 
         messages: view.messages,
         bytes: view.bytes,
         oldest_age_millis: view.oldest.map(|oldest| now.since(oldest)),
-        groups: view.groups.iter().map(|group| describe_group(group, now)).collect(),
+        groups: groups(view, now).collect(),
         missing: catalog.silent.iter().map(missing).collect(),
     }
 }
@@ -157,14 +161,17 @@ impl Nodes {
 /// Returns an alarm for each stream whose retention will soon remove messages that a group has not read.
 pub(super) fn findings(node: &Node) -> Vec<Finding> {
     let (catalog, now) = (node.streams.catalog.load(), node.clock.wall());
-    let finding = |StreamView { stream, groups, .. }: &StreamView| {
-        let at_risk = groups.iter().map(|group| describe_group(group, now)).filter(StreamGroup::is_at_risk);
+    let finding = |view: &StreamView| {
+        let (stream, at_risk) = (&view.stream, groups(view, now).filter(StreamGroup::is_at_risk));
         let (names, name): (Vec<_>, _) = (at_risk.map(|group| group.name).collect(), &stream.name);
         let tenant = Some(stream.tenant.as_str()).filter(|_| stream.tenant != TenantId::default());
         let option = tenant.map(|tenant| format!(" --tenant {tenant:?}")).unwrap_or_default();
         Some(Finding {
             what: tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}")),
-            cause: format!("retention is about to remove messages that the group {} has not read", list(&names)),
+            cause: match &names[..] {
+                [one] => format!("retention is about to remove messages that the group {one} has not read"),
+                _ => format!("retention is about to remove messages that the groups {} have not read", list(&names)),
+            },
             to_do: vec![
                 format!("Start its workers, or more of them; `hermod stream show {name}{option}` shows the lag"),
                 format!("Or keep more, with `hermod stream change {name}{option}` and `--keep` or `--max-size`"),
@@ -182,8 +189,7 @@ pub(super) fn findings(node: &Node) -> Vec<Finding> {
 /// Returns the number of groups whose unread messages retention will soon remove.
 pub(super) fn groups_at_risk(node: &Node) -> usize {
     let catalog = node.streams.catalog.load();
-    let groups = all(&catalog).flat_map(|view| view.groups.values());
-    groups.filter(|group| group.retention_percent >= StreamGroup::WARNING_PERCENT).count()
+    all(&catalog).flat_map(|view| groups(view, node.clock.wall())).filter(StreamGroup::is_at_risk).count()
 }
 
 /// Returns one alarm without names in the place of [`findings`], for requests without a token.
@@ -209,7 +215,7 @@ pub(super) fn read(node: &Node, out: &mut Samples) {
         let (tenant, name) = (view.stream.tenant.as_str(), view.stream.name.as_str());
         out.add(&table::STREAM_MESSAGES, &[tenant, name], view.messages as f64);
         out.add(&table::STREAM_BYTES, &[tenant, name], view.bytes as f64);
-        for group in view.groups.iter().map(|group| describe_group(group, now)) {
+        for group in groups(view, now) {
             for (metric, value) in [
                 (&table::GROUP_WORKERS, group.workers.len() as f64),
                 (&table::GROUP_WAITING, group.waiting as f64),

@@ -69,7 +69,8 @@ impl StreamService {
         }
         let catalog = self.node.inbox.streams().catalog(None, true).await;
         let silent: Vec<_> = catalog.silent.iter().map(u64::to_string).collect();
-        let why = format!("range {} of the sessions does not answer; `hermod status` shows what to do", list(&silent));
+        let why =
+            format!("these ranges of the sessions don't answer: {}; `hermod status` shows what to do", list(&silent));
         if silent.is_empty() { Ok(catalog) } else { Err(AskError::Failed(why)) }
     }
 
@@ -127,7 +128,8 @@ impl StreamService {
         Ok(())
     }
 
-    /// Adds the routes that a stream lacks, and removes those of its earlier revisions. `routes` are those of all streams.
+    /// Adds the routes that a stream lacks, and removes those of its earlier revisions. `routes` are those of all
+    /// streams.
     async fn route(&self, stream: &Stream, routes: &[Route]) -> Result<(), AskError> {
         let failed = |error| AskError::Failed(format!("the routes of the stream can't be changed yet: {error}"));
         let missing = Route::of_stream(stream).filter(|route| !routes.contains(route)).collect();
@@ -143,13 +145,14 @@ impl StreamService {
     /// Refuses a size that does not fit the quota of the tenant, or a disk, once all streams are full.
     fn check_room(&self, catalog: &Catalog, new: &Stream) -> Result<(), AskError> {
         let existing = || catalog.streams.values().filter(|view| view.stream.stage != Stage::Deleted);
-        let others = || existing().map(|view| &view.stream).filter(|stream| stream.id != new.id);
+        // The streams of other tenants count with what they have, so that no tenant can reserve the disks.
+        let own = || existing().filter(|view| view.stream.tenant == new.tenant);
+        let taken: u64 = own().filter(|view| view.stream.id != new.id).map(|view| view.stream.settings.max_bytes).sum();
         let too_large = |room: u64, limit: &str| {
             let why = format!("a stream of {} does not fit: {limit} {}", size(new.settings.max_bytes), size(room));
             if new.settings.max_bytes > room { Err(refused(why)) } else { Ok(()) }
         };
         if let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&new.tenant)) {
-            let taken = others().filter(|it| it.tenant == new.tenant).map(|it| it.settings.max_bytes).sum();
             too_large(quota.saturating_sub(taken), "the quota TotalPersistentSessionSpaceBytes leaves")?;
         }
         let mut left = self.cluster.as_ref().map(left_on_others).unwrap_or_default();
@@ -157,8 +160,11 @@ impl StreamService {
         let Some(least) = left.iter().min() else { return Ok(()) };
         // With eight ranges, each node has only a part of each stream.
         let nodes = if self.node.inbox.is_spread() { (left.len() as u64).max(REPLICAS) } else { REPLICAS };
-        let space = (least / REPLICAS).saturating_mul(nodes).saturating_add(existing().map(|view| view.bytes).sum());
-        let room = (space / 2).saturating_sub(others().map(|stream| stream.settings.max_bytes).sum());
+        let space = (least / REPLICAS).saturating_mul(nodes).saturating_add(own().map(|view| view.bytes).sum());
+        let room = (space / 2).saturating_sub(taken);
+        if new.tenant != TenantId::default() && new.settings.max_bytes > room {
+            return Err(refused(format_args!("a stream of {} does not fit the disks", size(new.settings.max_bytes))));
+        }
         too_large(room, "a stream needs twice its size for snapshots and compaction, so the fullest disk leaves")
     }
 
@@ -183,7 +189,8 @@ impl StreamService {
         stop.run_until_cancelled(async { tokio::join!(self.declare(declared), trim, tend) }).await;
     }
 
-    /// Creates the missing streams of the configuration file. It changes none, because the files of the nodes may differ.
+    /// Creates the missing streams of the configuration file. It changes none, because the files of the nodes may
+    /// differ.
     async fn declare(&self, declared: Vec<DeclaredStream>) {
         for DeclaredStream { tenant, name, wanted } in declared {
             // Another node may create the stream at the same time, so only a lasting refusal counts.

@@ -116,6 +116,7 @@ impl Shard {
                 Some(reason) => self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard }),
                 None => {
                     self.end_pause(&mut conn.borrow_mut());
+                    self.apply_rules_to_streams(&mut conn.borrow_mut());
                     let has_room = self.drop_denied(&mut conn.borrow_mut());
                     if has_room {
                         self.dispatch_to(&conn, Event::Queued);

@@ -36,14 +36,16 @@ const MESSAGE_BITS: u32 = 48;
 pub(super) struct Readings {
     all: Vec<Reading>,
     next: u16,
+    /// Subscriptions that the access rules have allowed before, but deny now.
+    denied: Vec<SubscribeEntry>,
+    /// Generation of the access rules with which all subscriptions were last compared.
+    generation: u64,
 }
 
 struct Reading {
     number: u16,
     entry: SubscribeEntry,
     shared: Rc<Shared>,
-    /// Generation of the access rules that have allowed the subscription.
-    allowed_by: u64,
 }
 
 /// State that the connection shares with the task of a subscription.
@@ -140,16 +142,16 @@ impl Shard {
             }
         };
         conn.session.begin_streams(conn.attachment.order.number);
-        let allowed_by = conn.identity.permissions(&self.node.access).generation();
         let shared = Rc::new(Shared { subscription, reader: RefCell::default(), wake: Notify::new() });
         let readings = &mut conn.rare().streams;
+        readings.denied.retain(|denied| denied.filter != entry.filter);
         readings.all.iter().filter(|it| it.entry.filter == entry.filter).for_each(|it| it.stop(true, now));
         while readings.all.iter().any(|reading| reading.number == readings.next) {
             readings.next = readings.next.wrapping_add(1);
         }
         let (number, entry) = (readings.next, SubscribeEntry { filter: entry.filter.detached(), ..*entry });
         readings.next = number.wrapping_add(1);
-        readings.all.push(Reading { number, entry, shared: Rc::clone(&shared), allowed_by });
+        readings.all.push(Reading { number, entry, shared: Rc::clone(&shared) });
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             Follower { shard: Rc::clone(&shard), me, client, shared, since: wall }.run(outcome).await;
@@ -162,12 +164,47 @@ impl Shard {
 
     /// Reads a stream for a stored subscription of a client that has connected again.
     pub(super) fn resume_stream(self: &Rc<Self>, conn: &mut Conn, entry: SubscribeEntry) {
+        if self.pause_if_denied(conn, &entry) {
+            return;
+        }
         let (me, shard, opening) = (conn.me, Rc::clone(self), self.read_stream(conn, &entry));
         self.spawn_for(me, async move {
             if let (Ok(Err(refused)), Some(conn)) = (opening.await, shard.find(me)) {
                 shard.report_refused_stream(&conn.borrow(), &entry.filter, &refused.why);
             }
         });
+    }
+
+    /// Stops the subscriptions that the access rules deny after a change, and resumes those that they allow again.
+    pub(super) fn apply_rules_to_streams(self: &Rc<Self>, conn: &mut Conn) {
+        let Some(readings) = conn.rare.as_mut().map(|rare| &mut rare.streams) else { return };
+        let generation = conn.identity.permissions(&self.node.access).generation();
+        if std::mem::replace(&mut readings.generation, generation) == generation {
+            return;
+        }
+        let (paused, running) = (std::mem::take(&mut readings.denied), std::mem::take(&mut readings.all));
+        for reading in running.iter().filter(|reading| !reading.shared.reader.borrow().is_stopped()) {
+            if self.pause_if_denied(conn, &reading.entry) {
+                reading.stop(true, self.node.clock.now());
+            }
+        }
+        conn.rare().streams.all = running;
+        for entry in paused {
+            if conn.subscriptions.filters.contains(&*entry.filter.to_text()) {
+                self.resume_stream(conn, entry);
+            }
+        }
+    }
+
+    /// Returns whether the access rules deny a subscription that the client has. If so, keeps it for their next change.
+    fn pause_if_denied(&self, conn: &mut Conn, entry: &SubscribeEntry) -> bool {
+        let Some(Ok(subscription)) = Subscription::parse(&entry.filter, self.node.clock.wall()) else { return false };
+        let Some(why) = denial(conn.identity.permissions(&self.node.access), &subscription, entry) else {
+            return false;
+        };
+        self.report_refused_stream(conn, &entry.filter, &why);
+        conn.rare().streams.denied.push(entry.clone());
+        true
     }
 
     fn check_stream(&self, conn: &mut Conn, entry: &SubscribeEntry) -> Result<Subscription, Refused> {
@@ -207,19 +244,13 @@ impl Shard {
         if !conn.reads_streams() || conn.subscriptions.pending > 0 {
             return;
         }
+        // A worker must not skip a message that new rules deny, even before the node has announced them.
+        self.apply_rules_to_streams(conn);
         let mut readings = std::mem::take(&mut conn.rare().streams.all);
         // The subscriptions take turns in getting the room first.
         readings.rotate_left(1);
-        for reading in &mut readings {
-            let permissions = conn.identity.permissions(&self.node.access).clone();
-            if std::mem::replace(&mut reading.allowed_by, permissions.generation()) != permissions.generation()
-                && let Some(why) = denial(&permissions, &reading.shared.subscription, &reading.entry)
-            {
-                self.report_refused_stream(conn, &reading.entry.filter, &why);
-                reading.stop(true, at.now);
-            }
-            self.send_stream(conn, at, reading, &permissions);
-        }
+        let permissions = conn.identity.permissions(&self.node.access).clone();
+        readings.iter().for_each(|reading| self.send_stream(conn, at, reading, &permissions));
         conn.rare().streams.all = readings;
     }
 

@@ -472,5 +472,15 @@ async fn partitions_move_with_their_messages_and_groups() {
         assert_eq!(take(streams, 1, partition).await.0, [&b"before"[..], b"after"]);
     }
     assert!(cluster.new_ranges().iter().all(|range| range.shared().state.lock().stats().stream_messages == 3));
+
+    // One range may have most of the stream, and loses nothing until the whole stream is full.
+    for (written, kept) in [(50, 50_000..64_000), (30, 56_000..64_001)] {
+        for _ in 0..written {
+            write(store, 0, &[0; 960]).await;
+        }
+        cluster.stores[0].streams().trim().await.unwrap();
+        let view = streams.catalog(None, true).await.streams.into_values().next().unwrap();
+        assert!(kept.contains(&view.bytes), "{view:?}");
+    }
     cluster.check();
 }

@@ -71,14 +71,16 @@ impl SessionRange {
         Ok(reply::read_stream(reply)??)
     }
 
-    /// Removes the messages beyond the retention of each stream.
-    async fn trim_streams(&self) -> Result<(), StreamError> {
-        let due: Vec<_> = {
-            let (state, now) = (self.shared().state.lock(), self.clock.wall());
-            let streams = state.streams.streams.iter().filter(|_| state.leads() && !state.is_closed());
-            streams.filter_map(|(id, stream)| Some((*id, Excess::of(stream, now)?))).collect()
-        };
-        for (id, excess) in due {
+    /// Returns the streams that have too many or too old messages, if this node leads the range. `sizes` are those of
+    /// the streams in all ranges, as far as they are known.
+    fn excess(&self, sizes: &BTreeMap<StreamId, u64>) -> Vec<(StreamId, Excess)> {
+        let (state, now) = (self.shared().state.lock(), self.clock.wall());
+        let streams = state.streams.streams.iter().filter(|_| state.leads() && !state.is_closed());
+        streams.filter_map(|(id, stream)| Some((*id, Excess::of(stream, sizes.get(id).copied(), now)?))).collect()
+    }
+
+    async fn trim_streams(&self, sizes: &BTreeMap<StreamId, u64>) -> Result<(), StreamError> {
+        for (id, excess) in self.excess(sizes) {
             let cuts = self.queues.with_keys(move |keys| excess.cuts(keys)).await?;
             self.change_stream(&StreamCommand::Trim { id, cuts }).await?;
         }
@@ -310,7 +312,12 @@ impl<'a> Streams<'a> {
     /// # Errors
     /// Fails if a range can't be read or changed.
     pub async fn trim(self) -> Result<(), StreamError> {
-        worst(join_all(self.ranges().iter().map(|range| range.trim_streams())).await)
+        let mut sizes = BTreeMap::new();
+        // A range keeps more than its even part as long as the whole stream has room. Silent ranges count as empty.
+        if self.ranges().len() > 1 && self.ranges().iter().any(|range| !range.excess(&sizes).is_empty()) {
+            sizes.extend(self.catalog(None, false).await.streams.values().map(|view| (view.stream.id, view.bytes)));
+        }
+        worst(join_all(self.ranges().iter().map(|range| range.trim_streams(&sizes))).await)
     }
 
     /// Removes the workers of node processes that have ended, in the ranges that this node leads.

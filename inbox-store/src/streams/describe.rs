@@ -12,7 +12,6 @@ use stream_api::{GroupView, StreamView};
 /// Copy of the state of a stream, so that the disk is read without the lock.
 pub(super) struct Outline {
     view: StreamView,
-    max_bytes: u64,
     logs: BTreeMap<u8, Log>,
     groups: Vec<GroupState>,
 }
@@ -28,7 +27,7 @@ impl Outline {
             groups: BTreeMap::new(),
         };
         let (logs, groups) = (state.logs.clone(), state.groups.values().cloned().collect());
-        Self { view, max_bytes: state.max_bytes(), logs, groups }
+        Self { view, logs, groups }
     }
 
     pub(super) fn view(mut self, now: WallMs, keys: &dyn KvRead) -> Result<StreamView, KvError> {
@@ -56,9 +55,8 @@ impl Outline {
         if let (Some(waiting), Some(oldest)) = (view.oldest_waiting, self.view.oldest) {
             let percent = |part: u64, whole: u64| part.saturating_mul(100) / whole.max(1);
             // The oldest messages go first, so the newer ones in all partitions count, also those that were read.
-            let newer = self.view.bytes / 100 * percent(now.since(waiting), now.since(oldest));
-            let by_age = percent(now.since(waiting), self.view.stream.settings.keep_secs.saturating_mul(1000));
-            view.retention_percent = by_age.max(percent(newer.max(bytes), self.max_bytes));
+            view.size_percent = percent(now.since(waiting), now.since(oldest)).max(percent(bytes, self.view.bytes));
+            view.age_percent = percent(now.since(waiting), self.view.stream.settings.keep_secs.saturating_mul(1000));
         }
         Ok(view)
     }

@@ -170,7 +170,7 @@ fn needs_disk(read: &Read, log: &Log, cursor: &Cursor) -> bool {
 }
 
 fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
-    Part { records, cursor, is_end: cursor.offset >= Some(log.bounds.next) }
+    Part { records, cursor, is_end: cursor.offset >= Some(log.bounds.next), removed: 0 }
 }
 
 fn read_parts(read: &Read, logs: Vec<(Log, Cursor)>, keys: &dyn KvRead) -> Result<Vec<Part>, KvError> {
@@ -182,7 +182,8 @@ fn read_parts(read: &Read, logs: Vec<(Log, Cursor)>, keys: &dyn KvRead) -> Resul
         let from = cursor.offset.map_or_else(|| log.offset_of(read.start, keys), Ok)?;
         cursor.offset = Some(from.max(log.bounds.first));
         let records = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;
-        Ok(part(&log, cursor, records))
+        let removed = if read.worker.is_none() { log.bounds.first.saturating_sub(from) } else { 0 };
+        Ok(Part { removed, ..part(&log, cursor, records) })
     };
     logs.into_iter().map(read_part).collect()
 }

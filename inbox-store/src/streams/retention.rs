@@ -22,8 +22,9 @@ pub(super) struct Excess {
 }
 
 impl Excess {
-    pub(super) fn of(state: &StreamState, now: WallMs) -> Option<Self> {
-        let (keep, max_bytes) = (state.stream.settings.keep_secs.saturating_mul(1000), state.max_bytes());
+    /// See [`StreamState::max_bytes`] for `whole`.
+    pub(super) fn of(state: &StreamState, whole: Option<u64>, now: WallMs) -> Option<Self> {
+        let (keep, max_bytes) = (state.stream.settings.keep_secs.saturating_mul(1000), state.max_bytes(whole));
         let oldest = state.logs.values().filter_map(|log| log.bounds.oldest()).min()?;
         let is_old = now.since(oldest) > keep.saturating_add((keep / LATE_PART).min(LATE_MILLIS_MAX));
         let is_large = state.sum(Partition::bytes) > max_bytes;

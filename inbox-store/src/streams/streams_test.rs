@@ -133,7 +133,7 @@ async fn retention_removes_the_oldest_messages_and_counts_those_that_a_group_has
     assert!((58_000..=64_000).contains(&bytes), "{bytes}");
     assert_eq!(oldest, Some(START.plus_secs(80 - messages)), "the newest ones stay, in whichever partition");
     assert_eq!((groups[&group()].lost, groups[&group()].waiting), (80 - messages, messages));
-    assert!(groups[&group()].retention_percent > 90);
+    assert!(view(&node).await.retention_percent(&groups[&group()]) > 90);
 
     node.pass(Duration::from_secs(90));
     node.store.streams().trim().await.unwrap();

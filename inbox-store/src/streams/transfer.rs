@@ -10,8 +10,8 @@ use stream_api::{Cursor, Piece, Position, Stage};
 const PIECE_MESSAGES: usize = if cfg!(test) { 3 } else { 1024 };
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Passes the partitions of all streams to `each` in pieces, each with the place behind it. Begins at the place `after`,
-/// unless that is none in a stream.
+/// Passes the partitions of all streams to `each` in pieces, each with the place behind it. Begins at the place
+/// `after`, unless that is none in a stream.
 pub(crate) fn pieces(
     keys: &dyn KvRead,
     after: &[u8],

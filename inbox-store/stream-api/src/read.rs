@@ -102,6 +102,16 @@ pub struct Part {
     pub cursor: Cursor,
     /// Whether the partition had no further messages.
     pub is_end: bool,
+    /// Number of messages before these that retention has removed while a reader without a group had not read them.
+    pub removed: u64,
+}
+
+impl Part {
+    /// Returns a part at the end of a partition, without messages.
+    #[must_use]
+    pub fn empty(cursor: Cursor) -> Self {
+        Self { records: Vec::new(), cursor, is_end: true, removed: 0 }
+    }
 }
 
 /// Answer to a [`Read`].

@@ -33,11 +33,19 @@ pub struct GroupView {
     pub oldest_waiting: Option<WallMs>,
     /// Number of messages that retention has removed while they waited.
     pub lost: u64,
-    /// Part of the retention that the oldest waiting message has used up, by age or by size.
-    pub retention_percent: u64,
+    /// Age of the oldest waiting message, in percent of the time for which the stream keeps it.
+    pub age_percent: u64,
+    /// Part of the stored messages that is newer than this one, in the range where that part is largest.
+    pub size_percent: u64,
 }
 
 impl StreamView {
+    /// Returns the part of the retention that the oldest waiting message of a group has used up, by age or by size.
+    #[must_use]
+    pub fn retention_percent(&self, group: &GroupView) -> u64 {
+        group.age_percent.max(group.size_percent.saturating_mul(self.bytes) / self.stream.settings.max_bytes.max(1))
+    }
+
     /// Adds the figures of the same stream in another range. The definition with the later revision holds.
     pub fn add(&mut self, other: Self) {
         if other.stream.id != self.stream.id {
@@ -67,7 +75,8 @@ impl GroupView {
         self.waiting += other.waiting;
         self.oldest_waiting = self.oldest_waiting.into_iter().chain(other.oldest_waiting).min();
         self.lost += other.lost;
-        self.retention_percent = self.retention_percent.max(other.retention_percent);
+        self.age_percent = self.age_percent.max(other.age_percent);
+        self.size_percent = self.size_percent.max(other.size_percent);
     }
 }
 

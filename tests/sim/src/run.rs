@@ -1,7 +1,9 @@
 //! Runs a simulation: a cluster forms, gets load and faults, recovers, and is then checked.
 
 use crate::chance::Chance;
-use crate::devices::{ClientWithWill, Keeper, Publisher, StreamOperator, StreamWorker, Subscriber, WILLS, has_stream, supervise};
+use crate::devices::{
+    ClientWithWill, Keeper, Publisher, StreamOperator, StreamWorker, Subscriber, WILLS, has_stream, supervise,
+};
 use crate::faults::Faults;
 use crate::growth::{Growth, Onset};
 use crate::history::History;

@@ -35,8 +35,8 @@ impl Search {
         [self.until.0].into_iter().chain(offsets).map(|number| number.to_string()).collect::<Vec<_>>().join(".")
     }
 
-    /// Takes at most `max` messages from a part of each partition, as far as no unread message can be older. Also returns
-    /// whether the search is complete.
+    /// Takes at most `max` messages from a part of each partition, as far as no unread message can be older. Also
+    /// returns whether the search is complete.
     fn merge(&mut self, parts: Vec<Part>, max: usize) -> (Vec<(u8, Record)>, bool) {
         let unread_from = parts.iter().filter(|part| !part.is_end).map(|part| part.cursor.time).min();
         let upto = unread_from.map_or(self.until, |time| time.min(self.until));

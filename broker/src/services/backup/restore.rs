@@ -228,11 +228,11 @@ impl Backups {
     /// Adds records of a backup to the stores.
     pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<(), AskError> {
         let (progress, source) = self.restore_goes_on(run).await?;
-        let (is_whole, now) = (progress.is_whole(), self.node.clock.wall());
+        let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
         self.route_search.forget();
         let Sorted { mut sessions, wills, retained, settings, streams } = Sorted::read(block, source)?;
         self.restore_settings(settings).await?;
-        self.restore_streams(streams, source, is_whole).await?;
+        self.restore_streams(streams, &backup, is_whole).await?;
         for some in retained.chunks(AT_ONCE) {
             let adding = some.iter().map(|(tenant, message)| self.node.retain.import(tenant, message));
             try_join_all(adding).await.map_err(not_retained)?;
@@ -292,12 +292,12 @@ impl Backups {
 
     /// Ends a restore: connects the restored sessions with their topics.
     pub(crate) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
-        let (progress, source) = self.restore_goes_on(run).await?;
+        let (progress, _) = self.restore_goes_on(run).await?;
         let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
             return Ok(RestoreEnd { is_unfinished: true, renamed_streams: Vec::new() });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
-        let renamed_streams = self.open_streams(source).await?;
+        let renamed_streams = self.open_streams(&progress.wanted.backup).await?;
         if progress.is_whole() {
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }

@@ -1,7 +1,7 @@
 //! Restores the streams of a backup, with the offsets of their messages and the positions of their groups.
 //!
-//! A restore fills only streams that it has created itself, and they get no new messages until it ends. Their ids follow
-//! from its number, so a repeated request finds them again.
+//! A restore fills only streams that it has created itself, and they get no new messages until it ends. Their ids
+//! follow from the number of the backup, so a repeated request or restore finds them again.
 
 use super::Backups;
 use crate::services::errors::not_changed;
@@ -16,22 +16,31 @@ use tracing::warn;
 /// Ending of the name under which a stream is restored if the cluster has another one with its name.
 const BESIDE: &str = "-restored";
 
-/// Returns the id of the stream with this tenant and name that the restore `source` creates.
-fn id(source: u64, Stream { tenant, name, .. }: &Stream) -> StreamId {
-    let hash = digest(&SHA256, format!("{source} {name} {}", tenant.as_str()).as_bytes());
-    StreamId::new(hash.as_ref().first_chunk().map_or(source, |start| u64::from_le_bytes(*start)))
+/// Returns the id that a stream with this tenant and name gets from a backup. `is_beside` tells the copy of `t` from a
+/// stream `t-restored` in the backup.
+fn id(backup: &str, Stream { tenant, name, .. }: &Stream, is_beside: bool) -> StreamId {
+    let hash = digest(&SHA256, format!("{backup} {is_beside} {name} {}", tenant.as_str()).as_bytes());
+    StreamId::new(hash.as_ref().first_chunk().map_or(0, |start| u64::from_le_bytes(*start)))
+}
+
+fn comes_from(backup: &str, stream: &Stream) -> bool {
+    [false, true].into_iter().any(|is_beside| stream.id == id(backup, stream, is_beside))
 }
 
 impl Backups {
     pub(super) async fn restore_streams(
         &self,
         pieces: Vec<Piece>,
-        source: u64,
+        backup: &str,
         is_whole: bool,
     ) -> Result<(), AskError> {
         let mut partitions: Vec<Vec<Piece>> = Vec::new();
         for of_stream in pieces.chunk_by(|a, b| a.stream.id == b.stream.id) {
-            let target = self.target(&of_stream[0].stream, source, is_whole).await?;
+            let target = self.target(&of_stream[0].stream, backup, is_whole).await?;
+            // An earlier restore of this backup has completed the stream.
+            if target.stage == Stage::Open {
+                continue;
+            }
             let of_partitions = of_stream.chunk_by(|a, b| a.partition == b.partition);
             let moved = |piece: &Piece| Piece { stream: target.clone(), ..piece.clone() };
             partitions.extend(of_partitions.map(|pieces| pieces.iter().map(moved).collect()));
@@ -46,22 +55,24 @@ impl Backups {
     }
 
     /// Returns the stream that gets the messages of one in the backup, and creates it if necessary.
-    async fn target(&self, saved: &Stream, source: u64, is_whole: bool) -> Result<Stream, AskError> {
+    async fn target(&self, saved: &Stream, backup: &str, is_whole: bool) -> Result<Stream, AskError> {
         let catalog = self.streams.catalog().await?;
         // A stream beside another one has no filters, so that new messages are not stored twice.
         let (name, settings) =
             (format!("{:.55}{BESIDE}", saved.name), Settings { filters: Vec::new(), ..saved.settings.clone() });
-        let candidates = [saved.clone(), Stream { name, settings, ..saved.clone() }];
+        let candidates = [(saved.clone(), false), (Stream { name, settings, ..saved.clone() }, true)]
+            .map(|(stream, is_beside)| Stream { id: id(backup, &stream, is_beside), ..stream });
         let found = |stream: &Stream| existing(&catalog, &stream.tenant, &stream.name).ok();
-        if let Some(begun) = candidates.iter().filter_map(found).find(|view| view.stream.id == id(source, &view.stream))
-        {
+        if let Some(begun) = candidates.iter().find_map(|it| found(it).filter(|view| view.stream.id == it.id)) {
             if catalog.unfinished.contains(&begun.stream) {
                 self.streams.define(&begun.stream).await?;
             }
             return Ok(begun.stream.clone());
         }
         // The configuration of a new cluster creates its streams before the restore begins.
-        let is_unused = |view: &StreamView| view.stream.stage == Stage::Restoring || is_whole && view.messages == 0;
+        let is_unused = |StreamView { stream, messages, .. }: &StreamView| {
+            !comes_from(backup, stream) && (stream.stage == Stage::Restoring || is_whole && *messages == 0)
+        };
         let Some(free) = candidates.iter().find(|stream| found(stream).is_none_or(is_unused)) else {
             let [own, beside] = candidates.map(|stream| stream.name);
             return Err(AskError::conflict(format!(
@@ -74,15 +85,15 @@ impl Backups {
                 "the stream {} exists, so that of the backup is restored as {}", saved.name, free.name
             );
         }
-        let new = successor(&catalog, (&free.tenant, &free.name), id(source, free), free.settings.clone());
+        let new = successor(&catalog, (&free.tenant, &free.name), free.id, free.settings.clone());
         let new = Stream { stage: Stage::Restoring, ..new };
         self.streams.define(&new).await.map(|()| new)
     }
 
     /// Opens the streams that a restore has filled. Returns the names of those that were restored beside another one.
-    pub(super) async fn open_streams(&self, source: u64) -> Result<Vec<String>, AskError> {
+    pub(super) async fn open_streams(&self, backup: &str) -> Result<Vec<String>, AskError> {
         let streams = self.node.inbox.streams();
-        let is_own = |stream: &Stream| stream.stage != Stage::Deleted && stream.id == id(source, stream);
+        let is_own = |stream: &Stream| stream.stage != Stage::Deleted && comes_from(backup, stream);
         let has_own = |catalog: Catalog| catalog.streams.values().any(|view| is_own(&view.stream));
         if !streams.are_known() || !has_own(streams.catalog(None, true).await) {
             return Ok(Vec::new());
@@ -91,7 +102,7 @@ impl Backups {
         for StreamView { stream, .. } in
             self.streams.catalog().await?.streams.into_values().filter(|it| is_own(&it.stream))
         {
-            beside.extend(stream.settings.filters.is_empty().then(|| stream.name.clone()));
+            beside.extend((stream.id == id(backup, &stream, true)).then(|| stream.name.clone()));
             self.streams.define(&Stream { revision: stream.revision + 1, stage: Stage::Open, ..stream }).await?;
         }
         Ok(beside)

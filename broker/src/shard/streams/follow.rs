@@ -5,6 +5,7 @@ use super::reader::{COMMIT_EVERY, PAGE_BYTES, PAGE_MESSAGES, Reader, STALLED_AFT
 use super::{Refused, Shared};
 use crate::delivery::live::SessionRef;
 use crate::delivery::streams::LocalWorker;
+use crate::records::counters;
 use crate::shard::Shard;
 use base_types::{ClientKey, WallMs};
 use futures_util::StreamExt;
@@ -177,8 +178,7 @@ impl Follower {
                 if streams.join(stream, group, worker, self.late_start(), only).await.is_err() {
                     sleep(READ_AGAIN).await;
                 }
-                let without_hold = |cursor: &Cursor| Cursor::new(cursor.partition);
-                cursors.iter().map(|it| Part { records: Vec::new(), cursor: without_hold(it), is_end: true }).collect()
+                cursors.iter().map(|cursor| Part::empty(Cursor::new(cursor.partition))).collect()
             }
             (failed, _) => {
                 debug!(client = %self.client.client, stream = stream.name, ?failed, "a stream can't be read now; tries again");
@@ -190,8 +190,13 @@ impl Follower {
                 Vec::new()
             }
         };
+        let removed = parts.iter().map(|part| part.removed).sum();
         self.reader().end_read(&cursors, parts, self.now());
-        if let Some(conn) = self.shard.find(self.me).filter(|_| self.reader().can_send()) {
+        let Some(conn) = self.shard.find(self.me) else { return true };
+        if removed > 0 {
+            self.shard.report_dropped(&conn.borrow(), counters::STREAM_RETENTION, removed);
+        }
+        if self.reader().can_send() {
             self.shard.mark_dirty(&conn, &mut conn.borrow_mut());
         }
         true

@@ -14,7 +14,7 @@ const SENT_MAX: usize = 16 * 1024;
 pub(super) const COMMIT_EVERY: Duration = Duration::from_millis(100);
 /// Time between two checks of the holds while no messages are read, because enough of them wait.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Time for which a worker that must give up a partition waits for its acknowledgements.
+/// Time for which a worker that must give up a partition waits for its next acknowledgement.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
 /// Time after which a worker that does not acknowledge its oldest message is disconnected.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
@@ -33,6 +33,8 @@ pub(super) struct Reader {
     oldest_since: Option<Instant>,
     /// Time until which acknowledgements are awaited after the subscription has ended.
     ends_at: Option<Instant>,
+    /// Time of the last acknowledgement; `None` once the client can't send any more.
+    acknowledged_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -167,8 +169,14 @@ impl Reader {
         let index = number.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
         if let Some(sent) = index.and_then(|index| self.sent.get_mut(index)) {
             *sent = None;
+            self.acknowledged_at = Some(now);
         }
         self.tidy(now);
+    }
+
+    /// Returns whether a deadline for acknowledgements has passed. Each acknowledgement extends it.
+    fn has_passed(&self, deadline: Instant, now: Instant) -> bool {
+        now >= deadline && self.acknowledged_at.is_none_or(|at| now >= at + HAND_OVER_WITHIN)
     }
 
     /// Returns the position in each partition that the worker holds.
@@ -181,7 +189,7 @@ impl Reader {
         let held = self.partitions.iter().zip(open).filter(|(partition, _)| partition.cursor.hold.is_some());
         let progress = |(partition, open): (&Partition, Option<u64>)| Progress {
             cursor: Cursor { offset: open.or(partition.cursor.offset), ..partition.cursor },
-            releases: partition.ends_at.is_some_and(|at| open.is_none() || now >= at),
+            releases: partition.ends_at.is_some_and(|at| open.is_none() || self.has_passed(at, now)),
         };
         held.map(progress).collect()
     }
@@ -226,9 +234,11 @@ impl Reader {
         self.ends_at.is_none() && self.oldest_since.is_some_and(|since| now >= since + STALLED_AFTER)
     }
 
-    /// Ends the subscription: nothing more is sent. Acknowledgements still count for a while if the client `can_answer`.
+    /// Ends the subscription: nothing more is sent. Acknowledgements still count for a while if the client
+    /// `can_answer`.
     pub(super) fn stop(&mut self, can_answer: bool, now: Instant) {
         let at = if can_answer { now + HAND_OVER_WITHIN } else { now };
+        self.acknowledged_at = self.acknowledged_at.filter(|_| can_answer);
         self.ends_at = Some(self.ends_at.map_or(at, |before| before.min(at)));
         (0..self.partitions.len() as u8).for_each(|partition| self.put_back(partition));
     }
@@ -239,7 +249,7 @@ impl Reader {
 
     /// Returns whether the subscription has ended, and waits for no acknowledgement.
     pub(super) fn is_finished(&self, now: Instant) -> bool {
-        self.ends_at.is_some_and(|at| now >= at || self.sent.iter().all(Option::is_none))
+        self.ends_at.is_some_and(|at| self.has_passed(at, now) || self.sent.iter().all(Option::is_none))
     }
 }
 
@@ -273,7 +283,7 @@ mod tests {
             publisher: None,
         };
         let records = offsets.map(|offset| Record { offset, time: WallMs(0), message: message.clone() }).collect();
-        reader.end_read(&asked, vec![Part { records, cursor, is_end: true }], now);
+        reader.end_read(&asked, vec![Part { records, ..Part::empty(cursor) }], now);
     }
 
     fn position(reader: &Reader, now: Instant) -> (u64, bool) {
@@ -300,6 +310,15 @@ mod tests {
         assert_eq!([now, now + HAND_OVER_WITHIN].map(|at| position(&reader, at)), [(10, false), (10, true)]);
         (0..3).for_each(|number| reader.acknowledge(number, now));
         assert_eq!(position(&reader, now), (13, true));
+    }
+
+    #[test]
+    fn a_slow_worker_keeps_a_partition_while_it_acknowledges() {
+        let now = Instant::now();
+        let (mut reader, later) = (worker(now), now + HAND_OVER_WITHIN);
+        answer(&mut reader, (1, true), 14..14, now);
+        reader.acknowledge(0, later - COMMIT_EVERY);
+        assert_eq!([later, later + HAND_OVER_WITHIN].map(|at| position(&reader, at)), [(11, false), (11, true)]);
     }
 
     #[test]

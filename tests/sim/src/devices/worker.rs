@@ -24,8 +24,12 @@ pub(crate) fn has_stream(seed: u64) -> bool {
 
 fn stream_and_group() -> Option<(Stream, Group)> {
     let filter = TopicFilter::new("t/#").ok()?;
-    let settings =
-        Settings { filters: vec![filter.clone()], partitions: PARTITIONS, key: Key::TopicLevels(2), ..Settings::default() };
+    let settings = Settings {
+        filters: vec![filter.clone()],
+        partitions: PARTITIONS,
+        key: Key::TopicLevels(2),
+        ..Settings::default()
+    };
     let (tenant, name) = (TenantId::default(), "s".to_owned());
     let stream = Stream { tenant, name, id: StreamId::new(1), revision: 1, stage: Stage::Open, settings };
     Some((stream, Group { name: "g".to_owned(), filter }))
@@ -95,7 +99,10 @@ impl StreamWorker {
         let ((stream, group), streams) = (stream_and_group()?, node.inbox.streams());
         streams.join(&stream, &group, (id, &ClientId::new(self.name()).ok()?), Start::First, None).await.ok()?;
         let mut cursors: Vec<_> = (0..PARTITIONS).map(Cursor::new).collect();
-        while self.connection.get() == connection && self.world.phase() != Phase::Over && !self.chance.borrow_mut().one_in(30) {
+        while self.connection.get() == connection
+            && self.world.phase() != Phase::Over
+            && !self.chance.borrow_mut().one_in(30)
+        {
             let mut progress = Vec::new();
             for cursor in &mut cursors {
                 let read = Read {
@@ -112,7 +119,9 @@ impl StreamWorker {
                 let part = parts.pop()?;
                 part.records.iter().try_for_each(|record| self.record(cursor.partition, record))?;
                 let releases = part.cursor.hold.is_some_and(|hold| hold.is_ending);
-                progress.extend((releases || !part.records.is_empty()).then_some(Progress { cursor: part.cursor, releases }));
+                progress.extend(
+                    (releases || !part.records.is_empty()).then_some(Progress { cursor: part.cursor, releases }),
+                );
                 *cursor = part.cursor;
             }
             let pause = self.chance.borrow_mut().within(50..250);
@@ -141,7 +150,9 @@ impl Device for StreamWorker {
         let id = WorkerId { run: node.run, number: connection << 8 | self.number };
         let _ = self.work(&node, id, connection).await;
         let Some((stream, group)) = stream_and_group() else { return };
-        while self.world.phase() != Phase::Over && node.inbox.streams().advance(&stream, &group, id, &[], true).await.is_err() {
+        while self.world.phase() != Phase::Over
+            && node.inbox.streams().advance(&stream, &group, id, &[], true).await.is_err()
+        {
             sleep(Duration::from_secs(1)).await;
         }
     }

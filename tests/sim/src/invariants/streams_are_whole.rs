@@ -1,5 +1,5 @@
-//! A stream has each acknowledged message (promise P1), and each QoS 2 message once. Its group gets all of them, and all
-//! again after it was moved to the beginning.
+//! A stream has each acknowledged message (promise P1), and each QoS 2 message once. Its group gets all of them, and
+//! all again after it was moved to the beginning.
 
 use crate::history::History;
 use base_types::QoS;
@@ -11,7 +11,9 @@ pub(crate) fn missing(history: &History) -> Vec<String> {
     let after_seek = history.streamed.iter().filter(|read| Some(read.at) >= history.stream_sought);
     let got: BTreeSet<_> = after_seek.map(|read| read.message).collect();
     let due = history.published.iter().filter(|(_, it)| it.acked_at.is_some() && it.first_sent_at >= created + BOUND);
-    due.filter(|(id, _)| !got.contains(id)).map(|(id, _)| format!("no worker of the stream got message {id:?}")).collect()
+    due.filter(|(id, _)| !got.contains(id))
+        .map(|(id, _)| format!("no worker of the stream got message {id:?}"))
+        .collect()
 }
 
 pub(crate) fn check(history: &History) -> Vec<String> {
