@@ -150,6 +150,31 @@ tests:
               summary: Node a recovered the store inbox without its majority
               description: "`hermod recover --report` lists the losses that are possible."
 
+  - name: a queue fills up and drops messages, and a new node has the address of a lost one
+    interval: 15s
+    input_series:
+      - { series: 'hermod_queue_full_in_seconds{instance="a"}', values: "_x4 240x8" }
+      - { series: 'hermod_messages_dropped_total{instance="a", cause="queue_full_oldest"}', values: "0x20 1x40" }
+      - { series: 'hermod_cluster_refused_total{instance="a", cause="itself"}', values: "0+40x60" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: HermodQueueFillsUp, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: HermodQueueFillsUp
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: The queue of a session will be full in 4m 0s, and then drops messages
+              description: "`hermod status` says what to do, and `hermod top` names the client."
+      - { eval_time: 4m, alertname: HermodAcknowledgedMessagesDropped, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: HermodAcknowledgedMessagesDropped
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: Full queues or streams drop messages that their publishers take for delivered
+              description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
+      - { eval_time: 14m, alertname: HermodStrangersOnClusterPort, exp_alerts: [] }
+
   - name: a group falls behind its stream
     interval: 15s
     input_series:

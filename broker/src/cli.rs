@@ -3,6 +3,7 @@
 
 mod command;
 mod config;
+mod help;
 pub mod start;
 
 pub use command::{Extensions, run};

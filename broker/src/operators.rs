@@ -185,6 +185,7 @@ impl Nodes {
             DeleteGroup(group) => self.delete_group(tenant, group).await?,
             StreamMessages(search) => self.stream_messages(tenant, search).await?,
 
+            Traffic => node.events.traffic.topics(tenant),
             Trace(search) => self.trace(tenant, &search)?,
             Events(search) => self.events(search).await,
             Incidents { since_millis } => incidents::since(node, None, since_millis),

@@ -3,6 +3,7 @@
 pub(crate) mod counters;
 pub(crate) mod events;
 pub(crate) mod journal;
+pub(crate) mod queues;
 pub(crate) mod refusals;
 pub(crate) mod trace;
 pub(crate) mod unheard;

@@ -84,6 +84,7 @@ impl Services {
 
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));
         service("history", stop, Arc::clone(&history).run(own(), stopped()));
+        service("queue watch", stop, losses::watch_queues(own(), stopped()));
         let drain = Arc::new(Drain::new(own(), Arc::clone(host), membership.cloned()));
         let rebalance = Arc::new(Rebalance::new(own(), membership.cloned()));
         if let Some(membership) = membership {

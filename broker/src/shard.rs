@@ -152,6 +152,7 @@ pub(crate) struct Shard {
     actions: RefCell<Vec<Vec<Action>>>,
     /// Counts messages that nobody received, for operators.
     unheard: Sampler,
+    traffic: Sampler,
     shutting_down: Cell<bool>,
 }
 
@@ -172,6 +173,7 @@ impl Shard {
             receivers: RefCell::default(),
             actions: RefCell::default(),
             unheard: Sampler::default(),
+            traffic: Sampler::default(),
             shutting_down: Cell::new(false),
             node,
         })

@@ -95,6 +95,21 @@ groups:
           summary: "One of 100 disk writes on node {{ $labels.instance }} takes longer than {{ $value | humanizeDuration }}"
           description: "Publishers wait for these writes before they get an acknowledgement. The disk is too slow, or shared with other programs."
 
+      - alert: HermodQueueFillsUp
+        expr: min(hermod_queue_full_in_seconds)
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "The queue of a session will be full in {{ $value | humanizeDuration }}, and then drops messages"
+          description: "`hermod status` says what to do, and `hermod top` names the client."
+
+      - alert: HermodAcknowledgedMessagesDropped
+        expr: sum(increase(hermod_messages_dropped_total{cause=~"queue_full|queue_full_oldest|queue_full_newest|stream_retention"}[5m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Full queues or streams drop messages that their publishers take for delivered"
+          description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
+
       - alert: HermodStreamGroupBehind
         expr: max(hermod_stream_groups_at_risk) > 0
         for: 1m
@@ -128,7 +143,8 @@ groups:
           description: "The node has opened more than 90 % of the files that it may open. Raise LimitNOFILE, or add a node."
 
       - alert: HermodStrangersOnClusterPort
-        expr: sum by (instance, cause) (rate(hermod_cluster_refused_total[5m])) > 0
+        # These causes follow from restarts, and from a new node at the address of a lost one.
+        expr: sum by (instance, cause) (rate(hermod_cluster_refused_total{cause!~"itself|another_node|older_run|superseded"}[5m])) > 0
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -25,6 +25,7 @@ use bytestring::ByteString;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use inbox_api::QueueFill;
 use inbox_api::{
     Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, InboxError, InboxFuture, InboxListener,
     InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, SessionVersion, SubscriptionPage,
@@ -464,6 +465,20 @@ impl InboxStore {
         if self.ranges().only().is_none() {
             found.sort_by(|a, b| a.inbox.client.cmp(&b.inbox.client));
             found.truncate(max);
+        }
+        found
+    }
+
+    /// Returns the queues in the ranges that this node leads which are filled to `millionths` of their limits, or wait
+    /// for an absent member of a shared subscription. Pauses after every 1,024 sessions, so that no client waits.
+    pub async fn queues(&self, millionths: u64) -> Vec<QueueFill> {
+        let mut found = Vec::new();
+        for range in self.ranges().all().iter().filter(|range| range.leads() && range.stored_messages() > 0) {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                next = range.shared().state.lock().queues(from, 1024, millionths, &mut found);
+                tokio::task::yield_now().await;
+            }
         }
         found
     }

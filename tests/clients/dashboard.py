@@ -1,7 +1,7 @@
 """Does the daily tasks of an operator in the dashboard, in Chromium. Usage: dashboard.py URL DIRECT TOKEN CLIENT
 
-URL is the dashboard behind a proxy, and DIRECT the same one without it. CLIENT is a connected client. The test that
-starts this program plants the problems that the tasks are about. Prints `watching` when the test may stop a node, and
+URL is the dashboard behind a proxy, and DIRECT the same one without it. CLIENT is a connected client; if it is
+empty, the program only looks at a cluster with eight ranges. The test that starts this program plants the problems that the tasks are about. Prints `watching` when the test may stop a node, and
 `passed` at the end. With the variable PICTURES, saves a picture of each page in that folder.
 """
 
@@ -18,6 +18,8 @@ PAGES = {
     "overview": "/ui/overview",
     "week": "/ui/overview?span=week",
     "cluster": "/ui/cluster",
+    "backups": "/ui/backups",
+    "trace": "/ui/trace?topic=plant/%23",
     "balancers": "/ui/balancers",
     "clients": "/ui/clients?order=sends",
     "offline": "/ui/client?id=meter-33",
@@ -59,7 +61,7 @@ def log_in(page: Page, token: str) -> None:
     page.goto(URL)
     page.get_by_label("Token").fill(token)
     page.get_by_label("Token").press("Enter")
-    expect(page.locator("#nodes tbody tr")).to_have_count(3)
+    expect(page.locator("#nodes .card")).to_have_count(3)
 
 
 def find_out_why_a_device_is_offline(page: Page) -> None:
@@ -170,6 +172,22 @@ def read_topics(page: Page) -> None:
     assert page.locator("main img").count() == 0, "the text of a client became markup"
 
 
+def trace_the_busiest_topic(page: Page) -> None:
+    visit = Visit(page)
+    visit.go("Topics")
+    visit.click(page.locator("#traffic").get_by_role("link", name="Trace plant/press/state"))
+    expect(page.locator("#steps")).to_contain_text("received with QoS 1")
+
+
+def read_the_history_of_a_topic(page: Page) -> None:
+    visit = Visit(page)
+    visit.go("Streams")
+    expect(page.locator("#streams")).to_contain_text("archive")
+    visit.click(page.get_by_role("button", name="Show"))
+    expect(page.locator("main")).to_contain_text("<script>alert(1)</script>")
+    assert page.locator("main img").count() == 0, "the text of a client became markup"
+
+
 def give_a_viewer_access(browser: Browser, page: Page) -> None:
     """Creates a token for somebody who may only look. Pages without a proxy then show no button for a change."""
     visit = Visit(page)
@@ -216,14 +234,32 @@ def look_at_all(browser: Browser, page: Page) -> None:
 def look_at(page: Page, name: str) -> None:
     if PICTURES:
         page.screenshot(path=f"{PICTURES}/{name}.png", full_page=True)
-        if name == "cluster-1280-light":
-            page.screenshot(path=f"{PICTURES}/readme.png", clip={"x": 0, "y": 0, "width": 1280, "height": 480})
+        if name == "overview-1280-light":
+            page.screenshot(path=f"{PICTURES}/readme.png", full_page=True, clip={"x": 0, "y": 0, "width": 1280, "height": 1000})
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     assert not wide, f"{name} is wider than the screen"
     page.add_script_tag(path=AXE)
     found = page.evaluate("axe.run().then((result) => result.violations)")
     faults = [f"{it['id']}: {it['help']}: {it['nodes'][0]['html']}" for it in found]
     assert not faults, f"{name}: {faults}"
+
+
+def look_at_overview(page: Page, name: str) -> None:
+    for width in (1280, 390):
+        page.set_viewport_size({"width": width, "height": 900})
+        look_at(page, f"{name}-{width}")
+
+
+def look_at_eight_ranges(page: Page) -> None:
+    """Checks the pages that show the ranges, in a cluster of four nodes."""
+    page.set_extra_http_headers({"Authorization": f"Bearer {TOKEN}"})
+    page.goto(f"{DIRECT}/ui/overview")
+    expect(page.locator("#nodes .card")).to_have_count(4)
+    expect(page.locator('#nodes .card .leader[title*="of the sessions"]')).to_have_count(8)
+    look_at_overview(page, "ranges")
+    for name in ("cluster", "streams", "backups", "trace"):
+        page.goto(DIRECT + PAGES[name])
+        look_at(page, f"ranges-{name}")
 
 
 def main() -> None:
@@ -242,6 +278,11 @@ def main() -> None:
 
         page.on("request", look)
         page.on("pageerror", lambda error: faults.append(str(error)))
+        if not CLIENT:
+            look_at_eight_ranges(page)
+            assert not faults, faults
+            print("passed")
+            return
         log_in(page, TOKEN)
         find_two_devices_with_one_client_id(page)
         find_out_why_a_device_is_offline(page)
@@ -252,6 +293,8 @@ def main() -> None:
         disconnect(page)
         ban_a_user_and_undo_it(page)
         read_topics(page)
+        trace_the_busiest_topic(page)
+        read_the_history_of_a_topic(page)
         give_a_viewer_access(browser, page)
         print("tasks done", flush=True)
         look_at_all(browser, page)
@@ -262,6 +305,7 @@ def main() -> None:
         # The open page must show the failed node without a reload.
         expect(page.locator("#troubles")).to_be_visible()
         expect(page.locator("#nodes")).to_contain_text("No answer")
+        look_at_overview(page, "outage")
         assert not faults, faults
         browser.close()
     print("passed")

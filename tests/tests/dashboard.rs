@@ -101,3 +101,16 @@ fn publish_until(to: SocketAddr, is_done: &AtomicBool) -> io::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_pages_show_eight_ranges() -> io::Result<()> {
+    if lacks(&[Program::Chromium, Program::NodeJs, Program::Python]) {
+        return Ok(());
+    }
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let cluster = Cluster::start(&net, ClusterSetup::of(4)?.in_eight_ranges(), scratch.path(), LIMIT)?;
+    let url = format!("http://{}", cluster.api(0));
+    let printed = Tool::run(python(), &[&script("dashboard.py"), &url, &url, TOKEN, ""])?;
+    assert!(printed.ends_with("passed\n"), "{printed}");
+    Ok(())
+}

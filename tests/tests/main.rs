@@ -16,6 +16,7 @@ mod dashboard;
 mod disk_full;
 mod durability;
 mod eight_ranges;
+mod first_screen;
 mod hostile;
 mod import;
 mod layers;

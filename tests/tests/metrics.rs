@@ -16,7 +16,7 @@ const MOMENTARY: &str = "commands wait only for moments while the disk keeps up"
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 24] = [
+const ZERO: [(&str, &str); 26] = [
     ("hermod_certificate_alarm", "the node has no certificate"),
     ("hermod_cluster_nodes", NO_CLUSTER),
     ("hermod_cluster_packets_total", NO_CLUSTER),
@@ -25,6 +25,8 @@ const ZERO: [(&str, &str); 24] = [
     ("hermod_drained", "no operator has drained the node"),
     ("hermod_log_lines_dropped_total", "standard error accepts all lines"),
     ("hermod_problem", "nothing is wrong"),
+    ("hermod_queue_full_in_seconds", "no queue fills up"),
+    ("hermod_queues_filling", "no queue fills up"),
     ("hermod_range_purged_index", "a range purges its Raft log only after 100,000 entries"),
     ("hermod_range_recoveries", NO_CLUSTER),
     ("hermod_range_stopped", "no replica has stopped"),

@@ -4,8 +4,9 @@ use super::ask::confirmed;
 use super::node::{NodeArgs, escape, find, read};
 use super::{CliError, output};
 use clap::Args;
-use management::model::ClusterStatus;
+use management::model::{ClusterStatus, Member, ReplicaStatus};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Declare that a node will not return
 ///
@@ -50,7 +51,16 @@ pub fn run_evict(args: &EvictArgs) -> Result<(), CliError> {
 /// complete id is accepted even if it is not in `status`, because the replicas of an unknown node can be replaced, too.
 fn whole_id(status: &ClusterStatus, wanted: &str) -> Result<String, CliError> {
     let is_id = |digits: &str| digits.len() == 16 && digits.chars().all(|c| c.is_ascii_hexdigit());
-    match find(status.nodes.iter().map(|node| &node.member), wanted) {
+    // After a restart of all nodes, only the Raft groups know a node that has not come back.
+    let ranges = status.stores.iter().flat_map(|store| &store.ranges);
+    let mut nodes: BTreeMap<&str, Member> = status.nodes.iter().map(|it| (&*it.member.id, it.member.clone())).collect();
+    for ReplicaStatus { node, address, .. } in ranges.flat_map(|range| range.voters.iter().chain(&range.learners)) {
+        let (id, address, state) = (node.clone(), address.clone().unwrap_or_default(), "dead".to_owned());
+        nodes.entry(node).or_insert(Member { id, address, state, ..Member::default() });
+    }
+    // Of a lost node and a new one with its name, the operator means the lost one.
+    let lost = find(nodes.values().filter(|node| !node.is_there() && node.name == wanted), wanted);
+    match lost.or_else(|_| find(nodes.values(), wanted)) {
         // A new node can have the name and the address of a lost one.
         Ok(node) if node.is_there() && !node.id.starts_with(wanted) => Err(CliError::Usage(format!(
             "node {wanted} runs. To evict it nevertheless, give its id {}; to evict an earlier node at the same address, \
@@ -67,6 +77,17 @@ fn whole_id(status: &ClusterStatus, wanted: &str) -> Result<String, CliError> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn the_name_or_address_in_the_status_means_the_lost_node() {
+        let node =
+            |id: &str, state: &str| json!({ "id": id, "name": "hall-1", "address": "10.0.0.1:5", "state": state });
+        let voters = json!([{ "node": "0c", "address": "10.0.0.3:5" }, { "node": "0a" }]);
+        let stores = json!([{ "name": "inbox", "ranges": [{ "voters": voters }] }]);
+        let status = read(json!({ "nodes": [node("0a", "alive"), node("0b", "dead")], "stores": stores })).unwrap();
+        assert_eq!(["hall-1", "10.0.0.3:5"].map(|wanted| whole_id(&status, wanted).unwrap()), ["0b", "0c"]);
+        assert_eq!(find(status.nodes.iter().map(|node| &node.member), "hall-1").unwrap().id, "0a", "for a drain");
+    }
 
     #[test]
     fn a_shortened_id_must_fit_one_node() {

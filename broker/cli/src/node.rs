@@ -104,8 +104,10 @@ impl NodeArgs {
 pub(crate) fn find<'a>(nodes: impl IntoIterator<Item = &'a Member>, wanted: &str) -> Result<Member, CliError> {
     let nodes: Vec<&Member> = nodes.into_iter().collect();
     let is_name = !wanted.is_empty() && nodes.iter().any(|node| node.name == wanted);
+    let runs = nodes.iter().any(|node| node.name == wanted && node.is_there());
     let is_meant = |node: &&&Member| match is_name {
-        true => node.name == wanted,
+        // A new node may have the name of a lost one.
+        true => node.name == wanted && (node.is_there() || !runs),
         false => is_node(wanted, [&node.id, &node.name, &node.address]),
     };
     let mut found = nodes.iter().filter(is_meant);

@@ -255,6 +255,9 @@ fn render_surveys(surveys: &Surveys) -> String {
             line(&mut out, format_args!("  {risk}"));
         }
     }
+    if out.contains("up to ") {
+        line(&mut out, format_args!("{WRITES}"));
+    }
     out
 }
 
@@ -279,14 +282,24 @@ fn render_report(report: &Recovered) -> String {
         line(&mut out, format_args!("  without   {}: {}", columns(member), member.state));
     }
     if let Some(sessions) = report.sessions.as_ref().filter(|sessions| !sessions.is_empty()) {
-        let more = if report.more_sessions == Some(true) { " and more" } else { "" };
-        line(&mut out, format_args!("  sessions that may miss messages: {}{more}", sessions.join(", ")));
+        // Clients of several tenants can have the same id.
+        let mut names: Vec<&str> = sessions.iter().map(String::as_str).collect::<BTreeSet<_>>().into_iter().collect();
+        let has_more = names.len() > SESSIONS_SHOWN || report.more_sessions == Some(true);
+        names.truncate(SESSIONS_SHOWN);
+        let more = if has_more { " and more; see `hermod recover --report --json`" } else { "" };
+        line(&mut out, format_args!("  sessions that may miss messages: {}{more}", names.join(", ")));
     }
     if report.sessions_need_token {
         line(&mut out, format_args!("  sessions may miss messages; the node names them only to requests with a token"));
     }
     out
 }
+
+/// Maximum number of client ids in the text about a recovery.
+const SESSIONS_SHOWN: usize = 10;
+
+const WRITES: &str = "These numbers are upper limits, and often nothing is missing. A write is a message, but also an \
+                      acknowledgement, a subscription or a login. Streams are in the ranges of the store inbox.";
 
 /// Warning after a recovery. Raft can't tell the return of lost nodes from a normal start, so the operator has to know.
 const START_FIRST: &str = "Start the lost nodes only while the surviving nodes run, or with empty data directories. \

@@ -3,11 +3,14 @@
 use super::node::{NodeArgs, read};
 use super::{CliError, output};
 use clap::Args;
-use management::model::{Alarm, ClusterStatus, Member, NodeStatus, ReplicaStatus, StoreStatus};
-use management::{Trouble, combine};
+use clap::builder::styling::{AnsiColor, Style};
+use management::model::{Alarm, ClusterStatus, Member, NodeStatus, ReplicaStatus, StoreStatus, Totals};
+use management::words::{count, grouped, size};
+use management::{Grade, Trouble, combine, verdict};
 use std::fmt::Write as _;
+use std::io::{self, IsTerminal};
 
-/// Show the nodes, replicas and current problems of the cluster
+/// Show whether all is well, and the clients, problems, nodes and replicas of the cluster
 ///
 /// Any node can answer. The exit code is 0 if everything is healthy, 2 if there is a problem, and 1 after an error.
 #[derive(Args, Debug)]
@@ -29,7 +32,7 @@ pub struct StatusArgs {
 pub fn run_status(args: &StatusArgs) -> Result<bool, CliError> {
     let answer = args.node.node_to_read()?.get("/cluster")?;
     let status: ClusterStatus = read(answer.clone())?;
-    output::print(if args.json { format!("{answer:#}\n") } else { render(&status) })?;
+    output::print(if args.json { format!("{answer:#}\n") } else { painted(&render(&status), &status) })?;
     Ok(status.problems.is_empty() && !status.nodes.iter().any(|node| accepts_none(node, "full")))
 }
 
@@ -38,9 +41,55 @@ fn accepts_none(node: &NodeStatus, reason: &str) -> bool {
     node.member.is_there() && node.takes_no_clients.as_deref() == Some(reason)
 }
 
-/// Returns the status as text: one line for each node and each replica, and each problem once.
+/// Colours the first line and the problems, if standard output is a terminal and `NO_COLOR` is not set.
+fn painted(text: &str, status: &ClusterStatus) -> String {
+    let is_wanted = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    if is_wanted { paint(text, verdict(&status.clone().into()).grade) } else { text.to_owned() }
+}
+
+fn paint(text: &str, grade: Option<Grade>) -> String {
+    let colour = match grade {
+        None => AnsiColor::Green,
+        Some(Grade::Note | Grade::Warn) => AnsiColor::Yellow,
+        Some(Grade::Bad) => AnsiColor::Red,
+    };
+    let line = |(number, line): (usize, &str)| {
+        let style = match number {
+            0 => colour.on_default().bold(),
+            _ if line.starts_with("! ") => colour.on_default(),
+            _ if line.ends_with("(unavailable)") || line.starts_with("  ") && line.contains(" dead ") => {
+                AnsiColor::Red.on_default()
+            }
+            _ => Style::new(),
+        };
+        format!("{style}{line}{style:#}\n")
+    };
+    text.lines().enumerate().map(line).collect()
+}
+
+/// Returns the status as text: the state in a sentence, the clients and messages, each problem once, and then one line
+/// for each node and each replica.
 fn render(status: &ClusterStatus) -> String {
-    let mut out = String::new();
+    let mut out = format!("{}\n", verdict(&status.clone().into()).says);
+    if let Some(Totals { clients, sessions, received_per_second, sent_per_second, stored_bytes }) = status.totals {
+        let (clients, sessions) = (count(clients, "client"), count(sessions, "stored session"));
+        let (received, sent, stored) = (grouped(received_per_second), grouped(sent_per_second), size(stored_bytes));
+        line(
+            &mut out,
+            format_args!("{clients} connected, {sessions}; messages: {received}/s in, {sent}/s out, {stored} stored"),
+        );
+    }
+    for Trouble { what, cause, to_do, .. } in combine(&status.problems) {
+        line(&mut out, format_args!("! {what}: {cause}"));
+        for (at, step) in to_do.iter().enumerate() {
+            let number = if to_do.len() > 1 { format!("{}. ", at + 1) } else { String::new() };
+            line(&mut out, format_args!("    {number}{step}"));
+        }
+    }
+    for Alarm { what, why, .. } in &status.notes {
+        line(&mut out, format_args!("{what}: {why}"));
+    }
+    out.push('\n');
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     nodes.sort_by_key(|node| (name(&node.member), &node.member.address));
     let plural = if nodes.len() == 1 { "" } else { "s" };
@@ -98,20 +147,10 @@ fn render(status: &ClusterStatus) -> String {
             }
         }
     }
-    for Trouble { what, cause, to_do, .. } in combine(&status.problems) {
-        line(&mut out, format_args!("! {what}: {cause}"));
-        for (at, step) in to_do.iter().enumerate() {
-            let number = if to_do.len() > 1 { format!("{}. ", at + 1) } else { String::new() };
-            line(&mut out, format_args!("    {number}{step}"));
-        }
-    }
-    for Alarm { what, why, .. } in &status.notes {
-        line(&mut out, format_args!("{what}: {why}"));
-    }
     match status.tolerates {
         Some(0) => line(&mut out, format_args!("tolerates no further node failure")),
         Some(1) => line(&mut out, format_args!("tolerates the failure of one more node")),
-        Some(count) => line(&mut out, format_args!("tolerates the failure of {count} more nodes")),
+        Some(more) => line(&mut out, format_args!("tolerates the failure of {more} more nodes")),
         None => line(&mut out, format_args!("some messages cannot be stored, because a range is unavailable")),
     }
     out
@@ -214,6 +253,17 @@ mod tests {
             assert!(shown.contains(wanted), "{wanted} is missing in\n{shown}");
         }
         assert_eq!(shown.matches("is dead").count(), 1, "{shown}");
+    }
+
+    #[test]
+    fn the_status_begins_with_the_state_and_the_clients() {
+        let totals =
+            Totals { clients: 1200, sessions: 1, received_per_second: 20, sent_per_second: 40, stored_bytes: 0 };
+        let shown = render(&ClusterStatus { totals: Some(totals), ..status(true) });
+        let head = "Degraded. Losing another node would stop the service.\n1,200 clients connected, 1 stored session; \
+                    messages: 20/s in, 40/s out, 0 B stored\n! cluster";
+        assert!(shown.starts_with(head), "{shown}");
+        assert_eq!(paint("Fine.\nplain\n", None), "\u{1b}[1m\u{1b}[32mFine.\u{1b}[0m\nplain\n");
     }
 
     #[test]

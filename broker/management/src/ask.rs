@@ -223,6 +223,8 @@ questions! {
         /// Topic filter that selects the messages.
         filter: String,
     } -> usize;
+    /// Requests the topics to which the clients of a node publish most.
+    Traffic -> Vec<TopicTraffic>;
     /// Requests the streams, in the order of their names.
     Streams -> Vec<model::Stream>;
     /// Requests one stream.

@@ -1,12 +1,12 @@
 //! Describes problems of the cluster for operators in words: the cause, the consequence, and the remedy. Problems with
 //! the same cause are combined into one finding. `incidents.rs` describes problems of clients.
 
-use crate::model::{Alarm, Health, Member};
+use crate::model::{Alarm, Health, LOSSES_ALARM, MEMBERS_ALARM, Member, QUEUES_ALARM};
 use crate::words::{duration, list, moment, now_millis, sentence};
 
 /// Severity of a problem that the dashboard shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Grade {
+pub enum Grade {
     /// The problem is not urgent.
     Note,
     /// Everything works, but the cluster tolerates fewer failures.
@@ -48,10 +48,11 @@ pub(crate) struct ClientLink {
 }
 
 /// State of the whole cluster in one sentence.
-pub(crate) struct Verdict {
+pub struct Verdict {
     /// Severity of the problem that `says` names; `None` if everything is well.
-    pub(crate) grade: Option<Grade>,
-    pub(crate) says: String,
+    pub grade: Option<Grade>,
+    /// One or two sentences for people.
+    pub says: String,
 }
 
 /// Name of the store with the persistent sessions.
@@ -68,36 +69,48 @@ pub(crate) fn session_ranges(health: &Health) -> Option<(usize, usize)> {
     (all > 1).then_some((serving, all))
 }
 
-/// Summarizes the state of the cluster in one sentence, which is the heading of the dashboard.
-pub(crate) fn verdict(health: &Health) -> Verdict {
-    let away = health.nodes.iter().any(is_away);
-    let says = |grade, says: &str| Verdict { grade, says: says.to_owned() };
-    let is_partly_there = |(serving, _): &(usize, usize)| {
-        let others = health.ranges.iter().filter(|range| range.store != SESSIONS);
-        *serving > 0 && others.clone().all(|range| range.is_available)
-    };
-    match health.tolerates {
-        None => match session_ranges(health).filter(is_partly_there) {
-            Some((serving, all)) => {
-                let text = format!("Unavailable for some clients. {serving} of {all} ranges of the sessions serve.");
-                says(Some(Grade::Bad), &text)
-            }
-            None => says(Some(Grade::Bad), "Unavailable. Some messages can't be stored."),
-        },
-        _ if health.nodes.len() == 1 && health.name.is_empty() => match health.alarms.is_empty() {
-            true => says(None, "All well. This is the only node: if it stops, everything stops."),
-            false => says(Some(Grade::Warn), "This node works, but needs your attention."),
-        },
-        Some(0) if away => says(Some(Grade::Warn), "Degraded. Losing another node would stop the service."),
-        Some(0) => says(Some(Grade::Warn), "Everything works, but losing a node would stop the service."),
-        Some(more) => {
-            let may = if more == 1 { "one node".to_owned() } else { format!("{more} nodes") };
-            match away || !health.alarms.is_empty() {
-                true => says(Some(Grade::Warn), &format!("Degraded. The cluster still tolerates the loss of {may}.")),
-                false => says(None, &format!("All well. The cluster tolerates the loss of {may}.")),
-            }
+/// Returns whether all ranges of a store serve.
+pub(crate) fn serves(health: &Health, store: &str) -> bool {
+    let mut ranges = health.ranges.iter().filter(|range| range.store == store).peekable();
+    ranges.peek().is_some() && ranges.all(|range| range.is_available)
+}
+
+/// Says what clients can't do while a range does not serve. Without the routes, no node acknowledges any message.
+fn outage(health: &Health) -> String {
+    let retained = if serves(health, "retain") { "" } else { " Retained messages are refused too." };
+    match session_ranges(health) {
+        _ if !serves(health, "dist") => "Unavailable. All messages with QoS 1 and 2 are refused.".to_owned(),
+        _ if serves(health, SESSIONS) => "Unavailable in part. Retained messages are refused.".to_owned(),
+        Some((serving @ 1.., all)) => {
+            format!("Unavailable for some clients. {serving} of {all} ranges of the sessions serve.{retained}")
         }
+        _ => format!("Unavailable. Persistent sessions, streams and their messages are refused.{retained}"),
     }
+}
+
+/// Summarizes the state of the cluster, for the heading of the dashboard and the first line of `hermod status`.
+#[must_use]
+pub fn verdict(health: &Health) -> Verdict {
+    let Some(tolerates) = health.tolerates else { return Verdict { grade: Some(Grade::Bad), says: outage(health) } };
+    let (away, is_alone) = (health.nodes.iter().any(is_away), health.nodes.len() == 1 && health.name.is_empty());
+    let has = |what: &str| health.alarms.iter().any(|alarm| alarm.what.starts_with(what));
+    let (grade, state) = match () {
+        () if has(LOSSES_ALARM) => (Some(Grade::Bad), "Acknowledged messages were dropped."),
+        () if away => (Some(Grade::Warn), "Degraded."),
+        () if has(QUEUES_ALARM) => (Some(Grade::Warn), "A queue will soon be full."),
+        () if has(MEMBERS_ALARM) => (Some(Grade::Warn), "Messages wait for an absent client."),
+        () if !health.alarms.is_empty() => (Some(Grade::Warn), "Something needs your attention."),
+        () if tolerates == 0 && !is_alone => (Some(Grade::Warn), "Everything works."),
+        () => (None, "All well."),
+    };
+    let (still, another) = if away { ("still ", "another") } else { ("", "a") };
+    let margin = match tolerates {
+        _ if is_alone => "This is the only node: if it stops, everything stops.".to_owned(),
+        0 => format!("Losing {another} node would stop the service."),
+        1 => format!("The cluster {still}tolerates the loss of one node."),
+        more => format!("The cluster {still}tolerates the loss of {more} nodes."),
+    };
+    Verdict { grade, says: format!("{state} {margin}") }
 }
 
 /// A problem of one or several stores or nodes, with its remedy.
@@ -154,17 +167,19 @@ pub(crate) fn troubles(health: &Health) -> Vec<Finding> {
             Some((head, rest)) => (format!("{what}: {head}"), sentence(rest)),
             None => (what, sentence(&trouble.cause)),
         };
-        if trouble.is_urgent && trouble.what.starts_with("store") {
-            // A store that is spread over several ranges can work in part.
-            happens.push_str(match trouble.cause.contains(" ranges serve") {
-                true => ". Clients with sessions there are refused, and messages for them too. All others are served",
+        if trouble.is_urgent && trouble.what.starts_with("store") && health.tolerates.is_none() {
+            happens.push_str(match serves(health, "dist") {
+                true if trouble.cause.contains(" ranges serve") => {
+                    ". Clients with sessions there are refused, and messages for them too"
+                }
+                true => ". Messages that this store must keep are refused",
                 false => {
                     ". Messages with QoS 1 and 2 are refused. Connected clients still exchange messages with QoS 0"
                 }
             });
         }
         Finding {
-            grade: if trouble.is_urgent { Grade::Bad } else { Grade::Warn },
+            grade: if trouble.is_urgent || trouble.what.starts_with(LOSSES_ALARM) { Grade::Bad } else { Grade::Warn },
             title,
             since: if trouble.since_millis == 0 { String::new() } else { since(trouble.since_millis) },
             happens: format!("{happens}."),
@@ -241,11 +256,12 @@ mod tests {
         let mut health = three(["alive", "dead", "dead"], None);
         let range = |is_available| Range { is_available, ..health.ranges[0].clone() };
         let routes = Range { store: "dist".into(), ..range(true) };
-        health.ranges = [vec![range(true); 6], vec![range(false); 2], vec![routes]].concat();
+        let retained = Range { store: "retain".into(), ..range(true) };
+        health.ranges = [vec![range(true); 6], vec![range(false); 2], vec![routes, retained]].concat();
         let says = |health: &Health| verdict(health).says;
         assert_eq!(says(&health), "Unavailable for some clients. 6 of 8 ranges of the sessions serve.");
         health.ranges[8].is_available = false;
-        assert_eq!(says(&health), "Unavailable. Some messages can't be stored.");
+        assert_eq!(says(&health), "Unavailable. All messages with QoS 1 and 2 are refused.");
     }
 
     #[test]
@@ -257,5 +273,8 @@ mod tests {
         );
         assert_eq!(says(&three(["alive", "dead", "dead"], None)).0, Some(Grade::Bad));
         assert_eq!(says(&three(["alive"; 3], Some(0))).0, Some(Grade::Warn));
+        let alarms = vec![Alarm { what: "lost messages on a".into(), ..Alarm::default() }];
+        let (grade, says) = says(&Health { alarms, ..three(["alive"; 3], Some(1)) });
+        assert!(grade == Some(Grade::Bad) && says.starts_with("Acknowledged messages were dropped."), "{says}");
     }
 }

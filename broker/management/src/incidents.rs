@@ -4,7 +4,7 @@
 use crate::ask;
 use crate::cluster::{Cluster, ask_all_ever};
 use crate::findings::{ClientLink, Finding, Grade, since};
-use crate::model::{Event, EventKind, Incidents, ReconnectLoop, UnheardTopic};
+use crate::model::{Event, EventKind, Incidents, ReconnectLoop, UnheardTopic, WaitingQueue};
 use crate::words::{count, duration, grouped, list, moment, now_millis, sentence};
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
@@ -46,6 +46,7 @@ fn join(parts: impl IntoIterator<Item = Incidents>) -> Incidents {
         joined.lost.add(part.lost);
         joined.refused.add(part.refused);
         joined.denied.add(part.denied);
+        joined.queues.extend(part.queues);
         for found in part.loops {
             match loops.entry((found.tenant.clone(), found.client_id.clone())) {
                 Entry::Occupied(mut known) => add_loop(known.get_mut(), found),
@@ -159,13 +160,14 @@ pub fn titles(incidents: &Incidents) -> Vec<String> {
     notes(incidents).into_iter().map(|note| note.title).collect()
 }
 
-/// Describes problems of clients. The list begins with the largest problem of each kind.
+/// Describes problems of clients. The list begins with the largest problem of each kind, and those with lost messages.
 pub(crate) fn notes(incidents: &Incidents) -> Vec<Finding> {
     let mut kinds = [
+        losses(&incidents.lost.events),
+        incidents.queues.iter().map(|it| (it.percent, of_queue(it))).collect(),
         incidents.loops.iter().map(|it| (it.count, of_loop(it))).collect(),
         refusals(&incidents.refused.events),
         denials(&incidents.denied.events),
-        losses(&incidents.lost.events),
         of_unheard(&incidents.unheard),
     ];
     let mut ranked = Vec::new();
@@ -182,6 +184,21 @@ type Weighted = (u64, Finding);
 
 fn note(title: String, since: String, happens: String, to_do: &str, client: Option<ClientLink>) -> Finding {
     Finding { grade: Grade::Note, title, since, happens, to_do: vec![to_do.to_owned()], client }
+}
+
+fn of_queue(it: &WaitingQueue) -> Finding {
+    let (client, messages) = (named(&it.client_id, it.tenant.as_deref()), count(it.messages, "message"));
+    let page = Some(ClientLink { id: it.client_id.clone(), tenant: it.tenant.clone() });
+    let Some(seconds) = it.full_in_seconds else {
+        let happens = "The client is an absent member of a shared subscription, and the other members don't get its \
+                       messages.";
+        let to_do = "Start the client, or end its session, which passes the messages on. The workers of a stream \
+                     (`hermod stream create`) take over from each other by themselves.";
+        return note(format!("{client} holds back {messages}"), String::new(), happens.to_owned(), to_do, page);
+    };
+    let title = format!("The queue of {client} will be full in {}", duration(seconds.max(1)));
+    let happens = format!("It has {messages}, which is {} % of its limit. A full queue drops messages.", it.percent);
+    note(title, String::new(), happens, if it.is_connected { advice("queue_full") } else { advice_for_absent() }, page)
 }
 
 fn of_loop(it: &ReconnectLoop) -> Finding {
@@ -251,7 +268,8 @@ fn losses(events: &[Event]) -> Vec<Weighted> {
     let of = |(client, lost, first, event): (String, u64, u64, &Event)| {
         let happens = format!("{} were lost: {}.", count(lost, "message"), reason(event));
         let title = format!("{client} loses messages");
-        (lost, note(title, since(first), happens, advice(cause_of(event)), with_page(event)))
+        let to_do = if event.is_of_absent_client() { advice_for_absent() } else { advice(cause_of(event)) };
+        (lost, note(title, since(first), happens, to_do, with_page(event)))
     };
     summed(events, client_of).map(of).collect()
 }
@@ -327,12 +345,19 @@ pub(crate) fn advice_for_end(cause: &str) -> &'static str {
     }
 }
 
+/// Returns advice for a queue that fills up while its client is not connected.
+#[must_use]
+pub fn advice_for_absent() -> &'static str {
+    "The client is offline: start it, or end its session if it is gone for good. A backend that must get every message \
+     should read a stream (`hermod stream create`), which keeps them for days."
+}
+
 /// Returns advice for the cause of a lost message, a refused login or an ended connection.
 pub fn advice(cause: &str) -> &'static str {
     match cause {
         "queue_full_oldest" | "queue_full_newest" | "queue_full_rejected" | "queue_full" => {
-            "Let the client receive faster, with a higher Receive Maximum or several clients in a shared \
-            subscription. A longer queue helps only with short peaks."
+            "Let the client receive faster, with a higher Receive Maximum, or share its work among the workers of a \
+            stream (`hermod stream create`). A longer queue helps only with short peaks."
         }
         "slow_receiver" | "not_reading" => {
             "Check the network connection of the client, or let it subscribe to fewer topics."
@@ -425,9 +450,9 @@ mod tests {
         (incidents.lost.events, incidents.refused.events) = (lost, vec![refused]);
         let found = notes(&incidents);
         assert_eq!(found.len(), 2);
-        assert_eq!(found[0].title, "A login of x refused");
-        assert!(found[0].happens.starts_with("Wrong password. The last attempt was made from 10.0.0.7:1 at "));
-        assert_eq!(found[1].happens, "12 messages were lost: its queue was full.");
+        assert_eq!(found[0].happens, "12 messages were lost: its queue was full.");
+        assert_eq!(found[1].title, "A login of x refused");
+        assert!(found[1].happens.starts_with("Wrong password. The last attempt was made from 10.0.0.7:1 at "));
     }
 
     #[test]

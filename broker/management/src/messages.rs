@@ -4,7 +4,9 @@ use crate::Problem;
 use crate::ask;
 use crate::clients::{no_leader, not_searched};
 use crate::cluster::{Cluster, ask_all};
+use crate::model::TopicTraffic;
 use crate::model::{Receivers, RetainedPage, RetainedSearch, TopicLevel};
+use std::collections::BTreeMap;
 
 /// Maximum length of the list that shows operators which clients would receive a message. The delivery of messages has
 /// no such limit.
@@ -60,4 +62,16 @@ pub(crate) async fn retained(cluster: &dyn Cluster, search: RetainedSearch) -> R
         Some(found) => found.map_err(Problem::Wrong),
         None => Err(no_retained()),
     }
+}
+
+/// Returns the topics to which the clients of all nodes publish most, the busiest first.
+pub(crate) async fn traffic(cluster: &dyn Cluster) -> Vec<TopicTraffic> {
+    let mut topics: BTreeMap<String, TopicTraffic> = BTreeMap::new();
+    for found in ask_all(cluster, &ask::Traffic).await.all.into_iter().flat_map(|(_, found)| found) {
+        let new = || TopicTraffic { per_second: 0.0, ..found.clone() };
+        topics.entry(found.topic.clone()).or_insert_with(new).per_second += found.per_second;
+    }
+    let mut topics: Vec<_> = topics.into_values().collect();
+    topics.sort_by(|a, b| b.per_second.total_cmp(&a.per_second));
+    topics
 }

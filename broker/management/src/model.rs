@@ -22,12 +22,18 @@ pub use client::{
     Client, ClientPage, ClientView, Connection, EndedSessions, NotChanged, Order, Part, Search, Session,
     SleepingSession, State, Subscription, Traffic, WaitingMessage, Will,
 };
-pub use event::{Combined, Event, EventKind, EventPage, EventSearch, Incidents, ReconnectLoop, UnheardTopic};
+pub use event::{
+    Combined, Event, EventKind, EventPage, EventSearch, Incidents, ReconnectLoop, TopicTraffic, UnheardTopic,
+    WaitingQueue,
+};
 pub use health::{Balancer, Balancers, Copy, Decision, Health, Member, Range};
 pub use history::{HistoryPage, HistorySearch, JournalEnd, JournalPart, OfGoneNodes, Span};
 pub use import::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 pub use message::{Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, TopicLevel};
-pub use node::{Alarm, ClientsToMove, ConfigValue, Moment, NodeFigures, NodeList};
+pub use node::{
+    Alarm, ClientsToMove, ConfigValue, LOSSES_ALARM, MEMBERS_ALARM, Moment, NodeFigures, NodeList, QUEUES_ALARM,
+    STREAMS_ALARM,
+};
 pub use recovery::{
     Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
     RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,
@@ -35,11 +41,10 @@ pub use recovery::{
 pub(crate) use status::BalancerState;
 pub use status::{
     BalancerList, ChangedBalancer, ClusterStatus, EvictedNode, Named, NodeReplicas, NodeStatus, RangeStatus,
-    ReplicaStatus, StoreBalancers, StoreLandscape, StoreStatus, Stores, ToEvict,
+    ReplicaStatus, StoreBalancers, StoreLandscape, StoreStatus, Stores, ToEvict, Totals,
 };
 pub use stream::{
-    GroupChoice, STREAMS_ALARM, Stream, StreamGroup, StreamMessage, StreamPage, StreamSearch, StreamSettings,
-    StreamWorker,
+    GroupChoice, Stream, StreamGroup, StreamMessage, StreamPage, StreamSearch, StreamSettings, StreamWorker,
 };
 pub use tenant::{DeletedTenant, QuotaUse, Tenant};
 pub use tenant_clients::{Banned, TenantClient, TopClients};

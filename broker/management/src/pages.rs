@@ -2,6 +2,7 @@
 //! JavaScript. With JavaScript, their sections are updated over server-sent events.
 
 mod access;
+mod backups;
 mod chart;
 mod client;
 mod clients;
@@ -18,6 +19,7 @@ mod streams;
 mod tenant;
 mod tenants;
 mod topics;
+mod trace;
 mod users;
 
 use crate::access::{enter, open};
@@ -46,6 +48,8 @@ pub(crate) fn router(management: Arc<Management>) -> Router {
         .route("/ui/overview", get(overview::show))
         .route("/ui/cluster", get(cluster::show).post(cluster::drain))
         .route("/ui/balancers", get(cluster::balancers))
+        .route("/ui/backups", get(backups::show))
+        .route("/ui/trace", get(trace::show))
         .route("/ui/tenants", get(tenants::show))
         .route("/ui/clients", get(clients::show).post(clients::act))
         .route("/ui/client", get(client::show).post(client::act))
@@ -130,10 +134,14 @@ type Entry = (&'static str, &'static str, &'static [(&'static str, &'static str)
 
 const NAVIGATION: [Entry; 10] = [
     ("/", "Overview", &[]),
-    ("/ui/cluster", "Cluster", &[("/ui/cluster", "Nodes and stores"), ("/ui/balancers", "Balancers")]),
+    (
+        "/ui/cluster",
+        "Cluster",
+        &[("/ui/cluster", "Nodes and stores"), ("/ui/balancers", "Balancers"), ("/ui/backups", "Backups")],
+    ),
     ("/ui/tenants", "Tenants", &[]),
     ("/ui/clients", "Clients", &[]),
-    ("/ui/events", "Events", &[]),
+    ("/ui/events", "Events", &[("/ui/events", "Events"), ("/ui/trace", "Trace")]),
     ("/ui/topics", "Topics", &[]),
     ("/ui/streams", "Streams", &[]),
     ("/ui/dropped", "Dropped", &[]),
@@ -245,7 +253,7 @@ impl IntoResponse for Failure {
         };
         let frame = Frame {
             name: String::new(),
-            node: "this one".to_owned(),
+            node: String::new(),
             now: clock_of(now_millis()),
             path: "",
             band: None,

@@ -147,6 +147,7 @@ impl Question {
                     | Self::DeleteGroup(_)
                     | Self::StreamMessages(_)
                     | Self::Trace(_)
+                    | Self::Traffic
                     | Self::TenantIncidents { .. }
                     | Self::StoredTime
                     | Self::Bans

@@ -7,7 +7,7 @@ use crate::login;
 use crate::machine::malloc;
 use base_kv_balance::Registry;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::process::ExitCode;
 /// An MQTT broker cluster in one binary
 #[derive(Debug, Parser)]
 #[command(name = "hermod", version = crate::VERSION, after_help = "`hermod start` runs a node. Each command has its own --help.")]
-struct Cli {
+pub(super) struct Cli {
     #[command(subcommand)]
     command: Command,
 }
@@ -64,7 +64,8 @@ enum Command {
 /// names the option.
 fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
     let is_about_topics = args.get(1).is_some_and(|command| command == "pub" || command == "sub");
-    Cli::try_parse_from(args).map_err(|mut error| {
+    let matches = super::help::in_groups(Cli::command()).try_get_matches_from(args);
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|mut error| {
         let value = match error.get(ContextKind::InvalidArg) {
             Some(ContextValue::String(value)) if error.kind() == ErrorKind::UnknownArgument => value,
             _ => return error,

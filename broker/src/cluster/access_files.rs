@@ -52,11 +52,11 @@ fn notes(shared: &BTreeMap<NodeId, Value>, address: impl Fn(NodeId) -> String) -
             groups.entry(value[key].to_string()).or_default().push(address(*node));
         }
         if groups.len() > 1 {
-            let or = if key == "users" { ", or its users to the cluster with `hermod user import`" } else { "" };
+            let providers = if key == "users" { "auth.providers, and the same " } else { "" };
             let groups: Vec<String> = groups.into_values().map(|nodes| nodes.join(", ")).collect();
             let why = format!(
-                "the nodes have different {what}, so {risk}. Copy the file {file} to all nodes{or}. The nodes with the same \
-                 file: {}",
+                "the nodes have different {what}, so {risk}. Give all nodes the same {providers}file {file} if they use \
+                 one. The nodes that agree: {}",
                 groups.join(" | ")
             );
             notes.push(Reason { what: what.to_owned(), why });

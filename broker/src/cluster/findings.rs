@@ -174,7 +174,8 @@ impl Status {
         let silent = || diagnosis.problems.iter().filter_map(|problem| Some((silent_part(problem)?, problem)));
         let numbers: BTreeSet<u64> = silent().map(|(number, _)| number).collect();
         let parts = diagnosis.ranges.iter().map(|range| range.range.id).filter(|id| *id != 0);
-        let serving = parts.filter(|id| !numbers.contains(id)).count();
+        // After a recovery, two Raft groups may have the same number.
+        let serving = parts.filter(|id| !numbers.contains(id)).collect::<BTreeSet<_>>().len();
         if serving == 0 || numbers.is_empty() {
             return Vec::new();
         }

@@ -18,6 +18,7 @@ use base_kv_api::{KvError, OtherLineage};
 use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage};
 use base_rpc::{Lane, Mesh, Rpc};
 use base_types::{Incarnation, NodeId, NodeRun};
+use management::words::{duration, now_millis};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -96,7 +97,23 @@ impl Status {
                 .collect::<Vec<_>>()
         };
         let access = self.access_notes().into_iter();
-        access.chain(self.pair()).chain(self.controls.iter().flat_map(of_store)).collect()
+        self.recovery()
+            .into_iter()
+            .chain(access)
+            .chain(self.pair())
+            .chain(self.controls.iter().flat_map(of_store))
+            .collect()
+    }
+
+    /// Returns a note if a range was recovered from a lost majority within the last day.
+    fn recovery(&self) -> Option<Reason> {
+        let ranges = self.controls.iter().flat_map(|control| control.diagnosis().ranges);
+        let age = now_millis().saturating_sub(ranges.filter_map(|range| range.range.recovered_at()).max()?.0) / 1000;
+        let why = format!(
+            "the cluster was recovered from a lost majority {} ago. `hermod recover --report` says what may be missing",
+            duration(age)
+        );
+        (age < 24 * 3600).then(|| Reason { what: "recovery".to_owned(), why })
     }
 
     /// Returns a note on how to remove a node if the cluster has only two nodes that vote. Without this preparation,

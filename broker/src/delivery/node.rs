@@ -10,6 +10,7 @@ use crate::delivery::routes::RouteKeeper;
 use crate::delivery::streams::KnownStreams;
 use crate::machine::disk::Disk;
 use crate::records::events::Events;
+use crate::records::queues::Queues;
 use crate::records::trace::Trace;
 use crate::tenants::Tenants;
 use crate::tenants::bans::Bans;
@@ -82,6 +83,7 @@ pub(crate) struct Node {
     pub(crate) sys: parking_lot::RwLock<Vec<Arc<Message>>>,
     pub(crate) rights: StoredRights,
     pub(crate) streams: KnownStreams,
+    pub(crate) queues: Queues,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
@@ -161,6 +163,7 @@ impl Node {
             sys: parking_lot::RwLock::default(),
             rights: StoredRights::default(),
             streams: KnownStreams::default(),
+            queues: Queues::default(),
             open: OpenPublishes::default(),
             unrouted: OpenPublishes::default(),
             disk,

@@ -77,6 +77,8 @@ impl Nodes {
             memory_bytes: telemetry::resident_memory().unwrap_or(0),
             disk_used_percent: node.disk.used_percent(),
             sleeping_sessions: of_leader(sessions.leads, sessions.inboxes.saturating_sub(sessions.attached)),
+            waiting_messages: of_leader(sessions.leads, sessions.queued_messages),
+            clients_return: self.services.rebalance.clients_return(),
             retained_messages: of_leader(retain_leads, node.retain.topic_count() as u64),
             retained_bytes: of_leader(retain_leads, node.retain.payload_bytes()),
             leads: leads.into_iter().filter(|(_, leads)| *leads).map(|(store, _)| store.to_owned()).collect(),

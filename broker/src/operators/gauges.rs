@@ -89,6 +89,11 @@ fn read_stores(node: &Node, out: &mut Samples) {
     out.add(&table::SESSIONS, &[counters::DISCONNECTED], of_leader(inboxes.leads, disconnected));
     out.add(&table::EXPIRED_SESSIONS, &[], inboxes.expired_sessions as f64);
     out.add(&table::QUEUED_MESSAGES, &[], of_leader(inboxes.leads, inboxes.queued_messages));
+    let queues = node.queues.report();
+    out.add(&table::QUEUES_FILLING, &[], queues.filling as f64);
+    if let Some(seconds) = queues.named.first().and_then(|first| first.full_in_seconds) {
+        out.add(&table::QUEUE_FULL_IN, &[], seconds as f64);
+    }
     out.add(&table::STORED_MESSAGES, &[], node.inbox.stored_messages() as f64);
     out.add(&table::QUEUED_BYTES, &[], of_leader(inboxes.leads, inboxes.queued_bytes));
     for (cause, count) in [

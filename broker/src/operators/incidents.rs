@@ -17,7 +17,9 @@ const CLIENTS: usize = 20;
 /// Returns the incidents of this node since a time, in milliseconds since 1970. Without a tenant, returns those of all
 /// tenants.
 pub(super) fn since(node: &Node, tenant: Option<&TenantId>, since_millis: u64) -> Incidents {
-    Incidents { unheard: unheard(node, tenant, since_millis), ..incidents(&node.events, tenant, since_millis) }
+    let mut queues = node.queues.report().named.clone();
+    queues.retain(|queue| tenant.is_none_or(|tenant| other_tenant(tenant) == queue.tenant));
+    Incidents { queues, unheard: unheard(node, tenant, since_millis), ..incidents(&node.events, tenant, since_millis) }
 }
 
 /// Returns the lost messages, refused logins and other problems of clients since a time.
@@ -43,9 +45,12 @@ pub(super) fn of_events(events: &[Arc<Event>]) -> Incidents {
 }
 
 fn summarize(find: impl Fn(EventKind) -> Vec<Arc<Event>>) -> Incidents {
+    // A node that is drained or stops sends clients away on purpose.
+    let mut refused = find(EventKind::Refused);
+    refused.retain(|event| !matches!(event.cause.as_deref(), Some("use_another_server" | "server_shutting_down")));
     Incidents {
         lost: combine(&find(EventKind::Dropped), |event| event.client_id.as_deref()),
-        refused: combine(&find(EventKind::Refused), |event| event.user.as_deref().or(event.client_id.as_deref())),
+        refused: combine(&refused, |event| event.user.as_deref().or(event.client_id.as_deref())),
         denied: combine(&find(EventKind::Denied), |event| event.client_id.as_deref()),
         loops: find_loops(find(EventKind::Disconnected).iter().map(|event| &**event)),
         ..Incidents::default()

@@ -194,7 +194,9 @@ impl Readiness for Ready {
         });
         let sessions = self.some_sessions_are_silent();
         let of_node = self.node.disk.warning().into_iter().chain(self.certificates.warnings());
-        of_node.chain(access).chain(full).chain(sessions).chain(self.node.tenants.groups.load().warning()).collect()
+        let of_clients =
+            self.node.queues.report().warnings.clone().into_iter().chain(self.node.tenants.groups.load().warning());
+        of_node.chain(access).chain(full).chain(sessions).chain(of_clients).collect()
     }
 
     fn unhealthy(&self) -> Vec<Reason> {

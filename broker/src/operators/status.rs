@@ -6,14 +6,16 @@ use super::readiness::RESTORE;
 use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
 use crate::services::peers::node_id;
 use crate::sessions::SESSIONS;
+use crate::tenants::quotas::Quota;
+use crate::tenants::usage::{Figures, Traffic};
 use axum::http::StatusCode;
 use base_kv_api::ReplicaId;
 use base_kv_api::balance::{Joined, Landscape, Liveness, NodeView};
 use base_kv_balance::{RangeHealth, diagnose, replica_json};
 use base_types::NodeId;
 use management::model::{
-    ClusterStatus, Copy, EvictedNode, Health, Member, Named, NodeReplicas, NodeStatus, Range, RangeStatus,
-    ReplicaStatus, StoreLandscape, StoreStatus, ToEvict,
+    ClusterStatus, EvictedNode, Health, Member, Named, NodeReplicas, NodeStatus, RangeStatus, ReplicaStatus,
+    StoreLandscape, StoreStatus, ToEvict, Totals,
 };
 use management::{AskError, NodeName};
 use std::collections::BTreeMap;
@@ -49,6 +51,7 @@ impl Nodes {
             nodes: self.members(&stores),
             stores,
             tolerates,
+            totals: Some(self.totals()),
             problems: self.with_times(problems),
             notes: self.with_times(notes.into_iter().map(Finding::from).collect()),
         }
@@ -56,28 +59,20 @@ impl Nodes {
 
     /// Returns the state of the cluster for the dashboard.
     pub(super) fn health(&self) -> Health {
-        let ClusterStatus { env, nodes, stores, tolerates, notes, .. } = self.cluster();
-        let mut nodes: Vec<Member> = nodes.into_iter().map(|node| node.member).collect();
-        nodes.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
-        let copy = |replica: &ReplicaStatus, role: &str| Copy {
-            node: replica.node.clone(),
-            role: role.to_owned(),
-            lag: replica.lag,
-            is_there: nodes.iter().any(|node| node.id == replica.node && node.is_there()),
-        };
-        let range = |store: &str, range: &RangeStatus| {
-            let role =
-                |voter: &ReplicaStatus| if Some(&voter.node) == range.leader.as_ref() { "leader" } else { "voter" };
-            let voters = range.voters.iter().map(|voter| copy(voter, role(voter)));
-            Range {
-                store: store.to_owned(),
-                range: range.range.clone(),
-                is_available: range.available,
-                copies: voters.chain(range.learners.iter().map(|learner| copy(learner, "learner"))).collect(),
-            }
-        };
-        let ranges = stores.iter().flat_map(|store| store.ranges.iter().map(|it| range(&store.name, it))).collect();
-        Health { name: env.unwrap_or_default(), nodes, ranges, tolerates, alarms: self.alarms(), notes }
+        Health { alarms: self.alarms(), ..Health::from(self.cluster()) }
+    }
+
+    /// Returns the clients and messages of all tenants on all nodes, as the last census has counted them.
+    fn totals(&self) -> Totals {
+        let mut all = Figures::default();
+        self.node.tenants.all().iter().for_each(|tenant| all += &tenant.meter.tally().all);
+        Totals {
+            clients: all[Quota::Connections],
+            sessions: all[Quota::Sessions],
+            received_per_second: all[Traffic::ReceivedPerSecond],
+            sent_per_second: all[Traffic::SentPerSecond],
+            stored_bytes: all.stored_bytes(),
+        }
     }
 
     fn members(&self, stores: &[StoreStatus]) -> Vec<NodeStatus> {

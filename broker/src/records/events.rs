@@ -4,7 +4,7 @@
 //! The number of events in memory is bounded. Dropped messages and denied requests are only counted when they occur
 //! ([`Tally`]), and become events every ten seconds, so that message delivery never waits for this list.
 
-use crate::records::unheard::Unheard;
+use crate::records::unheard::{Traffic, Unheard};
 use base_types::{ClientId, ClientKey, TenantId, WallMs};
 use management::model::{Event, EventKind, EventSearch};
 use management::words::{grouped, moment};
@@ -50,6 +50,7 @@ pub(crate) struct Events {
     pub(crate) denied: Tally,
     /// Topics whose messages nobody receives.
     pub(crate) unheard: Unheard,
+    pub(crate) traffic: Traffic,
 }
 
 /// An event that has just been recorded.
@@ -106,8 +107,8 @@ pub(crate) struct EventClient<'a> {
 
 impl Default for Events {
     fn default() -> Self {
-        let (node, kept, dropped, denied, unheard) = Default::default();
-        Self { node, kept, news: broadcast::Sender::new(LISTENER_QUEUE), dropped, denied, unheard }
+        let (node, kept, dropped, denied, unheard, traffic) = Default::default();
+        Self { node, kept, news: broadcast::Sender::new(LISTENER_QUEUE), dropped, denied, unheard, traffic }
     }
 }
 

@@ -3,16 +3,17 @@
 //!
 //! Most brokers get many such messages on purpose, so counting them must cost nothing. Each thread that serves clients
 //! only increases a number ([`Sampler`]), and reports one message in ten milliseconds with the number of those before
-//! it. Each tenant has its own numbers and topics.
+//! it. Each tenant has its own numbers and topics. [`Traffic`] finds the busiest topics in the same way.
 
 use crate::records::events::{other_tenant, short};
 use base_types::{Message, TenantId, WallMs};
-use management::model::UnheardTopic;
+use management::model::{TopicTraffic, UnheardTopic};
 use management::words::DEFAULT_TENANT;
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::time::Duration;
 
 /// Maximum number of tenants whose topics are counted. Beyond it, a new tenant replaces the one that was reported least
 /// recently.
@@ -98,6 +99,34 @@ impl Unheard {
             at_millis: topic.at.0,
         };
         found.into_iter().map(listed).collect()
+    }
+}
+
+/// Topics with the most messages of all, counted in the same way for each period of the statistics.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) current: Unheard,
+    /// Counts of the last period, and its length.
+    last: Mutex<(Unheard, Duration)>,
+}
+
+impl Traffic {
+    /// Ends a period of this length.
+    pub(crate) fn turn_over(&self, length: Duration) {
+        let counts = std::mem::take(&mut *self.current.0.lock());
+        *self.last.lock() = (Unheard(Mutex::new(counts)), length);
+    }
+
+    /// Returns the busiest topics of a tenant in the last period.
+    #[allow(clippy::cast_precision_loss, reason = "the counts are estimates")]
+    pub(crate) fn topics(&self, tenant: &TenantId) -> Vec<TopicTraffic> {
+        let last = self.last.lock();
+        let rate = |UnheardTopic { topic, client_id, count, .. }| TopicTraffic {
+            topic,
+            per_second: count as f64 / last.1.as_secs_f64().max(1.0),
+            client_id,
+        };
+        last.0.topics(Some(tenant)).into_iter().map(rate).collect()
     }
 }
 

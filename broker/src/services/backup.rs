@@ -134,8 +134,12 @@ async fn commit_all(node: &Node) -> Result<u64, AskError> {
         (node.inbox.settled(), node.retain.settled())
     };
     let (sessions, retained) = join(sessions, retained).await;
-    sessions.map_err(|error| AskError::Failed(error.to_string()))?;
-    retained.map_err(|error| AskError::Failed(error.to_string()))?;
+    if let Err(error) = sessions.map_err(|error| error.to_string()).and(retained.map_err(|error| error.to_string())) {
+        tracing::debug!(error, "the stores have not committed their commands for a backup or a restore");
+        let why = "a range has no leader with a majority now, and a backup or restore needs all ranges; try again, or \
+                   run `hermod status` to see what to do";
+        return Err(AskError::Failed(why.to_owned()));
+    }
     let stats = node.inbox.stats();
     Ok(if stats.leads { stats.inboxes } else { 0 })
 }

@@ -96,7 +96,7 @@ impl Slot {
         let mean = |a: f64, b: f64| (a * before + b) / (before + 1.0);
         let moment = &mut self.moment;
         (moment.received, moment.sent) = (mean(moment.received, other.received), mean(moment.sent, other.sent));
-        (moment.at_millis, moment.clients) = (other.at_millis, other.clients);
+        (moment.at_millis, moment.clients, moment.waiting) = (other.at_millis, other.clients, other.waiting);
         add_rest(moment, other);
         self.entries += 1;
     }
@@ -136,7 +136,7 @@ impl Totals {
     }
 
     /// Returns the statistics of the period between two values of the counters.
-    fn since(&self, before: &Self, at: WallMs, clients: u64) -> Moment {
+    fn since(&self, before: &Self, at: WallMs, samples: &Samples) -> Moment {
         let passed = (self.at - before.at).as_secs_f64();
         // More decimal places would only make the journal longer.
         let short = |value: f64| (value * 100.0).round() / 100.0;
@@ -152,7 +152,8 @@ impl Totals {
             received: per_second(self.received, before.received),
             sent: per_second(self.sent, before.sent),
             dropped: lost.filter(|(_, count)| *count > 0).collect(),
-            clients,
+            clients: count(samples.sum(&table::CLIENTS)),
+            waiting: count(samples.sum(&table::QUEUED_MESSAGES)),
             stored_half_millis: millis(0.5),
             stored_most_millis: millis(0.99),
         }
@@ -164,20 +165,23 @@ fn count(value: f64) -> u64 {
     value.max(0.0) as u64
 }
 
-/// Fields of a [`Moment`] as a JSON array, which is the shortest form for the journal.
-type Line = (u64, f64, f64, u64, Option<f64>, Option<f64>, BTreeMap<String, u64>);
+/// Fields of a [`Moment`] as a JSON array, which is the shortest form for the journal. Release 0.2.0 wrote all but the
+/// last one.
+#[derive(serde::Deserialize)]
+struct Line(u64, f64, f64, u64, Option<f64>, Option<f64>, BTreeMap<String, u64>, #[serde(default)] u64);
 
 fn line_of(moment: &Moment) -> String {
-    let Moment { at_millis, received, sent, clients, stored_half_millis, stored_most_millis, dropped } = moment;
-    let line = (at_millis, received, sent, clients, stored_half_millis, stored_most_millis, dropped);
+    let Moment { at_millis, received, sent, clients, stored_half_millis, stored_most_millis, dropped, waiting } =
+        moment;
+    let line = (at_millis, received, sent, clients, stored_half_millis, stored_most_millis, dropped, waiting);
     serde_json::to_string(&line).unwrap_or_default()
 }
 
 fn moment_of(line: &str) -> Option<Moment> {
     // The lines with events are objects.
-    let line: Line = line.starts_with('[').then(|| serde_json::from_str(line).ok())??;
-    let (at_millis, received, sent, clients, stored_half_millis, stored_most_millis, dropped) = line;
-    Some(Moment { at_millis, received, sent, dropped, clients, stored_half_millis, stored_most_millis })
+    let line = line.starts_with('[').then(|| serde_json::from_str(line).ok())??;
+    let Line(at_millis, received, sent, clients, stored_half_millis, stored_most_millis, dropped, waiting) = line;
+    Some(Moment { at_millis, received, sent, dropped, clients, waiting, stored_half_millis, stored_most_millis })
 }
 
 impl History {
@@ -210,6 +214,7 @@ impl History {
             sum.received += slot.moment.received;
             sum.sent += slot.moment.sent;
             sum.clients += slot.moment.clients;
+            sum.waiting += slot.moment.waiting;
             sum.at_millis = sum.at_millis.max(slot.moment.at_millis);
             add_rest(sum, &slot.moment);
         }
@@ -323,8 +328,9 @@ impl History {
             let samples = node.metrics.samples();
             let now = Totals::of(&node, &samples);
             node.directory.update_rates(now.at - before.at);
+            node.events.traffic.turn_over(now.at - before.at);
             losses.report(&node);
-            let moment = now.since(&before, node.calendar.wall(), count(samples.sum(&table::CLIENTS)));
+            let moment = now.since(&before, node.calendar.wall(), &samples);
             before = now;
             // The period before the stop is shorter, and its clients have just been disconnected.
             let moment = (!is_stopping).then_some(moment);

@@ -1,13 +1,16 @@
 //! Reports messages that the broker could not deliver to a client, and requests that access rules denied, as events and
-//! in the log.
+//! in the log. Also watches the queues that will lose messages next.
 
 use crate::delivery::node::Node;
 use crate::records::events::{Counted, EventClient};
+use crate::records::queues::WATCHED;
 use base_types::{ClientKey, TenantId};
-use management::model::EventKind;
+use management::model::{Event, EventKind};
 use management::words;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 /// Minimum time between two log lines about lost messages of the same client with the same cause.
@@ -18,6 +21,9 @@ const LINES: usize = 20;
 /// Maximum number of clients and causes for which lost messages are counted until their next log line. Beyond it, only
 /// events and metrics report the loss.
 const LOGGED_MAX: usize = 4096;
+
+/// Minimum time between two searches for queues that fill up.
+const WATCH_EVERY: Duration = Duration::from_secs(2);
 
 /// Lost messages of one client with one cause, for the log.
 #[derive(Debug)]
@@ -46,17 +52,14 @@ impl Losses {
             topic: String::new(),
         });
         for lost in node.events.dropped.take().into_iter().chain(of_sessions) {
-            record(
-                node,
-                EventKind::Dropped,
-                &lost,
-                format!("lost {}: {}", words::count(lost.count, "message"), lost_because(lost.cause)),
-            );
+            let offline = if is_absent(node, &lost.client, lost.cause) { Event::WHILE_OFFLINE } else { "" };
+            let text = format!("lost {}: {}{offline}", words::count(lost.count, "message"), lost_because(lost.cause));
+            record(node, EventKind::Dropped, &lost, text);
             let Counted { client, cause, count, .. } = lost;
             self.add(now, client, cause, count);
         }
         for (client, cause, count) in self.take_due(now) {
-            log(&client, cause, count);
+            log(node, &client, cause, count);
         }
         for denied in node.events.denied.take() {
             let Counted { cause, count, topic, .. } = &denied;
@@ -94,8 +97,27 @@ impl Losses {
     }
 }
 
-fn log(client: &ClientKey, cause: &'static str, count: u64) {
-    let (name, why, advice) = (client.client.as_str(), lost_because(cause), management::advice(cause));
+/// Looks for queues that will soon be full, until `stop`. With many sessions it looks less often, so that it needs at
+/// most a hundredth of the time.
+pub(super) async fn watch_queues(node: Arc<Node>, stop: CancellationToken) {
+    let mut pause = WATCH_EVERY;
+    while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        let (began, queues) = (Instant::now(), node.inbox.queues(WATCHED).await);
+        node.queues.update(queues, node.clock.wall(), &node.events, node.calendar.wall());
+        pause = (100 * began.elapsed()).clamp(WATCH_EVERY, LOG_EVERY);
+    }
+}
+
+/// Returns whether a client loses messages because its queue is full while no node has a connection to it.
+fn is_absent(node: &Node, client: &ClientKey, cause: &str) -> bool {
+    cause.starts_with("queue_full_")
+        && node.inbox.view(client, 0, 0).is_ok_and(|view| view.is_some_and(|view| view.summary.attached.is_none()))
+}
+
+fn log(node: &Node, client: &ClientKey, cause: &'static str, count: u64) {
+    let advice =
+        if is_absent(node, client, cause) { management::advice_for_absent() } else { management::advice(cause) };
+    let (name, why) = (client.client.as_str(), lost_because(cause));
     let lost = words::count(count, "message");
     let tenant = (client.tenant != TenantId::default()).then(|| client.tenant.as_str());
     // The publisher decides whether messages wait and how long, so these losses are no fault.

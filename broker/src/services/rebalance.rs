@@ -4,25 +4,26 @@
 //!
 //! A client can't be told where to go. This node disconnects it, and the client chooses the next node from its own
 //! list, or its load balancer does. So a client is moved at most once. The next clients are disconnected only when most
-//! of the last ones are connected again.
+//! of the last ones are connected again. If nearly all of them come back to this node, it stops.
 
 use crate::cluster::Membership;
 use crate::cluster::NoRoom;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::services::peers;
-use base_types::WallMs;
+use base_types::{ClientKey, WallMs};
 use futures_util::future::join_all;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use management::ask;
 use mqtt_codec::{ReasonCode, Version};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{info, warn};
 
 /// Time between two steps in which clients are disconnected.
 const STEP: Duration = Duration::from_secs(1);
@@ -36,6 +37,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Number of checks in a row that must find too many clients. The nodes may be restarting one after the other.
 const LOOKS: u32 = 12;
+/// Number of disconnected clients of which this node checks where they go.
+const SAMPLE: usize = 10;
+/// Time for which this node moves no clients by itself after they have come back.
+const RETURNED_FOR: Duration = Duration::from_secs(3600);
 /// Value of [`Rebalance::left`] while no clients are moved.
 const IDLE: u64 = u64::MAX;
 
@@ -47,6 +52,8 @@ pub(crate) struct Rebalance {
     left: AtomicU64,
     /// Wakes the task that moves the clients.
     begin: Notify,
+    /// Time at which the last move ended because its clients came back.
+    returned_at: Mutex<Option<Instant>>,
 }
 
 /// Returns by how many clients this node has more than its share, if it should give some away. `others` are the numbers
@@ -65,7 +72,12 @@ fn is_crowded(own: u64, others: &[u64]) -> bool {
 
 impl Rebalance {
     pub(crate) fn new(node: Arc<Node>, membership: Option<Arc<Membership>>) -> Self {
-        Self { node, membership, left: AtomicU64::new(IDLE), begin: Notify::new() }
+        Self { node, membership, left: AtomicU64::new(IDLE), begin: Notify::new(), returned_at: Mutex::default() }
+    }
+
+    /// Returns whether the last move has ended within the last hour, because its clients came back to this node.
+    pub(crate) fn clients_return(&self) -> bool {
+        self.returned_at.lock().is_some_and(|at| at.elapsed() < RETURNED_FOR)
     }
 
     /// Returns the number of clients that this node still has to give away; `None` while it moves none.
@@ -86,6 +98,7 @@ impl Rebalance {
         if self.membership.is_none() {
             return Err("this node runs alone, so its clients have no other node to connect to".to_owned());
         }
+        *self.returned_at.lock() = None;
         let others = self.clients_of_others().await;
         let others = others.ok_or("another node does not tell how many clients it has; see `hermod status`")?;
         let Some(surplus) = surplus(self.node.metrics.clients(), &others) else { return Ok(0) };
@@ -105,7 +118,7 @@ impl Rebalance {
                 () = sleep(LOOK_EVERY), if by_itself => {
                     let others = self.clients_of_others().await.unwrap_or_default();
                     crowded = if is_crowded(self.node.metrics.clients(), &others) { crowded + 1 } else { 0 };
-                    if crowded < LOOKS {
+                    if crowded < LOOKS || self.clients_return() {
                         continue;
                     }
                     self.left.store(0, Ordering::Relaxed);
@@ -122,6 +135,7 @@ impl Rebalance {
     async fn move_clients(&self) {
         let (began, start) = (self.node.calendar.wall(), Instant::now());
         let (mut moved, mut step, mut waits) = (0, 0, None::<(u64, Instant)>);
+        let mut sample = Vec::new();
         while let Some(left) = self.to_move() {
             let Some(others) = self.clients_of_others().await else {
                 sleep(STEP).await;
@@ -133,9 +147,22 @@ impl Rebalance {
                 sleep(STEP).await;
                 continue;
             }
+            // Behind a load balancer with two nodes, all ten come back once in a thousand moves.
+            let is_back = |client| self.node.directory.find(client).is_some_and(|client| client.since >= began);
+            if sample.len() == SAMPLE && sample.iter().all(is_back) {
+                *self.returned_at.lock() = Some(Instant::now());
+                warn!(
+                    clients = moved,
+                    "this node stops the rebalance, because the clients that it has disconnected came back to it; give \
+                     them the addresses of all nodes, or a load balancer that does not keep them on one node"
+                );
+                break;
+            }
             let surplus = surplus(own, &others).unwrap_or(0);
             step = surplus.div_ceil(STEPS).min(AT_ONCE).max(step);
-            let gone = send_away(&self.node, began, step.min(surplus));
+            let sent = send_away(&self.node, began, step.min(surplus));
+            let gone = sent.len() as u64;
+            sample.extend(sent.into_iter().take(SAMPLE - sample.len()));
             if gone == 0 {
                 let why = if surplus > 0 { ", because its other clients have just connected" } else { "" };
                 let seconds = start.elapsed().as_secs();
@@ -174,20 +201,20 @@ impl Rebalance {
 }
 
 /// Disconnects up to `max` clients that have been connected since before `began`. Those with MQTT 5.0 come first,
-/// because they learn the reason. Returns their number.
-fn send_away(node: &Node, began: WallMs, max: u64) -> u64 {
+/// because they learn the reason. Returns these clients.
+fn send_away(node: &Node, began: WallMs, max: u64) -> Vec<ClientKey> {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
-    let old = || node.directory.all().filter(|client| client.since < began);
-    let mut chosen: Vec<_> = old().filter(|client| client.version == Version::V5).take(max).collect();
+    let old = || node.directory.all().filter(|(_, client)| client.since < began);
+    let mut chosen: Vec<_> = old().filter(|(_, client)| client.version == Version::V5).take(max).collect();
     let rest = max - chosen.len();
-    chosen.extend(old().filter(|client| client.version != Version::V5).take(rest));
-    for client in &chosen {
+    chosen.extend(old().filter(|(_, client)| client.version != Version::V5).take(rest));
+    for (_, client) in &chosen {
         if let Some(shard) = node.shards.get(usize::from(client.session.shard)) {
             let (reason, will) = (ReasonCode::UseAnotherServer, WillFate::Defer { secs: DEFERRED_SECS });
             shard.send(ShardCommand::Kick { session: client.session, reason, will, done: None });
         }
     }
-    chosen.len() as u64
+    chosen.into_iter().map(|(id, _)| id).collect()
 }
 
 #[cfg(test)]

@@ -253,6 +253,7 @@ impl Shard {
         };
         let weight = weight(dispatched.receivers, bytes);
         batch.weight += weight;
+        self.traffic.note(&self.node.events.traffic.current, batch.at.wall, &batch.share.tenant.id, &message);
         if dispatched.receivers == 0 {
             self.metrics.unrouted.inc();
             if !message.retain {

@@ -239,6 +239,10 @@ metrics! {
             now, otherwise 1.";
         DRAINED [], Gauge, "hermod_drained", "1",
             "1 while this node refuses clients because an operator has drained it (`hermod drain`), otherwise 0.";
+        QUEUES_FILLING [], Gauge, "hermod_queues_filling", "sessions",
+            "Queues in the ranges that this node leads which grow and are 80 % full, or half full and full in 10 minutes.";
+        QUEUE_FULL_IN [], Gauge, "hermod_queue_full_in_seconds", "seconds",
+            "Time until the first of these queues is full. The metric is missing while there is none.";
         GROUPS_AT_RISK [], Gauge, "hermod_stream_groups_at_risk", "groups",
             "Groups whose oldest waiting message has used up 80 % of the retention of their stream.";
         STREAM_MESSAGES ["tenant", "stream"], Gauge, "hermod_stream_messages", "messages",

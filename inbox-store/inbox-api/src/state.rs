@@ -509,3 +509,14 @@ pub fn packet_id_of(seq: u64) -> PacketId {
     let id = u16::try_from(seq.wrapping_sub(1) % 65_535 + 1).unwrap_or(1);
     NonZeroU16::new(id).unwrap_or(NonZeroU16::MIN)
 }
+
+/// Queue of a persistent session in which messages wait.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueFill {
+    /// Session that has the queue.
+    pub session: InboxSummary,
+    /// Used part of the limit of messages or of bytes, whichever is larger, in millionths.
+    pub millionths: u64,
+    /// Whether the session has a shared subscription.
+    pub is_member: bool,
+}

@@ -12,7 +12,7 @@ use crate::schema::inbox::Holder;
 use crate::tail::Page;
 use base_types::{ClientId, ClientKey, NodeRun, PacketId, TenantId, WallMs};
 use bytestring::ByteString;
-use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, SessionVersion};
+use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, QueueFill, SessionVersion};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,6 +133,21 @@ impl State {
             .take(max)
             .map(|inbox| inbox.summary())
             .collect()
+    }
+
+    /// Examines `max` sessions from the number `from` on, and adds the queues that are filled to `millionths`, or wait
+    /// for an absent member of a shared subscription. Returns the number of the next session.
+    pub(crate) fn queues(&self, from: u64, max: usize, millionths: u64, into: &mut Vec<QueueFill>) -> Option<u64> {
+        let mut sessions = self.inboxes.range(from..);
+        for (_, inbox) in sessions.by_ref().take(max).filter(|(_, inbox)| inbox.queue.messages > 0) {
+            let (part, limits) = (|used: u64, of: u64| used.saturating_mul(1_000_000) / of.max(1), inbox.record.limits);
+            let used = part(inbox.queue.messages, limits.messages).max(part(inbox.queue.bytes, limits.bytes));
+            let is_member = inbox.subscriptions.shared > 0;
+            if used >= millionths || is_member && matches!(inbox.record.holder, Holder::DetachedAt(_)) {
+                into.push(QueueFill { session: inbox.summary(), millionths: used, is_member });
+            }
+        }
+        sessions.next().map(|(number, _)| *number)
     }
 
     /// Returns the sessions in the order of their keys, beginning after the client `after` of the tenant, or with the

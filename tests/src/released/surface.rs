@@ -54,8 +54,8 @@ fn commands(program: &Path, path: &[&str], found: &mut BTreeSet<String>) -> io::
     for line in help.lines().filter(|line| line.starts_with("  ")) {
         found.extend(flags(line).map(|flag| named("flag", flag)));
     }
-    let below = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| line.starts_with("  "));
-    for name in below.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()) {
+    let groups = help.split("\n\n").filter(|group| group.lines().next().is_some_and(|it| it.ends_with("ommands:")));
+    for name in groups.flat_map(str::lines).filter_map(|line| line.strip_prefix("  ")?.split(' ').next()) {
         if !name.is_empty() && name != "help" {
             found.insert(named("command", name));
             commands(program, &[path, &[name]].concat(), found)?;

@@ -177,7 +177,8 @@ pub struct ClientArgs {
     /// Disconnect the client. Most clients connect again at once; `hermod ban` prevents that
     #[arg(long)]
     disconnect: bool,
-    /// Disconnect the client, and delete its session with its subscriptions and waiting messages
+    /// Disconnect the client, and delete its session with its subscriptions and waiting messages. Those of a shared
+    /// subscription go to its other members
     #[arg(long, conflicts_with = "disconnect")]
     end_session: bool,
     /// End the session without asking for a confirmation

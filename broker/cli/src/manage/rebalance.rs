@@ -19,7 +19,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// connection only closes; they connect again as after a network failure. Where a client connects then is the choice of
 /// the client or its load balancer. Persistent sessions and their messages are kept.
 ///
-/// The command waits until the nodes are done. They go on if it is interrupted.
+/// The command waits until the nodes are done. They go on if it is interrupted. A node stops if its clients come
+/// back to it, and the command then fails.
 #[derive(Args, Debug)]
 pub struct RebalanceArgs {
     /// Stop a move that is under way
@@ -60,6 +61,13 @@ impl RebalanceArgs {
             let Some(to_move) = to_move else {
                 for Missing { what, why } in &found.missing {
                     output::warn(format_args!("{what} may still have clients to move: {why}"));
+                }
+                if let Some(node) = found.nodes.iter().find(|node| node.clients_return) {
+                    return Err(CliError::Usage(format!(
+                        "stopped, because the clients come back to {}: {clients}. Give them the addresses of all nodes, \
+                         or a load balancer that does not keep them on one node",
+                        node.name
+                    )));
                 }
                 let done = if reported.is_some() { "done" } else { "nothing to do" };
                 return output::line(format_args!("{done}: {clients}"));

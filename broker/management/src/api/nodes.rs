@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use telemetry::{Caller, audit};
 
-pub(super) fn routes() -> [Route; 16] {
+pub(super) fn routes() -> [Route; 17] {
     use Role::{Operate, View};
     let of_nodes = "Shows statistics of each node, such as its number of clients, now and over the last hour";
     let end_drain = "Ends the maintenance of a node, so that it gets leaders and clients again";
@@ -29,6 +29,9 @@ pub(super) fn routes() -> [Route; 16] {
             .in_tenant(),
         Route::new(GET, "/incidents", View, "Shows problems of clients in the last hour, such as refused logins")
             .read(async |management, _: NoQuery| Ok(incidents::collect(&*management.cluster).await))
+            .in_tenant(),
+        Route::new(GET, "/traffic", View, "Lists the topics with the most messages in the last ten seconds")
+            .read(async |management, _: NoQuery| Ok(crate::messages::traffic(&*management.cluster).await))
             .in_tenant(),
         Route::new(GET, "/trace", View, "Shows what happens to the packets of a client or a topic")
             .read(async |management, search| trace::go_on(&*management.cluster, search).await)

@@ -164,9 +164,56 @@ pub struct Incidents {
     /// Topics whose messages nobody receives, those with the most messages first.
     #[serde(default)]
     pub unheard: Vec<UnheardTopic>,
+    /// Queues that will soon be full, or that wait for an absent member of a shared subscription.
+    #[serde(default)]
+    pub queues: Vec<WaitingQueue>,
     /// Nodes that didn't answer. Their part of the data is missing.
     #[serde(default)]
     pub missing: Vec<Missing>,
+}
+
+/// Queue of a persistent session that needs attention.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct WaitingQueue {
+    /// Tenant of the client; missing for the default tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Client for which the messages wait.
+    pub client_id: String,
+    /// Number of waiting messages.
+    pub messages: u64,
+    /// Used part of the limit of messages or of bytes, whichever is larger.
+    pub percent: u64,
+    /// Time until the queue is full if it grows as in the last minutes; `null` if that is not soon.
+    pub full_in_seconds: Option<u64>,
+    /// Whether the client is connected.
+    pub is_connected: bool,
+    /// Whether the client has a shared subscription, and has been offline for a minute.
+    pub is_absent_member: bool,
+}
+
+/// Messages that clients have published to a topic in the last ten seconds, estimated from samples.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TopicTraffic {
+    /// Topic of the messages.
+    pub topic: String,
+    /// Number of messages per second.
+    pub per_second: f64,
+    /// One of the publishers.
+    pub client_id: String,
+}
+
+impl Event {
+    /// End of the text about a full queue whose client is not connected.
+    pub const WHILE_OFFLINE: &str = " while the client was offline";
+
+    /// Returns whether this event is about a full queue whose client is not connected.
+    #[must_use]
+    pub fn is_of_absent_client(&self) -> bool {
+        self.text.ends_with(Self::WHILE_OFFLINE)
+    }
 }
 
 /// Events of one kind, combined by client and cause.

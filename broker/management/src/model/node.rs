@@ -29,6 +29,12 @@ pub struct NodeFigures {
     pub disk_used_percent: u8,
     /// Number of persistent sessions whose client is disconnected; 0 unless the node leads the session store.
     pub sleeping_sessions: u64,
+    /// Number of messages in the queues of the sessions whose ranges the node leads.
+    #[serde(default)]
+    pub waiting_messages: u64,
+    /// Whether the node has stopped to move clients within the last hour, because they came back to it.
+    #[serde(default)]
+    pub clients_return: bool,
     /// Number of retained messages; 0 unless the node leads the store of retained messages.
     pub retained_messages: u64,
     /// Total payload size of the retained messages in bytes; 0 unless the node leads the store of retained messages.
@@ -63,6 +69,9 @@ pub struct Moment {
     pub dropped: BTreeMap<String, u64>,
     /// Number of connected clients at the end of the period.
     pub clients: u64,
+    /// Number of messages in the queues of persistent sessions at the end of the period.
+    #[serde(default)]
+    pub waiting: u64,
     /// Median time to store a message, in milliseconds; `null` if none was stored.
     pub stored_half_millis: Option<f64>,
     /// Time within which 99 of 100 messages were stored, in milliseconds; `null` if none was stored.
@@ -77,6 +86,15 @@ pub struct NodeList {
     /// Nodes that didn't answer.
     pub missing: Vec<Missing>,
 }
+
+/// Beginning of [`Alarm::what`] if full queues have dropped acknowledged messages.
+pub const LOSSES_ALARM: &str = "lost messages";
+/// Beginning of [`Alarm::what`] if queues will soon be full.
+pub const QUEUES_ALARM: &str = "queues";
+/// Beginning of [`Alarm::what`] if messages wait for absent members of shared subscriptions.
+pub const MEMBERS_ALARM: &str = "shared subscriptions";
+/// Subject of the alarm without names that stands for the alarms of all streams, in answers that need no token.
+pub const STREAMS_ALARM: &str = "streams";
 
 /// A current problem that needs an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -1,6 +1,6 @@
 //! Data types for the nodes and stores of the cluster, as `hermod status` shows them.
 
-use super::{Alarm, Balancer, Member};
+use super::{Alarm, Balancer, Copy, Health, Member, Range};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -21,10 +21,55 @@ pub struct ClusterStatus {
     /// Maximum number of further node failures after which all stores still accept data, whichever nodes fail; `null`
     /// if a store doesn't accept data now.
     pub tolerates: Option<usize>,
+    /// Clients and messages of the whole cluster; `null` if the node that answers has release 0.2.0.
+    #[serde(default)]
+    pub totals: Option<Totals>,
     /// Current problems that need an operator.
     pub problems: Vec<Alarm>,
     /// Hints for operators that are no problems now.
     pub notes: Vec<Alarm>,
+}
+
+/// Clients and messages of all tenants on all nodes, about a second ago.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Totals {
+    /// Number of connected clients.
+    pub clients: u64,
+    /// Number of stored sessions, with or without a connection.
+    pub sessions: u64,
+    /// Messages from clients per second.
+    pub received_per_second: u64,
+    /// Messages to clients per second.
+    pub sent_per_second: u64,
+    /// Size of the messages in queues and streams, and of the retained ones.
+    pub stored_bytes: u64,
+}
+
+impl From<ClusterStatus> for Health {
+    fn from(ClusterStatus { env, nodes, stores, tolerates, problems, notes, .. }: ClusterStatus) -> Self {
+        let mut nodes: Vec<Member> = nodes.into_iter().map(|node| node.member).collect();
+        nodes.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
+        let copy = |replica: &ReplicaStatus, role: &str| Copy {
+            node: replica.node.clone(),
+            role: role.to_owned(),
+            lag: replica.lag,
+            is_there: nodes.iter().any(|node| node.id == replica.node && node.is_there()),
+        };
+        let range = |store: &str, range: &RangeStatus| {
+            let role =
+                |voter: &ReplicaStatus| if Some(&voter.node) == range.leader.as_ref() { "leader" } else { "voter" };
+            let voters = range.voters.iter().map(|voter| copy(voter, role(voter)));
+            Range {
+                store: store.to_owned(),
+                range: range.range.clone(),
+                is_available: range.available,
+                copies: voters.chain(range.learners.iter().map(|learner| copy(learner, "learner"))).collect(),
+            }
+        };
+        let ranges = stores.iter().flat_map(|store| store.ranges.iter().map(|it| range(&store.name, it))).collect();
+        Self { name: env.unwrap_or_default(), nodes, ranges, tolerates, alarms: problems, notes }
+    }
 }
 
 /// A node of the cluster, with its addresses.

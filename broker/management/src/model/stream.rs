@@ -5,9 +5,6 @@ use crate::words::{duration, size};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Subject of the alarm without names that stands for the alarms of all streams, in answers that need no token.
-pub const STREAMS_ALARM: &str = "streams";
-
 /// Settings for a new or changed stream. A missing one has its default, or stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]

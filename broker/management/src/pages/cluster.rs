@@ -3,7 +3,7 @@
 
 use super::{Actor, Failure, Frame, Visitor, show as page, unexpected};
 use crate::ask;
-use crate::findings::{Finding, Grade, Verdict, session_ranges, troubles, verdict};
+use crate::findings::{Finding, Grade, Verdict, serves, session_ranges, troubles, verdict};
 use crate::model::{Balancer, Decision, Health, Member, NodeFigures};
 use crate::words::{count, duration, filters, list, size};
 use crate::{Management, Problem};
@@ -32,6 +32,35 @@ pub(super) struct NodeRow {
     /// Consequences of stopping the node, in a few words.
     pub(super) cost: String,
     pub(super) consequence: String,
+    /// Each range of the cluster, with the role of this node in it.
+    pub(super) cells: Vec<Cell>,
+}
+
+/// Square for one range in the picture of a node.
+pub(super) struct Cell {
+    /// Short name of the range.
+    pub(super) name: String,
+    /// CSS class: the role of the node's copy, `none` without a copy, or `gone` if it does not answer.
+    pub(super) class: String,
+    /// Range and role in words.
+    pub(super) says: String,
+}
+
+fn cell(range: &crate::model::Range, member: &Member) -> Cell {
+    let number = range.range.split('@').next().and_then(|id| id.parse::<u64>().ok()).filter(|id| *id != 0);
+    let (name, holds) = match (range.store.as_str(), number) {
+        ("dist", _) => ("Routes".to_owned(), "subscription routes".to_owned()),
+        ("inbox", Some(number)) => (number.to_string(), format!("range {number} of the sessions")),
+        ("inbox", None) => ("Sessions".to_owned(), "sessions".to_owned()),
+        _ => ("Retained".to_owned(), "retained messages".to_owned()),
+    };
+    let (class, role) = match range.copies.iter().find(|copy| copy.node == member.id) {
+        None => ("none", "no copy"),
+        Some(copy) if !copy.is_there => ("gone", "does not answer"),
+        Some(_) if !range.is_available => ("stuck", "no majority"),
+        Some(copy) => (copy.role.as_str(), copy.role.as_str()),
+    };
+    Cell { name, class: class.to_owned(), says: format!("{holds}: {role}") }
 }
 
 pub(super) fn node_rows(health: &Health, figures: &[NodeFigures]) -> Vec<NodeRow> {
@@ -40,6 +69,7 @@ pub(super) fn node_rows(health: &Health, figures: &[NodeFigures]) -> Vec<NodeRow
         .iter()
         .map(|member| {
             row(
+                health,
                 member,
                 figures.iter().find(|it| it.id == member.id || it.id.is_empty() && it.address == member.address),
             )
@@ -47,7 +77,7 @@ pub(super) fn node_rows(health: &Health, figures: &[NodeFigures]) -> Vec<NodeRow
         .collect()
 }
 
-fn row(member: &Member, figures: Option<&NodeFigures>) -> NodeRow {
+fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeRow {
     let shown = |value: fn(&NodeFigures) -> String| figures.map_or_else(|| "?".to_owned(), value);
     let (cost, consequence) = cost(member, figures);
     let is_drained = member.is_there() && member.is_draining;
@@ -58,6 +88,7 @@ fn row(member: &Member, figures: Option<&NodeFigures>) -> NodeRow {
         state: match member.state.as_str() {
             _ if is_drained && is_empty => ("asleep", "Drained"),
             _ if is_drained => ("wait", "Is being drained"),
+            "alive" if !serves(health, "dist") => ("warn", "Has no majority"),
             "alive" => ("ok", "Works"),
             "suspect" => ("warn", "Does not answer"),
             "left" => ("asleep", "Stopped normally"),
@@ -74,6 +105,7 @@ fn row(member: &Member, figures: Option<&NodeFigures>) -> NodeRow {
         can_stop: member.can_stop(),
         cost,
         consequence,
+        cells: health.ranges.iter().map(|range| cell(range, member)).collect(),
     }
 }
 
@@ -175,6 +207,7 @@ fn ranges(health: &Health) -> Vec<RangeRow> {
                 _ if !copy.is_there => "does not answer".to_owned(),
                 _ if role == "Leader" => String::new(),
                 None | Some(0) => "up to date".to_owned(),
+                Some(1) => "1 entry behind".to_owned(),
                 Some(lag) => format!("{lag} entries behind"),
             };
             (role, remark)

@@ -4,7 +4,7 @@ use super::chart::{Chart, Series};
 use super::{Failure, Frame, InTenant, Visitor, show as page};
 
 use crate::findings::{ClientLink, Finding, Grade};
-use crate::incidents::{self, advice, named, notes};
+use crate::incidents::{self, advice, advice_for_absent, named, notes};
 use crate::model::{Combined, Incidents, Span, UnheardTopic};
 use crate::words::{count, filters, now_millis};
 use askama::Template;
@@ -95,7 +95,10 @@ fn cause(name: String, count: u64, lost: &Combined) -> Cause {
     let more = lost.others.get(&name).copied().unwrap_or(0);
     let others = clients.len().saturating_sub(CLIENTS) as u64 + more;
     clients.truncate(CLIENTS);
-    Cause { says: in_words(&name), advice: advice(&name), name, count, clients, others }
+    let worst = lost.events.iter().filter(|event| event.cause.as_ref() == Some(&name)).max_by_key(|event| event.count);
+    let advice =
+        if worst.is_some_and(|event| event.is_of_absent_client()) { advice_for_absent() } else { advice(&name) };
+    Cause { says: in_words(&name), advice, name, count, clients, others }
 }
 
 fn in_words(cause: &str) -> &'static str {

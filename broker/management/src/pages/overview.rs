@@ -1,11 +1,13 @@
-//! Overview page of the dashboard: the state of the cluster, current problems, and charts of the last hour.
+//! Overview page of the dashboard: the state of the cluster, its clients and messages, its nodes, and current problems.
 
 use super::chart::{Chart, Series};
 use super::cluster::{NodeRow, node_rows};
 use super::{Failure, Frame, InTenant, Visitor, show as page, unexpected};
 use crate::findings::{Finding, Grade, Verdict, hints, troubles, verdict};
-use crate::model::{Health, Incidents, Moment, NodeFigures, Span, Tenant};
-use crate::words::{count, grouped, now_millis, size};
+use crate::model::{
+    Health, Incidents, LOSSES_ALARM, MEMBERS_ALARM, Moment, NodeFigures, QUEUES_ALARM, Span, Tenant, Totals,
+};
+use crate::words::{count, grouped, now_millis, per_second, size};
 use crate::{Management, Problem, ask, incidents};
 use askama::Template;
 use axum::extract::Query;
@@ -21,6 +23,7 @@ struct Overview {
     frame: Frame,
     verdict: Verdict,
     serves: String,
+    tiles: [Tile; 6],
     /// Voters of the Raft group with the fewest working voters: `true` for each voter that works.
     copies: Vec<bool>,
     there: usize,
@@ -31,6 +34,18 @@ struct Overview {
     nodes: Vec<NodeRow>,
     charts: Vec<Chart>,
     span: Span,
+}
+
+/// Large figure at the top of the page.
+struct Tile {
+    name: &'static str,
+    value: String,
+    /// Unit and context of the value.
+    below: String,
+    /// Page with the details.
+    link: &'static str,
+    /// CSS class that marks a problem; empty without one.
+    class: &'static str,
 }
 
 /// Overview of one tenant. It has no nodes and no charts, because their figures count all tenants.
@@ -69,8 +84,10 @@ pub(super) async fn show(
     let more_notes = cut(&mut notes, &incidents);
     let mut copies = worst(&health);
     copies.sort_by_key(|there| !there);
+    let (moments, totals) = (management.history(span).await?, management.ask_here(ask::Cluster).await?.totals);
     Ok(page(&Overview {
         frame,
+        tiles: tiles(&health, &figures.nodes, totals.unwrap_or_default(), &moments, span),
         verdict: verdict(&health),
         serves: serves(&figures.nodes),
         there: copies.iter().filter(|there| **there).count(),
@@ -80,7 +97,7 @@ pub(super) async fn show(
         notes,
         more_notes,
         nodes: node_rows(&health, &figures.nodes),
-        charts: charts(&management.history(span).await?, span),
+        charts: charts(&moments, span),
         span,
     }))
 }
@@ -117,25 +134,59 @@ fn worst(health: &Health) -> Vec<bool> {
 
 fn serves(nodes: &[NodeFigures]) -> String {
     let clients = nodes.iter().map(|node| node.clients).sum();
-    let asleep = nodes.iter().map(|node| node.sleeping_sessions).sum();
-    let wait = match asleep {
-        0 => String::new(),
-        1 => " Another session waits for its client to reconnect.".to_owned(),
-        more => format!(" Another {} wait for their clients to reconnect.", count(more, "session")),
-    };
     let serve = if nodes.len() == 1 { "serves" } else { "serve" };
-    format!("{} {serve} {}.{wait}", count(nodes.len() as u64, "node"), count(clients, "client"))
+    format!("{} {serve} {}.", count(nodes.len() as u64, "node"), count(clients, "client"))
 }
 
+fn tiles(health: &Health, nodes: &[NodeFigures], totals: Totals, moments: &[Moment], span: Span) -> [Tile; 6] {
+    let sum = |of: fn(&NodeFigures) -> u64| nodes.iter().map(of).sum();
+    let has = |what: &str| health.alarms.iter().any(|alarm| alarm.what.starts_with(what));
+    let tile = |name, value, below: &str, link| Tile { name, value, below: below.to_owned(), link, class: "" };
+    let lost = moments.iter().flat_map(|moment| moment.dropped.values()).sum();
+    let stored = moments.last().and_then(|moment| moment.stored_most_millis);
+    let offline = format!("{} offline", count(sum(|it| it.sleeping_sessions), "session"));
+    [
+        tile("Connected clients", grouped(sum(|it| it.clients)), &offline, "/ui/clients"),
+        tile("Messages in", grouped(totals.received_per_second), "per second", "/ui/topics"),
+        tile("Messages out", grouped(totals.sent_per_second), "per second", "/ui/clients?order=gets"),
+        Tile {
+            class: if has(QUEUES_ALARM) || has(MEMBERS_ALARM) { "warn" } else { "" },
+            ..tile("Waiting", grouped(sum(|it| it.waiting_messages)), "messages in queues", "/ui/clients?order=waiting")
+        },
+        Tile {
+            class: if has(LOSSES_ALARM) {
+                "bad"
+            } else if lost > 0 {
+                "warn"
+            } else {
+                ""
+            },
+            ..tile("Lost", grouped(lost), &format!("messages in the last {}", span.name()), "/ui/dropped")
+        },
+        match stored {
+            Some(millis) => {
+                tile("Time to store", format!("{} ms", per_second(millis)), "for 99 % of messages", "/ui/cluster")
+            }
+            None => tile("Time to store", "–".to_owned(), "nothing was stored lately", "/ui/cluster"),
+        },
+    ]
+}
+
+#[allow(clippy::cast_precision_loss, reason = "a chart needs three digits")]
 fn charts(moments: &[Moment], span: Span) -> Vec<Chart> {
     let series = |name, value: fn(&Moment) -> Option<f64>| {
         let values = moments.iter().filter_map(|moment| Some((moment.at_millis, value(moment)?))).collect();
         Series { name, values }
     };
-    let now = now_millis();
-    let messages = [series("sent", |m| Some(m.sent)), series("received", |m| Some(m.received))];
+    let chart = |name, unit, series: &[Series]| Chart::new(name, unit, series, span, now_millis());
+    let messages = [series("out", |m| Some(m.sent)), series("in", |m| Some(m.received))];
     let stored = [series("99 % within", |m| m.stored_most_millis), series("half within", |m| m.stored_half_millis)];
-    let messages = Chart::new(("messages", "Messages per second"), "", &messages, span, now);
-    let stored = Chart::new(("latency", "Time until a message is stored"), " ms", &stored, span, now);
-    messages.into_iter().chain(stored).collect()
+    let all = [
+        chart(("clients", "Connected clients"), "", &[series("now", |m| Some(m.clients as f64))]),
+        chart(("messages", "Messages per second"), "", &messages),
+        chart(("waiting", "Waiting messages"), "", &[series("now", |m| Some(m.waiting as f64))]),
+        chart(("lost", "Lost messages"), "", &[series("lately", |m| Some(m.dropped.values().sum::<u64>() as f64))]),
+        chart(("latency", "Time to store a message"), " ms", &stored),
+    ];
+    all.into_iter().flatten().collect()
 }

@@ -1,8 +1,9 @@
-//! Dashboard page with the retained messages, and with the clients that would receive a message with a given topic.
+//! Dashboard page with the busiest topics, the retained messages, and the clients that would receive a message with a
+//! given topic.
 
 use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::findings::Grade;
-use crate::model::{Receivers, RetainedMessage, RetainedSearch, State as ClientState, TopicLevel};
+use crate::model::{Receivers, RetainedMessage, RetainedSearch, State as ClientState, TopicLevel, TopicTraffic};
 use crate::words::{count, filters, grouped, size};
 use crate::{Management, Problem, messages};
 use askama::Template;
@@ -12,6 +13,8 @@ use serde::Deserialize;
 
 /// Maximum number of rows for one level of the topic tree.
 const ROWS: usize = 200;
+/// Number of the busiest topics that the page lists.
+const BUSIEST: usize = 10;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -52,6 +55,8 @@ struct TopicsPage {
     payload: String,
     topic: String,
     receivers: Option<Receivers>,
+    /// Busiest topics, each with its rate in percent of the first one.
+    traffic: Vec<(TopicTraffic, f64)>,
 }
 
 pub(super) async fn show(
@@ -117,8 +122,12 @@ pub(super) async fn show(
         (Some(message), topic) if topic.is_empty() => message.topic.clone(),
         (_, topic) => topic,
     };
+    let traffic = messages::traffic(&*management.cluster).await;
+    let most = traffic.first().map_or(1.0, |first| first.per_second);
+    let with_part = |it: TopicTraffic| (it.clone(), (100.0 * it.per_second / most).ceil());
     Ok(page(&TopicsPage {
         frame,
+        traffic: traffic.into_iter().take(BUSIEST).map(with_part).collect(),
         says: match management.tenant() {
             Some(tenant) => format!("Topics of the tenant {tenant} with a retained message"),
             None => format!("{} {have} a retained message.", count(topics, "topic")),

@@ -141,13 +141,15 @@ impl Directory {
     }
 
     /// Iterates over the connected clients of all tenants.
-    pub(crate) fn all(&self) -> impl Iterator<Item = Arc<Connected>> {
-        self.tenants().into_iter().flat_map(|tenant| self.iter(tenant, None)).map(|(_, client)| client)
+    pub(crate) fn all(&self) -> impl Iterator<Item = (ClientKey, Arc<Connected>)> {
+        self.tenants().into_iter().flat_map(|tenant| {
+            self.iter(tenant.clone(), None).map(move |(client, it)| (ClientKey { tenant: tenant.clone(), client }, it))
+        })
     }
 
     /// Updates the message rates of all clients. `since_last` is the time since the previous update.
     pub(crate) fn update_rates(&self, since_last: Duration) {
-        for client in self.all() {
+        for (_, client) in self.all() {
             client.received.update_rate(since_last);
             client.sent.update_rate(since_last);
         }

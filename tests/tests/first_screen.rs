@@ -1,0 +1,89 @@
+//! Tests that `hermod status` and the overview report losses before and when they happen, and no planned work.
+
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, Event, Swarm, wait_until};
+use std::io;
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Time limit for a test that hangs.
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[test]
+fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let setup =
+        ClusterSetup { arguments: vec!["-DtenantSettings.SessionInboxSize=100".into()], ..ClusterSetup::of(3)? };
+    let cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let mut writer = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "writer"))?;
+    writer.subscribe("readings", 1)?;
+    writer.disconnect()?;
+    let mut meter = Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "meter"))?;
+    let mut publish = |count| (0..count).try_for_each(|_| meter.publish("readings", "1", 1, false).map(drop));
+    let all_begin_with = |start: &str| {
+        (0..3).try_for_each(|node| {
+            wait_until(start, LIMIT, || {
+                let (code, text) = cluster.run(node, &["status"])?;
+                Ok(code == Some(2) && text.starts_with(start) && text.contains("The client is offline"))
+            })?;
+            assert!(cluster.ask(node, "GET /ui/overview", "")?.1.contains(start));
+            assert!(
+                !cluster.get(node, "/cluster")?.1.contains("writer"),
+                "a request without a token learns no client id"
+            );
+            Ok::<_, io::Error>(())
+        })
+    };
+
+    publish(50)?;
+    // The growth shows only if the leader has seen the queue before, so it goes on slowly.
+    for _ in 0..40 {
+        publish(1)?;
+        if cluster.run(0, &["status"])?.1.contains("will be full") {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    all_begin_with("A queue will soon be full.")?;
+    assert!(cluster.ask(2, "GET /ui/overview", "")?.1.contains("The queue of writer will be full in"));
+    publish(60)?;
+    all_begin_with("Acknowledged messages were dropped.")
+}
+
+#[test]
+fn a_rebalance_stops_when_the_clients_come_back_and_a_drain_fills_no_list() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let names: Vec<_> = (0..150).map(|number| format!("meter-{number}")).collect();
+    let (mut swarm, mut moved) = (Swarm::new(true)?, 0);
+    names.iter().try_for_each(|name| swarm.connect(cluster.mqtt(0), &Connect::clean(Level::V5, name)).map(drop))?;
+    wait_until("all clients are connected", LIMIT, || {
+        swarm.turn(Duration::from_millis(20), |_, _, _| {})?;
+        Ok(cluster.run(1, &["status"])?.1.contains("150 clients connected"))
+    })?;
+    let mut command = cluster.command(0, &["rebalance"])?;
+    wait_until("the rebalance has ended", LIMIT, || {
+        let mut closed = Vec::new();
+        swarm.turn(Duration::from_millis(20), |client, event, _| {
+            closed.extend(matches!(event, Event::Closed).then_some(client))
+        })?;
+        moved += closed.len();
+        closed
+            .into_iter()
+            .try_for_each(|it| swarm.reconnect(it, cluster.mqtt(0), &Connect::clean(Level::V5, &names[it])))?;
+        Ok(command.exited()?.is_some())
+    })?;
+    assert!(command.log().contains("the clients come back") && moved < 100, "{moved}: {}", command.log());
+
+    drop(swarm);
+    wait_until("the node is drained", LIMIT, || {
+        Ok(cluster.run(0, &["drain", &cluster.mqtt(2).ip().to_string()])?.0 == Some(0))
+    })?;
+    assert_eq!(Client::refused(cluster.mqtt(2), &Connect::clean(Level::V5, "knocks"))?, 0x9C);
+    wait_until("the refusal is an event", LIMIT, || {
+        Ok(cluster.ask(0, "GET /api/v1/events?clientId=knocks", "")?.1.contains("refused"))
+    })?;
+    assert!(!cluster.ask(0, "GET /api/v1/incidents", "")?.1.contains("knocks"));
+    Ok(())
+}
