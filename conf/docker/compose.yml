@@ -7,7 +7,8 @@
 name: hermod
 
 x-environment: &environment
-  CLUSTER_SECRET: "${CLUSTER_SECRET:?create a secret first: export CLUSTER_SECRET=$$(openssl rand -hex 32)}"
+  # Only `up` needs the variable. Without it, the nodes refuse to start, and `logs` says that the secret is too short.
+  CLUSTER_SECRET: "${CLUSTER_SECRET:-}"
   HERMOD_clusterConfig__env: Compose
   HERMOD_clusterConfig__host: "*"
   HERMOD_clusterConfig__port: "8899"
@@ -23,6 +24,8 @@ x-node: &node
   # A node hands its clients and the leadership of Raft groups to other nodes before it ends.
   stop_grace_period: 60s
   read_only: true
+  # For files that commands write, such as the report of `hermod support`
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits:
