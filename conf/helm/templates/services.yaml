@@ -1,3 +1,4 @@
+{{- $ports := include "hermod.ports" . | fromYaml -}}
 # Through this service, the nodes find each other.
 apiVersion: v1
 kind: Service
@@ -10,9 +11,10 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "hermod.selector" . | nindent 4 }}
   ports:
-    - {name: cluster, port: 8899, protocol: TCP}
-    - {name: cluster-udp, port: 8899, protocol: UDP}
-    - {name: http, port: 8091, protocol: TCP}
+    - {name: cluster, port: {{ $ports.cluster }}, protocol: TCP}
+    - {name: cluster-udp, port: {{ $ports.cluster }}, protocol: UDP}
+    - {name: http, port: {{ $ports.http }}, protocol: TCP}
+{{- if or $ports.clients .Values.service.extraPorts }}
 ---
 # MQTT clients connect to this service, which leads only to nodes that accept them.
 apiVersion: v1
@@ -27,5 +29,21 @@ spec:
   type: {{ .Values.service.type }}
   selector: {{- include "hermod.selector" . | nindent 4 }}
   ports:
-    - {name: mqtt, port: 1883, targetPort: mqtt, protocol: TCP}
-    - {name: websocket, port: 8080, targetPort: websocket, protocol: TCP}
+    {{- range $ports.clients }}
+    - {name: {{ .name }}, port: {{ .port }}, targetPort: {{ .name }}, protocol: TCP}
+    {{- end }}
+    {{- range .Values.service.extraPorts }}
+    - {{ merge (deepCopy .) (dict "protocol" "TCP") | toJson }}
+    {{- end }}
+{{- end }}
+---
+# Backups and the dashboard use this service, which leads to the HTTP port of the ready nodes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "hermod.name" . }}-http
+  labels: {{- include "hermod.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "hermod.selector" . | nindent 4 }}
+  ports:
+    - {name: http, port: {{ $ports.http }}, targetPort: http, protocol: TCP}
