@@ -5,7 +5,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick picture test check lints clusters unpatched fix bench tools compare logins tenants streams durability powercut cluster lab weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters deployment unpatched fix bench tools compare logins tenants streams durability powercut cluster lab weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -58,6 +58,10 @@ lints: toolchain
 clusters: toolchain
 	cd tests/sim && timeout 20m cargo test --locked --no-fail-fast -- --test-threads 1
 	set -o pipefail; cd tests/sim && cargo run --quiet -- --seeds 5000 --mutants | grep '^mutant'
+
+deployment: quick ## checks the Helm chart at a real kube-apiserver, the compose file and the recipe for HAProxy; ARGS=volumes
+	@scripts/setup.sh kubernetes
+	scripts/deployment.py target/quick/hermod $(ARGS)
 
 unpatched: toolchain ## builds Hermod without [patch.crates-io], and compares the two bindgens; needs libclang
 	scripts/unpatched.py
@@ -131,4 +135,4 @@ toolchain:
 	@command -v cargo >/dev/null || { echo "Rust is missing. Install it with rustup (https://rustup.rs)." >&2; exit 1; }
 
 setup: ## installs all programs that the tests use, such as Mosquitto, nginx and Chromium; needs root and apt
-	@scripts/setup.sh system tests
+	@scripts/setup.sh system tests kubernetes

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Installs the programs that the tests and the lints use, unless they exist already.
 #
-#   scripts/setup.sh tests    installs nextest, and the packages for Python and Node.js, into folders of this checkout
-#   scripts/setup.sh system   installs Debian's packages, such as Mosquitto, nginx and Chromium; needs root
+#   scripts/setup.sh tests        installs nextest, and the packages for Python and Node.js, into folders of this checkout
+#   scripts/setup.sh kubernetes   installs Helm, the servers of Kubernetes and Docker Compose there; needs micromamba
+#   scripts/setup.sh system       installs Debian's packages, such as Mosquitto, nginx and Chromium; needs root
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .cache
@@ -15,6 +16,7 @@ install_system() {
   done <<'LIST'
 chromium /usr/bin/chromium
 e2fsprogs mkfs.ext4
+haproxy /usr/sbin/haproxy
 iproute2 ip
 libclang-dev /usr/lib/llvm-*/lib/libclang.so*
 libnginx-mod-stream /usr/lib/nginx/modules/ngx_stream_module.so
@@ -35,7 +37,7 @@ LIST
     return 1
   fi
   echo "Installing ${missing[*]}." >&2
-  [ ! -d /run/systemd/system ] || echo "Debian starts mosquitto, nginx, postgresql and prometheus as services, which you can stop." >&2
+  [ ! -d /run/systemd/system ] || echo "Debian starts haproxy, mosquitto, nginx, postgresql and prometheus as services, which you can stop." >&2
   { apt-get update && apt-get install -y --no-install-recommends "${missing[@]}"; } > .cache/apt.log 2>&1 ||
     { tail .cache/apt.log >&2; return 1; }
 }
@@ -52,6 +54,17 @@ install_nextest() {
   fi
   echo "Compiling nextest takes some minutes. A cargo-nextest on the PATH would be used instead." >&2
   cargo install --locked --debug --root .cache/nextest "cargo-nextest@$version"
+}
+
+install_kubernetes() {
+  local packages="kubernetes-helm=4.2.0 kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 docker-compose=5.5.1"
+  [ "$(cat .cache/kubernetes/packages 2>/dev/null)" != "$packages" ] || return 0
+  command -v micromamba >/dev/null || return 1
+  echo "Installing $packages into .cache." >&2
+  rm -rf .cache/kubernetes
+  # shellcheck disable=SC2086 # several words
+  micromamba create --yes --quiet --prefix "$PWD/.cache/kubernetes" --override-channels --channel conda-forge $packages >&2 &&
+    echo "$packages" > .cache/kubernetes/packages
 }
 
 install_python() {
@@ -80,6 +93,10 @@ for part in "$@"; do
       install_python || echo "setup.sh: the packages for Python are not installed (Debian: apt install python3-venv)" >&2
       install_node || echo "setup.sh: the packages for Node.js are not installed (Debian: apt install npm)" >&2
       ;;
-    *) echo "setup.sh: the arguments are 'tests' and 'system', not '$part'" >&2 && exit 2 ;;
+    kubernetes)
+      # Without these programs, some checks of scripts/deployment.py are skipped, and they fail in CI.
+      install_kubernetes || echo "setup.sh: Helm and Kubernetes are not installed (they need micromamba)" >&2
+      ;;
+    *) echo "setup.sh: the arguments are 'tests', 'kubernetes' and 'system', not '$part'" >&2 && exit 2 ;;
   esac
 done
