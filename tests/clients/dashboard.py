@@ -1,8 +1,9 @@
 """Does the daily tasks of an operator in the dashboard, in Chromium. Usage: dashboard.py URL DIRECT TOKEN CLIENT
 
-URL is the dashboard behind a proxy, and DIRECT the same one without it. CLIENT is a connected client; if it is
-empty, the program only looks at a cluster with eight ranges. The test that starts this program plants the problems that the tasks are about. Prints `watching` when the test may stop a node, and
-`passed` at the end. With the variable PICTURES, saves a picture of each page in that folder.
+URL is the dashboard behind a proxy, and DIRECT the same one without it. CLIENT is a connected client; if it is empty,
+the program only looks at a cluster with eight ranges. The test that starts this program plants the problems that the
+tasks are about. Prints `watching` when the test may stop a node, and `passed` at the end. With the variable PICTURES,
+saves a picture of each page in that folder.
 """
 
 import os
@@ -235,7 +236,7 @@ def look_at(page: Page, name: str) -> None:
     if PICTURES:
         page.screenshot(path=f"{PICTURES}/{name}.png", full_page=True)
         if name == "overview-1280-light":
-            page.screenshot(path=f"{PICTURES}/readme.png", full_page=True, clip={"x": 0, "y": 0, "width": 1280, "height": 1000})
+            page.screenshot(path=f"{PICTURES}/readme.png", clip={"x": 0, "y": 0, "width": 1280, "height": 560})
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     assert not wide, f"{name} is wider than the screen"
     page.add_script_tag(path=AXE)

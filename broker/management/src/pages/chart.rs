@@ -10,6 +10,9 @@ const TOP: f64 = 22.0;
 /// Distance from the top of the chart to the lower edge of the area with the lines, in pixels.
 const BOTTOM: f64 = 128.0;
 
+/// Number of periods that the chart of the last hour shows at least, which are two minutes.
+const SLOTS_MIN: u64 = 12;
+
 /// Data of one line in a chart.
 pub(crate) struct Series {
     /// Name of the line in the legend.
@@ -57,9 +60,13 @@ impl Chart {
         }
         let shown = |value: f64| format!("{}{unit}", per_second(value));
         let largest = series.iter().flat_map(|line| &line.values).map(|(_, value)| *value).fold(0.0, f64::max);
-        let top = nice(largest);
+        let top = if largest > 0.0 { nice(largest) } else { 2.0 };
         let slot_millis = span.every_millis();
-        let start = (now / slot_millis).saturating_sub(Span::VALUES - 1);
+        // The first minutes of a cluster fill the whole width.
+        let first = series.iter().filter_map(|line| line.values.first()).map(|(at, _)| at / slot_millis).min()?;
+        let slots_min = if span == Span::Hour { SLOTS_MIN } else { Span::VALUES - 1 };
+        let slots = (now / slot_millis).saturating_sub(first).clamp(slots_min, Span::VALUES - 1);
+        let start = (now / slot_millis).saturating_sub(slots);
         let line = |line: &Series| {
             let mut path = String::new();
             let mut before: Option<u64> = None;
@@ -71,19 +78,20 @@ impl Chart {
                 // The line has a gap where the node recorded no values.
                 let command = if before.is_some_and(|before| slot <= before + 2) { 'L' } else { 'M' };
                 before = Some(slot);
-                path.push_str(&format!("{command}{} {:.0}", slot - start, HEIGHT * (1.0 - value / top)));
+                let x = (slot - start) * (Span::VALUES - 1) / slots;
+                path.push_str(&format!("{command}{x} {:.0}", HEIGHT * (1.0 - value / top)));
             }
             path
         };
         let lines: Vec<String> = series.iter().map(line).collect();
         let (tick, label): (u64, fn(u64) -> String) = match span {
-            Span::Hour => (15 * 60_000, minute_of),
+            Span::Hour => ((slots * slot_millis).div_ceil(4 * 60_000) * 60_000, minute_of),
             Span::Day => (6 * 3_600_000, minute_of),
             Span::Week => (2 * 24 * 3_600_000, day_of),
         };
         let ticks = (1..=4).filter_map(|n| {
             let at = (now / tick + 1).checked_sub(n)? * tick;
-            let x = ((at / slot_millis).checked_sub(start)?) as f64 * 100.0 / (Span::VALUES - 1) as f64;
+            let x = ((at / slot_millis).checked_sub(start)?) as f64 * 100.0 / slots as f64;
             (x > 4.0 && x < 97.0).then(|| (x, label(at)))
         });
         let last = |line: &Series| line.values.last().map_or_else(|| "no value".to_owned(), |(_, value)| shown(*value));
@@ -125,8 +133,8 @@ mod tests {
         let chart = |values| Chart::new(("x", "Messages"), "", &[Series { name: "sent", values }], Span::Hour, now);
         assert!(chart(vec![(now, 1.0)]).is_none());
         let chart = chart(values).unwrap();
-        assert_eq!(chart.lines, ["M354 1000L355 250M358 625L359 500"]);
-        assert_eq!(chart.area, "M354 1000L355 250L355 1000L354 1000ZM358 625L359 500L359 1000L358 1000Z");
+        assert_eq!(chart.lines, ["M209 1000L239 250M329 625L359 500"]);
+        assert_eq!(chart.area, "M209 1000L239 250L239 1000L209 1000ZM329 625L359 500L359 1000L329 1000Z");
         assert_eq!(chart.grid.last().unwrap().1, "200");
         assert_eq!(chart.legend, [("sent", "100".to_owned())]);
     }

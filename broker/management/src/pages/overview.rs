@@ -151,7 +151,7 @@ fn tiles(health: &Health, nodes: &[NodeFigures], totals: Totals, moments: &[Mome
         tile("Messages out", grouped(totals.sent_per_second), "per second", "/ui/clients?order=gets"),
         Tile {
             class: if has(QUEUES_ALARM) || has(MEMBERS_ALARM) { "warn" } else { "" },
-            ..tile("Waiting", grouped(sum(|it| it.waiting_messages)), "messages in queues", "/ui/clients?order=waiting")
+            ..tile("Waiting", grouped(sum(|it| it.waiting_messages)), "in queues", "/ui/clients?order=waiting")
         },
         Tile {
             class: if has(LOSSES_ALARM) {
@@ -161,13 +161,13 @@ fn tiles(health: &Health, nodes: &[NodeFigures], totals: Totals, moments: &[Mome
             } else {
                 ""
             },
-            ..tile("Lost", grouped(lost), &format!("messages in the last {}", span.name()), "/ui/dropped")
+            ..tile("Lost", grouped(lost), &format!("in the last {}", span.name()), "/ui/dropped")
         },
         match stored {
             Some(millis) => {
                 tile("Time to store", format!("{} ms", per_second(millis)), "for 99 % of messages", "/ui/cluster")
             }
-            None => tile("Time to store", "–".to_owned(), "nothing was stored lately", "/ui/cluster"),
+            None => tile("Time to store", "–".to_owned(), "none stored lately", "/ui/cluster"),
         },
     ]
 }
@@ -182,9 +182,9 @@ fn charts(moments: &[Moment], span: Span) -> Vec<Chart> {
     let messages = [series("out", |m| Some(m.sent)), series("in", |m| Some(m.received))];
     let stored = [series("99 % within", |m| m.stored_most_millis), series("half within", |m| m.stored_half_millis)];
     let all = [
-        chart(("clients", "Connected clients"), "", &[series("now", |m| Some(m.clients as f64))]),
+        chart(("clients", "Connected clients"), "", &[series("lately", |m| Some(m.clients as f64))]),
         chart(("messages", "Messages per second"), "", &messages),
-        chart(("waiting", "Waiting messages"), "", &[series("now", |m| Some(m.waiting as f64))]),
+        chart(("waiting", "Waiting messages"), "", &[series("lately", |m| Some(m.waiting as f64))]),
         chart(("lost", "Lost messages"), "", &[series("lately", |m| Some(m.dropped.values().sum::<u64>() as f64))]),
         chart(("latency", "Time to store a message"), " ms", &stored),
     ];
