@@ -87,3 +87,19 @@ fn a_rebalance_stops_when_the_clients_come_back_and_a_drain_fills_no_list() -> i
     assert!(!cluster.ask(0, "GET /api/v1/incidents", "")?.1.contains("knocks"));
     Ok(())
 }
+
+#[test]
+fn a_node_that_was_evicted_by_its_address_after_a_power_cut_joins_again() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    (0..3).try_for_each(|node| cluster.kill(node))?;
+    (0..2).try_for_each(|node| cluster.launch(node))?;
+    let lost = cluster.mqtt(2).ip().to_string();
+    wait_until("the node is evicted", LIMIT, || Ok(cluster.run(0, &["evict", &lost, "--force"])?.0 == Some(0)))?;
+    cluster.launch(2)?;
+    cluster.wait_whole(LIMIT)?;
+    wait_until("no node counts as evicted", LIMIT, || {
+        let (code, text) = cluster.run(0, &["status"])?;
+        Ok(code == Some(0) && !text.contains("evicted"))
+    })
+}

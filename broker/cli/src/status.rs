@@ -72,11 +72,15 @@ fn paint(text: &str, grade: Option<Grade>) -> String {
 fn render(status: &ClusterStatus) -> String {
     let mut out = format!("{}\n", verdict(&status.clone().into()).says);
     if let Some(Totals { clients, sessions, received_per_second, sent_per_second, stored_bytes }) = status.totals {
-        let (clients, sessions) = (count(clients, "client"), count(sessions, "stored session"));
-        let (received, sent, stored) = (grouped(received_per_second), grouped(sent_per_second), size(stored_bytes));
+        let (clients, received, sent) =
+            (count(clients, "client"), grouped(received_per_second), grouped(sent_per_second));
+        // Only leaders count what is stored.
+        let stored = status
+            .tolerates
+            .map(|_| format!("; {}, {} of messages", count(sessions, "stored session"), size(stored_bytes)));
         line(
             &mut out,
-            format_args!("{clients} connected, {sessions}; messages: {received}/s in, {sent}/s out, {stored} stored"),
+            format_args!("{clients} connected; messages: {received}/s in, {sent}/s out{}", stored.unwrap_or_default()),
         );
     }
     for Trouble { what, cause, to_do, .. } in combine(&status.problems) {
@@ -260,8 +264,8 @@ mod tests {
         let totals =
             Totals { clients: 1200, sessions: 1, received_per_second: 20, sent_per_second: 40, stored_bytes: 0 };
         let shown = render(&ClusterStatus { totals: Some(totals), ..status(true) });
-        let head = "Degraded. Losing another node would stop the service.\n1,200 clients connected, 1 stored session; \
-                    messages: 20/s in, 40/s out, 0 B stored\n! cluster";
+        let head = "Degraded. Losing another node would stop the service.\n1,200 clients connected; messages: 20/s in, \
+                    40/s out; 1 stored session, 0 B of messages\n! cluster";
         assert!(shown.starts_with(head), "{shown}");
         assert_eq!(paint("Fine.\nplain\n", None), "\u{1b}[1m\u{1b}[32mFine.\u{1b}[0m\nplain\n");
     }

@@ -193,10 +193,12 @@ fn of_queue(it: &WaitingQueue) -> Finding {
         let happens = "The client is an absent member of a shared subscription, and the other members don't get its \
                        messages.";
         let to_do = "Start the client, or end its session, which passes the messages on. The workers of a stream \
-                     (`hermod stream create`) take over from each other by themselves.";
+                     (`hermod stream --help`) take over from each other by themselves.";
         return note(format!("{client} holds back {messages}"), String::new(), happens.to_owned(), to_do, page);
     };
-    let title = format!("The queue of {client} will be full in {}", duration(seconds.max(1)));
+    let when =
+        if it.percent >= 100 { "is full".to_owned() } else { format!("will be full in {}", duration(seconds.max(1))) };
+    let title = format!("The queue of {client} {when}");
     let happens = format!("It has {messages}, which is {} % of its limit. A full queue drops messages.", it.percent);
     note(title, String::new(), happens, if it.is_connected { advice("queue_full") } else { advice_for_absent() }, page)
 }
@@ -348,8 +350,8 @@ pub(crate) fn advice_for_end(cause: &str) -> &'static str {
 /// Returns advice for a queue that fills up while its client is not connected.
 #[must_use]
 pub fn advice_for_absent() -> &'static str {
-    "The client is offline: start it, or end its session if it is gone for good. A backend that must get every message \
-     should read a stream (`hermod stream create`), which keeps them for days."
+    "The client is offline: start it, or run `hermod client ID --end-session` if it is gone for good. A backend that \
+     must get every message should read a stream (`hermod stream --help`)."
 }
 
 /// Returns advice for the cause of a lost message, a refused login or an ended connection.
@@ -357,7 +359,7 @@ pub fn advice(cause: &str) -> &'static str {
     match cause {
         "queue_full_oldest" | "queue_full_newest" | "queue_full_rejected" | "queue_full" => {
             "Let the client receive faster, with a higher Receive Maximum, or share its work among the workers of a \
-            stream (`hermod stream create`). A longer queue helps only with short peaks."
+            stream (`hermod stream --help`). A longer queue helps only with short peaks."
         }
         "slow_receiver" | "not_reading" => {
             "Check the network connection of the client, or let it subscribe to fewer topics."

@@ -47,7 +47,9 @@ pub(crate) struct Picture<'a> {
 pub(crate) fn evicted(members: &Members, facts: &Facts) -> Vec<NodeRun> {
     let published = members.nodes.keys().filter_map(|node| facts.get(*node, EVICTED));
     let published = published.filter_map(|bytes| decode_nodes(bytes.clone()).ok()).flatten();
-    published.chain(facts.evicted()).collect()
+    // If nobody knew the last start of a node, its eviction has the highest number. It ends when gossip meets the node.
+    let is_met = |run: &NodeRun| members.get(run.node).is_some_and(|member| member.addr.port() != 0);
+    published.filter(|run| run.incarnation.0 < u64::MAX || !is_met(run)).chain(facts.evicted()).collect()
 }
 
 impl Picture<'_> {

@@ -240,7 +240,8 @@ impl Status {
 
     fn last_run(&self, node: NodeId) -> NodeRun {
         let unknown = NodeRun { node, incarnation: Incarnation(u64::MAX) };
-        self.cluster.members().borrow().get(node).map_or(unknown, |member| member.run)
+        let before = self.known_nodes.all().get(&node).map_or(unknown, |known| known.run);
+        self.cluster.members().borrow().get(node).map_or(before, |member| member.run)
     }
 
     /// Reports by gossip that a node won't return, unless it is started again.

@@ -20,6 +20,8 @@ use telemetry::{Readiness, Reason};
 pub(crate) const MAINTENANCE: &str = "maintenance";
 /// Part of the node that is not ready until a backup is restored.
 pub(super) const RESTORE: &str = "restore";
+/// Part of the node that is not ready while the node starts or stops.
+pub(super) const CLIENTS: &str = "clients";
 /// Time between two checks whether the node needs a restart.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -103,7 +105,7 @@ impl Readiness for Ready {
         }
         if !self.serving.load(Ordering::Relaxed) {
             let why = "this node accepts no clients, because it is still starting or is being stopped";
-            reasons.push(Reason { what: "clients".to_owned(), why: why.to_owned() });
+            reasons.push(Reason { what: CLIENTS.to_owned(), why: why.to_owned() });
         }
         if self.node.drained.load(Ordering::Relaxed) {
             let why =

@@ -2,7 +2,7 @@
 //! keep their majority. A node without a cluster is a cluster of one.
 
 use super::Nodes;
-use super::readiness::RESTORE;
+use super::readiness::{CLIENTS, RESTORE};
 use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
 use crate::services::peers::node_id;
 use crate::sessions::SESSIONS;
@@ -32,9 +32,9 @@ impl Nodes {
         let tolerates = stores.iter().map(|store| store.tolerates).min().filter(|_| stores.iter().all(is_whole));
         let (mut problems, mut notes) = match &self.status {
             Some(status) => {
-                let restore = self.readiness.not_ready().into_iter().filter(|reason| reason.what == RESTORE);
+                let own = self.readiness.not_ready().into_iter().filter(|it| [RESTORE, CLIENTS].contains(&&*it.what));
                 let problems = status.problems().into_iter().chain(status.alarms(true));
-                (problems.chain(restore.map(Finding::from)).collect(), status.notes())
+                (problems.chain(own.map(Finding::from)).collect(), status.notes())
             }
             None => (self.findings(), Vec::new()),
         };

@@ -43,6 +43,8 @@ pub(crate) struct Report {
     /// Number of the queues that will soon be full.
     pub(crate) filling: u64,
     pub(crate) warnings: Vec<Reason>,
+    /// Number of messages that full queues have dropped, and the time at which it last grew.
+    dropped: (u64, Option<WallMs>),
     /// Two earlier fills of each watched queue with their times, the older one first.
     earlier: HashMap<ClientKey, [(WallMs, u64); 2]>,
 }
@@ -52,8 +54,16 @@ impl Queues {
         self.0.load_full()
     }
 
-    /// Compares the queues with their earlier state, and looks for dropped messages in the `events`.
-    pub(crate) fn update(&self, mut queues: Vec<QueueFill>, now: WallMs, events: &Events, calendar: WallMs) {
+    /// Compares the queues with their earlier state, and looks for dropped messages in the `events`. `dropped` counts
+    /// those of stored queues, some seconds before the events have them.
+    pub(crate) fn update(
+        &self,
+        mut queues: Vec<QueueFill>,
+        dropped: u64,
+        now: WallMs,
+        events: &Events,
+        calendar: WallMs,
+    ) {
         queues.sort_unstable_by_key(|queue| Reverse(queue.millionths));
         queues.truncate(WATCHED_MAX);
         let (before, mut report) = (self.0.load(), Report::default());
@@ -83,7 +93,12 @@ impl Queues {
         }
         report.named.sort_by_key(|queue| queue.full_in_seconds.unwrap_or(u64::MAX));
         report.filling = report.named.iter().filter(|queue| queue.full_in_seconds.is_some()).count() as u64;
-        let warnings = [of_losses(events, calendar), report.of_filling(), report.of_members()];
+        report.dropped = if dropped > before.dropped.0 { (dropped, Some(now)) } else { (dropped, before.dropped.1) };
+        let just_now = report.dropped.1.filter(|at| now.since(*at) < LOST_MILLIS).map(|_| Reason {
+            what: LOSSES_ALARM.to_owned(),
+            why: format!("full queues have dropped acknowledged messages. {NAMES}"),
+        });
+        let warnings = [of_losses(events, calendar).or(just_now), report.of_filling(), report.of_members()];
         report.warnings = warnings.into_iter().flatten().collect();
         report.named.truncate(NAMED_MAX);
         self.0.store(report.into());
@@ -97,16 +112,20 @@ impl Report {
         let first = self.named.first()?;
         let left = first.full_in_seconds?;
         // The text goes to all nodes whenever it changes.
-        let when =
-            if left < 60 { "within a minute".to_owned() } else { format!("in about {}", duration(left / 60 * 60)) };
-        let queues = match self.filling {
-            1 => format!("the queue of a session will be full {when}"),
-            many => format!("the queues of {many} sessions fill up. The first will be full {when}"),
+        let when = match left {
+            _ if first.percent >= 100 => "is full".to_owned(),
+            ..60 => "will be full within a minute".to_owned(),
+            _ => format!("will be full in about {}", duration(left / 60 * 60)),
         };
-        let to_do = if first.is_connected { advice("queue_full") } else { advice_for_absent() };
+        let queues = match self.filling {
+            1 => format!("the queue of a session {when}"),
+            many => format!("the queues of {many} sessions fill up. The first {when}"),
+        };
+        let are_connected = 2 * self.named.iter().filter(|queue| queue.is_connected).count() > self.named.len();
+        let to_do = if are_connected { advice("queue_full") } else { advice_for_absent() };
         Some(Reason {
             what: QUEUES_ALARM.to_owned(),
-            why: format!("{queues}, and then drops messages. {to_do} {NAMES}"),
+            why: format!("{queues}. A full queue drops messages. {to_do} {NAMES}"),
         })
     }
 
@@ -127,7 +146,9 @@ fn of_losses(events: &Events, now: WallMs) -> Option<Reason> {
     let lost = events.recent(EventKind::Dropped, now.0.saturating_sub(LOST_MILLIS), WATCHED_MAX, |event| {
         event.event == EventKind::Dropped && event.cause.as_deref().is_some_and(|cause| ACKNOWLEDGED.contains(&cause))
     });
-    let to_do = if lost.first()?.is_of_absent_client() { advice_for_absent() } else { advice("queue_full") };
+    lost.first()?;
+    let are_absent = 2 * lost.iter().filter(|event| event.is_of_absent_client()).count() >= lost.len();
+    let to_do = if are_absent { advice_for_absent() } else { advice("queue_full") };
     let clients = lost.iter().map(|event| (&event.tenant, &event.client_id)).collect::<BTreeSet<_>>().len();
     let (clients, messages) = (count(clients as u64, "client"), lost.iter().map(|event| event.count).sum());
     let messages = count(messages, "acknowledged message");
@@ -157,7 +178,7 @@ mod tests {
                 bytes: 0,
             };
             let now = WallMs(turn as u64 * every_secs * 1000);
-            queues.update(vec![QueueFill { session, millionths: percent * 10_000, is_member }], now, &events, now);
+            queues.update(vec![QueueFill { session, millionths: percent * 10_000, is_member }], 0, now, &events, now);
             queues.report().warnings.iter().map(|warning| warning.why.clone()).collect()
         };
         percents.iter().enumerate().map(look).collect()

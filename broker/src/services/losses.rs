@@ -103,7 +103,14 @@ pub(super) async fn watch_queues(node: Arc<Node>, stop: CancellationToken) {
     let mut pause = WATCH_EVERY;
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         let (began, queues) = (Instant::now(), node.inbox.queues(WATCHED).await);
-        node.queues.update(queues, node.clock.wall(), &node.events, node.calendar.wall());
+        let stats = node.inbox.stats();
+        node.queues.update(
+            queues,
+            stats.dropped_oldest + stats.dropped_newest,
+            node.clock.wall(),
+            &node.events,
+            node.calendar.wall(),
+        );
         pause = (100 * began.elapsed()).clamp(WATCH_EVERY, LOG_EVERY);
     }
 }

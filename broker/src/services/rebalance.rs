@@ -149,7 +149,8 @@ impl Rebalance {
             }
             // Behind a load balancer with two nodes, all ten come back once in a thousand moves.
             let is_back = |client| self.node.directory.find(client).is_some_and(|client| client.since >= began);
-            if sample.len() == SAMPLE && sample.iter().all(is_back) {
+            let is_last = !self.node.directory.all().any(|(_, client)| client.since < began);
+            if (sample.len() == SAMPLE || is_last && !sample.is_empty()) && sample.iter().all(is_back) {
                 *self.returned_at.lock() = Some(Instant::now());
                 warn!(
                     clients = moved,

@@ -108,13 +108,16 @@ impl State {
         for inbox in self.inboxes.values_mut().filter(|inbox| is_on(inbox, remote_node)) {
             inbox.drop_tail(&mut self.ledger);
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
+            #[cfg(feature = "sim")]
+            if crate::sim::has(crate::sim::Fault::LoseNotices) {
+                inbox.notified = true;
+                continue;
+            }
             if inbox.queue.messages > 0 {
                 inbox.notified = true;
                 waiting.push((inbox.id.clone(), inbox.version()));
             }
         }
-        #[cfg(feature = "sim")]
-        waiting.retain(|_| !crate::sim::has(crate::sim::Fault::LoseNotices));
         self.remote_nodes.0.insert(remote_node, RemoteNode { waiting, ..RemoteNode::default() });
     }
 

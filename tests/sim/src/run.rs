@@ -431,7 +431,8 @@ async fn devices(world: Rc<World>) -> Outcome {
             tokio::task::spawn_local(supervise(Rc::clone(&world), Keeper::new(&world, topic, reads), timeout));
         }
     }
-    if has_stream(world.seed) {
+    // The other mutants show without a stream, and sooner.
+    if has_stream(world.seed) && world.mutant.is_none_or(|mutant| mutant == Mutant::StaleAdvance) {
         tokio::task::spawn_local(supervise(Rc::clone(&world), Rc::new(StreamOperator(Rc::clone(&world))), timeout));
         for number in [1, 2] {
             tokio::task::spawn_local(supervise(Rc::clone(&world), StreamWorker::new(&world, number), timeout));

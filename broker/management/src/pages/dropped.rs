@@ -46,14 +46,10 @@ pub(super) async fn show(InTenant(visitor, management): InTenant<Visitor>) -> Re
     unheard.retain(|topic| topic.count > 1);
     unheard.truncate(TOPICS);
     frame.missing = missing;
-    let mut totals: BTreeMap<String, u64> = BTreeMap::new();
-    let moments = if management.tenant().is_some() {
-        // The statistics count all tenants, so the totals of one tenant come from its events.
-        totals.extend(lost.events.iter().filter_map(|event| Some((event.cause.clone()?, 0))));
-        Vec::new()
-    } else {
-        management.history(Span::Hour).await?
-    };
+    // The statistics count all tenants, and lack the last half minute. The events have both.
+    let causes = lost.events.iter().filter_map(|event| Some((event.cause.clone()?, 0)));
+    let mut totals: BTreeMap<String, u64> = causes.collect();
+    let moments = if management.tenant().is_some() { Vec::new() } else { management.history(Span::Hour).await? };
     let at_least = if management.tenant().is_some() && !lost.others.is_empty() { "At least " } else { "" };
     for (cause, count) in moments.iter().flat_map(|moment| &moment.dropped) {
         *totals.entry(cause.clone()).or_default() += count;

@@ -3,7 +3,7 @@
 use super::chart::{Chart, Series};
 use super::cluster::{NodeRow, node_rows};
 use super::{Failure, Frame, InTenant, Visitor, show as page, unexpected};
-use crate::findings::{Finding, Grade, Verdict, hints, troubles, verdict};
+use crate::findings::{self, Finding, Grade, Verdict, hints, troubles, verdict};
 use crate::model::{
     Health, Incidents, LOSSES_ALARM, MEMBERS_ALARM, Moment, NodeFigures, QUEUES_ALARM, Span, Tenant, Totals,
 };
@@ -85,9 +85,12 @@ pub(super) async fn show(
     let mut copies = worst(&health);
     copies.sort_by_key(|there| !there);
     let (moments, totals) = (management.history(span).await?, management.ask_here(ask::Cluster).await?.totals);
+    // The statistics lack the last half minute, which the events have.
+    let counted: u64 = moments.iter().flat_map(|moment| moment.dropped.values()).sum();
+    let lost = counted.max(incidents.lost.events.iter().map(|event| event.count).sum());
     Ok(page(&Overview {
         frame,
-        tiles: tiles(&health, &figures.nodes, totals.unwrap_or_default(), &moments, span),
+        tiles: tiles(&health, &figures.nodes, totals.unwrap_or_default(), &moments, (lost, span)),
         verdict: verdict(&health),
         serves: serves(&figures.nodes),
         there: copies.iter().filter(|there| **there).count(),
@@ -138,20 +141,27 @@ fn serves(nodes: &[NodeFigures]) -> String {
     format!("{} {serve} {}.", count(nodes.len() as u64, "node"), count(clients, "client"))
 }
 
-fn tiles(health: &Health, nodes: &[NodeFigures], totals: Totals, moments: &[Moment], span: Span) -> [Tile; 6] {
+fn tiles(
+    health: &Health,
+    nodes: &[NodeFigures],
+    totals: Totals,
+    moments: &[Moment],
+    (lost, span): (u64, Span),
+) -> [Tile; 6] {
     let sum = |of: fn(&NodeFigures) -> u64| nodes.iter().map(of).sum();
     let has = |what: &str| health.alarms.iter().any(|alarm| alarm.what.starts_with(what));
     let tile = |name, value, below: &str, link| Tile { name, value, below: below.to_owned(), link, class: "" };
-    let lost = moments.iter().flat_map(|moment| moment.dropped.values()).sum();
     let stored = moments.last().and_then(|moment| moment.stored_most_millis);
-    let offline = format!("{} offline", count(sum(|it| it.sleeping_sessions), "session"));
+    // Only the leaders count sessions and their messages.
+    let of_sessions = |of| if findings::serves(health, "inbox") { grouped(sum(of)) } else { "?".to_owned() };
+    let offline = format!("{} offline", of_sessions(|it| it.sleeping_sessions));
     [
         tile("Connected clients", grouped(sum(|it| it.clients)), &offline, "/ui/clients"),
         tile("Messages in", grouped(totals.received_per_second), "per second", "/ui/topics"),
         tile("Messages out", grouped(totals.sent_per_second), "per second", "/ui/clients?order=gets"),
         Tile {
             class: if has(QUEUES_ALARM) || has(MEMBERS_ALARM) { "warn" } else { "" },
-            ..tile("Waiting", grouped(sum(|it| it.waiting_messages)), "in queues", "/ui/clients?order=waiting")
+            ..tile("Waiting", of_sessions(|it| it.waiting_messages), "in queues", "/ui/clients?order=waiting")
         },
         Tile {
             class: if has(LOSSES_ALARM) {
