@@ -10,8 +10,7 @@ thread_local! {
 /// Fault that is put into the code on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A new leader does not tell a node without a replica which of its sessions have queued messages, or get them
-    /// next.
+    /// A leader does not tell a node without a replica which of its sessions have queued messages.
     LoseNotices,
     /// A range does not remember which messages from sessions in other ranges it has queued.
     ForgetSources,

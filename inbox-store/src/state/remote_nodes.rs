@@ -81,6 +81,8 @@ impl State {
         // them belongs, and its next query confirms the number all the same.
         if !is_known || heard == remote_node.answer {
             remote_node.sent = std::mem::take(&mut remote_node.waiting);
+            #[cfg(feature = "sim")]
+            remote_node.sent.retain(|_| !crate::sim::has(crate::sim::Fault::LoseNotices));
             remote_node.reported.extend(remote_node.sent.iter().map(|(_, version)| version.incarnation));
             remote_node.answer = heard.max(known.unwrap_or(0)) + 1;
         }
@@ -108,11 +110,6 @@ impl State {
         for inbox in self.inboxes.values_mut().filter(|inbox| is_on(inbox, remote_node)) {
             inbox.drop_tail(&mut self.ledger);
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
-            #[cfg(feature = "sim")]
-            if crate::sim::has(crate::sim::Fault::LoseNotices) {
-                inbox.notified = true;
-                continue;
-            }
             if inbox.queue.messages > 0 {
                 inbox.notified = true;
                 waiting.push((inbox.id.clone(), inbox.version()));

@@ -24,7 +24,7 @@ pub enum Mutant {
     /// A leader that was suspended reports that its majority never stopped working, and so undoes a recovery that took
     /// place in the meantime.
     IgnoreSuspensions,
-    /// A new leader of a range of the sessions does not tell the nodes without a replica which of their clients have
+    /// The leader of a range of the sessions does not tell the nodes without a replica which of their clients have
     /// queued messages.
     LoseNotices,
     /// A range of the sessions queues a message from another range again when its publisher repeats it.
