@@ -102,7 +102,9 @@ impl WeekPlan {
                 actions::upgrade(&mut site, &self.program)?;
             }
             tenants::add_neighbour(&mut site)?;
-            streams::begin(&mut site)?;
+            if !self.is_short {
+                streams::begin(&mut site)?;
+            }
             for number in self.numbers() {
                 site.neighbours = tenants::connect_neighbours(&site);
                 let step = number.checked_sub(1).and_then(|index| steps.get(index));
@@ -121,7 +123,7 @@ impl WeekPlan {
             }
             site.outlast_fault()?;
             site.until_healthy()?;
-            streams::seek(&mut site)
+            if site.has_stream { streams::seek(&mut site) } else { Ok(()) }
         };
         let result = play();
         let (story, findings) = site.close(result)?;

@@ -31,7 +31,7 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 /// Actions of a short week, which also runs with debug builds. These are too slow for the many commands of the last
-/// one, and each week ends with a seek anyway.
+/// one, and a short week has no stream.
 pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 2).0;
 
 /// Smallest and largest number of nodes that the operator wants.
@@ -219,7 +219,9 @@ fn end_rollback(site: &mut Site<'_>, promise: &str) -> io::Result<()> {
     site.holds_fault = true;
     site.end_fault()?;
     site.until_served(promise)?;
-    streams::create(site)?;
+    if site.has_stream {
+        streams::create(site)?;
+    }
     site.pass(Duration::from_secs(2))?;
     site.load.end_rollback(TIMEOUT)?;
     site.note("  all clients have their sessions again");

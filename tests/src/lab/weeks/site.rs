@@ -40,6 +40,7 @@ pub(super) struct Site<'n> {
     pub(super) holds_fault: bool,
     /// Connections of another tenant, which stay open during a step.
     pub(super) neighbours: Vec<TcpStream>,
+    pub(super) has_stream: bool,
     arguments: Vec<String>,
     fault: Option<Timed>,
     /// Last moment at which a fault lasted.
@@ -86,6 +87,7 @@ impl<'n> Site<'n> {
             backup: None,
             holds_fault: false,
             neighbours: Vec::new(),
+            has_stream: false,
             arguments: plan.arguments.clone(),
             fault: None,
             disturbed: None,

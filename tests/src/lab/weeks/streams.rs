@@ -1,4 +1,4 @@
-//! A stream in a week. It stores the messages of all publishers, and workers read it all the time.
+//! A stream in a long week. It stores the messages of all publishers, and workers read it all the time.
 
 use super::site::{CLIENTS, RUN, Site};
 use std::io;
@@ -13,6 +13,7 @@ pub(super) fn create(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 pub(super) fn begin(site: &mut Site<'_>) -> io::Result<()> {
+    site.has_stream = true;
     create(site)?;
     site.load.read_stream(NAME, CLIENTS, RUN);
     Ok(())
