@@ -548,6 +548,8 @@ def only_drained_nodes_leave(machine: Machine) -> None:
     release.set_ready(3, False)
     release.helm("--set replicas=3")
     expect(release.settle(), {number: ids[number] for number in range(3)})
+    release.helm("--set replicas=0 --force-conflicts")
+    until("all pods have stopped", lambda: not release.pods())
 
 
 def policies_work_after_uninstall(machine: Machine) -> None:

@@ -34,6 +34,9 @@ spec:
   matchConditions:
     - name: controller
       expression: request.userInfo.username == 'system:serviceaccount:kube-system:statefulset-controller'
+    # kube-apiserver asks again before it removes a pod that it has just marked. A refusal would leave that pod for ever.
+    - name: is-not-stopping
+      expression: "!has(oldObject.metadata.deletionTimestamp)"
     # The controller deletes a pod that has ended in order to create it again.
     - name: has-not-ended
       expression: "!(oldObject.status.phase in ['Failed', 'Succeeded'])"
