@@ -7,6 +7,7 @@ mod view;
 use super::balancer_settings::BalancerSettings;
 use super::known_nodes::KnownNodesList;
 use super::names::{Names, names};
+use super::reports::Reports;
 use super::{history_events, log_format};
 use crate::sessions::{self, SESSIONS};
 use base_cluster::Cluster;
@@ -39,6 +40,9 @@ const SPREAD_FORMAT: u32 = 3;
 /// Pause after a command of a balancer, so that the next decision sees its effect.
 const AFTER_COMMAND: Duration = Duration::from_millis(20);
 
+/// After a decision without a command, the balancers rest for this multiple of the time that it has taken.
+const REST_FACTOR: u32 = 100;
+
 /// Runs the balancers of one store, and carries out their commands on this node.
 pub(crate) struct Control {
     store: &'static str,
@@ -55,6 +59,7 @@ pub(crate) struct Control {
     draining: Arc<AtomicBool>,
     known_nodes: KnownNodesList,
     names: Arc<Names>,
+    reports: Arc<Reports>,
     expected_nodes: usize,
     /// Latest answers of the members of Raft groups (ranges) that have no majority. The answers of one group are a
     /// survey, which is stored with its time.
@@ -76,6 +81,7 @@ pub(crate) struct Surroundings {
     pub(crate) draining: Arc<AtomicBool>,
     pub(crate) known_nodes: KnownNodesList,
     pub(crate) names: Arc<Names>,
+    pub(crate) reports: Arc<Reports>,
     /// Value of `clusterConfig.expectedNodes`.
     pub(crate) expected_nodes: usize,
 }
@@ -87,7 +93,8 @@ impl Control {
         controller: Controller,
         surroundings: Surroundings,
     ) -> Self {
-        let Surroundings { host, cluster, rpc, inbox, draining, known_nodes, names, expected_nodes } = surroundings;
+        let Surroundings { host, cluster, rpc, inbox, draining, known_nodes, names, reports, expected_nodes } =
+            surroundings;
         Self {
             store,
             host,
@@ -101,6 +108,7 @@ impl Control {
             draining,
             known_nodes,
             names,
+            reports,
             expected_nodes,
             surveys: Mutex::default(),
             listener: OnceLock::new(),
@@ -174,7 +182,7 @@ impl Control {
     /// Asks the balancers for a command, and carries it out. Returns the time after which the balancers should decide
     /// again.
     async fn decide(&self) -> Duration {
-        let landscape = self.landscape();
+        let (began, landscape) = (Instant::now(), self.landscape());
         // A balancer can be the code of a user. Clients are served without balancers too.
         let decided =
             base_task::isolated("balancer").catch(|| self.controller.lock().next(self.start.elapsed(), &landscape).0);
@@ -183,8 +191,8 @@ impl Control {
             return Duration::ZERO;
         };
         let command = match decision {
-            Decision::Idle => return DECIDE_AGAIN,
-            Decision::WakeAfter(after) => return after.min(DECIDE_AGAIN),
+            Decision::Idle => return rest(began, DECIDE_AGAIN).await,
+            Decision::WakeAfter(after) => return rest(began, after.min(DECIDE_AGAIN)).await,
             Decision::Now(command) => command,
         };
         if let (Command::CreateRanges { .. }, Some(node)) = (&command, self.knows_one_range()) {
@@ -237,4 +245,12 @@ impl Control {
             new.iter().for_each(|record| info!(store = self.store, "{}", names.fill(record)));
         }
     }
+}
+
+/// Waits after a decision that has begun at `began`, and returns what is left of the `pause` until the next one. Each
+/// change in gossip causes a decision. Without this wait, they would take the thread from Raft on a busy machine.
+async fn rest(began: Instant, pause: Duration) -> Duration {
+    let rest = (REST_FACTOR * began.elapsed()).min(pause);
+    sleep(rest).await;
+    pause - rest
 }

@@ -5,8 +5,9 @@ use super::facts::{self, About, EVICTED, decode_nodes};
 use super::known_nodes::{KnownNodes, LastSeen};
 use super::log_format;
 use super::names::{Described, Names};
+use super::reports::Reports;
 use base_cluster::{Facts, Joined, MemberState, Members};
-use base_kv_api::balance::{self, Landscape, Liveness, NodeView, ReplicaView, Role};
+use base_kv_api::balance::{self, Landscape, Liveness, NodeView, ReplicaView};
 use base_types::{NodeId, NodeRun};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,8 +17,6 @@ use tokio::time::Instant;
 /// The stores in the order in which their leaders are spread over the nodes. Each store considers only the leaders of
 /// those before it.
 const SPREADING: [&str; 3] = ["inbox", "dist", "retain"];
-/// Option with the number of voters, as [`NodeView::settings`] names it.
-const VOTERS: &str = "ReplicaCntBalancer.votersPerRange";
 /// Time for which balancers assume that an evicted node has been gone, even if it was evicted just now. So they replace
 /// its replicas at once, like those of a node that has been gone for long.
 const EVICTED_AGE: Duration = Duration::from_secs(24 * 3600);
@@ -36,6 +35,7 @@ pub(crate) struct Picture<'a> {
     /// Nodes that this node has found by gossip, now or before its restart.
     pub(crate) known_nodes: &'a KnownNodes,
     pub(crate) names: &'a Names,
+    pub(crate) reports: &'a Reports,
     /// Format of the Raft log that this node writes.
     pub(crate) writes: u32,
     /// This node is about to stop, or was taken out for maintenance.
@@ -63,38 +63,13 @@ impl Picture<'_> {
         met.or_else(|| Some(self.known_nodes.get(&node)?.addr).filter(|address| address.port() != 0))
     }
 
-    /// Returns the replicas of a store that another node has reported by gossip.
-    fn published_replicas(&self, node: NodeId, store: &str) -> Option<Vec<ReplicaView>> {
-        let bytes = self.facts.get(node, &facts::replicas_key(store))?.clone();
-        let mut replicas = facts::decode_replicas(bytes).ok()?;
-        let working = self.facts.get(node, &facts::working_key(store)).cloned();
-        let working = working.and_then(|bytes| facts::decode_working(bytes).ok()).unwrap_or_default();
-        for replica in &mut replicas {
-            replica.working_since = working.get(&replica.replica).copied();
-        }
-        Some(replicas)
-    }
-
-    /// Returns the options with which a node runs the balancers of a store, as it has reported them by gossip. Nodes of
-    /// earlier releases report only the number of voters, or nothing.
-    fn settings(&self, node: NodeId, store: &str) -> BTreeMap<String, String> {
-        let reported = self.facts.get(node, &facts::settings_key(store)).cloned();
-        if let Some(settings) = reported.and_then(|bytes| facts::decode_pairs(bytes).ok()) {
-            return settings.into_iter().collect();
-        }
-        let voters = self.facts.get(node, &facts::voters_key(store)).cloned();
-        let voters = voters.and_then(|bytes| facts::decode_voters(bytes).ok());
-        voters.map(|voters| (VOTERS.to_owned(), voters.to_string())).into_iter().collect()
-    }
-
     /// Returns how many ranges each live node leads, of the stores whose leaders are spread before those of `store`.
     fn other_leaders(&self, store: &str) -> BTreeMap<NodeId, usize> {
         let mut leaders = BTreeMap::new();
         for member in self.members.nodes.values().filter(|member| member.state.is_live()) {
             let node = member.run.node;
             let before = SPREADING.into_iter().take_while(|other| *other != store);
-            let replicas = before.filter_map(|other| self.published_replicas(node, other)).flatten();
-            let count = replicas.filter(|replica| replica.role == Role::Leader).count();
+            let count: usize = before.map(|other| self.reports.of(node, other, self.facts).leaders()).sum();
             leaders.extend((count > 0).then_some((node, count)));
         }
         leaders
@@ -108,8 +83,9 @@ impl Picture<'_> {
 
     /// Returns the state of all nodes and replicas of a store. `own` are the replicas on this node, whose state is
     /// newer than the one that this node has shared by gossip.
-    pub(crate) fn landscape(&self, store: &str, own: Vec<ReplicaView>) -> Landscape {
+    pub(crate) fn landscape(&self, store: &'static str, own: Vec<ReplicaView>) -> Landscape {
         let me = self.members.me;
+        self.reports.keep_only(self.members);
         let mut own = Some(own);
         let mut nodes = BTreeMap::new();
         for (id, member) in &self.members.nodes {
@@ -123,7 +99,8 @@ impl Picture<'_> {
                 MemberState::Left(since) => Liveness::Left(ago(since)),
             };
             let is_me = *id == me;
-            let replicas = if is_me { own.take() } else { self.published_replicas(*id, store) };
+            let report = self.reports.of(*id, store, self.facts);
+            let replicas = if is_me { own.take() } else { report.replicas.clone() };
             let draining = if is_me { self.draining } else { self.about(*id).is_some_and(|about| about.draining) };
             let Described { name, labels } = self.names.of(*id, self.facts);
             let view = NodeView {
@@ -137,7 +114,7 @@ impl Picture<'_> {
                 room: balance::Room::Enough,
                 known: replicas.is_some(),
                 replicas: replicas.unwrap_or_default(),
-                settings: self.settings(*id, store),
+                settings: report.settings.clone(),
             };
             nodes.insert(*id, view);
         }

@@ -88,6 +88,7 @@ impl Membership {
             draining: Arc::clone(&draining),
             known_nodes: known_nodes.clone(),
             names: Arc::clone(&names),
+            reports: Arc::default(),
             expected_nodes: config.cluster.expected_nodes.into(),
         };
         let controls = balancers.into_iter().map(|(store, settings, controller)| {

@@ -133,17 +133,16 @@ impl Status {
     /// its majority.
     pub(crate) fn keeps_from_serving(&self) -> Vec<Reason> {
         // After a recovery, a node may serve although it reaches no other node.
-        let has_majority = |control: &Arc<Control>| {
-            let diagnosis = control.diagnosis();
+        let diagnoses: Vec<Diagnosis> = self.controls.iter().map(|control| control.diagnosis()).collect();
+        let has_majority = |diagnosis: &Diagnosis| {
             let (parts, single): (Vec<_>, Vec<_>) = diagnosis.ranges.iter().partition(|range| range.range.id != 0);
-            let is_available = |range: &&RangeHealth| is_available(range, &diagnosis);
+            let is_available = |range: &&RangeHealth| is_available(range, diagnosis);
             parts.iter().any(is_available) || !single.is_empty() && single.iter().all(is_available)
         };
-        let serves = self.controls.iter().all(has_majority);
+        let serves = diagnoses.iter().all(has_majority);
         let me = self.cluster.me().node;
         let mut of_stores: Vec<Reason> = Vec::new();
-        for control in &self.controls {
-            let diagnosis = control.diagnosis();
+        for (control, diagnosis) in self.controls.iter().zip(diagnoses) {
             // This node uses all ranges of a store that is spread over several ones. Those without a majority stop only
             // their own clients.
             let is_spread = diagnosis.ranges.iter().any(|range| range.range.id != 0);

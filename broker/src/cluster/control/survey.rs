@@ -122,11 +122,15 @@ impl Control {
             }
             is_still_lost
         });
-        let names = names(&self.landscape());
         for (range, problem) in lost {
             if warned.get(&range).is_none_or(|at| at.elapsed() >= REMIND_EVERY) {
                 warned.insert(range, Instant::now());
-                warn!(store = self.store, "store {}: {}", self.store, names.fill(&problem.to_string()));
+                warn!(
+                    store = self.store,
+                    "store {}: {}",
+                    self.store,
+                    names(&self.landscape()).fill(&problem.to_string())
+                );
             }
         }
     }

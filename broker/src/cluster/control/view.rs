@@ -34,6 +34,7 @@ impl Control {
             now: Instant::now(),
             known_nodes: &known_nodes,
             names: &self.names,
+            reports: &self.reports,
             writes: self.host.log_format().writes(),
             draining: self.draining.load(Ordering::Relaxed),
         };
