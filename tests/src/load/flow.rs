@@ -39,6 +39,7 @@ pub(super) enum Route {
 /// Default size of a payload in bytes.
 pub(super) const PAYLOAD: usize = 256;
 const WARM_UP: Duration = Duration::from_secs(1);
+const FIRST_DELIVERY_WITHIN: Duration = Duration::from_secs(120);
 const DRAIN: Duration = Duration::from_secs(30);
 
 struct Publisher {
@@ -84,6 +85,11 @@ impl Flow {
         run.latency = Histogram::default();
         let (span, delivered) = (Span::start(target)?, run.deliveries);
         run.for_a(target.measure, &mut swarm)?;
+        // On a busy machine, the broker may not have had a turn in a short measurement.
+        let ended = Instant::now();
+        while run.deliveries == delivered && ended.elapsed() < FIRST_DELIVERY_WITHIN {
+            run.for_a(WARM_UP, &mut swarm)?;
+        }
         let mut figures = Figures { unit: "delivered", rss_before: before.rss, ..Figures::default() };
         span.end(&mut figures, run.deliveries - delivered)?;
         figures.set_latency(&run.latency);

@@ -271,8 +271,12 @@ impl Streams {
 
     pub(super) fn longest_gap(&self, now: u64) -> u64 {
         let publishers = self.publishers.iter().filter(|publisher| publisher.source.qos > 0);
-        let gap = |one: &Publisher| one.longest_gap.max(now.saturating_sub(one.last_ack.unwrap_or(0)));
-        publishers.map(gap).max().unwrap_or(0)
+        publishers.map(|publisher| publisher.longest_gap).fold(self.present_gap(now), u64::max)
+    }
+
+    pub(super) fn present_gap(&self, now: u64) -> u64 {
+        let publishers = self.publishers.iter().filter(|publisher| publisher.source.qos > 0);
+        publishers.map(|publisher| now.saturating_sub(publisher.last_ack.unwrap_or(0))).max().unwrap_or(0)
     }
 
     /// Returns the number of acknowledged messages of each publisher that uses QoS 1 or 2.

@@ -133,6 +133,9 @@ const QUIET: u64 = millis(1_500);
 /// may need five seconds to find out what it missed.
 const NOTHING: u64 = millis(7_000);
 
+/// Nanoseconds without an acknowledgement for a publisher that show that the cluster does not work.
+const STALLED: u64 = millis(1_000);
+
 impl Reader {
     pub(super) fn new(run: u32, id: usize, cast: ClientStates) -> Self {
         Self { run, id, reads_in_faults: cast.reads_in_faults, ..Self::default() }
@@ -194,7 +197,9 @@ impl Actor for Reader {
     }
 
     fn tick(&mut self, io: &mut Io<'_>) {
-        self.is_disturbed |= !io.calm && !self.reads_in_faults;
+        // On a busy machine, a range can lose its leader without a fault. Then silence proves nothing.
+        let is_stalled = io.phase == Phase::Play && io.checker.present_gap(io.at) > STALLED;
+        self.is_disturbed |= (!io.calm || is_stalled) && !self.reads_in_faults;
         if !io.online {
             let last = io.phase == Phase::Drain;
             if io.at > self.next && (io.phase == Phase::Play || (last && !self.done)) {

@@ -72,14 +72,23 @@ fn without_fault<T>(site: &mut Site<'_>, work: impl FnOnce(&mut Site<'_>) -> io:
     result
 }
 
+/// Deletes the moved tenant, unless the cluster has nothing of it.
+fn delete(site: &mut Site<'_>) -> io::Result<()> {
+    site.until(TIMEOUT, |site| {
+        let (is_success, output) = site.run(&["tenant", "delete", MOVED, "--yes"])?;
+        let is_gone = is_success || output.contains("has no clients, no data and no settings");
+        Ok((!is_gone).then(|| format!("`hermod tenant delete` fails: {output}")))
+    })
+}
+
 /// Gives a tenant sessions with the client ids of the default tenant. Exports, deletes and restores it.
 pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
     // An earlier step may have left data.
-    site.insist(&["tenant", "delete", MOVED, "--yes"])?;
+    delete(site)?;
     let ids = without_fault(site, fill)?;
     let file = site.cluster.directory().join(format!("{MOVED}-{}.backup", site.load.now())).display().to_string();
     site.insist(&["backup", "create", &file, "--tenant", MOVED])?;
-    site.insist(&["tenant", "delete", MOVED, "--yes"])?;
+    delete(site)?;
     site.insist(&["restore", &file, "--tenant", MOVED])?;
     without_fault(site, |site| {
         for id in &ids {
