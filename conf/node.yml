@@ -435,6 +435,10 @@ tenants:
 # `acme/telemetry` gives the stream to a tenant. Only `hermod stream change` changes one (docs/streams.md).
 streams:
 
+# Bridges to other brokers, such as `centre: {remote: {url: 'mqtt://host'}, topics: [{topic: 'sensors/#'}]}`. Set the
+# same ones on all nodes, or use `hermod bridges set` (docs/bridges.md).
+bridges:
+
 # The three replicated stores: subscription routes, persistent sessions and retained messages.
 stateStoreConfig:
   # Protection of acknowledged messages.

@@ -98,6 +98,15 @@ text_id! {
 }
 
 impl ClientId {
+    /// Beginning of the client ids of the bridges that run in the cluster. Other clients can't use such an id.
+    pub const BRIDGE: &str = "$bridge/";
+
+    /// Returns whether the id belongs to a bridge that runs in the cluster.
+    #[must_use]
+    pub fn is_bridge(&self) -> bool {
+        self.0.starts_with(Self::BRIDGE)
+    }
+
     /// Returns the smallest client id in the order of `Ord`. A range over the clients of a tenant begins with it.
     #[must_use]
     pub fn smallest() -> Self {

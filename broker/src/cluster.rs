@@ -3,7 +3,7 @@
 //! | question | files |
 //! | --- | --- |
 //! | Which nodes are there, and what do they know about each other? | `network`, `certificates`, `membership`, `facts`, `names`, `known_nodes`, `clock` |
-//! | Which nodes have the replicas of a store? | `control`, `landscape`, `reports`, `balancer_settings`, `log_format`, `other_cluster` |
+//! | Which nodes have the replicas of a store? | `control`, `landscape`, `reports`, `balancer_settings`, `log_format`, `regions`, `other_cluster` |
 //! | What do operators see and change? | `findings`, `status`, `alarms`, `access_files`, `shared_settings`, `shared_users`, `balancer_changes`, `history_events` |
 
 mod access_files;
@@ -25,6 +25,7 @@ mod names;
 mod network;
 mod no_room;
 mod other_cluster;
+mod regions;
 mod reports;
 pub(crate) mod room;
 mod shared_settings;
@@ -45,6 +46,7 @@ pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};
 pub(crate) use no_room::NoRoom;
 pub(crate) use other_cluster::run as watch_other_clusters;
+pub(crate) use regions::Active;
 pub(crate) use shared_settings::{AgreeError, SharedSettings};
 pub(crate) use shared_users::SharedUsers;
 pub(crate) use status::{Status, is_available, state_name};

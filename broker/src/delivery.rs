@@ -9,6 +9,7 @@ pub(crate) mod confirmation;
 pub(crate) mod connections;
 pub(crate) mod detach;
 pub(crate) mod latest_connections;
+pub(crate) mod lease;
 pub(crate) mod live;
 pub(crate) mod mailbox;
 #[cfg(test)]

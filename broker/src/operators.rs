@@ -15,6 +15,7 @@ mod lost_ranges;
 pub(crate) mod messages;
 pub(crate) mod readiness;
 mod recovery;
+mod regions;
 mod status;
 mod streams;
 mod subscriptions;
@@ -40,6 +41,7 @@ use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
 use node_config::{InForce, Loaded};
 use parking_lot::Mutex;
+use recovery::Purpose;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io;
@@ -152,7 +154,7 @@ impl Nodes {
 
     async fn answer(&self, question: Question) -> Result<Value, AskError> {
         let (node, me) = (&self.node, &self.me);
-        let Services { backups, bans, drain, history, rebalance, tokens, .. } = &self.services;
+        let Services { backups, bans, bridges, drain, history, rebalance, tokens, .. } = &self.services;
         let (tenant, question) = match question {
             Question::OfTenant { tenant, question } => (TenantId::new(tenant), *question),
             question => (Ok(TenantId::default()), question),
@@ -216,8 +218,15 @@ impl Nodes {
 
             Surveys(named) => self.surveys(&named).await,
             OwnSurveys(named) => self.own_surveys(&named).await,
-            Recover(range) => self.recover(range).await?,
-            RecoverOwn(range) => self.recover_own(range).await?,
+            Recover(range) => self.recover(range, Purpose::Recovery).await?,
+            RecoverOwn(range) => self.recover_own(range, Purpose::Recovery).await?,
+            PromoteOwn(range) => self.recover_own(range, Purpose::Promotion).await?,
+            Regions => self.regions(),
+            SwitchRegion { name } => self.switch_region(name).await?,
+            LimitLag { seconds } => self.limit_lag(seconds).await?,
+            StandbyLag => self.status.as_ref().and_then(|status| status.own_lag()),
+            PromoteRegion { name, is_dry_run } => self.promote_region(&name, is_dry_run).await?,
+            DeferWills => self.defer_wills().await?,
             Recoveries => self.recoveries()?,
             Archives => self.archives().await?,
             ArchivedMessages(part) => self.archived_messages(&part).await?,
@@ -242,6 +251,10 @@ impl Nodes {
             DisableTenant { name } => self.disable_tenant(name).await?,
             EndSessionsOfTenant { name } => self.end_sessions_of_tenant(name).await?,
             DeleteTenant { name } => self.delete_tenant(name).await?,
+
+            Bridges => bridges.list(),
+            SetBridge(bridge) => bridges.set(bridge).await?,
+            RemoveBridge { name } => bridges.remove(&name).await?,
 
             Bans => bans.list(tenant),
             AllBans => bans.list_all(),

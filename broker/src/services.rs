@@ -4,6 +4,7 @@
 
 mod backup;
 mod bans;
+mod bridges;
 mod census;
 mod drain;
 pub(crate) mod errors;
@@ -13,6 +14,7 @@ mod outlets;
 pub(crate) mod peers;
 mod rebalance;
 pub(crate) mod receivers;
+pub(crate) mod standby;
 pub(crate) mod streams;
 mod sys_topics;
 pub(crate) mod tenants;
@@ -24,6 +26,7 @@ use backup::Backups;
 use bans::{BANS_MAX, SharedBans};
 use base_kv::Host;
 use base_task::service;
+use bridges::{BRIDGES_MAX, Bridges};
 use drain::Drain;
 use history::History;
 use node_config::Loaded;
@@ -38,6 +41,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct Services {
     pub(crate) backups: Backups,
     pub(crate) bans: SharedBans,
+    pub(crate) bridges: Arc<Bridges>,
     pub(crate) drain: Arc<Drain>,
     pub(crate) history: Arc<History>,
     pub(crate) rebalance: Arc<Rebalance>,
@@ -79,6 +83,8 @@ impl Services {
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
         let streams = StreamService::new(parts);
         service("streams", stop, streams.clone().run(config.streams.0.clone(), stopped()));
+        let bridges = Bridges::new(parts, shared("bridges", BRIDGES_MAX));
+        service("bridges", stop, Arc::clone(&bridges).run(stopped()));
         let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX), &bans, &tokens, &tenants);
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
 
@@ -94,6 +100,8 @@ impl Services {
                 Arc::clone(&history).copy_journals(own(), Arc::clone(membership), stopped()),
             );
             service("rebalance", stop, Arc::clone(&rebalance).run(config.cluster.rebalance, stopped()));
+            standby::apply(node, &membership.status);
+            service("standby", stop, standby::run(own(), Arc::clone(membership), stopped()));
             service("drain permissions", stop, Arc::clone(&drain).follow_permissions(stopped()));
             service("drain", stop, drain.run(stopped()));
         }
@@ -104,6 +112,6 @@ impl Services {
         if let Some(url) = config.events.webhook.as_ref().and_then(|url| base_http::parse_url(url).ok()) {
             service("webhook", stop, outlets::to_webhook(own(), url, loaded.webhook_token.clone(), stopped()));
         }
-        Self { backups, bans, drain, history, rebalance, streams, tenants, tokens }
+        Self { backups, bans, bridges, drain, history, rebalance, streams, tenants, tokens }
     }
 }

@@ -118,6 +118,14 @@ groups:
           summary: "A stream is about to remove messages that a group has not read"
           description: "`hermod status` names the group. Start more workers, or keep more with `hermod stream change`."
 
+      - alert: HermodStandbyRegionBehind
+        expr: min by (region) (hermod_region_lag_seconds) > 30
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby region {{ $labels.region }} lacks the latest data"
+          description: "A promotion would lose more than 30 s. Check its nodes and the network; `hermod region` shows the lag."
+
       - alert: HermodMessagesDropped
         expr: sum by (instance, cause) (rate(hermod_messages_dropped_total[5m])) > 1
         for: 10m

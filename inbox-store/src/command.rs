@@ -131,6 +131,8 @@ pub(crate) enum Command {
         current: NodeRun,
         from: u64,
         max: u64,
+        /// Seconds by which the wills are deferred. Needs log format 4.
+        defer_secs: Option<u32>,
     },
     /// Gives clients time to connect again after a restart of their only node. Marks sessions as disconnected that were
     /// connected to any other process than `current`, and defers their wills and all waiting wills by `secs` from now.
@@ -352,11 +354,12 @@ fn read_commit(r: &mut Reader) -> Result<Commit, WireError> {
     })
 }
 
-pub(crate) fn detach_runs(current: NodeRun, from: u64, max: u64) -> Bytes {
+pub(crate) fn detach_runs(current: NodeRun, from: u64, max: u64, defer_secs: Option<u32>) -> Bytes {
     let mut out = begin(DETACH_RUNS, 40);
     put_run(&mut out, current);
     put_varint(&mut out, from);
     put_varint(&mut out, max);
+    defer_secs.into_iter().for_each(|secs| put_varint(&mut out, secs.into()));
     out.freeze()
 }
 
@@ -472,7 +475,14 @@ impl Command {
                 filters: read_list(&mut r, SubscriptionFilter::decode)?,
             },
             COMMIT => Self::Commit { version: read_version(&mut r)?, mark: r.varint()?, commit: read_commit(&mut r)? },
-            DETACH_RUNS => Self::DetachRuns { current: read_run(&mut r)?, from: r.varint()?, max: r.varint()? },
+            DETACH_RUNS => Self::DetachRuns {
+                current: read_run(&mut r)?,
+                from: r.varint()?,
+                max: r.varint()?,
+                defer_secs: (!r.is_empty())
+                    .then(|| read_u32(&mut r, "the time until a will is published"))
+                    .transpose()?,
+            },
             RESUME => Self::Resume {
                 current: read_run(&mut r)?,
                 secs: read_u32(&mut r, "the time until a will is published")?,

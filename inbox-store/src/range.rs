@@ -304,10 +304,10 @@ impl SessionRange {
         self.handle.shared.known().owns(inbox, version)
     }
 
-    pub(crate) async fn detach_node(&self, run: NodeRun) -> Result<u64, InboxError> {
+    pub(crate) async fn detach_node(&self, run: NodeRun, defer_secs: Option<u32>) -> Result<u64, InboxError> {
         let next = Incarnation(run.incarnation.0.saturating_add(1));
         let current = NodeRun { incarnation: next, ..run };
-        self.in_steps(|from| command::detach_runs(current, from, DETACHED_AT_ONCE)).await
+        self.in_steps(|from| command::detach_runs(current, from, DETACHED_AT_ONCE, defer_secs)).await
     }
 
     pub(crate) async fn resume(&self, current: NodeRun) -> Result<u64, InboxError> {

@@ -376,7 +376,16 @@ impl InboxStore {
     /// When a Raft group refuses the change or does not answer. Sessions that were changed before the error stay
     /// disconnected.
     pub async fn detach_node(&self, run: NodeRun) -> Result<u64, InboxError> {
-        sum(join_all(self.counted().map(|range| range.detach_node(run))).await)
+        sum(join_all(self.counted().map(|range| range.detach_node(run, None))).await)
+    }
+
+    /// Like [`InboxStore::detach_node`], but a will is published only if its client does not connect again within
+    /// `secs`. Call this only if all nodes can read log format 4.
+    ///
+    /// # Errors
+    /// As [`InboxStore::detach_node`].
+    pub async fn detach_node_deferring(&self, run: NodeRun, secs: u32) -> Result<u64, InboxError> {
+        sum(join_all(self.counted().map(|range| range.detach_node(run, Some(secs)))).await)
     }
 
     /// Gives the clients of a node without a cluster time to connect again after a restart. `current` is the process of

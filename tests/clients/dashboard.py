@@ -20,6 +20,7 @@ PAGES = {
     "week": "/ui/overview?span=week",
     "cluster": "/ui/cluster",
     "backups": "/ui/backups",
+    "bridges": "/ui/bridges",
     "trace": "/ui/trace?topic=plant/%23",
     "balancers": "/ui/balancers",
     "clients": "/ui/clients?order=sends",

@@ -75,6 +75,14 @@ impl Peer {
         Err(io::Error::other(format!("{} does not print its version", program.display())))
     }
 
+    /// Sends a signal to the process.
+    ///
+    /// # Errors
+    /// The operating system refuses the signal.
+    pub fn signal(&mut self, signal: rustix::process::Signal) -> io::Result<()> {
+        self.daemon.signal(signal)
+    }
+
     /// Returns the process id.
     #[must_use]
     pub fn pid(&self) -> u32 {

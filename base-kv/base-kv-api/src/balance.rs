@@ -38,6 +38,46 @@ pub struct Landscape {
     pub surveys: Vec<Survey>,
 }
 
+impl Landscape {
+    /// Sets [`NodeView::region`] of all nodes, for a cluster whose active region has this name.
+    pub fn set_active_region(&mut self, name: &str) {
+        let spreads = |node: &NodeView| {
+            let label = node.settings.get("ReplicaCntBalancer.spreadVotersOver");
+            node.liveness == Liveness::Alive && label.is_some_and(|label| label == REGION)
+        };
+        let other = if self.nodes.values().any(spreads) { RegionState::Voting } else { RegionState::Standby };
+        for node in self.nodes.values_mut() {
+            node.region = if node.region_name() == Some(name) { RegionState::Active } else { other };
+        }
+    }
+}
+
+/// Label of a node that names its region.
+pub const REGION: &str = "region";
+
+/// Part that the region of a node has in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RegionState {
+    /// The node is in the active region, or the cluster has none.
+    Active,
+    /// The node is in another region, and the voters are spread over all regions. It should lead no range.
+    Voting,
+    /// The node is in another region, and should have only learners.
+    Standby,
+}
+
+impl RegionState {
+    /// Returns the name of the state for operators and balancer programs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Voting => "voting",
+            Self::Standby => "standby",
+        }
+    }
+}
+
 /// The progress of a node in finding its seeds, the configured nodes through which it joins the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
@@ -74,6 +114,8 @@ pub struct NodeView {
     pub outdated: bool,
     /// Disk space of the node for replicas of this store. Only the store `inbox` reports it.
     pub room: Room,
+    /// Whether the node is in the active region.
+    pub region: RegionState,
     /// The node has reported its replicas, so `replicas` is valid. Until then its replicas are unknown.
     pub known: bool,
     /// The node's replicas of this store.
@@ -84,6 +126,12 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    /// Returns the value of the node's label [`REGION`].
+    #[must_use]
+    pub fn region_name(&self) -> Option<&str> {
+        self.labels.get(REGION).map(String::as_str)
+    }
+
     /// Returns the view of a node that has reported neither its address nor its replicas.
     #[must_use]
     pub fn unknown(run: NodeRun) -> Self {
@@ -96,6 +144,7 @@ impl NodeView {
             draining: false,
             outdated: false,
             room: Room::Enough,
+            region: RegionState::Active,
             known: false,
             replicas: Vec::new(),
             settings: BTreeMap::new(),
@@ -182,10 +231,11 @@ impl ReplicaView {
     /// continues, and the group `recovered` is given up.
     ///
     /// A recovery replaces a group that seems to have lost the majority of its voters. It was a mistake if the majority
-    /// of this replica's group has worked without interruption since before the recovery.
+    /// of this replica's group has worked without interruption since before the recovery. The promotion of a standby
+    /// region is never a mistake.
     #[must_use]
     pub fn outlasts(&self, recovered: RangeId) -> bool {
-        self.working_since.zip(recovered.recovered_at()).is_some_and(|(since, at)| since <= at)
+        self.range.outlasts(self.working_since, recovered)
     }
 }
 

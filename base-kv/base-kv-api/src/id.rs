@@ -17,9 +17,42 @@ pub struct RangeId {
     pub epoch: u64,
 }
 
-/// Number of random bits in the [`RangeId::epoch`] of a recovered range. They are its lowest bits. The bits above them
-/// are the time of the recovery, in milliseconds since 1970.
-const EPOCH_RANDOM_BITS: u32 = 22;
+/// Parts of a [`RangeId::epoch`], from its highest bits to its lowest. So the Raft group of a promotion succeeds every
+/// group of the region that it replaces, even one that was recovered there later.
+#[derive(Clone, Copy)]
+struct Epoch {
+    /// Number of promotions of a standby region.
+    promotions: u64,
+    /// Time of the recovery in milliseconds since 1970; 0 without a recovery.
+    at: u64,
+}
+
+impl Epoch {
+    /// Until the first promotion, an epoch has 42 bits for the time, and 22 random ones.
+    const RANDOM_BITS: u32 = 22;
+    /// Afterwards it has these two bits, which the time reaches in the year 2074, 8 bits for further promotions, the
+    /// time, and 12 random bits.
+    const PROMOTED: u64 = 0b11 << 62;
+    const PROMOTED_RANDOM_BITS: u32 = 12;
+    const TIME_BITS: u32 = 42;
+    const PROMOTIONS_MAX: u64 = 256;
+
+    fn decode(epoch: u64) -> Self {
+        match epoch.checked_sub(Self::PROMOTED).map(|rest| rest >> Self::PROMOTED_RANDOM_BITS) {
+            Some(rest) => Self { promotions: (rest >> Self::TIME_BITS) + 1, at: rest % (1 << Self::TIME_BITS) },
+            None => Self { promotions: 0, at: epoch >> Self::RANDOM_BITS },
+        }
+    }
+
+    fn encode(self, random: u64) -> u64 {
+        let (high, bits) = match self.promotions.min(Self::PROMOTIONS_MAX).checked_sub(1) {
+            Some(further) => (further << Self::TIME_BITS | self.at, Self::PROMOTED_RANDOM_BITS),
+            None => (self.at, Self::RANDOM_BITS),
+        };
+        let mark = if self.promotions > 0 { Self::PROMOTED } else { 0 };
+        mark | high << bits | (random % (1 << bits))
+    }
+}
 
 impl RangeId {
     /// Returns the first id of the range with the number `id` that was created together with this one. The lineages
@@ -42,15 +75,34 @@ impl RangeId {
     /// different numbers, because their `random` differs.
     #[must_use]
     pub fn recovered(self, at: WallMs, above: u64, random: u64) -> Self {
-        let earliest = (self.epoch.max(above) >> EPOCH_RANDOM_BITS) + 1;
-        let random = random & ((1 << EPOCH_RANDOM_BITS) - 1);
-        Self { epoch: at.0.max(earliest) << EPOCH_RANDOM_BITS | random, ..self }
+        self.continued(0, at, above, random)
+    }
+
+    /// Like [`Self::recovered`], for the promotion of a standby region. Such a recovery is never undone.
+    #[must_use]
+    pub fn promoted(self, at: WallMs, above: u64, random: u64) -> Self {
+        self.continued(Epoch::decode(self.epoch).promotions + 1, at, above, random)
+    }
+
+    fn continued(self, promotions: u64, at: WallMs, above: u64, random: u64) -> Self {
+        let before = Epoch::decode(self.epoch.max(above));
+        let epoch = Epoch { promotions: promotions.max(before.promotions), at: at.0.max(before.at + 1) };
+        Self { epoch: epoch.encode(random), ..self }
+    }
+
+    /// Returns whether this Raft group continues instead of the newer group `recovered`, if its majority has worked
+    /// without a break since the time `since`. That is so if it worked already at the time of the recovery, which was a
+    /// mistake then, unless a standby region was promoted in between.
+    #[must_use]
+    pub fn outlasts(self, since: Option<WallMs>, recovered: Self) -> bool {
+        let is_promoted = Epoch::decode(recovered.epoch).promotions > Epoch::decode(self.epoch).promotions;
+        !is_promoted && since.zip(recovered.recovered_at()).is_some_and(|(since, at)| since <= at)
     }
 
     /// Returns the time of the recovery that created the range's Raft group; `None` if the range was never recovered.
     #[must_use]
     pub fn recovered_at(&self) -> Option<WallMs> {
-        Some(WallMs(self.epoch >> EPOCH_RANDOM_BITS)).filter(|at| at.0 > 0)
+        Some(WallMs(Epoch::decode(self.epoch).at)).filter(|at| at.0 > 0)
     }
 
     /// Returns whether `self` is the same range as `other`, but in a newer Raft group, which a recovery created.
@@ -115,8 +167,24 @@ mod tests {
         assert_ne!(later, first.recovered(at, 0, 1), "two survivors at the same moment");
         // The clock went back, and members had promised to join a Raft group with a higher number, which was never
         // created.
-        let again = later.recovered(WallMs(5), later.epoch + (9 << EPOCH_RANDOM_BITS), 0);
-        assert!(again.succeeds(&later) && again.epoch > later.epoch + (9 << EPOCH_RANDOM_BITS));
+        let again = later.recovered(WallMs(5), later.epoch + (9 << Epoch::RANDOM_BITS), 0);
+        assert!(again.succeeds(&later) && again.epoch > later.epoch + (9 << Epoch::RANDOM_BITS));
         assert!(later.to_string().len() < 24, "{later}");
+    }
+
+    #[test]
+    fn a_promotion_wins_against_all_that_the_old_region_does() {
+        let (first, at) = (RangeId { id: 0, lineage: 7 << 32, epoch: 1 }, WallMs(1_800_000_000_000));
+        let (since, later) = (Some(WallMs(1)), WallMs(at.0 + 60_000));
+        let promoted = first.promoted(at, 0, u64::MAX);
+        assert_eq!(promoted.recovered_at(), Some(at));
+        assert!(first.outlasts(since, first.recovered(at, 0, 0)) && !first.outlasts(since, promoted));
+        assert!(promoted.succeeds(&first.recovered(later, 0, u64::MAX)));
+        // A recovery in the new region can be undone there, but not by the old one.
+        let recovered = promoted.recovered(later, 0, 0);
+        assert!(recovered.succeeds(&promoted) && promoted.outlasts(since, recovered));
+        assert!(!first.outlasts(since, recovered));
+        let back = promoted.promoted(at, 0, 0);
+        assert!(back.succeeds(&recovered) && !recovered.outlasts(since, back));
     }
 }

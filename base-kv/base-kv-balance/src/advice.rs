@@ -1,6 +1,7 @@
 //! Describes the problems of a store for operators: the cause, and what to do.
 
 use crate::diagnosis::{Problem, ProblemKind};
+use crate::view::{is_alive, is_standby};
 use base_kv_api::balance::{Landscape, Liveness, ReplicaView};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -86,6 +87,12 @@ impl fmt::Display for Problem {
     }
 }
 
+/// Returns the region of this node if it is a standby, and no node of the active region answers.
+fn region_to_promote(landscape: &Landscape) -> Option<&str> {
+    let mut running = landscape.nodes.iter().filter(|(_, node)| is_alive(node));
+    running.all(|(id, _)| is_standby(landscape, *id)).then(|| landscape.nodes.get(&landscape.me)?.region_name())?
+}
+
 /// Returns how a range gets its majority back, if `needed` of the `missing` voters have to return.
 pub(crate) fn way_out(
     landscape: &Landscape,
@@ -93,6 +100,10 @@ pub(crate) fn way_out(
     missing: &[(ReplicaId, NodeId, String)],
     needed: usize,
 ) -> Vec<String> {
+    if let Some(region) = region_to_promote(landscape) {
+        let check = "Check the nodes of the active region, and the network between the regions";
+        return vec![check.to_owned(), format!("If that region is gone, run `hermod region promote {region}`")];
+    }
     let (mut stopped, mut dead, mut awaited) = (Vec::new(), Vec::new(), 0);
     for (replica, home, _) in missing {
         let node = landscape.nodes.get(home);

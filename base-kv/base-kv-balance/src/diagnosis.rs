@@ -3,7 +3,7 @@
 use crate::advice::way_out;
 use crate::agreement::agreed_voters;
 use crate::recovery::still_votes;
-use crate::view::{LAG_MAX, current_epoch, is_alive, leaders, quorum, replicas, siblings};
+use crate::view::{LAG_MAX, current_epoch, is_alive, is_standby, leaders, near_learners, quorum, replicas, siblings};
 use base_kv_api::balance::{Joined, Landscape, Liveness, ReplicaView, Role};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -226,7 +226,7 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
         if !not_in_sync.is_empty() {
             problem(ProblemKind::UnderReplicated { in_sync, voters: view.voters.len(), missing: not_in_sync });
         }
-        let there = landscape.nodes.values().filter(|node| is_alive(node)).count();
+        let there = landscape.nodes.iter().filter(|(id, node)| is_alive(node) && !is_standby(landscape, **id)).count();
         let wanted = agreed_voters(landscape, &[view], wanted as usize).min(if there == 2 {
             2
         } else {
@@ -239,9 +239,10 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
             problem(ProblemKind::Changing);
         }
     }
-    for (id, home) in &view.learners {
-        if let Some(entries) = behind(id) {
-            problem(ProblemKind::Lagging { replica: *id, node: *home, entries });
+    // The lag of a standby region is measured in time.
+    for (replica, node) in near_learners(landscape, view) {
+        if let Some(entries) = behind(&replica) {
+            problem(ProblemKind::Lagging { replica, node, entries });
         }
     }
     for (node, _, there) in replicas(landscape).filter(|(_, node, there)| is_alive(node) && there.range == range) {

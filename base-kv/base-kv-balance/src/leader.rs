@@ -2,8 +2,8 @@
 
 use crate::backoff::Backoff;
 use crate::registry::{BalancerKind, StoreSetup};
-use crate::view::{LAG_MAX, SOON, leaders, led, takes};
-use base_kv_api::balance::{Balancer, Command, Decision, Landscape, ReplicaView, Role};
+use crate::view::{LAG_MAX, SOON, leaders, led, near_learners, takes};
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape, RegionState, ReplicaView, Role};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
 use serde::Deserialize;
@@ -14,6 +14,8 @@ use std::time::Duration;
 ///
 /// The ranges of other stores count too ([`Landscape::other_leaders`]), but only those of the stores that come before
 /// this one. So the first store ignores the others, and each further one goes where the earlier ones leave room.
+///
+/// If the voters are spread over several regions, the leaders go to the active one.
 ///
 /// A node that is shutting down hands over all its leaders at once. Otherwise every node computes the same single move
 /// for the whole store, and only the node that has to hand over carries it out. A range whose leader changed within the
@@ -33,6 +35,9 @@ pub struct RangeLeader {
 
 /// Time for which a range keeps its new leader before it can be moved again.
 const REST: Duration = Duration::from_secs(60);
+
+/// Number of additional leaders that a node outside the active region counts with.
+const FAR: usize = 1_000;
 
 /// Options of [`RangeLeader`], which has none.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -97,9 +102,9 @@ impl RangeLeader {
 
 /// Returns whether a replica of the range moves to another node. `ReplicaCntBalancer` may have chosen the leader for
 /// that time.
-fn is_moving(leader: &ReplicaView) -> bool {
-    let lags = |replica| leader.matched.get(replica).is_none_or(|matched| matched + LAG_MAX < leader.last.1);
-    leader.range.id != 0 && leader.learners.keys().any(lags)
+fn is_moving(landscape: &Landscape, leader: &ReplicaView) -> bool {
+    let lags = |(replica, _)| leader.matched.get(&replica).is_none_or(|matched| matched + LAG_MAX < leader.last.1);
+    leader.range.id != 0 && near_learners(landscape, leader).any(lags)
 }
 
 impl Balancer for RangeLeader {
@@ -114,6 +119,9 @@ impl Balancer for RangeLeader {
         let mut load: BTreeMap<NodeId, usize> = landscape.other_leaders.clone();
         for (node, _) in &leaders {
             *load.entry(*node).or_default() += 1;
+        }
+        for (node, _) in landscape.nodes.iter().filter(|(_, node)| node.region == RegionState::Voting) {
+            *load.entry(*node).or_default() += FAR;
         }
         let draining = landscape.nodes.get(&landscape.me).is_some_and(|me| me.draining);
         if draining {
@@ -134,7 +142,7 @@ impl Balancer for RangeLeader {
         }
         let mut moves: Vec<_> = leaders
             .iter()
-            .filter(|(_, leader)| !leader.changing && !is_moving(leader))
+            .filter(|(_, leader)| !leader.changing && !is_moving(landscape, leader))
             .filter_map(|(from, leader)| {
                 let (least, node, to) = self.target(now, landscape, leader, &load)?;
                 let most = load.get(from).copied().unwrap_or(0);
@@ -152,7 +160,12 @@ impl Balancer for RangeLeader {
                 Decision::WakeAfter(SOON)
             }
             Some((std::cmp::Reverse(most), from, least, node, range, to)) if *from == landscape.me => {
-                self.why = format!("range {range}: this node leads {most} ranges, and node {node} leads {least}");
+                self.why = match (most / FAR > least / FAR, most % FAR, least % FAR) {
+                    (true, ..) => format!("range {range}: node {node} is in the active region"),
+                    (_, most, least) => {
+                        format!("range {range}: this node leads {most} ranges, and node {node} leads {least}")
+                    }
+                };
                 Decision::Now(Command::TransferLeader { range: *range, to: *to })
             }
             Some((_, from, ..)) => {

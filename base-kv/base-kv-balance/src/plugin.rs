@@ -76,6 +76,7 @@ pub(crate) fn question(now: Duration, landscape: &Landscape, last: Option<&Last>
             "draining": node.draining,
             "outdated": node.outdated,
             "room": node.room.name(),
+            "region": node.region.name(),
             "known": node.known,
             "replicas": node.replicas.iter().map(replica_json).collect::<Vec<_>>(),
         })

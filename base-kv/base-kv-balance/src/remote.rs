@@ -1,7 +1,7 @@
 //! Finds out whether a node stays without a replica of a range.
 
 use crate::agreement::{ALL, agreed, agreed_voters};
-use crate::view::{current_epoch, is_divided, is_spread, leaders};
+use crate::view::{current_epoch, is_divided, is_spread, leaders, near_learners};
 use base_kv_api::balance::{Landscape, ReplicaView};
 
 /// Returns the leader of the range with number `id` if this node has no replica of the range and gets none, because
@@ -25,7 +25,8 @@ pub fn leader_elsewhere(landscape: &Landscape, id: u64, is_remote: bool) -> Opti
     let learners = if learners == ALL && is_part { 0 } else { learners };
     let voters = wanted("votersPerRange").and_then(|voters| usize::try_from(voters).ok());
     let voters = agreed_voters(landscape, &[leader], voters.unwrap_or(leader.voters.len()));
-    let is_complete = leader.voters.len() >= voters && i64::try_from(leader.learners.len()).unwrap_or(ALL) >= learners;
+    let is_complete = leader.voters.len() >= voters
+        && i64::try_from(near_learners(landscape, leader).count()).unwrap_or(ALL) >= learners;
     let is_member = leader.voters.values().chain(leader.learners.values()).any(|node| *node == landscape.me);
     (is_complete && !is_member).then_some(leader)
 }

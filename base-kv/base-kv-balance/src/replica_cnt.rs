@@ -1,6 +1,7 @@
 //! The balancer that keeps the wanted number of voters and learners for each range.
 
 mod group;
+mod regions;
 mod share;
 mod spread;
 
@@ -56,6 +57,9 @@ use std::time::Duration;
 /// **Learners.** Every node that has no replica and is alive, known and not shutting down gets a learner
 /// (`learnersPerRange` −1), or only as many nodes as configured. With several ranges, −1 means none, because each node
 /// stores only its share. Learners on lost nodes and surplus learners are removed.
+///
+/// **Regions.** If the cluster has an active region, only its nodes vote, and all of the above applies to them. Each
+/// standby region gets learners of its own (`regions.rs`).
 ///
 /// **After a recovery.** A node that was away while its range was recovered still has a replica of the old Raft group,
 /// and can't use the range. So it gets a learner of the new group, which replaces the old replica. If no learner is
@@ -300,7 +304,19 @@ impl ReplicaCnt {
             self.why = format!("range {range}: waits for a majority of its voters");
             return Decision::WakeAfter(SOON);
         }
-        let (mut voters, waits) = self.voters(now, &group);
+        if let Some(decision) = self.switch_region(now, &group) {
+            return decision;
+        }
+        match self.change_active_members(now, &group) {
+            decision @ Decision::Now(_) => decision,
+            later => sooner(later, self.change_standby_learners(now, &group)),
+        }
+    }
+
+    /// Returns the next change of the voters, and of the learners that can become voters.
+    fn change_active_members(&mut self, now: Duration, group: &Group<'_>) -> Decision {
+        let (leader, range) = (group.leader, group.leader.range);
+        let (mut voters, waits) = self.voters(now, group);
         if voters == group.voters_now() {
             voters = group.exchange().unwrap_or(voters);
         }
@@ -308,7 +324,7 @@ impl ReplicaCnt {
             self.why = group.reason(&voters);
             return Decision::Now(Command::ChangeVoters { range, config: leader.config, voters });
         }
-        let learners = self.learners_to_remove(&group);
+        let learners = self.learners_to_remove(group);
         if !learners.is_empty() {
             self.why = format!(
                 "range {range}: removes the learners {learners:?}: their nodes are lost, or there are too many"
@@ -321,7 +337,7 @@ impl ReplicaCnt {
             self.why = format!("range {range}: this node has more replicas than others, and can give this one away");
             return Decision::Now(Command::TransferLeader { range, to });
         }
-        let added = self.learner_to_add(now, &group);
+        let added = self.learner_to_add(now, group);
         if let Decision::Idle = added
             && (waits || group.is_unsettled())
         {
@@ -409,19 +425,24 @@ impl ReplicaCnt {
     }
 
     fn learner_to_add(&mut self, now: Duration, group: &Group<'_>) -> Decision {
-        let range = group.leader.range;
-        let outdated = group.homes_left_behind();
         let has_all = |wanted: Option<usize>| wanted.is_some_and(|wanted| group.learners().count() >= wanted);
-        if has_all(self.learners_wanted(group)) && outdated.is_empty() {
+        let mut homes = group.homes_without_replica();
+        let is_outdated =
+            |home: &NodeId| group.is_left_behind(*home) && group.members.iter().all(|member| member.home != *home);
+        if has_all(self.learners_wanted(group)) && !homes.iter().any(is_outdated) {
             return Decision::Idle;
         }
-        let mut decision = Decision::Idle;
-        let mut homes = group.homes_without_replica();
-        let comes_first = |home: &NodeId| outdated.contains(home) || group.relieves(*home);
+        let comes_first = |home: &NodeId| is_outdated(home) || group.relieves(*home);
         homes.sort_by_key(|home| !comes_first(home));
         if has_all(self.learners_at_rest(group)) {
             homes.retain(comes_first);
         }
+        self.add_learner(now, group, homes)
+    }
+
+    /// Adds a learner on the first of these nodes that has not refused one lately.
+    fn add_learner(&mut self, now: Duration, group: &Group<'_>, homes: Vec<NodeId>) -> Decision {
+        let (range, mut decision) = (group.leader.range, Decision::Idle);
         for node in homes {
             if let Some(left) = self.refused.wait(now, &node) {
                 self.why = format!("range {range}: node {node} refused a replica; the next attempt is in {left:?}");

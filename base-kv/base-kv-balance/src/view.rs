@@ -1,6 +1,6 @@
 //! Functions with which all balancers read a landscape, the state of all nodes and replicas.
 
-use base_kv_api::balance::{Decision, Landscape, Liveness, NodeView, ReplicaView, Role};
+use base_kv_api::balance::{Decision, Landscape, Liveness, NodeView, RegionState, ReplicaView, Role};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
 use std::collections::BTreeMap;
@@ -18,10 +18,27 @@ pub(crate) fn is_alive(node: &NodeView) -> bool {
     node.liveness == Liveness::Alive
 }
 
-/// Returns whether a node can get a replica or a leader: it is alive and known, can read the Raft logs of the cluster,
-/// and is not shutting down.
-pub(crate) fn takes(node: &NodeView) -> bool {
+/// Returns whether a node can get a replica: it is alive and known, can read the Raft logs of the cluster, and is not
+/// shutting down.
+pub(crate) fn stores(node: &NodeView) -> bool {
     is_alive(node) && node.known && !node.outdated && !node.draining
+}
+
+/// Returns whether a node can get a voter or a leader: it can get a replica, and is in no standby region.
+pub(crate) fn takes(node: &NodeView) -> bool {
+    stores(node) && node.region != RegionState::Standby
+}
+
+pub(crate) fn is_standby(landscape: &Landscape, node: NodeId) -> bool {
+    landscape.nodes.get(&node).is_some_and(|node| node.region == RegionState::Standby)
+}
+
+/// Returns the learners of a range that can become voters, because they are in no standby region.
+pub(crate) fn near_learners<'a>(
+    landscape: &'a Landscape,
+    range: &'a ReplicaView,
+) -> impl Iterator<Item = (ReplicaId, NodeId)> + 'a {
+    range.learners.iter().map(|(replica, home)| (*replica, *home)).filter(|(_, home)| !is_standby(landscape, *home))
 }
 
 /// Returns all known replicas, each with its node. The replicas of dead nodes are included.

@@ -258,6 +258,35 @@ async fn a_majority_that_worked_all_the_time_keeps_its_lineage_and_the_other_one
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_learner_wins_against_a_majority_that_worked_all_the_time() {
+    let (mut cluster, standby) = (Cluster::of(4).await, 3);
+    cluster.grow_among(&[0, 1, 2]).await;
+    cluster.lead(&[0, 1, 2], with_learner(standby)).await;
+    soon(cluster.range(standby).ready()).await;
+    send(&cluster, standby, 0..50).await;
+    cluster.isolate(standby);
+    alone(&cluster, standby).await;
+    let before = cluster.view(standby);
+    let later = soon(cluster.node(standby).promote("inbox", order(&before))).await.unwrap().after;
+    soon(cluster.range(standby).ready()).await;
+    send(&cluster, standby, 700..710).await;
+    send(&cluster, 0, 50..100).await;
+    let leads = cluster.view(cluster.leader_among(&[0, 1, 2]).await);
+    cluster.hub.heal();
+
+    let (config, leader) = (cluster.view(standby).config, (leads.replica, leads.voters[&leads.replica]));
+    let undone = cluster.execute(standby, Command::GiveBack { range: later, config, earlier: before.range, leader });
+    assert!(undone.await.is_err());
+    cluster.lead(&[standby], |view| (0..3).find_map(|node| with_learner(node)(view))).await;
+    cluster.grow().await;
+    cluster.assert_alike().await;
+    assert_eq!(sorted(cluster.range(0)), (0..50).chain(700..710).collect::<Vec<_>>());
+    let archive = archive_of(&cluster, 0, before.range).await;
+    assert_eq!(contents(&cluster, 0, &archive).await, (0..100).collect::<Vec<_>>());
+    cluster.shutdown().await;
+}
+
 /// Undoes the recovery of the range on a node. A busy machine may elect another leader of the old Raft group in the
 /// meantime, so this can take several attempts.
 async fn give_back(cluster: &Cluster, node: usize, range: RangeId, earlier: RangeId) {

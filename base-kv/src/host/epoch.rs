@@ -23,7 +23,7 @@ use super::notes::{Note, put_standing, read_standing};
 use super::service::failed;
 use crate::raft::wire::{self, Address, Refusal, kind, put_range};
 use crate::raft::{self, Change, Failed, LogId, PROMISE, Promise, SharedNetwork, Slot, StoredMembership, slot_key};
-use crate::range::{Replica, worked_before};
+use crate::range::Replica;
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::{Answer, Member, Standing};
 use base_kv_api::{RangeId, ReplicaId};
@@ -165,7 +165,7 @@ fn conclude(
     if let Some(later) = later {
         // A Raft group whose majority never stopped working wins over a recovery: see `ReplicaView::outlasts`.
         let since = answers.iter().filter_map(|answer| answer.standing()?.working_since).chain(own).min();
-        let outlasts = !deserted && worked_before(since, later);
+        let outlasts = !deserted && range.outlasts(since, later);
         return if outlasts { EpochVerdict::GoesOn } else { EpochVerdict::LeftBehind(later) };
     }
     if answers.iter().any(|answer| answer.standing().is_some_and(|standing| standing.working)) {

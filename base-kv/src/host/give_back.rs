@@ -14,7 +14,7 @@ use super::record::State;
 use super::{Inner, Slots};
 use crate::raft::wire::{Address, kind};
 use crate::raft::{ARCHIVED, Change, LogStore, Slot, slot_key};
-use crate::range::{Replica, Shared, worked_before};
+use crate::range::{Replica, Shared};
 use base_kv_api::{RangeId, ReplicaId};
 use base_rpc::{Lane, Service};
 use base_types::NodeId;
@@ -99,7 +99,7 @@ impl Inner {
         let asked = self.shared.network.ask(node, Lane::Raft, Service::REPLICA, body, ASK_DEADLINE).await;
         let standing = asked.map_err(|error| failed(error.to_string()))?;
         let standing = read_standing(&mut { standing }).map_err(|error| failed(error.to_string()))?;
-        Ok(worked_before(standing.working_since, recovered))
+        Ok(address.range.outlasts(standing.working_since, recovered))
     }
 
     /// Asks the members of a recovered Raft group whether the other nodes have given it up already, so that it can

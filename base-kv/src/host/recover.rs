@@ -30,6 +30,7 @@ use crate::random::random;
 use crate::range::{Client, Replica, Shared};
 use base_kv_api::recovery::{Answer, Member, Recovery, RecoveryReport, Survey};
 use base_kv_api::{KvError, RangeId, ReplicaId};
+use base_types::WallMs;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,6 +41,9 @@ use tokio::time::timeout;
 /// Time that the survivor, the replica from which a range is recovered, may take to process the last entries of its
 /// Raft log.
 const STILL_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Returns the id of a range after its recovery: [`RangeId::recovered`] or [`RangeId::promoted`].
+type NextId = fn(RangeId, WallMs, u64, u64) -> RangeId;
 
 impl Host {
     /// Asks all members of a range for their state, and returns whether the range can be recovered, and with which
@@ -73,10 +77,24 @@ impl Host {
     /// no usable answer, `order` names another Raft group or an older list of members, the disk has no space for a copy
     /// of the replica, or the storage engine fails. The range is unchanged then.
     pub async fn recover(&self, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
+        self.continue_as(store, order, RangeId::recovered).await
+    }
+
+    /// Like [`Self::recover`], for the promotion of a standby region: the recovery is not undone if the old majority
+    /// turns out to have worked all the time. Call this only if all nodes can read log format 4.
+    ///
+    /// # Errors
+    /// As [`Self::recover`].
+    pub async fn promote(&self, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
+        self.continue_as(store, order, RangeId::promoted).await
+    }
+
+    async fn continue_as(&self, store: &str, order: Recovery, next: NextId) -> Result<RecoveryReport, ExecuteError> {
         // Use a separate task, so that a caller that is dropped does not leave the recovery unfinished.
         let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
-        let recovering =
-            base_task::critical("recovery").long_lived().spawn(async move { inner.recover(&store, &order).await });
+        let recovering = base_task::critical("recovery")
+            .long_lived()
+            .spawn(async move { inner.recover(&store, &order, next).await });
         recovering.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
     }
 
@@ -164,7 +182,7 @@ impl Inner {
         answers
     }
 
-    async fn recover(&self, store: &str, order: &Recovery) -> Result<RecoveryReport, ExecuteError> {
+    async fn recover(&self, store: &str, order: &Recovery, next: NextId) -> Result<RecoveryReport, ExecuteError> {
         let mut slots = self.slots.lock().await;
         let client = self.registered(store, order.range.id).ok_or(ExecuteError::NoReplica(order.range))?;
         let old = self.replica_of(store, order.range)?;
@@ -187,7 +205,7 @@ impl Inner {
         // A failed attempt may have left promises for another epoch, so this one needs a higher epoch.
         let promised = answers.iter().filter_map(|answer| answer.standing()?.promised).max().unwrap_or(0);
         let at = self.shared.clock.wall();
-        let later = order.range.recovered(at, promised, random()?);
+        let later = next(order.range, at, promised, random()?);
         let new = self.write_down(&mut slots, store, later, State::Retired).await?;
         let to = ReplicaId { store: self.shared.store, counter: new.counter };
         let prepared = self.prepare(&old, order, later, Slot(to.counter)).await;

@@ -6,15 +6,16 @@ use super::retire::{read_proof, removed};
 use super::{Inner, Slots};
 use crate::raft::wire::{self, Address, Refusal, addressed, kind, opened};
 use crate::raft::{
-    Incoming, LogId, Membership, Proposal, Slot, Vote, done_with_replica, gather, heartbeats, put_vote, read_lineages,
-    read_vote, room,
+    CHUNKS_AT_ONCE, Incoming, LogId, Membership, Proposal, Slot, Vote, done_with_replica, gather, heartbeats, put_vote,
+    read_lineages, read_vote, room,
 };
-use crate::range::{AppendReply, Replica, worked_before};
+use crate::range::{AppendReply, Replica};
 use base_kv_api::{KvError, ReplicaId};
 use base_rpc::{LogLimit, Reply, Service};
 use base_types::NodeRun;
 use base_types::wire::{Reader, WireError};
 use bytes::{Bytes, BytesMut};
+use futures_util::future::OptionFuture;
 use openraft::raft::VoteResponse;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -185,7 +186,14 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
     match what {
         kind::SNAPSHOT => {
             let chunk = Chunk::read(r)?;
-            answer(reply, async move { inner.take_chunk(&address, chunk).await });
+            // Each chunk gets a task, which waits for the end of the previous one.
+            let (is_running, ended) = oneshot::channel();
+            let previous = inner.find(&address).ok().and_then(|replica| replica.latest_chunk.lock().replace(ended));
+            answer(reply, async move {
+                let _is_running = is_running;
+                OptionFuture::from(previous).await;
+                inner.take_chunk(&address, chunk).await
+            });
         }
         kind::MAKE => {
             let store = r.text("name of a store")?.to_string();
@@ -296,7 +304,10 @@ impl Inner {
         replica.record_contact();
         let mut out = wire::done(32);
         match whole {
-            None => put_vote(&mut out, &vote),
+            None => {
+                put_vote(&mut out, &vote);
+                bytes::BufMut::put_u8(&mut out, CHUNKS_AT_ONCE);
+            }
             Some((snapshot, applied, _file)) => {
                 let _pass = replica.fence.pass().ok_or(Refusal::Unknown)?;
                 if let Some(error) = replica.machine.contradicts(&applied) {
@@ -348,7 +359,8 @@ impl Inner {
             }
             // A majority that has worked since before the recovery keeps its epoch, regardless of what other nodes
             // report.
-            let left = address.range.succeeds(&replica.range) && !worked_before(replica.worked_since(), address.range);
+            let left = address.range.succeeds(&replica.range)
+                && !replica.range.outlasts(replica.worked_since(), address.range);
             if !same && (contained.contains(&replica.range.lineage) || left) {
                 // This node was away when the data of its cluster was merged into the leader's cluster, or when a
                 // recovery continued the range in a later epoch.

@@ -2,6 +2,7 @@
 //! `range` use openraft.
 
 mod catch_up;
+mod chunks;
 mod codec;
 mod copy;
 mod fence;
@@ -29,6 +30,7 @@ mod unwritten_state;
 pub(crate) mod wire;
 
 pub(crate) use catch_up::CatchUpRate;
+pub(crate) use chunks::CHUNKS_AT_ONCE;
 pub(crate) use codec::{
     put_log_id, put_membership, put_replica, put_vote, read_log_id, read_membership, read_vote, replica,
 };

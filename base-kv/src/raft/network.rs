@@ -1,16 +1,15 @@
 //! Sends the Raft messages of a replica, and its snapshots, to other nodes.
 
 use super::catch_up::{CatchUp, CatchUpRate};
-use super::codec::put_vote;
 use super::heartbeats::Heartbeats;
 use super::outgoing::{Outgoing, Unsent};
 use super::wire::{self, Address, Refusal, kind};
 use super::{Fence, Host, Image, InSync, LeaderId, LogId, Snapshot, Types, Vote};
-use base_kv_api::{KvError, RangeId, ReplicaId};
+use base_kv_api::{RangeId, ReplicaId};
 use base_rpc::{CallError, CallFuture, Lane, Mesh, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError};
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures_util::Stream;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -20,16 +19,13 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use std::collections::VecDeque;
-use std::fs::File;
 use std::future::Future;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::SemaphorePermit;
 
 /// Network of a replica, which reaches the other replicas of its range over the [`Mesh`] of the node.
 #[derive(Clone)]
@@ -74,12 +70,6 @@ pub(crate) struct Peer {
 /// be written to that replica's Raft log.
 const WINDOW: usize = 16;
 const WINDOW_BYTES: usize = 8 << 20;
-
-/// Size of a snapshot chunk, in bytes. Each chunk is sent in a call of its own.
-pub(crate) const SNAPSHOT_CHUNK: usize = 512 << 10;
-const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
-/// Time limit for the last chunk of a snapshot, which is answered only when the snapshot is installed.
-const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
 
 /// Reason why a call to another replica failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -156,55 +146,6 @@ impl Peer {
         // A vote is useful for as long as openraft waits for it.
         let asked = self.network()?.ask(self.node, Lane::Raft, Service::RAFT, body, option.hard_ttl());
         asked.await.map_err(|failed| failed.rpc())
-    }
-
-    /// Sends a snapshot file in chunks. Returns the current Raft vote (term and leader) of the replica that receives
-    /// the file. `turn` is the permit to send snapshots, if this one needs it.
-    pub(super) async fn send_file(
-        &self,
-        network: &SharedNetwork,
-        vote: &Vote,
-        path: &Path,
-        mut turn: Option<SemaphorePermit<'_>>,
-    ) -> Result<Vote, Unsent> {
-        let io = |error: std::io::Error| KvError { doing: "read a snapshot", cause: error.to_string() };
-        let joined = |error: tokio::task::JoinError| KvError { doing: "read a snapshot", cause: error.to_string() };
-        let (path, transfer) = (path.to_owned(), crate::random::random()?);
-        let opened = crate::off_thread::off_thread(move || {
-            let file = File::open(path)?;
-            Ok((file.metadata()?.len(), file))
-        });
-        let (length, mut file): (u64, File) = opened.await.map_err(joined)?.map_err(io)?;
-        let mut offset = 0;
-        loop {
-            let read = crate::off_thread::off_thread(move || {
-                let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK);
-                Read::by_ref(&mut file).take(SNAPSHOT_CHUNK as u64).read_to_end(&mut chunk)?;
-                Ok((chunk, file))
-            });
-            let chunk;
-            (chunk, file) = read.await.map_err(joined)?.map_err(io)?;
-            let end = offset + chunk.len() as u64;
-            let last = end >= length;
-            let mut body = self.address.head(kind::SNAPSHOT, 64 + chunk.len());
-            put_vote(&mut body, vote);
-            body.put_u64(transfer);
-            body.put_u64(offset);
-            body.put_u8(u8::from(last));
-            body.put_slice(&chunk);
-            if last {
-                // The other node may take minutes to install the snapshot, for example if its disk is full. Meanwhile,
-                // other replicas can send theirs.
-                drop(turn.take());
-            }
-            let deadline = if last { INSTALL_DEADLINE } else { CHUNK_DEADLINE };
-            let mut r = network.ask(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), deadline).await?;
-            let vote = super::codec::read_vote(&mut r).map_err(Failed::from)?;
-            if last {
-                return Ok(vote);
-            }
-            offset = end;
-        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! break since before the recovery, the old group continues, and the recovery is undone. For this decision, each
 //! replica measures since when the majority has worked.
 
-use base_kv_api::{RangeId, ReplicaId};
+use base_kv_api::ReplicaId;
 use base_types::WallMs;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,12 +21,6 @@ const GIVEN_UP: Duration = Duration::from_secs(5);
 
 /// Interval at which a leader without a majority reports to its followers that it has none.
 pub(super) const INTERRUPTED_AGAIN: Duration = Duration::from_secs(1);
-
-/// Returns whether a Raft group whose majority has worked since the time `since` already worked when the recovery that
-/// created the group `recovered` took place. Then the recovery was a mistake.
-pub(crate) fn worked_before(since: Option<WallMs>, recovered: RangeId) -> bool {
-    since.zip(recovered.recovered_at()).is_some_and(|(since, at)| since <= at)
-}
 
 #[derive(Default)]
 pub(crate) struct MajorityClock(Mutex<State>);

@@ -22,7 +22,6 @@ mod suspend;
 mod winning_lineage;
 
 pub(crate) use client::Client;
-pub(crate) use majority_clock::worked_before;
 pub use remote::RangeMembers;
 pub(crate) use replica::{Phase, Replica, Shared, Start};
 pub(crate) use requests::AppendReply;

@@ -43,6 +43,8 @@ pub(crate) struct Replica {
     pub(crate) phase: watch::Sender<Phase>,
     /// Snapshot that the replica is receiving, if any.
     pub(crate) incoming: tokio::sync::Mutex<Option<Incoming>>,
+    /// Channel that closes when the latest chunk of a snapshot is handled.
+    pub(crate) latest_chunk: Mutex<Option<tokio::sync::oneshot::Receiver<()>>>,
     pub(super) requests: RequestQueues,
     pub(super) election_timer: Mutex<ElectionTimer>,
     /// Decides whether the replica may still take part in its Raft group, or has left the group for a recovery.
@@ -265,6 +267,7 @@ impl Replica {
             log,
             phase: watch::Sender::new(Phase::Following(None)),
             incoming: tokio::sync::Mutex::default(),
+            latest_chunk: Mutex::default(),
             requests,
             election_timer: Mutex::new(ElectionTimer::new(&config, seed)),
             fence,

@@ -7,8 +7,6 @@ use clap::{ArgAction, Args, ValueEnum};
 use mqtt_client::Options;
 use mqtt_client::Tls;
 use mqtt_codec::{Connect, ConnectProperties, Version, Will};
-use serde::Deserialize;
-use std::num::NonZeroU16;
 use std::path::PathBuf;
 
 /// Options that describe the broker, the user and the session. The flags are those of Mosquitto's clients.
@@ -92,72 +90,22 @@ pub(crate) struct ConnectionArgs {
     #[arg(short = 'd', long)]
     pub(crate) debug: bool,
 
-    /// Maximum number of unacknowledged messages that the broker may send. `None`: as many as there are packet ids.
-    #[arg(skip)]
-    receive_maximum: Option<NonZeroU16>,
-
-    /// Whether TLS is used also without `cafile`, with the certificate authorities of the system.
-    #[arg(skip)]
-    pub(crate) is_tls: bool,
-
-    /// Whether a certificate of X.509 version 1 is accepted, and one with the name of the host only in its subject.
-    #[arg(skip)]
-    pub(crate) legacy_certificates: bool,
-
-    /// Whether CONNECT has the bit by which bridges of Mosquitto identify themselves before MQTT 5.0.
-    #[arg(skip)]
-    pub(crate) is_bridge: bool,
-
     /// Print this help
     #[arg(long, action = ArgAction::HelpShort, global = false)]
     help: Option<bool>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ProtocolVersion {
     #[value(name = "5", aliases = ["mqttv5", "5.0"])]
-    #[serde(rename = "5.0", alias = "5")]
     V5,
     #[value(name = "311", aliases = ["mqttv311", "3.1.1"])]
-    #[serde(rename = "3.1.1")]
     V4,
     #[value(name = "31", aliases = ["mqttv31", "3.1"])]
-    #[serde(rename = "3.1")]
     V3,
 }
 
 impl ConnectionArgs {
-    /// Returns the arguments for a client that keeps its session for ever, and stores the messages that it has not
-    /// acknowledged.
-    pub(crate) fn persistent(host: String, port: u16, client_id: String) -> Self {
-        Self {
-            host,
-            port,
-            cafile: None,
-            cert: None,
-            key: None,
-            id: Some(client_id),
-            username: None,
-            pw: None,
-            password_file: None,
-            protocol_version: ProtocolVersion::V5,
-            keepalive: 60,
-            disable_clean_session: true,
-            session_expiry_interval: None,
-            will_topic: None,
-            will_payload: String::new(),
-            will_qos: 0,
-            will_retain: false,
-            will_delay: 0,
-            debug: false,
-            receive_maximum: NonZeroU16::new(100),
-            is_tls: false,
-            legacy_certificates: false,
-            is_bridge: false,
-            help: None,
-        }
-    }
-
     pub(crate) fn version(&self) -> Version {
         match self.protocol_version {
             ProtocolVersion::V5 => Version::V5,
@@ -168,10 +116,10 @@ impl ConnectionArgs {
 
     /// Returns the options of a client with these arguments.
     pub(crate) fn options(&self) -> Result<Options, CliError> {
-        let tls = (self.is_tls || self.cafile.is_some()).then(|| Tls {
+        let tls = self.cafile.is_some().then(|| Tls {
             trusted: self.cafile.clone(),
             identity: self.cert.clone().zip(self.key.clone()),
-            accepts_legacy: self.legacy_certificates,
+            accepts_legacy: false,
         });
         let debug = self.debug.then_some::<fn(&str)>(|line| output::note(line));
         Ok(Options { host: self.host.clone(), port: self.port, tls, connect: self.connect()?, debug })
@@ -190,12 +138,11 @@ impl ConnectionArgs {
         let forever = self.disable_clean_session.then_some(u32::MAX);
         let properties = ConnectProperties {
             session_expiry_interval: self.session_expiry_interval.or(forever).filter(|_| version == Version::V5),
-            receive_maximum: self.receive_maximum,
             ..ConnectProperties::default()
         };
         Ok(Connect {
             version,
-            is_bridge: self.is_bridge,
+            is_bridge: false,
             clean_start: !self.disable_clean_session,
             keep_alive: self.keepalive,
             client_id: self.id.clone().unwrap_or(fallback).into(),

@@ -12,12 +12,12 @@ mod sessions;
 mod settings;
 mod syntax;
 
-use crate::bridge::BridgeFile;
 use crate::node::NodeArgs;
 use crate::{CliError, ConfigSource, output};
 use clap::Args;
 use management::words::count;
 use mosquitto::{Machine, convert, fate};
+use mqtt_bridge::BridgeFile;
 use node_config::Loaded;
 use settings::{Fate, Setting};
 use std::fs::{File, OpenOptions};
@@ -29,8 +29,8 @@ use std::path::{Path, PathBuf};
 ///
 /// From a mosquitto.conf, this command writes a configuration file for Hermod. The new file has the listeners,
 /// certificates, limits, users and rules of Mosquitto. Its files with passwords and rules are used as they are. Each
-/// bridge gets a file for `hermod bridge`. The command warns about every setting that Hermod does not have, and stops
-/// if Hermod would let more clients in. The end of the new file says what has become of each line.
+/// bridge gets a file for `hermod bridge`, or runs in the node. The command warns about every setting that Hermod does
+/// not have, and stops if Hermod would let more clients in. The end of the new file says what has become of each line.
 ///
 /// From a mosquitto.db, it brings the retained messages and the persistent sessions with their subscriptions and queues
 /// into a running node or cluster. Stop Mosquitto first. Existing retained messages are not replaced, and you can
@@ -52,6 +52,10 @@ pub struct ImportArgs {
     /// Import only the listener with this port
     #[arg(long)]
     port: Option<u16>,
+
+    /// Write the bridges into the new configuration, so that the node runs them. Only you can then read that file
+    #[arg(long)]
+    bridges_in_node: bool,
 
     /// Tenant that gets the sessions and retained messages. Default: the tenant of the clients to which no login gives
     /// another one
@@ -81,11 +85,16 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
         ));
     }
     let system = rustix::system::uname();
-    let machine =
-        Machine { host_name: &system.nodename().to_string_lossy(), read: &|path| base_files::read(path).ok() };
+    let machine = Machine {
+        host_name: &system.nodename().to_string_lossy(),
+        has_bridges_in_node: args.bridges_in_node,
+        read: &|path| base_files::read(path).ok(),
+    };
     let imported = convert(&settings, args.port, &machine).map_err(CliError::Import)?;
     let content = format!("{}{}", imported.file, account(&settings));
-    let mut files = vec![NewFile { path: args.output.clone(), content, mode: 0o666 }];
+    // A bridge can have a password.
+    let mode = if imported.file.has("bridges") { 0o600 } else { 0o666 };
+    let mut files = vec![NewFile { path: args.output.clone(), content, mode }];
     for (name, content) in &imported.bridges {
         let mut name: String = name.chars().map(|c| if c.is_alphanumeric() { c } else { '-' }).collect();
         let path = |name: &str| args.output.with_file_name(format!("bridge-{name}.yml"));
@@ -93,7 +102,6 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
         while files.iter().any(|file| file.path == path(&name)) {
             name.push('-');
         }
-        // The file can contain passwords.
         files.push(NewFile { path: path(&name), content: content.to_string(), mode: 0o600 });
     }
     write_all(&files)?;
@@ -107,7 +115,7 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
         let path = path.display();
         output::line(format_args!(
             "wrote {path}; start the bridge with `hermod bridge {path}`. If Hermod requires passwords, first add the login \
-             of the bridge below `local`"
+             of the bridge below `local`. With --bridges-in-node, the node runs the bridge itself"
         ))?;
     }
     match imported.database {
@@ -154,7 +162,7 @@ fn report(settings: &[Setting]) -> String {
 fn check(files: &[NewFile], check_files: CheckFiles) -> Result<(), CliError> {
     let Some((node, bridges)) = files.split_first() else { return Ok(()) };
     check_files(&ConfigSource { config: Some(node.path.clone()), define: Vec::new() }.load()?)?;
-    bridges.iter().try_for_each(|bridge| BridgeFile::read(&bridge.path).map(drop))
+    bridges.iter().try_for_each(|bridge| BridgeFile::read(&bridge.path).map(drop).map_err(CliError::Bridge))
 }
 
 /// File to write, which must not exist yet.
@@ -229,6 +237,25 @@ mod tests {
         fs::remove_file(at("bridge-b-1.yml")).unwrap();
         import(&arguments, |_| Ok(())).unwrap();
         assert_eq!(files(), ["bridge-a.yml", "bridge-b-1-.yml", "bridge-b-1.yml", "mosquitto.conf", "node.yml"]);
+    }
+
+    #[test]
+    fn the_node_can_run_the_imported_bridges() {
+        let folder = tempfile::tempdir().unwrap();
+        let (from, to) = (folder.path().join("mosquitto.conf"), folder.path().join("node.yml"));
+        let bridge =
+            |name: &str| format!("connection {name}\naddress a.example.org\nlocal_username ann\ntopic # out\n");
+        fs::write(&from, format!("listener 1883\nallow_anonymous true\n{}", ["7", "b/1", "b.1"].map(bridge).concat()))
+            .unwrap();
+        let line = [Path::new("import"), &from, Path::new("--bridges-in-node"), Path::new("--output"), &to];
+        import(&Arguments::parse_from(line).import, |loaded| {
+            let names: Vec<&str> = loaded.config.bridges.0.iter().map(|bridge| bridge.name.as_str()).collect();
+            assert_eq!(names, ["7", "b-1", "b-1-"]);
+            Ok(())
+        })
+        .unwrap();
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&fs::metadata(&to).unwrap()) & 0o077, 0);
     }
 
     fn rules_exist(loaded: &Loaded) -> Result<(), CliError> {

@@ -2,11 +2,13 @@
 
 mod access;
 mod backup;
+mod bridges;
 mod clients;
 mod complete;
 mod messages;
 mod nodes;
 mod rebalance;
+mod regions;
 mod streams;
 mod support;
 mod table;
@@ -16,11 +18,13 @@ mod watch;
 pub use access::{BanArgs, TokenArgs};
 pub(crate) use backup::name_last_backup;
 pub use backup::{BackupArgs, RestoreArgs};
+pub use bridges::BridgesArgs;
 pub use clients::{ClientArgs, ClientsArgs, SessionsArgs};
 pub use complete::{CompletionsArgs, ManualArgs};
 pub use messages::{RetainedArgs, SubscriptionsArgs};
 pub use nodes::{CanStopArgs, DrainArgs};
 pub use rebalance::RebalanceArgs;
+pub use regions::RegionArgs;
 pub use streams::StreamArgs;
 pub use support::SupportArgs;
 pub use tenants::{TenantArgs, TenantsArgs};

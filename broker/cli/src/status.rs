@@ -196,6 +196,7 @@ fn row(node: &NodeStatus) -> String {
     let marks = [
         (node.me, "asked"),
         (is_drained, "drained"),
+        (accepts_none(node, "standby"), "standby"),
         (!is_drained && is_there && node.draining, "leaving"),
         (node.evicted, "evicted"),
         (is_there && node.answers_calls == Some(false), "no answer over TCP"),

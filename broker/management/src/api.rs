@@ -2,12 +2,14 @@
 
 mod access;
 mod backup;
+mod bridges;
 mod clients;
 mod cluster;
 mod messages;
 mod nodes;
 mod openapi;
 mod parameters;
+mod regions;
 mod streams;
 mod tenants;
 mod users;
@@ -121,6 +123,8 @@ fn routes() -> RouteList {
         .with(tenants::routes())
         .with(backup::routes())
         .with(nodes::routes())
+        .with(regions::routes())
+        .with(bridges::routes())
 }
 
 #[cfg(test)]

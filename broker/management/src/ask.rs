@@ -130,6 +130,33 @@ questions! {
     Recover(ToRecover) -> Recovered;
     /// Like [`Recover`], but only if the asked node has that replica.
     RecoverOwn(ToRecover) -> Recovered;
+    /// Like [`RecoverOwn`], as a part of the promotion of a standby region.
+    PromoteOwn(ToRecover) -> Recovered;
+    /// Requests the regions of the cluster.
+    Regions -> model::Regions;
+    /// Chooses the active region. The balancers then move the voters there.
+    SwitchRegion {
+        /// Name of the region; `None` lets all nodes vote and serve clients.
+        name: Option<String>,
+    } -> model::Regions;
+    /// Sets the lag of a standby region at which the active one stops serving.
+    LimitLag {
+        /// The limit; `None` removes it.
+        seconds: Option<u64>,
+    } -> model::Regions;
+    /// Requests the lag of the node's region in milliseconds, if it is a standby that has caught up. The answer lets
+    /// the asking node serve for the rest of the limit.
+    StandbyLag -> Option<u64>;
+    /// Begins or continues the promotion of a standby region, because the active one is gone.
+    PromoteRegion {
+        /// Name of the region.
+        name: String,
+        /// Whether to report only what would be missing.
+        is_dry_run: bool,
+    } -> Promotion;
+    /// Gives the clients of the lost region time to connect to the promoted one before their wills are published. The
+    /// answer lists the ranges of the sessions for which the node has done this, because it leads them.
+    DeferWills -> Vec<u64>;
     /// Requests the recoveries that the node has carried out.
     Recoveries -> model::Recoveries;
     /// Requests the archives of the node.
@@ -252,6 +279,15 @@ questions! {
     DeleteGroup(GroupChoice) -> model::Stream;
     /// Requests messages of a stream.
     StreamMessages(StreamSearch) -> StreamPage;
+    /// Requests the bridges that the node knows. Only those that it runs have a state.
+    Bridges -> Vec<Bridge>;
+    /// Adds or changes a bridge on all nodes.
+    SetBridge(BridgeEdit) -> ();
+    /// Removes a bridge from all nodes. The answer is the tenant and the client id of its session, which remains.
+    RemoveBridge {
+        /// Name of the bridge.
+        name: String,
+    } -> (String, String);
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.

@@ -2,6 +2,7 @@
 
 mod access;
 mod backup;
+mod bridge;
 mod client;
 mod event;
 mod health;
@@ -10,6 +11,7 @@ mod import;
 mod message;
 mod node;
 mod recovery;
+mod region;
 mod status;
 mod stream;
 mod tenant;
@@ -18,6 +20,7 @@ mod trace;
 
 pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdit};
 pub use backup::{Backup, Restore, RestoreEnd, ToRestore};
+pub use bridge::{Bridge, BridgeEdit};
 pub use client::{
     Client, ClientPage, ClientView, Connection, EndedSessions, NotChanged, Order, Part, Search, Session,
     SleepingSession, State, Subscription, Traffic, WaitingMessage, Will,
@@ -38,6 +41,7 @@ pub use recovery::{
     Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
     RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,
 };
+pub use region::{Promotion, Region, Regions};
 pub(crate) use status::BalancerState;
 pub use status::{
     BalancerList, ChangedBalancer, ClusterStatus, EvictedNode, Named, NodeReplicas, NodeStatus, RangeStatus,

@@ -3,6 +3,7 @@
 
 mod access;
 mod backups;
+mod bridges;
 mod chart;
 mod client;
 mod clients;
@@ -49,6 +50,7 @@ pub(crate) fn router(management: Arc<Management>) -> Router {
         .route("/ui/cluster", get(cluster::show).post(cluster::drain))
         .route("/ui/balancers", get(cluster::balancers))
         .route("/ui/backups", get(backups::show))
+        .route("/ui/bridges", get(bridges::show))
         .route("/ui/trace", get(trace::show))
         .route("/ui/tenants", get(tenants::show))
         .route("/ui/clients", get(clients::show).post(clients::act))
@@ -137,7 +139,12 @@ const NAVIGATION: [Entry; 10] = [
     (
         "/ui/cluster",
         "Cluster",
-        &[("/ui/cluster", "Nodes and stores"), ("/ui/balancers", "Balancers"), ("/ui/backups", "Backups")],
+        &[
+            ("/ui/cluster", "Nodes and stores"),
+            ("/ui/balancers", "Balancers"),
+            ("/ui/backups", "Backups"),
+            ("/ui/bridges", "Bridges"),
+        ],
     ),
     ("/ui/tenants", "Tenants", &[]),
     ("/ui/clients", "Clients", &[]),

@@ -109,6 +109,11 @@ impl Question {
             | Self::EndRestore { .. }
             | Self::OwnSurveys(_)
             | Self::RecoverOwn(_)
+            | Self::PromoteOwn(_)
+            | Self::SwitchRegion { .. }
+            | Self::LimitLag { .. }
+            | Self::PromoteRegion { .. }
+            | Self::DeferWills
             | Self::Drain { .. } => CHANGES_WITHIN,
             _ => ANSWERS_WITHIN,
         }

@@ -425,6 +425,10 @@ impl Access {
     /// Returns the current permissions of a connected client. The call never blocks.
     #[must_use]
     pub fn permissions(&self, client: &Principal) -> Permissions {
+        // Only the node itself can connect with such an id. The definition of the bridge chooses the topics.
+        if client.client.is_bridge() {
+            return Permissions::everything(self.generation());
+        }
         self.of(client).permissions_here(client)
     }
 

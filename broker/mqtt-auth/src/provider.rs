@@ -205,7 +205,7 @@ pub enum Decision {
 
 /// Provider that accepted a client, and the rights that the client got. The provider answers for the permissions of the
 /// client while it is connected.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Acceptance {
     /// Index of the listener that accepted the client, among those with users or rules of their own.
     pub(crate) listener: Option<usize>,

@@ -12,7 +12,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time limit for the TCP connection, for the TLS handshake, and for CONNACK.
@@ -231,6 +231,19 @@ impl Client {
         } else {
             Box::new(stream)
         };
+        timeout(CONNECT_TIMEOUT, Self::greet(stream, connect, debug)).await.map_err(|_| silent())?
+    }
+
+    /// Sends CONNECT over a stream to a broker in the same process, and waits for CONNACK.
+    pub async fn over(stream: UnixStream, connect: Connect) -> Result<(Self, ConnAck), ClientError> {
+        Self::greet(Box::new(stream), connect, None).await
+    }
+
+    async fn greet(
+        stream: Box<dyn Transport>,
+        connect: Connect,
+        debug: Option<fn(&str)>,
+    ) -> Result<(Self, ConnAck), ClientError> {
         let (version, keep_alive) = (connect.version, connect.keep_alive);
         let mut decoder = Decoder::new(Role::Client, PACKET_SIZE_MAX);
         decoder.set_version(version);
@@ -255,7 +268,7 @@ impl Client {
             refused: None,
         };
         client.send(&Packet::Connect(Box::new(connect))).await?;
-        let answer = timeout(CONNECT_TIMEOUT, client.read()).await.map_err(|_| silent())??;
+        let answer = client.read().await?;
         let Packet::ConnAck(connack) = answer else { return Err(unexpected(&answer)) };
         if connack.reason_code.is_error() {
             let reason = explain(connack.reason_code, connack.properties.reason_string.as_deref());

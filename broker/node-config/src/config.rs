@@ -4,7 +4,7 @@ use crate::cluster::{ClusterConfig, SecretText};
 use crate::listener::{Listener, ListenerKind, Listeners, SslConfig};
 use crate::section::{keys, section};
 use crate::store::StoreConfig;
-use crate::{DeclaredStreams, Hosts, Providers, Rename, TenantOverrides};
+use crate::{DeclaredBridges, DeclaredStreams, Hosts, Providers, Rename, TenantOverrides};
 use base_kv_api::{AckPolicy, Durability};
 use mqtt_auth::Anonymous;
 use mqtt_session::Settings;
@@ -43,6 +43,9 @@ section! {
         /// keep: 7d, maxSize: 5GB}`. Further keys are `partitions` and `key`. The name `acme/telemetry` gives the
         /// stream to a tenant. Only `hermod stream change` changes one (docs/streams.md).
         streams: DeclaredStreams = DeclaredStreams::default(), "streams";
+        /// Bridges to other brokers, such as `centre: {remote: {url: 'mqtt://host'}, topics: [{topic: 'sensors/#'}]}`.
+        /// Set the same ones on all nodes, or use `hermod bridges set` (docs/bridges.md).
+        bridges: DeclaredBridges = DeclaredBridges::default(), "bridges";
         /// The three replicated stores: subscription routes, persistent sessions and retained messages.
         state_store: StateStoreConfig = StateStoreConfig::default(), "stateStoreConfig";
         /// Connection to other nodes, see docs/cluster.md. With port 0 and without addresses, the node runs alone and

@@ -11,6 +11,7 @@
 mod address;
 mod balancers;
 mod bifromq;
+mod bridges;
 mod check;
 mod cluster;
 mod config;
@@ -36,6 +37,7 @@ mod words;
 
 pub use address::{AddressError, Hosts};
 pub use balancers::Balancers;
+pub use bridges::DeclaredBridges;
 pub use cluster::{
     Cluster, ClusterConfig, ClusterTls, ClusterTlsConfig, Endpoint, EndpointError, Protection, SecretText,
 };

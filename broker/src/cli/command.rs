@@ -48,6 +48,8 @@ enum Command {
     Tenant(cli::TenantArgs),
     Drain(cli::DrainArgs),
     Rebalance(cli::RebalanceArgs),
+    Region(cli::RegionArgs),
+    Bridges(cli::BridgesArgs),
     UpgradeCheck(cli::UpgradeCheckArgs),
     Support(cli::SupportArgs),
     Config(cli::ConfigArgs),
@@ -180,6 +182,8 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
         Command::Tenants(args) => args.run(),
         Command::Tenant(args) => args.run(),
         Command::Rebalance(args) => args.run(),
+        Command::Region(args) => args.run(),
+        Command::Bridges(args) => args.run(),
         Command::UpgradeCheck(args) => match args.run() {
             Ok(false) => return ExitCode::from(2),
             result => result.map(|_| ()),

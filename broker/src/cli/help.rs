@@ -6,11 +6,11 @@ use std::fmt::Write;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Node commands", &["start", "config", "health", "import", "bridge"]),
-    ("Message commands", &["pub", "sub", "retained", "stream", "subscriptions", "trace"]),
+    ("Message commands", &["pub", "sub", "retained", "stream", "bridges", "subscriptions", "trace"]),
     ("Client commands", &["clients", "client", "sessions", "top", "events"]),
     ("Access commands", &["user", "ban", "token", "tenants", "tenant"]),
     ("Cluster commands", &["status", "can-stop", "drain", "rebalance", "evict", "balancer", "upgrade-check"]),
-    ("Backup and recovery commands", &["backup", "restore", "recover", "archive"]),
+    ("Backup and recovery commands", &["backup", "restore", "recover", "archive", "region"]),
     ("Other commands", &["support", "completions", "manual"]),
 ];
 

@@ -7,6 +7,7 @@ mod view;
 use super::balancer_settings::BalancerSettings;
 use super::known_nodes::KnownNodesList;
 use super::names::{Names, names};
+use super::regions::ActiveRegion;
 use super::reports::Reports;
 use super::{history_events, log_format};
 use crate::sessions::{self, SESSIONS};
@@ -60,6 +61,7 @@ pub(crate) struct Control {
     known_nodes: KnownNodesList,
     names: Arc<Names>,
     reports: Arc<Reports>,
+    active_region: Arc<ActiveRegion>,
     expected_nodes: usize,
     /// Latest answers of the members of Raft groups (ranges) that have no majority. The answers of one group are a
     /// survey, which is stored with its time.
@@ -82,6 +84,7 @@ pub(crate) struct Surroundings {
     pub(crate) known_nodes: KnownNodesList,
     pub(crate) names: Arc<Names>,
     pub(crate) reports: Arc<Reports>,
+    pub(crate) active_region: Arc<ActiveRegion>,
     /// Value of `clusterConfig.expectedNodes`.
     pub(crate) expected_nodes: usize,
 }
@@ -93,8 +96,18 @@ impl Control {
         controller: Controller,
         surroundings: Surroundings,
     ) -> Self {
-        let Surroundings { host, cluster, rpc, inbox, draining, known_nodes, names, reports, expected_nodes } =
-            surroundings;
+        let Surroundings {
+            host,
+            cluster,
+            rpc,
+            inbox,
+            draining,
+            known_nodes,
+            names,
+            reports,
+            active_region,
+            expected_nodes,
+        } = surroundings;
         Self {
             store,
             host,
@@ -109,6 +122,7 @@ impl Control {
             known_nodes,
             names,
             reports,
+            active_region,
             expected_nodes,
             surveys: Mutex::default(),
             listener: OnceLock::new(),

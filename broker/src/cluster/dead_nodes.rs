@@ -7,6 +7,7 @@ use crate::delivery::node::Node;
 use base_cluster::{Cluster, Members};
 use base_types::NodeRun;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -47,7 +48,8 @@ pub(crate) async fn run_dead_nodes(node: Arc<Node>, cluster: Option<Cluster>, st
         }
         // A node without a cluster does this before it accepts clients (`Running::resume_sessions`). Here it only
         // repeats an attempt that failed.
-        if cluster.is_some() || start.elapsed() > STARTING {
+        // During the promotion of a region, all nodes accept no clients, and `defer_wills` does this.
+        if (cluster.is_some() || start.elapsed() > STARTING) && !node.promoting.load(Ordering::Relaxed) {
             detach_sessions(&node, is_dead).await;
         }
         let changed = async {

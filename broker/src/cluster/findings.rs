@@ -40,11 +40,11 @@ impl Finding {
         [std::slice::from_ref(&self.cause), self.to_do.as_slice()].concat().join(". ")
     }
 
-    fn urgent(self) -> Self {
+    pub(super) fn urgent(self) -> Self {
         Self { is_urgent: true, ..self }
     }
 
-    fn remedies(self, steps: impl IntoIterator<Item = String>) -> Self {
+    pub(super) fn remedies(self, steps: impl IntoIterator<Item = String>) -> Self {
         Self { to_do: steps.into_iter().collect(), ..self }
     }
 
@@ -118,6 +118,7 @@ impl Status {
         all.extend(refusals);
         all.extend(log_format::missing_upgrades(self).into_iter().map(|why| Finding::new("cluster", why).urgent()));
         all.extend(self.without_room());
+        all.extend(self.problems_of_regions());
         all.extend(away);
         all.extend(self.unreached_pairs());
         all.extend(self.missing_seeds());
@@ -322,9 +323,10 @@ impl Status {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let live = members.nodes.values().filter(|member| member.state.is_live());
         let reasons: Option<Vec<String>> = live
+            .filter(|it| NoRoom::of(it.run.node, &facts) != Some(NoRoom::Standby))
             .map(|it| Some(format!("{} is {}", self.shown(it.run.node), NoRoom::of(it.run.node, &facts)?.name())))
             .collect();
-        let why = format!("no node accepts clients: {}", reasons?.join(", "));
+        let why = format!("no node accepts clients: {}", reasons.filter(|reasons| !reasons.is_empty())?.join(", "));
         let to_do = "End a maintenance with `hermod drain NODE --undo`, or raise maxConnections";
         Some(Finding::new("clients", why).remedies([to_do.to_owned()]).urgent())
     }

@@ -9,6 +9,8 @@ use super::known_nodes::KnownNodesFile;
 use super::log_format;
 use super::names::{Described, Names};
 use super::network::{InCluster, JoinError};
+use super::regions::{ActiveRegion, measure_lag};
+use super::shared_settings::SharedSettings;
 use super::status::Status;
 use crate::delivery::node::Node;
 use crate::sessions::{self, SESSIONS};
@@ -80,6 +82,9 @@ impl Membership {
 
         Described::of(config).publish(gossip);
         let (draining, names) = (Arc::new(AtomicBool::new(false)), Arc::<Names>::default());
+        let region = SharedSettings::open("regions", 1, &config.data_dir, gossip.me().node, Some(gossip.clone()));
+        service("shared settings", stop, Arc::clone(&region).run(stop.clone()));
+        let active_region = Arc::new(ActiveRegion::new(region));
         let surroundings = Surroundings {
             host: Arc::clone(host),
             cluster: gossip.clone(),
@@ -89,6 +94,7 @@ impl Membership {
             known_nodes: known_nodes.clone(),
             names: Arc::clone(&names),
             reports: Arc::default(),
+            active_region: Arc::clone(&active_region),
             expected_nodes: config.cluster.expected_nodes.into(),
         };
         let controls = balancers.into_iter().map(|(store, settings, controller)| {
@@ -112,10 +118,12 @@ impl Membership {
             host: Arc::clone(host),
             known_nodes,
             names,
+            active_region,
             is_new,
             started: tokio::time::Instant::now(),
         });
         service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
+        service("lag of the standby", stop, measure_lag(Arc::clone(&status), stop.clone()));
         let about = parking_lot::Mutex::default();
         let (rpc, cluster) = (Arc::clone(rpc), gossip.clone());
         Ok(Arc::new(Self { rpc, cluster, status, balancer_changes, about, draining }))
@@ -184,10 +192,13 @@ impl Membership {
         self.publish_again();
     }
 
-    /// Returns whether another node is alive and not about to stop.
+    /// Returns whether another node is alive, in no standby region, and not about to stop.
     pub(crate) fn others_stay(&self) -> bool {
         let members = self.cluster.members().borrow().clone();
-        members.live_peers().any(|member| !self.status.about(member.run.node).draining)
+        members
+            .live_peers()
+            .map(|it| it.run.node)
+            .any(|it| !self.status.about(it).draining && !self.status.is_standby(it))
     }
 
     /// Lists the ranges (Raft groups of the stores) that would lose their majority without this node, and that keep it

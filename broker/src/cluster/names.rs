@@ -53,8 +53,8 @@ impl Names {
     /// Returns the name and the labels of a node; empty ones if it has shared none.
     pub(crate) fn of(&self, node: NodeId, facts: &Facts) -> Described {
         let mut known = self.0.lock();
-        // A restarted node first shares nothing, and then its version together with its name.
-        if let Some(shared) = facts.of(node).filter(|shared| shared.get(ABOUT).is_some()) {
+        // A restarted node first shares nothing. It shares its description, if it has one, before its version.
+        if let Some(shared) = facts.of(node).filter(|shared| shared.get(KEY).or(shared.get(ABOUT)).is_some()) {
             let pairs = shared.get(KEY).cloned().and_then(|bytes| decode_pairs(bytes).ok()).unwrap_or_default();
             let mut described = Described::default();
             for (key, value) in pairs {

@@ -8,6 +8,8 @@ use base_types::NodeId;
 pub(crate) enum NoRoom {
     /// An operator has drained the node.
     Drained,
+    /// The node is in a standby region.
+    Standby,
     /// The node has reached its connection limit.
     Full,
 }
@@ -20,6 +22,7 @@ impl NoRoom {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Drained => "drained",
+            Self::Standby => "standby",
             Self::Full => "full",
         }
     }
@@ -28,6 +31,6 @@ impl NoRoom {
     /// clients.
     pub(crate) fn of(node: NodeId, facts: &Facts) -> Option<Self> {
         let name = facts.get(node, Self::KEY)?;
-        [Self::Drained, Self::Full].into_iter().find(|reason| reason.name().as_bytes() == &name[..])
+        [Self::Drained, Self::Standby, Self::Full].into_iter().find(|reason| reason.name().as_bytes() == &name[..])
     }
 }

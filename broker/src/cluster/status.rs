@@ -9,10 +9,11 @@ use super::known_nodes::KnownNodesList;
 use super::landscape::evicted;
 use super::log_format;
 use super::names::Names;
+use super::regions::ActiveRegion;
 use crate::cluster::STORES;
 use base_cluster::{Cluster, EvictError, Member, MemberState, Problem};
 use base_kv::Host;
-use base_kv_api::balance::Liveness;
+use base_kv_api::balance::{Liveness, RegionState};
 use base_kv_api::recovery::RecoveryReport;
 use base_kv_api::{KvError, OtherLineage};
 use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage};
@@ -37,6 +38,7 @@ pub(crate) struct Status {
     pub(crate) host: Arc<Host>,
     pub(crate) known_nodes: KnownNodesList,
     pub(crate) names: Arc<Names>,
+    pub(crate) active_region: Arc<ActiveRegion>,
     /// Whether this node had never met another one when its process started.
     pub(crate) is_new: bool,
     pub(crate) started: Instant,
@@ -97,8 +99,10 @@ impl Status {
                 .collect::<Vec<_>>()
         };
         let access = self.access_notes().into_iter();
-        self.recovery()
-            .into_iter()
+        let regions = self.regions_in_use().into_iter();
+        regions
+            .map(|region| Reason { what: format!("region {}", region.name), why: region.to_string() })
+            .chain(self.recovery())
             .chain(access)
             .chain(self.pair())
             .chain(self.controls.iter().flat_map(of_store))
@@ -187,6 +191,10 @@ impl Status {
             for (state, count) in [("serving", serving), ("unavailable", unavailable)] {
                 out.add(&table::STORE_RANGES, &[control.store(), state], count as f64);
             }
+        }
+        for region in self.regions_in_use().iter().filter(|region| region.state == RegionState::Standby.name()) {
+            let seconds = region.lag_millis.map_or(f64::INFINITY, |lag| lag as f64 / 1000.0);
+            out.add(&table::REGION_LAG, &[&region.name], seconds);
         }
         let mut problems = BTreeMap::new();
         for finding in self.problems() {
@@ -336,6 +344,8 @@ impl Status {
             let stays = |other: &&NodeId| {
                 **other != node && is_live(other) && landscape.nodes.get(*other).is_some_and(|it| !it.draining)
             };
+            let may_vote =
+                |node: &&NodeId| landscape.nodes.get(*node).is_some_and(|it| it.region != RegionState::Standby);
             for range in control.diagnosis_of(&landscape).ranges {
                 let homes = || range.voters.values();
                 let votes @ Votes { all, live, staying, .. } = Votes {
@@ -343,7 +353,7 @@ impl Status {
                     needed: range.voters.len() / 2 + 1,
                     live: homes().filter(|home| is_live(home)).count(),
                     staying: homes().filter(stays).count(),
-                    staying_nodes: landscape.nodes.keys().filter(stays).count(),
+                    staying_nodes: landscape.nodes.keys().filter(stays).filter(may_vote).count(),
                 };
                 if homes().any(|home| *home == node) && is_live(&node) && breaks(&votes) {
                     let drained = match live - staying - 1 {

@@ -2,8 +2,11 @@
 
 use crate::machine::output::{OutputMemory, OutputShare};
 use crate::records::refusals::{Full, Refusals};
+use base_types::TenantId;
+use inbox_api::QueueLimits;
 use mqtt_transport::Setup;
 use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -14,6 +17,21 @@ pub(crate) struct Arrival {
     pub(crate) peer: SocketAddr,
     pub(crate) setup: Arc<Setup>,
     pub(crate) permit: ConnectionPermit,
+}
+
+/// Connection of a bridge that runs in this node.
+#[derive(Debug)]
+pub(crate) struct BridgeArrival {
+    pub(crate) stream: UnixStream,
+    pub(crate) login: Box<BridgeLogin>,
+    pub(crate) permit: ConnectionPermit,
+}
+
+/// Data that replaces the login of a bridge that runs in this node.
+#[derive(Debug)]
+pub(crate) struct BridgeLogin {
+    pub(crate) tenant: TenantId,
+    pub(crate) queue: QueueLimits,
 }
 
 /// Maximum number of client connections of a node, including those that have not sent CONNECT yet.

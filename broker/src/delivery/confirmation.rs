@@ -24,6 +24,8 @@
 //! A confirmation holds only for the replica of the routes that has got it. If the node gets a new replica, which is
 //! empty at first, messages wait for the next confirmation.
 //!
+//! There is no confirmation while this node lacks the lease of a standby region (`lease.rs`).
+//!
 //! After the Raft group (range) of one of these stores was recovered without its majority, routes may be missing for
 //! subscriptions of persistent sessions. So there is no confirmation until this node has added the missing routes to
 //! the sessions in all ranges that answer (`confirmation/repairs.rs`).
@@ -206,6 +208,9 @@ impl Confirmation {
                 Some(request) = requests.join_next() => {
                     let Ok(Some(Confirmed { at, round_trip, lineages, resets })) = request else { continue };
                     interval = (round_trip / REQUESTS_PER_TRIP).clamp(EVERY, BOUND);
+                    if node.lease.has_ended(clock.now()) {
+                        continue;
+                    }
                     if repairs.are_done(&lineages) {
                         self.confirmed_resets.fetch_max(resets, Ordering::AcqRel);
                         self.confirm(at, round_trip);

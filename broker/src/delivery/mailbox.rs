@@ -1,6 +1,6 @@
 //! Queue through which other threads send commands to a shard, a thread that serves a part of the client connections.
 
-use crate::delivery::arrival::Arrival;
+use crate::delivery::arrival::{Arrival, BridgeArrival};
 use crate::delivery::live::{SessionRef, Target};
 use base_types::{Message, SubscriptionFilter, SubscriptionOptions};
 use inbox_api::{SessionVersion, WillFate};
@@ -30,6 +30,8 @@ const BYTES_HIGH: usize = 32 << 20;
 pub(crate) enum ShardCommand {
     /// Accept a new connection.
     Arrival(Arrival),
+    /// A bridge that runs in this node has connected.
+    BridgeArrival(BridgeArrival),
     /// Deliver a message to sessions of this shard.
     Deliver { message: Arc<Message>, targets: SmallVec<[Target; 1]> },
     /// Notify a persistent session that its stored queue has new messages.

@@ -1,5 +1,6 @@
 //! State that all threads and background tasks of a node share.
 
+use super::lease::Lease;
 use crate::delivery::confirmation::Confirmation;
 use crate::delivery::connections::ClientConnections;
 use crate::delivery::live::{Directory, LiveTable, Registry, SessionRef};
@@ -62,6 +63,12 @@ pub(crate) struct Node {
     /// Whether a whole backup is being restored into the cluster. The node accepts no clients then, because a client
     /// would get a new session instead of the one in the backup.
     pub(crate) restoring: AtomicBool,
+    /// Whether this node is in a standby region. It sends clients to the active one then.
+    pub(crate) standby: AtomicBool,
+    /// Whether a standby region is being promoted. The node accepts no clients then, because a client would cause the
+    /// will of its connection to the lost region.
+    pub(crate) promoting: AtomicBool,
+    pub(crate) lease: Lease,
     pub(crate) trace: Trace,
     pub(crate) events: Events,
     pub(crate) bans: Bans,
@@ -84,6 +91,8 @@ pub(crate) struct Node {
     pub(crate) rights: StoredRights,
     pub(crate) streams: KnownStreams,
     pub(crate) queues: Queues,
+    /// Alarm if a bridge that this node runs is not connected.
+    pub(crate) bridge_alarm: parking_lot::Mutex<Option<telemetry::Reason>>,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
@@ -148,6 +157,9 @@ impl Node {
             directory: Directory::default(),
             drained: AtomicBool::new(false),
             restoring: AtomicBool::new(false),
+            standby: AtomicBool::new(false),
+            promoting: AtomicBool::new(false),
+            lease: Lease::default(),
             trace: Trace::default(),
             events: Events::default(),
             bans: Bans::default(),
@@ -164,6 +176,7 @@ impl Node {
             rights: StoredRights::default(),
             streams: KnownStreams::default(),
             queues: Queues::default(),
+            bridge_alarm: parking_lot::Mutex::default(),
             open: OpenPublishes::default(),
             unrouted: OpenPublishes::default(),
             disk,

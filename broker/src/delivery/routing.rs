@@ -317,6 +317,14 @@ impl Node {
                 into.inboxes.push(to_receiver(target));
                 continue;
             }
+            // A bridge queues messages with QoS 0 too, as far as there is room, like a stream.
+            if subscribed > QoS::AtMostOnce && target.session.client.is_bridge() {
+                match self.streams_lack_room(tenant) {
+                    Some(cause) => self.metrics.node().dropped.inc(cause),
+                    None => into.inboxes.push(to_receiver(Target { qos: QoS::AtLeastOnce, ..target })),
+                }
+                continue;
+            }
             // A message with QoS 0 reaches a persistent session only while that is connected.
             let id = ClientKey { tenant: tenant.clone(), client: target.session.client.clone() };
             if !self.inbox.may_live(&id, target.session.incarnation) {

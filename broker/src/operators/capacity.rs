@@ -18,6 +18,8 @@ const ROOM_LOOKS: u32 = 10;
 fn reason(ready: &Ready) -> Option<NoRoom> {
     if ready.node.drained.load(Ordering::Relaxed) {
         Some(NoRoom::Drained)
+    } else if ready.node.standby.load(Ordering::Relaxed) {
+        Some(NoRoom::Standby)
     } else {
         ready.limit.is_full().then_some(NoRoom::Full)
     }

@@ -1,7 +1,7 @@
 //! Reports the statistics, alarms, configuration and log filter of this node to operators.
 
 use super::Nodes;
-use super::readiness::MAINTENANCE;
+use super::readiness::{MAINTENANCE, REGION};
 use crate::cluster::Finding;
 use management::model::{Alarm, ConfigValue, EventKind, NodeFigures};
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +92,7 @@ impl Nodes {
         let mut found = self.status.as_ref().map(|status| status.problems()).unwrap_or_default();
         let of_node = self.readiness.not_ready().into_iter().chain(self.readiness.warnings());
         // An operator drained this node on purpose.
-        for finding in of_node.filter(|reason| reason.what != MAINTENANCE).map(Finding::from) {
+        for finding in of_node.filter(|reason| ![MAINTENANCE, REGION].contains(&&*reason.what)).map(Finding::from) {
             let is_known = |known: &Finding| {
                 // A store without a majority also has no leader.
                 known.text() == finding.cause || known.is_urgent && known.what == finding.what

@@ -5,6 +5,7 @@ use crate::cluster::{STORES, Status};
 use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
 use crate::delivery::node::Node;
 use crate::machine::certificates::Certificates;
+use crate::services::standby::NO_LEASE;
 use crate::sessions::SESSIONS;
 use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
@@ -18,6 +19,8 @@ use telemetry::{Readiness, Reason};
 
 /// Part of the node that is not ready while the node is drained. This is no problem, because an operator wants it.
 pub(crate) const MAINTENANCE: &str = "maintenance";
+/// Part of the node that is not ready in a standby region. This is no problem either.
+pub(crate) const REGION: &str = "region";
 /// Part of the node that is not ready until a backup is restored.
 pub(super) const RESTORE: &str = "restore";
 /// Part of the node that is not ready while the node starts or stops.
@@ -112,6 +115,13 @@ impl Readiness for Ready {
                 "an operator drained this node for maintenance; `hermod drain --undo` makes it accept clients again";
             reasons.push(Reason { what: MAINTENANCE.to_owned(), why: why.to_owned() });
         }
+        if self.node.standby.load(Ordering::Relaxed) || self.node.promoting.load(Ordering::Relaxed) {
+            let why = "this node accepts no clients, because its region is a standby, or is being promoted";
+            reasons.push(Reason { what: REGION.to_owned(), why: why.to_owned() });
+        }
+        if self.node.lease.has_ended(self.node.clock.now()) {
+            reasons.push(Reason { what: "standby region".to_owned(), why: NO_LEASE.to_owned() });
+        }
         if self.node.restoring.load(Ordering::Relaxed) {
             let why = "this node accepts no clients until a backup is restored. Run `hermod restore FILE`, or repeat it if \
                        it was interrupted. For a cluster without a backup, remove stateStoreConfig.awaitRestore";
@@ -198,7 +208,13 @@ impl Readiness for Ready {
         let of_node = self.node.disk.warning().into_iter().chain(self.certificates.warnings());
         let of_clients =
             self.node.queues.report().warnings.clone().into_iter().chain(self.node.tenants.groups.load().warning());
-        of_node.chain(access).chain(full).chain(sessions).chain(of_clients).collect()
+        of_node
+            .chain(access)
+            .chain(full)
+            .chain(sessions)
+            .chain(of_clients)
+            .chain(self.node.bridge_alarm.lock().clone())
+            .collect()
     }
 
     fn unhealthy(&self) -> Vec<Reason> {

@@ -31,6 +31,14 @@ const AGREEMENT_DEADLINE: Duration = Duration::from_secs(5);
 /// Time until the members of a range are asked for their state once more, if their answers contradict each other.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
+/// Reason why a range continues without its majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Recovery,
+    /// A standby region takes over. This is never undone.
+    Promotion,
+}
+
 impl Nodes {
     /// Returns the state of each member of the ranges that have a replica on this node, and of other ranges that have
     /// lost their majority.
@@ -61,7 +69,7 @@ impl Nodes {
         self.ask_other(node, question).await.unwrap_or_default().ranges
     }
 
-    async fn ask_other<Q: Ask>(&self, node: NodeId, question: Q) -> Result<Q::Answer, AskError> {
+    pub(super) async fn ask_other<Q: Ask>(&self, node: NodeId, question: Q) -> Result<Q::Answer, AskError> {
         let membership = self.membership.as_ref().ok_or_else(|| AskError::conflict("this node runs alone"))?;
         peers::ask(&*membership.rpc, node, question).await
     }
@@ -86,7 +94,7 @@ impl Nodes {
     }
 
     /// Recovers a range that has lost its majority, on the node with its most advanced replica.
-    pub(super) async fn recover(&self, chosen: ToRecover) -> Result<Recovered, AskError> {
+    pub(super) async fn recover(&self, chosen: ToRecover, purpose: Purpose) -> Result<Recovered, AskError> {
         let store = self.store_of(&Named { store_name: chosen.store.clone(), ..Named::default() })?;
         let best = match self.own_ranges(store).into_iter().find(|range| range.to_string() == chosen.range) {
             Some(range) => {
@@ -96,9 +104,13 @@ impl Nodes {
             None => self.best_elsewhere(store, &chosen.range).await,
         };
         let Some(node) = best.filter(|node| *node != self.node.run.node) else {
-            return self.recover_own(chosen).await;
+            return self.recover_own(chosen, purpose).await;
         };
-        self.ask_other(node, ask::RecoverOwn(chosen)).await.map_err(|error| match error {
+        let recovered = match purpose {
+            Purpose::Recovery => self.ask_other(node, ask::RecoverOwn(chosen)).await,
+            Purpose::Promotion => self.ask_other(node, ask::PromoteOwn(chosen)).await,
+        };
+        recovered.map_err(|error| match error {
             AskError::Away(why) => AskError::Failed(format!(
                 "its most advanced replica is on node {}, but {why}; run `hermod recover` there",
                 self.name_of(node)
@@ -117,11 +129,14 @@ impl Nodes {
 
     /// Recovers a range that has lost its majority: the most advanced replica, which must be on this node, becomes its
     /// only voter. Refuses to give up voters whose nodes were stopped normally, unless `force` is true.
-    pub(super) async fn recover_own(&self, chosen: ToRecover) -> Result<Recovered, AskError> {
+    pub(super) async fn recover_own(&self, chosen: ToRecover, purpose: Purpose) -> Result<Recovered, AskError> {
         let ToRecover { store, range: name, config, force } = chosen;
         let store = self.store_of(&Named { store_name: store, ..Named::default() })?;
         let range = self.own_ranges(store).into_iter().find(|range| range.to_string() == name);
-        let Some(range) = range else { return self.recreate(store, &name, force).await };
+        // A promotion never gives up the data of a range.
+        let Some(range) = range else {
+            return self.recreate(store, &name, force && purpose == Purpose::Recovery).await;
+        };
         let survey = self.survey(store, range).await.map_err(AskError::conflict)?;
         if let Some(refusal) = survey.refusal {
             return Err(AskError::conflict(self.named(&refusal)));
@@ -159,7 +174,11 @@ impl Nodes {
             complete_only: false,
             known: known(&landscape, &survey),
         };
-        let report = self.host.recover(store, order).await.map_err(AskError::conflict)?;
+        let report = match purpose {
+            Purpose::Recovery => self.host.recover(store, order).await,
+            Purpose::Promotion => self.host.promote(store, order).await,
+        };
+        let report = report.map_err(AskError::conflict)?;
         self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
         Ok(self.describe_recovery(&report))
     }

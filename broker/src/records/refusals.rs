@@ -29,6 +29,14 @@ pub(crate) enum Reason {
     Drained,
     /// A whole backup is being restored into the cluster.
     Restoring,
+    /// The client id is reserved for the bridges of the cluster.
+    IdOfBridge,
+    /// This node is in a standby region.
+    Standby,
+    /// A standby region is being promoted.
+    Promoting,
+    /// A standby region is silent, or further behind than its limit allows.
+    NoLease,
     /// An operator has banned the client id, the user or the address.
     Banned(BanKind),
     /// The client was accepted for a limited time, which is over.
@@ -72,6 +80,10 @@ impl Reason {
             Self::OtherIdentity => "the client has authenticated again, but as another user or for another tenant",
             Self::Drained => "an operator has drained this node, so clients must connect to other nodes",
             Self::Restoring => "a backup is being restored; clients can connect when it is complete",
+            Self::IdOfBridge => "client ids that begin with $bridge/ are reserved for the bridges of the cluster",
+            Self::Standby => "this node is in a standby region, so clients must connect to the active one",
+            Self::Promoting => "a standby region is being promoted; clients can connect when that is complete",
+            Self::NoLease => "a standby region is silent, or further behind than `hermod region max-lag` allows",
             Self::Banned(BanKind::Client) => "an operator has banned this client id",
             Self::Banned(BanKind::User) => "an operator has banned this user",
             Self::Banned(BanKind::Address) => "an operator has banned this address",
@@ -105,6 +117,10 @@ impl Reason {
             | Self::OtherIdentity
             | Self::Drained
             | Self::Restoring
+            | Self::IdOfBridge
+            | Self::Standby
+            | Self::Promoting
+            | Self::NoLease
             | Self::Banned(_) => None,
         }
     }

@@ -2,6 +2,7 @@
 //! steps.
 
 use crate::cluster::Membership;
+use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::services::peers::{self, node_id};
@@ -15,7 +16,7 @@ use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -143,7 +144,8 @@ impl Drain {
         let node = node_id(node)?;
         let members = membership.cluster.members().borrow().clone();
         let live = members.nodes.values().filter(|other| other.state.is_live());
-        let others = live.map(|other| other.run.node).filter(|other| *other != node);
+        let others =
+            live.map(|other| other.run.node).filter(|other| *other != node && !membership.status.is_standby(*other));
         let is_drained = |node| membership.status.about(node).draining;
         let may = self.permitted.lock().ask(Instant::now(), node, others, is_drained);
         if may { Ok(()) } else { Err(LAST_ONE.to_owned()) }
@@ -196,30 +198,36 @@ async fn keep_empty(node: Arc<Node>, handed_over: Arc<Notify>, stop: Cancellatio
     }
 }
 
-/// Disconnects all clients of this node in steps, so that they connect to other nodes. Stops when the maintenance ends.
+/// Disconnects all clients of this node for its maintenance.
 async fn send_clients_away(node: &Node) {
+    disconnect_in_steps(node, &node.drained, DEFERRED_SECS, "for its maintenance").await;
+}
+
+/// Disconnects all clients of this node in steps, so that they connect to other nodes, as long as `goes_on` is true.
+/// Their wills wait for `secs`.
+pub(super) async fn disconnect_in_steps(node: &Node, goes_on: &AtomicBool, secs: u32, cause: &str) {
     let clients = node.directory.sessions();
     if clients.is_empty() {
         return;
     }
-    let will = WillFate::Defer { secs: DEFERRED_SECS };
     for some in clients.chunks(clients.len().div_ceil(STEPS).max(1)) {
-        if !node.drained.load(Ordering::Relaxed) {
+        if !goes_on.load(Ordering::Relaxed) {
             return;
         }
-        for session in some {
-            if let Some(shard) = node.shards.get(usize::from(session.shard)) {
-                shard.send(ShardCommand::Kick {
-                    session: *session,
-                    reason: ReasonCode::UseAnotherServer,
-                    will,
-                    done: None,
-                });
-            }
-        }
+        disconnect(node, some, secs);
         tokio::time::sleep(STEP).await;
     }
-    info!(clients = clients.len(), "disconnected all clients of this node for its maintenance");
+    info!(clients = clients.len(), "disconnected all clients of this node {cause}");
+}
+
+/// Tells clients to use another server. Their wills wait for `secs`.
+pub(super) fn disconnect(node: &Node, sessions: &[SessionRef], secs: u32) {
+    let (reason, will) = (ReasonCode::UseAnotherServer, WillFate::Defer { secs });
+    for &session in sessions {
+        if let Some(shard) = node.shards.get(usize::from(session.shard)) {
+            shard.send(ShardCommand::Kick { session, reason, will, done: None });
+        }
+    }
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ struct ForClients {
     /// Value of the node's label [`LABEL`].
     label: Option<String>,
     address: Option<String>,
+    /// The node is drained, or in a standby region.
     is_drained: bool,
 }
 
@@ -150,7 +151,8 @@ impl TenantSettings {
     }
 
     fn own(&self) -> ForClients {
-        ForClients { is_drained: self.node.drained.load(Ordering::Relaxed), ..self.own.clone() }
+        let is_drained = [&self.node.drained, &self.node.standby].iter().any(|it| it.load(Ordering::Relaxed));
+        ForClients { is_drained, ..self.own.clone() }
     }
 
     fn update_groups(&self, named: &BTreeSet<String>) {

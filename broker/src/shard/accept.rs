@@ -4,16 +4,17 @@ use super::connection::Conn;
 use super::isolation::CONNECTION;
 use super::read::Input;
 use super::{SHARD, Shard};
-use crate::delivery::arrival::{Arrival, ConnectionPermit};
+use crate::delivery::arrival::{Arrival, BridgeArrival, BridgeLogin, ConnectionPermit};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use crate::records::refusals::EarlyRefusal;
 use base_task::Panicked;
 use futures_util::FutureExt;
 use mqtt_session::Session;
-use mqtt_transport::{AcceptError, Peer, Setup, Transport};
+use mqtt_transport::{AcceptError, Peer, Setup, Transport, TransportKind};
 use std::cell::RefCell;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::net::TcpStream;
@@ -60,6 +61,27 @@ impl Shard {
                 return;
             }
         };
+        self.open(transport, peer, permit, None);
+    }
+
+    /// Accepts the connection of a bridge. Its socket pair is read and written like a TCP socket.
+    pub(super) fn accept_bridge(self: &Rc<Self>, BridgeArrival { stream, login, permit }: BridgeArrival) {
+        let (addr, kind, listener) =
+            (SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), TransportKind::Tcp, "bridges".into());
+        let peer = Peer { addr, local: addr, via_proxy: None, is_local: false, tls: None, kind, listener };
+        match TcpStream::from_std(OwnedFd::from(stream).into()) {
+            Ok(stream) => self.open(Transport::Tcp(stream), peer, permit, Some(login)),
+            Err(error) => warn!(%error, "dropped the connection of a bridge: the event loop can't watch its socket"),
+        }
+    }
+
+    fn open(
+        self: &Rc<Self>,
+        transport: Transport,
+        peer: Peer,
+        permit: ConnectionPermit,
+        bridge: Option<Box<BridgeLogin>>,
+    ) {
         if self.shutting_down.get() {
             return;
         }
@@ -72,6 +94,7 @@ impl Shard {
         let session = Session::new(Arc::clone(settings), limits.connect_timeout, now, random_seed());
         let input = Input::new(limits.connect_bytes_max.min(settings.max_packet_size()));
         let conn = self.insert_conn(|me| Conn::new(me, session, (transport, peer), permit, input, guests, now));
+        conn.borrow_mut().identity.bridge = bridge;
         self.schedule(&mut conn.borrow_mut(), now);
         SHARD.spawn_local(Rc::clone(self).serve(conn));
     }

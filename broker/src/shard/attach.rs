@@ -14,7 +14,7 @@ use crate::tenants::quotas::Shortage;
 use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
 use futures_util::FutureExt;
-use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, SessionVersion, WillFate};
+use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, QueueLimits, SessionVersion, WillFate};
 use mqtt_auth::{Permissions, Principal, UserName};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{AttachRequest, Event, SubscribeEntry};
@@ -118,7 +118,9 @@ impl Shard {
             Err(reason) => return vec![Event::Attached(Err(reason))],
         };
         let ends_with_connection = request.expiry_secs == 0;
-        let mut opening = Box::pin(Rc::clone(self).open_session(id.clone(), request, claimed));
+        let limits = conn.identity.bridge.as_ref().map(|bridge| bridge.queue);
+        let limits = limits.unwrap_or_else(|| self.node.tenants.settings(&id.tenant).queue_limits());
+        let mut opening = Box::pin(Rc::clone(self).open_session(id.clone(), request, claimed, limits));
         if let Some(result) = (&mut opening).now_or_never() {
             return self.attached(conn, id, ends_with_connection, result);
         }
@@ -142,6 +144,7 @@ impl Shard {
         id: ClientKey,
         request: AttachRequest,
         claimed: Claimed,
+        limits: QueueLimits,
     ) -> Result<Attached, AttachError> {
         let Claimed { admission, owner, adopts, stamp, older } = claimed;
         if let Some(older) = older {
@@ -156,7 +159,7 @@ impl Shard {
             node: self.node.run,
             since: stamp.0,
             will: request.will,
-            limits: self.node.tenants.settings(&id.tenant).queue_limits(),
+            limits,
             expected: None,
         };
         let result = self.node.inbox.attach(attach).await;
@@ -177,6 +180,10 @@ impl Shard {
         request: &AttachRequest,
         may_have_will: bool,
     ) -> Result<Claimed, ReasonCode> {
+        if id.client.is_bridge() && conn.identity.bridge.is_none() {
+            conn.report.refusal = Some(Reason::IdOfBridge);
+            return Err(ReasonCode::ClientIdentifierNotValid);
+        }
         let permissions = conn.identity.permissions(&self.node.access);
         let will = request.will.as_ref().map(|will| &will.message);
         if !permissions.may_connect() {

@@ -20,6 +20,7 @@ impl Shard {
     pub(super) fn execute(self: &Rc<Self>, command: ShardCommand) {
         match command {
             ShardCommand::Arrival(arrival) => self.accept(arrival),
+            ShardCommand::BridgeArrival(arrival) => self.accept_bridge(arrival),
             ShardCommand::Deliver { message, targets } => {
                 let at = self.moment();
                 let mut frames = Frames::new(targets.len());

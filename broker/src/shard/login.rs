@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::Conn;
+use crate::delivery::arrival::BridgeLogin;
 use crate::delivery::live::SessionRef;
 use crate::records::refusals::Reason;
 use crate::tenants::Tenant;
@@ -37,6 +38,8 @@ pub(super) struct Identity {
     pub(super) valid_until: Option<Instant>,
     /// Whether the client id is registered for this connection.
     pub(super) is_claimed: bool,
+    /// Set if the client is a bridge that runs in this node.
+    pub(super) bridge: Option<Box<BridgeLogin>>,
     permissions: Permissions,
     coverage: Coverage,
     /// Data of CONNECT, kept for enhanced authentication.
@@ -65,6 +68,7 @@ impl Identity {
             principal: None,
             valid_until: None,
             is_claimed: false,
+            bridge: None,
             permissions: Permissions::nothing(0),
             coverage: Coverage::Unused,
             connect_info: None,
@@ -120,6 +124,10 @@ impl Shard {
                 conn.identity.sent_user = info.username.as_deref().map(Box::from);
                 if let Some(reason) = self.refuse_early(conn, &info) {
                     return Some(Event::Authenticated(AuthOutcome::Refuse { reason }));
+                }
+                if let Some(bridge) = &conn.identity.bridge {
+                    let grant = Box::new(Grant { tenant: bridge.tenant.clone(), ..Grant::default() });
+                    return Some(self.decided(conn, Decision::Accept(grant, Acceptance::default()), &info));
                 }
                 conn.identity.connect_info = info.exchange.is_some().then(|| Box::new(info.clone()));
                 info
@@ -201,8 +209,9 @@ impl Shard {
                 return Err(ReasonCode::NotAuthorized);
             }
             let (groups, group) = (self.node.tenants.groups.load(), &conn.session.settings().node_group);
-            if groups.own != *group {
-                conn.report.refusal = Some(Reason::OtherGroup);
+            let is_standby = self.node.standby.load(Ordering::Relaxed);
+            if (is_standby || groups.own != *group) && conn.identity.bridge.is_none() {
+                conn.report.refusal = Some(if is_standby { Reason::Standby } else { Reason::OtherGroup });
                 return Ok(AuthOutcome::Redirect { server: groups.address(group, conn.me.generation) });
             }
         }
@@ -219,6 +228,14 @@ impl Shard {
         }
         if self.node.restoring.load(Ordering::Relaxed) {
             conn.report.refusal = Some(Reason::Restoring);
+            return Some(ReasonCode::ServerUnavailable);
+        }
+        if self.node.promoting.load(Ordering::Relaxed) {
+            conn.report.refusal = Some(Reason::Promoting);
+            return Some(ReasonCode::ServerUnavailable);
+        }
+        if self.node.lease.has_ended(self.node.clock.now()) {
+            conn.report.refusal = Some(Reason::NoLease);
             return Some(ReasonCode::ServerUnavailable);
         }
         if let Some(kind) = self.find_ban(conn, None) {

@@ -217,6 +217,9 @@ metrics! {
         RECOVERIES ["store"], Gauge, "hermod_range_recoveries", "ranges",
             "Ranges that lost the majority of their voters and were recovered from this node's replica; `hermod \
             recover --report` shows details.";
+        REGION_LAG ["region"], Gauge, "hermod_region_lag_seconds", "seconds",
+            "Age of the newest moment before which a standby region has everything that was acknowledged. It is +Inf \
+            while the region has not caught up, or none of its nodes answers.";
         LOG_SYNCS [], Counter, "hermod_log_syncs_total", "batches",
             "Batches of entries that this node wrote durably to its Raft log, usually with one fsync each.";
         LOG_ENTRIES [], Counter, "hermod_log_entries_total", "entries",

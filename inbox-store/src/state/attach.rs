@@ -311,8 +311,8 @@ impl State {
         &mut self,
         cx: &ApplyCx,
         current: NodeRun,
-        from: u64,
-        max: u64,
+        (from, max): (u64, u64),
+        fate: WillFate,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let stale = |inbox: &Inbox| match inbox.record.holder {
@@ -328,7 +328,7 @@ impl State {
             self.inboxes.range(from..).filter(|(_, inbox)| stale(inbox)).map(|(&i, _)| i).take(max).collect();
         for &incarnation in &found {
             self.fence(incarnation);
-            self.leave(cx, incarnation, WillFate::Publish, space)?;
+            self.leave(cx, incarnation, fate, space)?;
         }
         let next = if found.len() < max { None } else { found.last().map(|last| last + 1) };
         Ok(reply::detached_runs(found.len() as u64, next))

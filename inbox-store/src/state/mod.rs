@@ -214,7 +214,10 @@ impl State {
             }
             Command::RetainedQueued { version, filter, due } => self.retained_queued(version, &filter, &due, space),
             Command::Unsubscribe { version, filters } => self.unsubscribe(version, &filters, space),
-            Command::DetachRuns { current, from, max } => self.detach_runs(cx, current, from, max, space),
+            Command::DetachRuns { current, from, max, defer_secs } => {
+                let fate = defer_secs.map_or(inbox_api::WillFate::Publish, |secs| inbox_api::WillFate::Defer { secs });
+                self.detach_runs(cx, current, (from, max), fate, space)
+            }
             Command::Resume { current, secs, from, max } => self.resume(cx, current, secs, (from, max), space),
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),

@@ -519,7 +519,7 @@ impl World {
                 }
                 let (mut from, mut count) = (Some(0), 0);
                 while let Some(start) = from {
-                    let reply = self.apply(command::detach_runs(RUN, start, 2));
+                    let reply = self.apply(command::detach_runs(RUN, start, 2, None));
                     let (detached, next) = reply::read_detached_runs(reply).unwrap();
                     (from, count) = (next, count + detached);
                 }

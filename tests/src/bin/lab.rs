@@ -1,6 +1,8 @@
 //! Fault laboratory: injects faults into a cluster of real nodes, and checks that its MQTT clients lose nothing and get
 //! nothing twice.
 
+#[path = "lab/regions.rs"]
+mod regions;
 #[path = "lab/weeks.rs"]
 mod weeks;
 
@@ -42,6 +44,8 @@ enum Command {
     },
     /// Plays sequences of operators' actions and faults that follow from seeds.
     Weeks(weeks::Options),
+    /// Switches between two regions that are 100 ms apart, loses the active one, and promotes the standby.
+    Regions(regions::Options),
     /// Kills a node with many clients, measures how fast the other nodes publish their wills, and checks that each will
     /// arrives once.
     Wills {
@@ -162,6 +166,7 @@ fn main() -> ExitCode {
         }
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
         Command::Weeks(options) => return end(options.run()),
+        Command::Regions(options) => return end(options.run()),
         Command::List => {
             for Scenario { name, what, .. } in SCENARIOS {
                 println!("{name:<32} {what}");

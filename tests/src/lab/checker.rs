@@ -97,6 +97,7 @@ impl Checker {
             Event::Switched { slot } => self.subscriptions.changed(at, slot),
             Event::SwitchUnknown { slot } => self.subscriptions.unknown(at, slot),
             Event::Probed { slot, reached } => self.subscriptions.probed(slot, reached, findings),
+            Event::WillsDeferred => self.wills.excuse(),
             Event::WillSet { will } => self.wills.set(will),
             Event::WillEnds { will, clean } => self.wills.client_ended(at, will, clean),
             Event::WillSeen { will, repeated } => self.wills.seen(will, repeated),
@@ -159,6 +160,12 @@ impl Checker {
     #[must_use]
     pub fn longest_gap(&self, now: u64) -> u64 {
         self.streams.longest_gap(now)
+    }
+
+    /// Returns the longest time, in nanoseconds, since a publisher above QoS 0 has got its last acknowledgement.
+    #[must_use]
+    pub fn present_gap(&self, now: u64) -> u64 {
+        self.streams.present_gap(now)
     }
 
     /// Returns the number of acknowledged messages of each publisher that uses QoS 1 or 2.

@@ -306,6 +306,11 @@ impl Load {
         self.checker.see(self.now(), Seen::Fault);
     }
 
+    /// Records that the wills that are due may wait for longer than the run.
+    pub fn excuse_wills(&mut self) {
+        self.checker.see(self.now(), Seen::WillsDeferred);
+    }
+
     /// Records which node was asked to stop; `None` once it has ended.
     pub fn leaves(&mut self, node: Option<usize>) {
         self.leaving = node;

@@ -56,6 +56,15 @@ impl Net {
         Self { hosts, kind: loopback("no network namespaces were requested") }
     }
 
+    /// Returns the address under which the nodes reach this process.
+    #[must_use]
+    pub fn address_of_clients(&self) -> IpAddr {
+        match self.kind {
+            Kind::Namespaces(_) => Ipv4Addr::new(10, 77, 0, 254).into(),
+            Kind::Loopback(..) => Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+
     /// Returns the number of nodes for which the network has room.
     #[must_use]
     pub fn hosts(&self) -> usize {
@@ -129,6 +138,14 @@ impl Net {
             for to in (0..self.hosts).filter(|to| *to != from) {
                 self.set(from, to, |link| (link.delay, link.jitter) = (delay, jitter));
             }
+        }
+    }
+
+    /// Delays the packets between two groups of hosts, in each direction.
+    pub fn delay_between(&self, these: &[usize], those: &[usize], delay: Duration) {
+        for (one, other) in these.iter().flat_map(|one| those.iter().map(move |other| (*one, *other))) {
+            self.set(one, other, |link| link.delay = delay);
+            self.set(other, one, |link| link.delay = delay);
         }
     }
 

@@ -4,8 +4,10 @@
 //! `weeks/actions.rs` lists the actions, and `weeks/faults.rs` the faults. A new feature adds its action there.
 
 mod actions;
+mod bridge;
 mod faults;
 mod operator;
+mod regions;
 mod shrink;
 mod site;
 mod streams;
@@ -122,6 +124,7 @@ impl WeekPlan {
                 site.check_nodes()?;
             }
             site.outlast_fault()?;
+            bridge::check(&mut site)?;
             site.until_healthy()?;
             if site.has_stream { streams::seek(&mut site) } else { Ok(()) }
         };

@@ -2,8 +2,8 @@
 
 use super::ReplicaCnt;
 use super::share::{Move, Shares};
-use crate::view::{LAG_MAX, is_alive, leaders, preference, quorum, replicas, takes};
-use base_kv_api::balance::{Landscape, ReplicaView};
+use crate::view::{LAG_MAX, is_alive, is_standby, leaders, preference, quorum, replicas, takes};
+use base_kv_api::balance::{Landscape, NodeView, ReplicaView};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
 use std::collections::BTreeSet;
@@ -52,7 +52,10 @@ impl Member {
 pub(super) struct Group<'a> {
     pub(super) landscape: &'a Landscape,
     pub(super) leader: &'a ReplicaView,
+    /// All voters, and the learners that can become voters.
     pub(super) members: Vec<Member>,
+    /// Learners in standby regions.
+    pub(super) standby: Vec<Member>,
     pub(super) shares: &'a Shares<'a>,
     /// Voter whose vote should move to one of these nodes, so that the voters are spread better over a label, or the
     /// replicas over the nodes.
@@ -70,7 +73,7 @@ impl<'a> Group<'a> {
         leader: &'a ReplicaView,
     ) -> Self {
         let last = leader.last.1;
-        let members = members(leader)
+        let (members, standby) = members(leader)
             .map(|(replica, home)| Member {
                 replica,
                 home,
@@ -80,8 +83,8 @@ impl<'a> Group<'a> {
                 lost: landscape.nodes.get(&home).is_some_and(|node| is_alive(node) && node.known)
                     && replica_at(landscape, leader.range, replica, home).is_none(),
             })
-            .collect();
-        let mut group = Self { landscape, leader, members, shares, crowded: None, hands_over: false };
+            .partition(|member| member.votes || !is_standby(landscape, member.home));
+        let mut group = Self { landscape, leader, members, standby, shares, crowded: None, hands_over: false };
         group.crowded = balancer.policy.spread_over.as_ref().and_then(|label| group.crowded(label));
         if group.crowded.is_none() {
             match balancer.due_move(now, &group) {
@@ -113,11 +116,15 @@ impl<'a> Group<'a> {
     /// Returns the voter that should lead the range if the present leader hands over: one that works and has caught up,
     /// on the node that leads the fewest ranges.
     pub(super) fn next_leader(&self) -> Option<ReplicaId> {
+        let ready = self.voters().filter(|it| it.replica != self.leader.replica);
+        self.next_leader_of(&ready.filter(|it| it.standing == Standing::Here && it.caught_up).collect::<Vec<_>>())
+    }
+
+    /// Returns the one of these voters whose node leads the fewest ranges.
+    pub(super) fn next_leader_of(&self, voters: &[&Member]) -> Option<ReplicaId> {
         let leaders = leaders(self.landscape);
         let led = |node: NodeId| leaders.iter().filter(|(home, _)| *home == node).count();
-        let ready = self.voters().filter(|it| it.replica != self.leader.replica);
-        let ready = ready.filter(|it| it.standing == Standing::Here && it.caught_up);
-        ready.min_by_key(|it| (led(it.home), it.home)).map(|it| it.replica)
+        voters.iter().min_by_key(|it| (led(it.home), it.home)).map(|it| it.replica)
     }
 
     /// Returns the voters to keep, at most one on each node: first the leader, then those that work, and last those
@@ -180,6 +187,11 @@ impl<'a> Group<'a> {
 
     /// Returns the nodes that can get a learner, first those with room and with the fewest voters.
     pub(super) fn homes_without_replica(&self) -> Vec<NodeId> {
+        self.homes_without_replica_among(takes)
+    }
+
+    /// Like [`Self::homes_without_replica`], for the nodes that `fits` selects.
+    pub(super) fn homes_without_replica_among(&self, fits: impl Fn(&NodeView) -> bool) -> Vec<NodeId> {
         let range = self.leader.range;
         let taken = |node: NodeId| {
             let member = |member: &Member| member.home == node && !(member.votes && member.standing == Standing::Gone);
@@ -192,21 +204,19 @@ impl<'a> Group<'a> {
                     && leaders(self.landscape).iter().any(|(_, leader)| leader.range == other.range);
                 other.range.id == range.id && (lineage || other.range.epoch > range.epoch)
             };
-            self.members.iter().any(member)
+            self.members.iter().chain(&self.standby).any(member)
                 || self.landscape.nodes.get(&node).is_some_and(|node| node.replicas.iter().any(foreign))
         };
         let mut nodes: Vec<NodeId> =
-            self.landscape.nodes.iter().filter(|(id, node)| takes(node) && !taken(**id)).map(|(id, _)| *id).collect();
+            self.landscape.nodes.iter().filter(|(id, node)| fits(node) && !taken(**id)).map(|(id, _)| *id).collect();
         nodes.sort_by_key(|node| (self.shares.room(*node), self.rank(*node)));
         nodes
     }
 
-    /// Returns the nodes that still have a replica from before a recovery of the range, and none of the present Raft
-    /// group.
-    pub(super) fn homes_left_behind(&self) -> BTreeSet<NodeId> {
+    /// Returns whether a node still has a replica from before a recovery of the range.
+    pub(super) fn is_left_behind(&self, node: NodeId) -> bool {
         let is_old = |replica: &ReplicaView| self.leader.range.succeeds(&replica.range);
-        let nodes = self.landscape.nodes.iter().filter(|(_, node)| takes(node) && node.replicas.iter().any(is_old));
-        nodes.map(|(id, _)| *id).filter(|id| self.members.iter().all(|member| member.home != *id)).collect()
+        self.landscape.nodes.get(&node).is_some_and(|node| node.replicas.iter().any(is_old))
     }
 
     /// Returns how many of the `wanted` voters the range can have on the nodes that take replicas. More than two voters

@@ -11,7 +11,7 @@
 
 use super::ReplicaCnt;
 use super::group::{Group, Standing};
-use crate::view::{is_alive, is_spread, leaders, members_of_ranges, takes};
+use crate::view::{is_alive, is_spread, leaders, members_of_ranges, near_learners, takes};
 use base_kv_api::ReplicaId;
 use base_kv_api::balance::{Landscape, ReplicaView, Role, Room};
 use base_types::NodeId;
@@ -116,11 +116,11 @@ impl<'a> Shares<'a> {
 
     /// Returns whether another range is changing its members now. `learners` is the wanted number of learners.
     fn is_other_busy(&self, range: &ReplicaView, learners: usize) -> bool {
-        let is_live = |home: &&NodeId| self.landscape.nodes.get(home).is_some_and(is_alive);
+        let is_live = |(_, home): &(ReplicaId, NodeId)| self.landscape.nodes.get(home).is_some_and(is_alive);
         self.ranges
             .iter()
             .filter(|other| other.range != range.range)
-            .any(|other| other.changing || other.learners.values().filter(is_live).count() > learners)
+            .any(|other| other.changing || near_learners(self.landscape, other).filter(is_live).count() > learners)
     }
 
     /// Returns how many other ranges come before this one in the order of useful moves. The fullest nodes give replicas

@@ -5,3 +5,4 @@
 mod evicted;
 mod policies;
 mod recovery;
+mod regions;

@@ -15,20 +15,20 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const RANGE: RangeId = RangeId { id: 0, lineage: 7, epoch: 0 };
+pub(crate) const RANGE: RangeId = RangeId { id: 0, lineage: 7, epoch: 0 };
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn seconds(count: u64) -> Duration {
+pub(crate) fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
 /// Returns the ID of a node's first replica.
-fn on(node: u64) -> ReplicaId {
+pub(crate) fn on(node: u64) -> ReplicaId {
     ReplicaId { store: node, counter: 1 }
 }
 
 /// Returns the view of node 1 in a cluster of `count` live nodes.
-fn nodes(count: u64) -> Landscape {
+pub(crate) fn nodes(count: u64) -> Landscape {
     let view = |node| NodeView {
         run: NodeRun { node, incarnation: Incarnation(1) },
         address: None,
@@ -38,6 +38,7 @@ fn nodes(count: u64) -> Landscape {
         draining: false,
         outdated: false,
         room: Room::Enough,
+        region: base_kv_api::balance::RegionState::Active,
         known: true,
         replicas: Vec::new(),
         settings: BTreeMap::new(),
@@ -54,7 +55,7 @@ fn nodes(count: u64) -> Landscape {
 }
 
 /// Adds a range with these voters and learners. The first voter leads, and all replicas have caught up.
-fn with_range(mut landscape: Landscape, range: RangeId, voters: &[u64], learners: &[u64]) -> Landscape {
+pub(crate) fn with_range(mut landscape: Landscape, range: RangeId, voters: &[u64], learners: &[u64]) -> Landscape {
     let members =
         |of: &[u64]| -> BTreeMap<ReplicaId, NodeId> { of.iter().map(|node| (on(*node), NodeId(*node))).collect() };
     for node in voters.iter().chain(learners) {
@@ -92,19 +93,19 @@ fn with_range(mut landscape: Landscape, range: RangeId, voters: &[u64], learners
     landscape
 }
 
-fn range(count: u64, voters: &[u64], learners: &[u64]) -> Landscape {
+pub(crate) fn range(count: u64, voters: &[u64], learners: &[u64]) -> Landscape {
     with_range(nodes(count), RANGE, voters, learners)
 }
 
-fn node(landscape: &mut Landscape, id: u64) -> &mut NodeView {
+pub(crate) fn node(landscape: &mut Landscape, id: u64) -> &mut NodeView {
     landscape.nodes.get_mut(&NodeId(id)).unwrap()
 }
 
-fn leader(landscape: &mut Landscape) -> &mut ReplicaView {
+pub(crate) fn leader(landscape: &mut Landscape) -> &mut ReplicaView {
     &mut node(landscape, 1).replicas[0]
 }
 
-fn replica_cnt(voters: u32, learners: i32) -> ReplicaCnt {
+pub(crate) fn replica_cnt(voters: u32, learners: i32) -> ReplicaCnt {
     let options = ReplicaCntOptions { learners_per_range: learners, ..ReplicaCntOptions::default() };
     ReplicaCnt::new(&options, &StoreSetup { voters, ..StoreSetup::default() }).unwrap()
 }
@@ -117,16 +118,16 @@ fn report(mut landscape: Landscape, option: &str, value: i32, by: impl IntoItera
     landscape
 }
 
-fn change(voters: &[u64]) -> Decision {
+pub(crate) fn change(voters: &[u64]) -> Decision {
     let voters = voters.iter().map(|node| on(*node)).collect();
     Decision::Now(Command::ChangeVoters { range: RANGE, config: 5, voters })
 }
 
-fn add(node: u64) -> Decision {
+pub(crate) fn add(node: u64) -> Decision {
     Decision::Now(Command::AddLearner { range: RANGE, config: 5, node: NodeId(node) })
 }
 
-fn is_quiet(decision: &Decision) -> bool {
+pub(crate) fn is_quiet(decision: &Decision) -> bool {
     !matches!(decision, Decision::Now(_))
 }
 

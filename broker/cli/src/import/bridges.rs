@@ -1,4 +1,4 @@
-//! Converts the bridges of Mosquitto into files for `hermod bridge`.
+//! Converts the bridges of Mosquitto into files for `hermod bridge`, or into bridges of the node.
 
 use super::node_file::{NodeFile, list, quoted};
 use super::sections::Part;
@@ -8,15 +8,23 @@ use super::syntax::{words, words_before_remark};
 /// Folders in which Linux distributions keep the certificate authorities that the system trusts.
 const SYSTEM_FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 
-/// Converts a bridge. `local_url` is that of the node. Returns `None` if the connection would have less protection than
-/// in Mosquitto.
+/// Way in which a bridge reaches the node.
+#[derive(Clone, Copy)]
+pub(super) enum Local<'a> {
+    /// It runs in the node.
+    Inside,
+    /// It is a client, of the listener with this URL if there is one.
+    Client(Option<&'a str>),
+}
+
+/// Converts a bridge. Returns `None` if the connection would have less protection than in Mosquitto.
 ///
 /// # Errors
 /// Fails if Mosquitto would not start with this bridge.
-pub(super) fn convert(bridge: &Part<'_>, local_url: Option<&str>, host_name: &str) -> Result<Option<NodeFile>, String> {
+pub(super) fn convert(bridge: &Part<'_>, local: Local<'_>, host_name: &str) -> Result<Option<NodeFile>, String> {
     let Part { head, settings } = bridge;
     if let Some((setting, why)) = missing_protection(settings) {
-        setting.warn(format_args!("{why}, so this bridge gets no file"));
+        setting.warn(format_args!("{why}, so this bridge is left out"));
         settings.0.iter().chain([head]).for_each(|setting| setting.ignore());
         return Ok(None);
     }
@@ -25,15 +33,23 @@ pub(super) fn convert(bridge: &Part<'_>, local_url: Option<&str>, host_name: &st
     let remote_id =
         settings.take("remote_clientid").map_or_else(|| format!("{host_name}.{}", head.peek()), str::to_owned);
     let is_clean = settings.take_flag("cleansession");
-    if local_url.is_none() {
-        head.warn("the node has no listener without TLS, so set `local.url` in the file of the bridge");
+    match local {
+        Local::Inside => {
+            let login = ["local_clientid", "local_username", "local_password"];
+            login.into_iter().filter_map(|name| settings.find(name)).for_each(Setting::ignore);
+        }
+        Local::Client(local_url) => {
+            if local_url.is_none() {
+                head.warn("the node has no listener without TLS, so set `local.url` in the file of the bridge");
+            }
+            file.set("name", quoted(head.peek()));
+            file.set("local.url", quoted(local_url.unwrap_or("mqtt://127.0.0.1:1883")));
+            file.set("local.clientId", text("local_clientid").unwrap_or_else(|| quoted(&format!("local.{remote_id}"))));
+            file.set_some("local.username", text("local_username"));
+            file.set_some("local.password", text("local_password"));
+            file.set_some("local.cleanSession", settings.take_flag("local_cleansession").or(is_clean));
+        }
     }
-    file.set("name", quoted(head.peek()));
-    file.set("local.url", quoted(local_url.unwrap_or("mqtt://127.0.0.1:1883")));
-    file.set("local.clientId", text("local_clientid").unwrap_or_else(|| quoted(&format!("local.{remote_id}"))));
-    file.set_some("local.username", text("local_username"));
-    file.set_some("local.password", text("local_password"));
-    file.set_some("local.cleanSession", settings.take_flag("local_cleansession").or(is_clean));
 
     let has_os_certificates = settings.take_flag("bridge_tls_use_os_certs") == Some(true);
     let has_system = has_os_certificates || settings.take("bridge_capath").is_some();
@@ -118,4 +134,14 @@ fn topic(setting: &Setting) -> Result<String, String> {
     let prefixes = ["localPrefix", "remotePrefix"].into_iter().zip(words).filter(|(_, prefix)| *prefix != "\"\"");
     keys.extend(prefixes.map(|(key, prefix)| format!("{key}: {}", quoted(prefix))));
     Ok(format!("{{{}}}", keys.join(", ")))
+}
+
+/// Adds a bridge to the configuration of the node, under a valid name that no other bridge has.
+pub(super) fn add_to_node(node: &mut NodeFile, name: &str, bridge: NodeFile) {
+    let name = name.chars().take(48).map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
+    let mut name: String = name.collect();
+    while node.has(&format!("bridges.{}", quoted(&name))) {
+        name.push('-');
+    }
+    node.set_section(&format!("bridges.{}", quoted(&name)), bridge);
 }

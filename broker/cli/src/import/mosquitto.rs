@@ -1,9 +1,10 @@
 //! Converts a configuration of Mosquitto, and accounts for each of its lines.
 
+use super::bridges::{self, Local};
+use super::listeners;
 use super::node_file::NodeFile;
 use super::sections::Sections;
 use super::settings::{Fate, Section, Setting};
-use super::{bridges, listeners};
 use std::path::{Path, PathBuf};
 
 /// New configuration.
@@ -21,6 +22,8 @@ pub(super) struct Imported {
 /// The machine on which Mosquitto runs.
 pub(super) struct Machine<'a> {
     pub(super) host_name: &'a str,
+    /// Whether the bridges will run in the node, instead of as programs.
+    pub(super) has_bridges_in_node: bool,
     /// Returns the content of a file, if it can be read.
     pub(super) read: &'a dyn Fn(&Path) -> Option<String>,
 }
@@ -77,9 +80,13 @@ pub(super) fn convert(settings: &[Setting], port: Option<u16>, machine: &Machine
     let mut imported = Imported { database: database(&sections.broker), ..Imported::default() };
     broker(&sections.broker, &mut imported.file)?;
     let local_url = listeners::import(&sections, port, machine, &mut imported)?;
+    let local = if machine.has_bridges_in_node { Local::Inside } else { Local::Client(local_url.as_deref()) };
     for bridge in &sections.bridges {
-        let file = bridges::convert(bridge, local_url.as_deref(), machine.host_name)?;
-        imported.bridges.extend(file.map(|file| (bridge.head.take().to_owned(), file)));
+        let Some(file) = bridges::convert(bridge, local, machine.host_name)? else { continue };
+        match local {
+            Local::Inside => bridges::add_to_node(&mut imported.file, bridge.head.take(), file),
+            Local::Client(_) => imported.bridges.push((bridge.head.take().to_owned(), file)),
+        }
     }
     Ok(imported)
 }

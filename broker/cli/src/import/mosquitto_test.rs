@@ -8,7 +8,7 @@ const RULES: &str = "topic read news\nuser ann\ntopic a\n";
 fn converted(text: &str, port: Option<u16>) -> Result<(Imported, Vec<String>), String> {
     let read = |path: &Path| (path == Path::new("acl")).then(|| RULES.to_owned());
     let settings = read_lines(text, Path::new("/etc/mosquitto/mosquitto.conf"), 0)?;
-    let imported = convert(&settings, port, &Machine { host_name: "gate", read: &read })?;
+    let imported = convert(&settings, port, &Machine { host_name: "gate", has_bridges_in_node: false, read: &read })?;
     let warning = |it: &Setting| if let Fate::Warning(why) = fate(it) { Some(it.refusal(why)) } else { None };
     Ok((imported, settings.iter().filter_map(warning).collect()))
 }
@@ -266,6 +266,6 @@ topics: [{topic: "sensors/#", remotePrefix: hall-7/}, {topic: "two words/#", dir
     assert_eq!(files, [("cloud", cloud.to_owned())]);
     assert_eq!(
         warnings,
-        ["mosquitto.conf:16: bridge_psk: Hermod has no TLS with pre-shared keys, so this bridge gets no file"]
+        ["mosquitto.conf:16: bridge_psk: Hermod has no TLS with pre-shared keys, so this bridge is left out"]
     );
 }

@@ -16,6 +16,24 @@ enum Tree {
 impl NodeFile {
     /// Sets a number, a flag, or other YAML on one line. Replaces an earlier value. `path` has a dot between the keys.
     pub(super) fn set(&mut self, path: &str, yaml: impl fmt::Display) {
+        self.put(path, Tree::Value(yaml.to_string()));
+    }
+
+    pub(super) fn set_section(&mut self, path: &str, section: Self) {
+        self.put(path, Tree::Section(section.0));
+    }
+
+    pub(super) fn has(&self, path: &str) -> bool {
+        let found = path.split('.').try_fold(&self.0[..], |section, key| {
+            section.iter().find(|(name, _)| name == key).map(|(_, tree)| match tree {
+                Tree::Section(inner) => &inner[..],
+                Tree::Value(_) => &[],
+            })
+        });
+        found.is_some()
+    }
+
+    fn put(&mut self, path: &str, value: Tree) {
         let mut section = &mut self.0;
         let mut keys = path.split('.').peekable();
         while let Some(key) = keys.next() {
@@ -25,7 +43,7 @@ impl NodeFile {
             });
             let tree = &mut section[at].1;
             if keys.peek().is_none() {
-                *tree = Tree::Value(yaml.to_string());
+                *tree = value;
                 return;
             }
             section = match tree {

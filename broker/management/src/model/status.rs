@@ -95,7 +95,7 @@ pub struct NodeStatus {
     pub api: String,
     /// Same as `isDraining`.
     pub draining: bool,
-    /// Reason why the node accepts no clients: `drained` or `full`.
+    /// Reason why the node accepts no clients: `drained`, `standby` or `full`.
     pub takes_no_clients: Option<String>,
     /// Whether an operator has evicted the node since its last start.
     pub evicted: bool,

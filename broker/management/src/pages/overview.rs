@@ -11,6 +11,7 @@ use crate::words::{count, grouped, now_millis, per_second, size};
 use crate::{Management, Problem, ask, incidents};
 use askama::Template;
 use axum::extract::Query;
+use axum::http::StatusCode;
 use axum::response::Html;
 use serde::Deserialize;
 
@@ -112,7 +113,10 @@ async fn of_tenant(management: &Management, visitor: &Visitor, tenant: &str) -> 
     let more_notes = cut(&mut notes, &incidents);
     frame.missing = incidents.missing;
     // The answer is about this tenant alone, so its own token may see it.
-    let usage = management.of_cluster().ask_here(ask::Tenant { name: tenant.to_owned() }).await.ok();
+    let usage = match management.of_cluster().ask_here(ask::Tenant { name: tenant.to_owned() }).await {
+        Err(Problem::Refused(StatusCode::NOT_FOUND, _)) => None,
+        answer => Some(answer?),
+    };
     Ok(TenantOverview { frame, tenant: tenant.to_owned(), usage, notes, more_notes })
 }
 

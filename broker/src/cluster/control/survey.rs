@@ -6,7 +6,7 @@ use crate::cluster::names::names;
 use base_cluster::MemberState;
 use base_kv::ExecuteError;
 use base_kv_api::RangeId;
-use base_kv_api::balance::Landscape;
+use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState};
 use base_kv_api::recovery::{Answer, Survey};
 use base_kv_balance::{Problem, ProblemKind, diagnose};
 use base_rpc::Reach;
@@ -87,7 +87,28 @@ impl Control {
                 member.answer = Answer::Silent(cause);
             }
         }
+        survey.refusal = survey.refusal.take().or_else(|| self.needs_promotion(&survey));
         Ok(survey)
+    }
+
+    /// Returns why a range can't be recovered if only its learners in a standby region answer. The active region may be
+    /// cut off and still work, and would undo such a recovery.
+    fn needs_promotion(&self, survey: &Survey) -> Option<String> {
+        let landscape = self.active_region.get().map(|_| self.landscape())?;
+        let best = survey.members.iter().find(|member| Some(member.replica) == survey.best)?;
+        let region =
+            landscape.nodes.get(&best.node).filter(|node| node.region == RegionState::Standby)?.region_name()?;
+        // Gossip needs some seconds to declare the nodes of a lost region dead.
+        let is_silent = |node: NodeId| {
+            self.rpc.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)))
+                || survey.members.iter().any(|member| member.node == node && member.answer == Answer::Unreachable)
+        };
+        let active_runs = |node: &NodeView| {
+            node.region == RegionState::Active && node.liveness == Liveness::Alive && !is_silent(node.run.node)
+        };
+        (!landscape.nodes.values().any(active_runs)).then(|| {
+            format!("only a standby region is left; if the active one is gone, run `hermod region promote {region}`")
+        })
     }
 
     /// Returns how this node knows that another one runs, although calls to it fail.

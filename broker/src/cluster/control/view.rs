@@ -51,6 +51,9 @@ impl Control {
         if met * 2 <= self.expected_nodes && !matches!(landscape.joined, Joined::Looking { .. }) {
             landscape.joined = Joined::Looking { since: Duration::ZERO };
         }
+        if let Some(active) = self.active_region.get() {
+            landscape.set_active_region(&active.name);
+        }
         if self.store == SESSIONS {
             self.host.hide_discarded(&mut landscape);
             room::fill_in(&mut landscape, &facts);

@@ -143,6 +143,8 @@ pub enum Event {
         /// Whether the connection ended with DISCONNECT; `None` if it is unknown whether the DISCONNECT arrived.
         clean: Option<bool>,
     },
+    /// The wills that are due may wait for longer than the run, because their clients were sent to another region.
+    WillsDeferred,
     /// A will reached a subscriber.
     WillSeen {
         /// Number of the will.

@@ -46,6 +46,11 @@ impl Wills {
         left.filter(|will| will.ended_at + UNSETTLED > at).for_each(|will| will.ended = Some(None));
     }
 
+    /// Stops waiting for the wills that are due.
+    pub(super) fn excuse(&mut self) {
+        self.0.values_mut().filter(|will| will.is_due()).for_each(|will| will.ended = Some(None));
+    }
+
     pub(super) fn seen(&mut self, will: usize, repeated: bool) {
         let will = self.0.entry(will).or_default();
         will.seen += u32::from(!repeated || will.seen == 0);

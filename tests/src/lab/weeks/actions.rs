@@ -1,7 +1,7 @@
 //! Actions of the operator in a week. Each follows the manual, and fails if the cluster does not keep its word.
 
 use super::site::{Site, TIMEOUT};
-use super::{streams, tenants};
+use super::{bridge, regions, streams, tenants};
 use serde_json::Value;
 use std::io;
 use std::path::Path;
@@ -28,11 +28,13 @@ pub(super) const ACTIONS: &[Action] = &[
     Action { name: "wait", play: wait },
     Action { name: "move the group of a stream", play: streams::seek },
     Action { name: "export, delete and restore a tenant", play: tenants::export_delete_restore },
+    Action { name: "switch to another region", play: regions::switch },
+    Action { name: "lose the region and promote the standby", play: regions::promote },
+    Action { name: "queue messages for a bridge", play: bridge::queue_messages },
 ];
 
-/// Actions of a short week, which also runs with debug builds. These are too slow for the many commands of the last
-/// one, and a short week has no stream.
-pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 2).0;
+/// Actions of a short week, which also runs with debug builds. These are too slow for the last five.
+pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 5).0;
 
 /// Smallest and largest number of nodes that the operator wants.
 const NODES: (usize, usize) = (3, 6);
@@ -78,6 +80,7 @@ fn replace_disks(site: &mut Site<'_>) -> io::Result<()> {
         let new = site.unused_hosts().first().copied().filter(|_| !keeps_address).unwrap_or(old);
         site.give_up(&[old]);
         site.names[new] = site.names[old].clone();
+        site.regions[new] = site.region;
         site.members.push(new);
         site.note(format!("  starting {} with an empty disk on host {}", site.names[new], new + 1));
         site.cluster.wipe(new)?;
@@ -206,6 +209,8 @@ fn recover(site: &mut Site<'_>) -> io::Result<()> {
 /// Kills nodes and gives them up. The cluster may forget what it has acknowledged from the time `since` on.
 fn lose(site: &mut Site<'_>, nodes: &[usize], since: u64) -> io::Result<()> {
     site.end_fault()?;
+    // Bridges are not in backups, and the survivors may lack the queue.
+    bridge::check(site)?;
     site.holds_fault = true;
     site.note(format!("  hosts {:?} are lost", nodes.iter().map(|node| node + 1).collect::<Vec<_>>()));
     site.load.fault();
@@ -215,7 +220,7 @@ fn lose(site: &mut Site<'_>, nodes: &[usize], since: u64) -> io::Result<()> {
     Ok(())
 }
 
-fn end_rollback(site: &mut Site<'_>, promise: &str) -> io::Result<()> {
+pub(super) fn end_rollback(site: &mut Site<'_>, promise: &str) -> io::Result<()> {
     site.holds_fault = true;
     site.end_fault()?;
     site.until_served(promise)?;

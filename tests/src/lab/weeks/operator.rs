@@ -118,6 +118,7 @@ impl Site<'_> {
         self.members.extend(new);
         for &node in new {
             self.names[node] = format!("node{}-{}", node + 1, self.random.below(1_000));
+            self.regions[node] = self.region;
             self.note(format!("  starting {} on host {}", self.names[node], node + 1));
             self.cluster.wipe(node)?;
             self.launch(node)?;

@@ -2,6 +2,7 @@
 //! of the operator also runs the clients, and begins and ends the fault.
 
 use super::WeekPlan;
+use super::bridge::Remote;
 use super::faults::Fault;
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::findings::Findings;
@@ -23,6 +24,8 @@ pub(super) const CLIENTS: ClientStates =
 /// Number that is part of the names and topics of the clients.
 pub(super) const RUN: u32 = 1;
 
+const FIRST_REGION: &str = "east";
+
 /// State of a week.
 pub(super) struct Site<'n> {
     pub(super) cluster: Cluster<'n>,
@@ -41,6 +44,11 @@ pub(super) struct Site<'n> {
     /// Connections of another tenant, which stay open during a step.
     pub(super) neighbours: Vec<TcpStream>,
     pub(super) has_stream: bool,
+    /// Region of the nodes that are added from now on.
+    pub(super) region: &'static str,
+    /// Region of the node on each host.
+    pub(super) regions: Vec<&'static str>,
+    pub(super) remote: Option<Remote>,
     arguments: Vec<String>,
     fault: Option<Timed>,
     /// Last moment at which a fault lasted.
@@ -69,7 +77,7 @@ impl<'n> Site<'n> {
         let mut cluster = Cluster::prepare(net, setup, directory)?;
         let names: Vec<String> = (1..=net.hosts()).map(|host| format!("node{host}")).collect();
         for (node, name) in names.iter().enumerate().take(nodes) {
-            cluster.change_arguments(named(&plan.arguments, name));
+            cluster.change_arguments(named(&plan.arguments, name, FIRST_REGION));
             cluster.launch(node)?;
         }
         cluster.wait_whole(TIMEOUT)?;
@@ -88,6 +96,9 @@ impl<'n> Site<'n> {
             holds_fault: false,
             neighbours: Vec::new(),
             has_stream: false,
+            region: FIRST_REGION,
+            regions: vec![FIRST_REGION; net.hosts()],
+            remote: None,
             arguments: plan.arguments.clone(),
             fault: None,
             disturbed: None,
@@ -111,7 +122,7 @@ impl<'n> Site<'n> {
 
     /// Starts the node on a host, with the other members as seeds.
     pub(super) fn launch(&mut self, node: usize) -> io::Result<()> {
-        self.cluster.change_arguments(named(&self.arguments, &self.names[node]));
+        self.cluster.change_arguments(named(&self.arguments, &self.names[node], self.regions[node]));
         self.cluster.launch_with_seeds(node, &self.members)
     }
 
@@ -221,6 +232,7 @@ impl<'n> Site<'n> {
     }
 }
 
-fn named(arguments: &[String], name: &str) -> Vec<String> {
-    [arguments, &[format!("-DclusterConfig.name={name}"), "-Dauth.providers=[clusterUsers]".to_owned()]].concat()
+fn named(arguments: &[String], name: &str, region: &str) -> Vec<String> {
+    let own = [format!("-DclusterConfig.name={name}"), format!("-DclusterConfig.labels=region={region}")];
+    [arguments, &own, &["-Dauth.providers=[clusterUsers]".to_owned()]].concat()
 }

@@ -54,9 +54,8 @@ impl World {
     /// mistake and will be undone, because the majority of `group` never stopped working.
     pub(super) fn later<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = RangeId> + 'a {
         let since = group.working.map(|(since, _)| wall(since));
-        let outlasts = move |range: &RangeId| since.zip(range.recovered_at()).is_some_and(|(since, at)| since <= at);
         let others = self.groups.iter().map(|other| other.range);
-        others.filter(move |other| other.succeeds(&group.range) && !outlasts(other))
+        others.filter(move |other| other.succeeds(&group.range) && !group.range.outlasts(since, *other))
     }
 
     /// Removes Raft groups that a recovery has replaced and that have no replica on any disk.

@@ -129,8 +129,7 @@ impl World {
         let group = self.groups.iter().find(|group| group.range == earlier && group.leader.is_some());
         let group = group.ok_or("the earlier Raft group has no leader")?;
         let since = group.working.map(|(since, _)| wall(since));
-        let outlasts = since.zip(range.recovered_at()).is_some_and(|(since, at)| since <= at);
-        if !outlasts && !self.is_abandoned(index, range) {
+        if !earlier.outlasts(since, range) && !self.is_abandoned(index, range) {
             return Err("the majority of the earlier Raft group has not worked since before the recovery".into());
         }
         let node = &mut self.nodes[index];

@@ -3,14 +3,13 @@
 use super::file::PassedTopic;
 use super::suspects::{Blame, Mark, Suspects};
 use super::topic_size::TopicSize;
-use super::{Lost, NAMES};
-use crate::output;
+use crate::bridge::{LOCAL, Lost, NAMES, Report, Reporter};
 use base_types::{PacketId, QoS, RetainHandling};
 use bytes::Bytes;
-use management::words::count;
-use mqtt_client::{Client, ClientError, explain};
+use mqtt_client::{Client, ClientError, Incoming, explain};
 use mqtt_codec::{Publish, ReasonCode, SubAck, Subscribe, SubscribeFilter, Version};
 use std::collections::{HashMap, VecDeque};
+use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -42,6 +41,7 @@ pub(super) struct Way {
     suspects: Suspects,
     dropped: u64,
     now: Connected,
+    report: Reporter,
 }
 
 /// State of a [`Way`] that ends with the connections.
@@ -65,9 +65,13 @@ struct Connected {
 
 impl Way {
     /// Creates a way for messages from the broker `from`.
-    pub(super) fn new(from: usize, topics: Vec<PassedTopic>, retains: bool) -> Self {
+    pub(super) fn new(from: usize, topics: Vec<PassedTopic>, retains: bool, report: Reporter) -> Self {
         let (was_subscribed, suspects, dropped, now) = Default::default();
-        Self { from, topics, retains, was_subscribed, accepted: TopicSize::USUAL, suspects, dropped, now }
+        Self { from, topics, retains, was_subscribed, accepted: TopicSize::USUAL, suspects, dropped, now, report }
+    }
+
+    fn warn(&self, text: std::fmt::Arguments<'_>) {
+        (self.report)(Report::Warning(text.to_string()));
     }
 
     fn lost_sender(&self) -> impl FnOnce(ClientError) -> Lost + use<> {
@@ -82,7 +86,7 @@ impl Way {
 
     /// Returns whether new messages arrive, or there is nothing to pass on.
     pub(super) fn is_ready(&self) -> bool {
-        self.now.has_subscribed && self.now.unanswered.is_empty()
+        self.topics.is_empty() || self.now.has_subscribed && self.now.unanswered.is_empty()
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -108,7 +112,7 @@ impl Way {
             // From now on, the bridge finds out the limit of this broker without losing the connection again.
             self.accepted = TopicSize::default();
             let name = NAMES[1 - self.from];
-            output::warn(format_args!("the {name} broker has refused the topic of a message; connecting again"));
+            self.warn(format_args!("the {name} broker has refused the topic of a message; connecting again"));
             return true;
         }
         self.suspects.failed(Blame::of(error), open);
@@ -166,20 +170,39 @@ impl Way {
     }
 
     /// Handles the answer to a SUBSCRIBE: warns about each subscription that is not as it was asked for.
-    pub(super) fn subscribed(&mut self, suback: &SubAck) {
-        let Some(first) = self.now.unanswered.remove(&suback.packet_id) else { return };
+    ///
+    /// # Errors
+    /// Fails if the local broker may grant a subscription later. Hermod refuses it during an election.
+    pub(super) fn subscribed(&mut self, suback: &SubAck) -> Result<(), Lost> {
+        let Some(first) = self.now.unanswered.remove(&suback.packet_id) else { return Ok(()) };
+        let code = ReasonCode::UnspecifiedError;
+        if self.from == LOCAL && suback.reason_codes.contains(&code) {
+            return Err(self.lost_sender()(ClientError::NotStored(code, explain(code, None))));
+        }
         self.was_subscribed = self.is_ready();
         for (PassedTopic { filter, qos, .. }, code) in self.topics.iter().skip(first).zip(&suback.reason_codes) {
             let name = NAMES[self.from];
             if code.is_error() {
-                output::warn(format_args!(
+                self.warn(format_args!(
                     "the {name} broker refused the subscription {filter:?}: {}",
                     explain(*code, None)
                 ));
             } else if *code == ReasonCode::Success && *qos > QoS::AtMostOnce {
-                output::warn(format_args!(
-                    "the {name} broker grants only QoS 0 for {filter:?}, so messages can be lost"
-                ));
+                self.warn(format_args!("the {name} broker grants only QoS 0 for {filter:?}, so messages can be lost"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Subscribes at the sending broker, and takes its first messages, while the other one can't be reached. Ends only
+    /// if the connection is lost.
+    pub(super) async fn collect(&mut self, from: &mut Client) -> Result<Infallible, Lost> {
+        self.subscribe(from).await?;
+        loop {
+            match from.step().await.map_err(self.lost_sender())? {
+                Incoming::Message(message) => self.add(message, from).await?,
+                Incoming::SubAck(suback) => self.subscribed(&suback)?,
+                _ => {}
             }
         }
     }
@@ -193,8 +216,10 @@ impl Way {
         if self.is_full() && message.qos == QoS::AtMostOnce {
             self.dropped += 1;
             if self.dropped.is_power_of_two() {
-                let (dropped, name) = (count(self.dropped, "message"), NAMES[1 - self.from]);
-                output::warn(format_args!("dropped {dropped} with QoS 0: the {name} broker takes them too slowly"));
+                let (dropped, name) = (self.dropped, NAMES[1 - self.from]);
+                self.warn(format_args!(
+                    "the {name} broker takes messages with QoS 0 too slowly; dropped so far: {dropped}"
+                ));
             }
             return Ok(());
         }
@@ -272,7 +297,7 @@ impl Way {
 
     async fn leave_out(&mut self, message: &Publish, why: &str, from: &mut Client) -> Result<(), Lost> {
         let topic = message.topic.as_ref().map_or("", |topic| topic.as_str());
-        output::warn(format_args!("left out a message with the topic {topic:?}: {why}"));
+        self.warn(format_args!("left out a message with the topic {topic:?}: {why}"));
         self.now.has_passed = true;
         from.acknowledge(message).await.map_err(self.lost_sender())
     }
@@ -301,7 +326,7 @@ impl Way {
             }
             Some((_, why)) => {
                 let (name, topic) = (NAMES[1 - self.from], &mark.topic);
-                output::warn(format_args!("the {name} broker refused a message with the topic {topic:?}: {why}"));
+                self.warn(format_args!("the {name} broker refused a message with the topic {topic:?}: {why}"));
             }
         }
         self.now.has_passed = true;
@@ -311,11 +336,10 @@ impl Way {
 
 #[cfg(test)]
 mod tests {
-    use super::super::file::BridgeFile;
-    use super::super::{LOCAL, REMOTE};
     use super::*;
+    use crate::BridgeFile;
+    use crate::bridge::REMOTE;
     use base_types::TopicName;
-    use mqtt_client::Incoming;
     use mqtt_client::testing::{Peer, listener, message, options};
     use mqtt_codec::{Ack, ConnAck, Packet, ReasonProperties};
     use mqtt_session::NOBODY_GETS_IT;
@@ -336,7 +360,8 @@ mod tests {
     /// Returns the way of all messages from the local broker, and both clients and brokers. The bridge has subscribed.
     async fn begin(remote: ConnAck) -> (Way, [Client; 2], [Peer; 2]) {
         let text = "{name: a, local: {url: 'mqtt://a'}, remote: {url: 'mqtt://b'}, topics: [{topic: '#'}]}";
-        let mut way = Way::new(LOCAL, BridgeFile::parse(text).unwrap().topics_from(true), true);
+        let mut way =
+            Way::new(LOCAL, BridgeFile::parse(text).unwrap().topics.passed_from(true), true, std::sync::Arc::new(drop));
         let ((mut from, mut sender), (to, receiver)) = (connect(ConnAck::default()).await, connect(remote).await);
         assert!(way.subscribe(&mut from).await.is_ok());
         assert!(matches!(sender.next().await, Some(Packet::Subscribe(_))));

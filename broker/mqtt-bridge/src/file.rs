@@ -1,70 +1,110 @@
-//! Configuration file of a bridge: the two brokers, and the topics that the bridge passes on.
+//! Configuration of a bridge: the brokers, and the topics that the bridge passes on.
 
-use crate::CliError;
-use crate::connection::{ConnectionArgs, ProtocolVersion};
+use crate::broker::{Broker, parsed};
 use base_files::yaml::{self, Data, Node};
-use base_types::{QoS, TopicFilter, TopicName};
-use serde::{Deserialize, Deserializer, de::Error};
+use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName};
+use serde::Deserialize;
 use serde_json::Value;
 use serde_path_to_error::Segment;
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::path::Path;
 
+/// Default size of the queue of a bridge in a cluster.
+const QUEUE_BYTES: u64 = 10_000_000_000;
+
+/// File of `hermod bridge`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct BridgeFile {
+pub struct BridgeFile {
     /// Name of the bridge, which is its client id at both brokers.
     pub(super) name: String,
     pub(super) local: Broker,
     pub(super) remote: Broker,
-    topics: Vec<Topic>,
+    pub(super) topics: Topics,
 }
 
-/// Broker, and the login of the bridge there.
-#[derive(Clone, Debug, Deserialize)]
+/// Bridge between a tenant of this cluster and a remote broker.
+#[derive(Clone, Debug)]
+pub struct Definition {
+    /// Name of the bridge, which is its client id at the remote broker.
+    pub name: String,
+    /// Persistent session in which the messages wait for the remote broker.
+    pub session: ClientKey,
+    /// Size of the queue above which it drops its oldest messages.
+    pub queue_bytes: u64,
+    /// Keys and values from which the definition was read.
+    pub source: Value,
+    pub(super) remote: Broker,
+    pub(super) topics: Topics,
+}
+
+#[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Broker {
-    url: Urls,
-    /// Client id, if it is not the name of the bridge.
-    client_id: Option<String>,
-    username: Option<String>,
-    password: Option<String>,
-    password_file: Option<PathBuf>,
-    /// Authorities that sign the certificate of the broker. Default: those that the system trusts.
-    trust_certs_file: Option<PathBuf>,
-    cert_file: Option<PathBuf>,
-    key_file: Option<PathBuf>,
-    /// Whether a certificate of X.509 version 1 is accepted, and one with the name of the host only in its subject.
+struct DefinitionKeys {
+    tenant: Option<String>,
+    remote: Broker,
+    topics: Topics,
     #[serde(default, deserialize_with = "parsed")]
-    legacy_certificates: Option<bool>,
-    /// MQTT version. Default: 5.0, or 3.1.1 if the broker refuses that.
-    protocol_version: Option<ProtocolVersion>,
-    /// Whether the bridge first identifies itself as one before MQTT 5.0, as those of Mosquitto do. Default: yes.
-    #[serde(default, deserialize_with = "parsed")]
-    try_private: Option<bool>,
-    /// Whether the session ends with the connection.
-    #[serde(default, deserialize_with = "parsed")]
-    clean_session: Option<bool>,
-    #[serde(default, deserialize_with = "parsed")]
-    keep_alive_sec: Option<u16>,
-    /// Whether messages to this broker keep their RETAIN flag. Default: yes.
-    #[serde(default, deserialize_with = "parsed")]
-    retain: Option<bool>,
+    queue_bytes: Option<u64>,
 }
 
-/// Reads a number or a flag from its text.
-fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(text: D) -> Result<Option<T>, D::Error> {
-    Option::<String>::deserialize(text)?.map(|text| text.to_lowercase().parse().map_err(D::Error::custom)).transpose()
+impl PartialEq for Definition {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.name, &self.source) == (&other.name, &other.source)
+    }
 }
 
-/// One URL, or those of several nodes, which the bridge tries in turn.
+impl Eq for Definition {}
+
+impl Definition {
+    /// Reads and checks the keys of a bridge.
+    ///
+    /// # Errors
+    /// Fails if the name or a key has a mistake.
+    pub fn read(name: &str, source: &Value) -> Result<Self, String> {
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        if !(1..=64).contains(&name.len()) || !name.chars().all(is_plain) {
+            return Err("the name of a bridge has 1 to 64 letters, digits, `-`, `_` and `.`".to_owned());
+        }
+        let source = with_texts(source);
+        let keys: DefinitionKeys = serde_path_to_error::deserialize(&source).map_err(|error| error.to_string())?;
+        let DefinitionKeys { tenant, remote, topics, queue_bytes } = keys;
+        remote.check().map_err(|why| format!("remote: {why}"))?;
+        topics.check()?;
+        let tenant = tenant.map(TenantId::new).transpose().map_err(|error| format!("tenant: {error}"))?;
+        let client = ClientId::new(format!("{}{name}", ClientId::BRIDGE)).map_err(|error| error.to_string())?;
+        let (session, queue_bytes) =
+            (ClientKey { tenant: tenant.unwrap_or_default(), client }, queue_bytes.unwrap_or(QUEUE_BYTES));
+        if queue_bytes < 1_000_000 {
+            return Err("`queueBytes` must be at least 1000000".to_owned());
+        }
+        Ok(Self { name: name.to_owned(), session, queue_bytes, source, remote, topics })
+    }
+
+    /// Returns the URLs of the remote broker.
+    #[must_use]
+    pub fn urls(&self) -> &[String] {
+        self.remote.urls()
+    }
+
+    /// Returns whether the node has to read a file, whose content it may send to the remote broker.
+    #[must_use]
+    pub fn names_files(&self) -> bool {
+        self.remote.names_files()
+    }
+}
+
+/// Turns numbers and flags into texts, as they are in YAML.
+fn with_texts(value: &Value) -> Value {
+    match value {
+        Value::Bool(_) | Value::Number(_) => value.to_string().into(),
+        Value::Array(items) => items.iter().map(with_texts).collect(),
+        Value::Object(entries) => entries.iter().map(|(key, value)| (key.clone(), with_texts(value))).collect(),
+        Value::Null | Value::String(_) => value.clone(),
+    }
+}
+
 #[derive(Clone, Debug, Deserialize)]
-#[serde(untagged, expecting = "`url` must be a URL such as mqtts://broker.example.org:8883, or a list of them")]
-enum Urls {
-    One(String),
-    Many(Vec<String>),
-}
+pub(super) struct Topics(Vec<Topic>);
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -124,9 +164,9 @@ impl BridgeFile {
     ///
     /// # Errors
     /// Fails if the file can't be read or has a mistake.
-    pub(crate) fn read(path: &Path) -> Result<Self, CliError> {
+    pub fn read(path: &Path) -> Result<Self, String> {
         let parsed = base_files::read(path).map_err(|error| error.to_string()).and_then(|text| Self::parse(&text));
-        parsed.map_err(|why| CliError::Bridge(format!("{}: {why}", path.display())))
+        parsed.map_err(|why| format!("{}: {why}", path.display()))
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, String> {
@@ -136,29 +176,31 @@ impl BridgeFile {
         if file.name.is_empty() {
             return Err("`name` is empty, but it is the client id of the bridge".to_owned());
         }
-        if file.topics.is_empty() {
-            return Err("`topics` is empty, so the bridge would pass nothing on".to_owned());
-        }
         file.local.check().map_err(|why| format!("local: {why}"))?;
         file.remote.check().map_err(|why| format!("remote: {why}"))?;
-        if file.local.protocol_version.is_some_and(|version| version != ProtocolVersion::V5) {
+        if file.local.needs_older_version() {
             return Err("the local broker needs MQTT 5.0, so that no message goes in circles".to_owned());
         }
-        for topic in &file.topics {
-            topic.passed(true)?;
-            topic.passed(false)?;
+        file.topics.check().map(|()| file)
+    }
+}
+
+impl Topics {
+    fn check(&self) -> Result<(), String> {
+        if self.0.is_empty() {
+            return Err("`topics` is empty, so the bridge would pass nothing on".to_owned());
         }
-        Ok(file)
+        self.0.iter().try_for_each(|topic| topic.passed(true).and(topic.passed(false)).map(drop))
     }
 
     pub(super) fn has_both_directions(&self) -> bool {
-        self.topics.iter().any(|topic| topic.direction == Direction::Both)
+        self.0.iter().any(|topic| topic.direction == Direction::Both)
     }
 
     /// Returns the topics that the bridge passes on from the local broker, or from the remote one.
-    pub(super) fn topics_from(&self, local: bool) -> Vec<PassedTopic> {
+    pub(super) fn passed_from(&self, local: bool) -> Vec<PassedTopic> {
         let other = if local { Direction::In } else { Direction::Out };
-        let topics = self.topics.iter().filter(|topic| topic.direction != other);
+        let topics = self.0.iter().filter(|topic| topic.direction != other);
         topics.filter_map(|topic| topic.passed(local).ok()).collect()
     }
 }
@@ -188,102 +230,6 @@ impl Topic {
     }
 }
 
-impl Broker {
-    pub(super) fn urls(&self) -> &[String] {
-        match &self.url {
-            Urls::One(url) => std::slice::from_ref(url),
-            Urls::Many(urls) => urls,
-        }
-    }
-
-    fn check(&self) -> Result<(), String> {
-        let names_certificates = self.trust_certs_file.is_some() || self.cert_file.is_some();
-        for url in self.urls() {
-            if !Target::parse(url)?.is_tls && names_certificates {
-                return Err(format!("url {url:?} is not encrypted, although certificates are named; write mqtts://"));
-            }
-        }
-        if self.urls().is_empty() {
-            return Err("`url` is an empty list".to_owned());
-        }
-        if self.cert_file.is_some() != self.key_file.is_some() {
-            return Err("`certFile` and `keyFile` need each other".to_owned());
-        }
-        Ok(())
-    }
-
-    pub(super) fn takes_retained(&self) -> bool {
-        self.retain.unwrap_or(true)
-    }
-
-    /// Returns the arguments for the attempts to connect to one of the URLs. Each is tried if the broker does not
-    /// understand the one before. Only the last one has MQTT 3.1.1 without the bit of a bridge.
-    ///
-    /// # Errors
-    /// Fails if the URL is invalid.
-    pub(super) fn attempts(&self, url: &str, name: &str) -> Result<Vec<ConnectionArgs>, CliError> {
-        let Target { host, port, is_tls } = Target::parse(url).map_err(CliError::Bridge)?;
-        let client_id = self.client_id.clone().unwrap_or_else(|| name.to_owned());
-        let mut args = ConnectionArgs::persistent(host, port, client_id);
-        args.username.clone_from(&self.username);
-        args.pw.clone_from(&self.password);
-        args.password_file.clone_from(&self.password_file);
-        args.cafile.clone_from(&self.trust_certs_file);
-        args.cert.clone_from(&self.cert_file);
-        args.key.clone_from(&self.key_file);
-        args.is_tls = is_tls;
-        args.legacy_certificates = self.legacy_certificates == Some(true);
-        args.disable_clean_session = self.clean_session != Some(true);
-        args.keepalive = self.keep_alive_sec.unwrap_or(args.keepalive);
-        let older = self.protocol_version.unwrap_or(ProtocolVersion::V4);
-        let is_older = older != ProtocolVersion::V5;
-        let attempts = [
-            (self.protocol_version.is_none() || !is_older).then_some((ProtocolVersion::V5, false)),
-            (is_older && self.try_private != Some(false)).then_some((older, true)),
-            is_older.then_some((older, false)),
-        ];
-        let with = |(version, is_bridge)| {
-            let mut args = args.clone();
-            (args.protocol_version, args.is_bridge) = (version, is_bridge);
-            args
-        };
-        Ok(attempts.into_iter().flatten().map(with).collect())
-    }
-}
-
-/// Address of a broker.
-#[derive(Debug, PartialEq, Eq)]
-struct Target {
-    host: String,
-    port: u16,
-    is_tls: bool,
-}
-
-impl Target {
-    fn parse(url: &str) -> Result<Self, String> {
-        let parsed = || {
-            let (scheme, rest) = url.split_once("://")?;
-            let (is_tls, port) = match scheme {
-                "mqtt" => (false, 1883),
-                "mqtts" => (true, 8883),
-                _ => return None,
-            };
-            let rest = rest.trim_end_matches('/');
-            let (host, port) = match rest.rsplit_once(':') {
-                // An IPv6 address stands in brackets.
-                Some((host, digits)) if !digits.ends_with(']') => (host, digits.parse().ok().filter(|port| *port > 0)?),
-                _ => (rest, port),
-            };
-            let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-            let is_host = !host.is_empty() && !host.contains(['/', '@']);
-            is_host.then_some(Self { host, port, is_tls })
-        };
-        parsed().ok_or_else(|| {
-            format!("url {url:?} must be mqtt://HOST:PORT, or mqtts://HOST:PORT for TLS, without a user name or path")
-        })
-    }
-}
-
 /// Returns the text of a mistake, with its line and its key.
 fn locate(document: &Node, error: &serde_path_to_error::Error<serde_json::Error>) -> String {
     let mut node = document;
@@ -304,6 +250,14 @@ fn locate(document: &Node, error: &serde_path_to_error::Error<serde_json::Error>
     }
 }
 
+/// Converts a text in YAML into the keys of a [`Definition`].
+///
+/// # Errors
+/// Fails if the text is no valid YAML.
+pub fn yaml_as_json(text: &str) -> Result<Value, String> {
+    yaml::parse(text).map(|document| json(&document)).map_err(|error| error.to_string())
+}
+
 /// Converts YAML into JSON, in which numbers and flags are texts, too.
 fn json(node: &Node) -> Value {
     match &node.data {
@@ -321,16 +275,17 @@ fn json(node: &Node) -> Value {
 mod tests {
     use super::*;
 
-    const MANUAL: &str = include_str!("../../../../docs/bridges.md");
+    const MANUAL: &str = include_str!("../../../docs/bridges.md");
 
     fn targets(file: &BridgeFile, local: bool, topic: &str) -> Vec<String> {
         let topic = TopicName::new(topic.to_owned()).unwrap();
-        file.topics_from(local).iter().filter_map(|it| Some(it.target(&topic)?.as_str().to_owned())).collect()
+        file.topics.passed_from(local).iter().filter_map(|it| Some(it.target(&topic)?.as_str().to_owned())).collect()
     }
 
     #[test]
     fn the_example_of_the_manual_moves_topics_below_a_prefix_and_back() {
-        let example = MANUAL.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
+        let example =
+            MANUAL.split("```yaml\n").find(|it| it.starts_with("name:")).unwrap().split("```").next().unwrap();
         let file = BridgeFile::parse(example).unwrap();
         assert_eq!(targets(&file, true, "sensors/1/temperature"), ["hall-7/sensors/1/temperature"]);
         assert_eq!(targets(&file, false, "hall-7/commands/1"), ["commands/1"]);
@@ -348,22 +303,6 @@ mod tests {
         assert_eq!(targets(&file, true, "a/b"), ["b"]);
         assert_eq!(targets(&file, false, "b"), ["a/b"]);
         assert_eq!(file.remote.urls().len(), 2);
-    }
-
-    #[test]
-    fn a_url_has_a_default_port_and_its_scheme_decides_about_tls() {
-        for (url, host, port, is_tls) in [
-            ("mqtt://broker.example.org", "broker.example.org", 1883, false),
-            ("mqtts://broker.example.org/", "broker.example.org", 8883, true),
-            ("mqtt://[::1]", "::1", 1883, false),
-            ("mqtts://[::1]:18", "::1", 18, true),
-        ] {
-            assert_eq!(Target::parse(url), Ok(Target { host: host.to_owned(), port, is_tls }));
-        }
-        for url in ["broker.example.org", "http://a", "mqtt://", "mqtt://a:0", "mqtt://a:b", "mqtt://a/b", "mqtt://u@a"]
-        {
-            assert!(Target::parse(url).is_err(), "{url}");
-        }
     }
 
     #[test]

@@ -1,0 +1,105 @@
+//! Sends a snapshot file in chunks, several at a time, so that a long round trip does not limit the speed.
+
+use super::Vote;
+use super::codec::{put_vote, read_vote};
+use super::network::{Failed, Peer, SharedNetwork};
+use super::outgoing::Unsent;
+use super::wire::{self, kind};
+use crate::off_thread::off_thread;
+use base_kv_api::KvError;
+use base_rpc::{CallFuture, Lane, Service};
+use bytes::BufMut;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::Duration;
+use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
+
+/// Size of a chunk, in bytes. Each chunk is sent in a call of its own.
+const CHUNK_BYTES: usize = 512 << 10;
+/// Number of chunks that may be on their way to this node. It names the number in each reply. An older release names
+/// none, and gets one chunk at a time.
+pub(crate) const CHUNKS_AT_ONCE: u8 = 16;
+/// Time after which a reply shows that chunks wait for the link or the disk. Other calls would wait behind them.
+const LATE: Duration = Duration::from_millis(500);
+const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
+/// Time limit for the last chunk of a snapshot, which is answered only when the snapshot is installed.
+const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
+
+/// Returns the number of chunks that may be in flight after a reply that took this time.
+fn next_window(window: u8, took: Duration, allowed: u8) -> u8 {
+    let wanted = if took < LATE { window.saturating_add(1) } else { window / 2 };
+    wanted.min(allowed).max(1)
+}
+
+async fn read<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, KvError> {
+    let result = off_thread(work).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    result.map_err(|error| KvError { doing: "read a snapshot", cause: error.to_string() })
+}
+
+impl Peer {
+    /// Sends a snapshot file. Returns the current Raft vote (term and leader) of the replica that receives the file.
+    /// `turn` is the permit to send snapshots, if this one needs it.
+    pub(super) async fn send_file(
+        &self,
+        network: &SharedNetwork,
+        vote: &Vote,
+        path: &Path,
+        turn: Option<SemaphorePermit<'_>>,
+    ) -> Result<Vote, Unsent> {
+        let (path, transfer) = (path.to_owned(), crate::random::random()?);
+        let (length, mut file) = read(move || File::open(path).and_then(|it| Ok((it.metadata()?.len(), it)))).await?;
+        let (mut offset, mut window, mut in_flight) = (0, 1, VecDeque::<(Instant, CallFuture)>::new());
+        loop {
+            let chunk;
+            (chunk, file) = read(move || {
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+                Read::by_ref(&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+                Ok((chunk, file))
+            })
+            .await?;
+            let is_last = offset + chunk.len() as u64 >= length;
+            let mut body = self.address.head(kind::SNAPSHOT, 64 + chunk.len());
+            put_vote(&mut body, vote);
+            body.put_u64(transfer);
+            body.put_u64(offset);
+            body.put_u8(u8::from(is_last));
+            body.put_slice(&chunk);
+            offset += chunk.len() as u64;
+
+            while (is_last || in_flight.len() >= usize::from(window))
+                && let Some((sent, reply)) = in_flight.pop_front()
+            {
+                let mut r = wire::read_reply(reply.await.map_err(Failed::from)?).map_err(Failed::from)?;
+                read_vote(&mut r).map_err(Failed::from)?;
+                window = next_window(window, sent.elapsed(), r.u8().unwrap_or(1));
+            }
+            if is_last {
+                // The other node may take minutes to install the snapshot, for example if its disk is full. Meanwhile,
+                // other replicas can send theirs.
+                drop(turn);
+                let installed = network.ask(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), INSTALL_DEADLINE);
+                return Ok(read_vote(&mut installed.await?).map_err(Failed::from)?);
+            }
+            let reply = network.mesh.call(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), CHUNK_DEADLINE);
+            in_flight.push_back((Instant::now(), reply));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_chunks_are_sent_at_once_while_the_replies_come_in_time() {
+        let after = |replies: usize, took: Duration, allowed: u8, from: u8| {
+            (0..replies).fold(from, |window, _| next_window(window, took, allowed))
+        };
+        assert_eq!(after(100, LATE / 5, CHUNKS_AT_ONCE, 1), CHUNKS_AT_ONCE);
+        assert_eq!(after(100, LATE / 5, 1, 1), 1, "an older release");
+        assert_eq!(after(5, LATE, CHUNKS_AT_ONCE, CHUNKS_AT_ONCE), 1, "a slow link");
+    }
+}

@@ -1,0 +1,76 @@
+//! `hermod bridges`: lists, adds and removes the bridges that run in the cluster.
+
+use super::table::Table;
+use super::{Access, escape, output};
+use crate::CliError;
+use clap::{Args, Subcommand};
+use management::model::Bridge;
+use management::words::size;
+use std::path::PathBuf;
+
+/// List, add or remove the bridges that the cluster runs to other brokers
+///
+/// One node runs each bridge, and another one takes over if it fails. Messages wait on disk while the remote broker
+/// can't be reached. The key `bridges` in the configuration defines bridges too.
+#[derive(Args, Debug)]
+#[command(after_help = "Example of a file for `hermod bridges set centre FILE`:
+  remote: {url: \"mqtts://broker.example.org\", username: hall-7, password: secret}
+  topics:
+    - {topic: sensors/#, direction: out, remotePrefix: hall-7/}")]
+pub struct BridgesArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+    #[command(flatten)]
+    access: Access,
+}
+
+#[derive(Subcommand, Debug)]
+enum Action {
+    /// Add a bridge, or change one. Its waiting messages stay
+    Set {
+        /// Name of the bridge, which is its client id at the remote broker
+        name: String,
+        /// File with the remote broker and the topics (YAML); docs/bridges.md describes it
+        file: PathBuf,
+    },
+    /// Remove a bridge, and delete its waiting messages
+    Remove {
+        /// Name of the bridge
+        name: String,
+    },
+}
+
+impl BridgesArgs {
+    /// Runs `hermod bridges`.
+    ///
+    /// # Errors
+    /// Fails if the file has a mistake, or if the asked node can't be reached or refuses the request.
+    pub fn run(&self) -> Result<(), CliError> {
+        const PATH: &str = "/api/v1/bridges";
+        let api = self.access.node()?;
+        match &self.action {
+            None => self.access.print(api.get(PATH)?, |bridges: Vec<Bridge>| render(&bridges)),
+            Some(Action::Set { name, file }) => {
+                let text = base_files::read(file).map_err(|error| error.to_string());
+                let keys = text.and_then(|text| mqtt_bridge::yaml_as_json(&text));
+                let keys = keys.map_err(|why| CliError::Bridge(format!("{}: {why}", file.display())))?;
+                api.put(PATH, &serde_json::json!({ "name": name, "keys": keys }))?;
+                output::line(format_args!("the bridge {name} is set; `hermod bridges` shows whether it is connected"))
+            }
+            Some(Action::Remove { name }) => {
+                api.delete(&format!("{PATH}/{}", escape(name)))?;
+                output::line(format_args!("removed the bridge {name}"))
+            }
+        }
+    }
+}
+
+fn render(bridges: &[Bridge]) -> String {
+    let mut table = Table::new(["name", "tenant", "node", "waiting", "size", "oldest", "state"]);
+    for bridge @ Bridge { name, tenant, node, messages, bytes, .. } in bridges {
+        let [tenant, node] = [tenant, node].map(|text| text.clone().unwrap_or_default());
+        table.row([name.clone(), tenant, node, messages.to_string(), size(*bytes), bridge.age(), bridge.state()]);
+    }
+    table.hide_unused_tenants();
+    if table.is_empty() { "the cluster has no bridge\n".to_owned() } else { table.to_string() }
+}

@@ -1,0 +1,178 @@
+//! `hermod region`: shows the regions, and moves the service from one to another.
+
+use super::{Access, Node, escape, output, read};
+use crate::CliError;
+use crate::ask::confirmed;
+use clap::{Args, Subcommand};
+use management::model::{Promotion, Regions};
+use management::words::{count, instant};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Time between two lines about the progress.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Time without progress after which a command gives up. The cluster may have to copy a range meanwhile.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(300);
+
+/// Show the regions, or move the service to another one
+///
+/// The label `region` in clusterConfig.labels names the region of a node. Only the nodes of the active region vote and
+/// serve clients. The others are standby regions, and copy all data.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  hermod region switch east       once, before the first node of a second region joins
+  hermod region                   shows how far the standby is behind
+  hermod region switch west       planned; loses nothing
+  hermod region promote west      east is gone")]
+pub struct RegionArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+    #[command(flatten)]
+    access: Access,
+}
+
+#[derive(Subcommand, Debug)]
+enum Action {
+    /// Make a region the active one, without a loss
+    ///
+    /// Waits until all voters are there. The other nodes then disconnect their clients in steps. The cluster goes on if
+    /// the command is interrupted.
+    Switch {
+        /// Name of the region
+        name: String,
+    },
+    /// Let a standby region take over, because the active one is gone or cut off
+    ///
+    /// The latest acknowledged messages may be missing. A promotion is never undone: the old region archives its data
+    /// when it returns, and becomes a standby. If the command is interrupted, repeat it.
+    Promote {
+        /// Name of the standby region
+        name: String,
+        /// Show what would be missing, and change nothing
+        #[arg(long, conflicts_with = "yes")]
+        dry_run: bool,
+        /// Don't ask for a confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Let the active region stop while a standby is silent or too far behind
+    ///
+    /// Two regions then never serve at the same time, and a promotion loses little more than this time. The price: an
+    /// outage of the standby stops the cluster until you remove the limit. A promotion waits for it, and removes it.
+    MaxLag {
+        /// Seconds, such as 30s, or `off`
+        #[arg(value_parser = limit)]
+        limit: Limit,
+    },
+    /// Let the nodes of all regions vote and serve clients
+    Off,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Limit {
+    Seconds(u64),
+    Off,
+}
+
+fn limit(text: &str) -> Result<Limit, &'static str> {
+    let seconds = || text.strip_suffix('s').unwrap_or(text).parse().map_err(|_| "write seconds, such as 30s, or off");
+    if text == "off" { Ok(Limit::Off) } else { seconds().map(Limit::Seconds) }
+}
+
+impl RegionArgs {
+    /// Runs `hermod region`.
+    ///
+    /// # Errors
+    /// Fails if the asked node can't be reached or refuses the request, or if the cluster makes no progress.
+    pub fn run(&self) -> Result<(), CliError> {
+        const REGIONS: &str = "/api/v1/regions";
+        const MAX_LAG: &str = "/api/v1/active-region/max-lag";
+        let api = self.access.node()?;
+        match &self.action {
+            None => {}
+            Some(Action::Off) => drop(api.delete("/api/v1/active-region")?),
+            Some(Action::MaxLag { limit: Limit::Off }) => drop(api.delete(MAX_LAG)?),
+            Some(Action::MaxLag { limit: Limit::Seconds(seconds) }) => {
+                api.post(&format!("{MAX_LAG}?seconds={seconds}"), &Value::Null)?;
+            }
+            Some(Action::Switch { name }) => {
+                api.post(&format!("{REGIONS}/{}/switch", escape(name)), &Value::Null)?;
+                self.wait(|| Ok(votes_elsewhere(&read(api.get(REGIONS)?)?)))?;
+            }
+            Some(Action::Promote { name, dry_run, yes }) => return self.promote(&api, name, *dry_run, *yes),
+        }
+        self.access.print(api.get(REGIONS)?, |regions| render(&regions))
+    }
+
+    fn promote(&self, api: &Node, name: &str, is_dry_run: bool, is_confirmed: bool) -> Result<(), CliError> {
+        let path = format!("/api/v1/regions/{}/promotion", escape(name));
+        let mut answer = api.get(&path)?;
+        if is_dry_run {
+            return self.access.print(answer, |promotion| loss(name, &promotion));
+        }
+        let question = format!("{}Should {name} take over?", loss(name, &read(answer.clone())?));
+        if !is_confirmed && !confirmed(&question, "--yes")? {
+            return output::line("nothing was changed");
+        }
+        self.wait(|| {
+            answer = api.post(&path, &Value::Null)?;
+            let Promotion { obstacles, .. } = read(answer.clone())?;
+            Ok(obstacles.first().map(|first| match obstacles.len() - 1 {
+                0 => first.clone(),
+                more => format!("{first} (and {more} more)"),
+            }))
+        })?;
+        self.access.print(answer, |promotion| format!("{name} is the active region now.\n{}", loss(name, &promotion)))
+    }
+
+    /// Waits until there is no obstacle any more, and reports the progress.
+    fn wait(&self, mut obstacle: impl FnMut() -> Result<Option<String>, CliError>) -> Result<(), CliError> {
+        let (mut before, mut changed, mut reported) = (String::new(), Instant::now(), Instant::now());
+        while let Some(now) = obstacle()? {
+            if now != before {
+                (before, changed) = (now, Instant::now());
+            } else if changed.elapsed() >= PROGRESS_WITHIN {
+                let seconds = PROGRESS_WITHIN.as_secs();
+                return Err(CliError::Unfinished(format!(
+                    "no progress for {seconds} s: {before}; see `hermod status`, and repeat this command"
+                )));
+            }
+            if !self.access.json && reported.elapsed() >= REPORT_EVERY {
+                output::line(format_args!("waiting: {before}"))?;
+                reported = Instant::now();
+            }
+            std::thread::sleep(ASK_EVERY);
+        }
+        Ok(())
+    }
+}
+
+/// Returns what is left to do until only the active region votes.
+fn votes_elsewhere(Regions { regions, .. }: &Regions) -> Option<String> {
+    let other = regions.iter().find(|it| it.has_votes_to_give())?;
+    Some(format!("{} still votes in {}", other.name, count(other.votes_in_ranges, "range")))
+}
+
+fn render(Regions { active, regions, max_lag_seconds, .. }: &Regions) -> String {
+    match active {
+        Some(name) => {
+            let limit = max_lag_seconds
+                .map(|limit| format!("{name} stops while a standby is silent or behind for {limit} s\n"));
+            regions.iter().map(|region| format!("region {}: {region}\n", region.name)).chain(limit).collect()
+        }
+        None => "the cluster has no active region, so all nodes vote and serve clients\n".to_owned(),
+    }
+}
+
+/// Returns what is missing after the promotion of a region.
+fn loss(name: &str, promotion: &Promotion) -> String {
+    let known = match promotion.complete_before_millis {
+        Some(at) => format!("{name} has everything that was acknowledged before {}. Later", instant(at)),
+        None => format!("The nodes of {name} have not caught up since their start, so it is unknown what they lack:"),
+    };
+    format!(
+        "{known} messages, subscriptions, sessions, users and bans may be missing. Messages that were under way or \
+         delivered since may come again, also with QoS 2.\n"
+    )
+}

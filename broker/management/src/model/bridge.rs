@@ -1,0 +1,52 @@
+//! Data types for the bridges that the cluster runs to other brokers.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Bridge with its state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Bridge {
+    /// Name of the bridge.
+    pub name: String,
+    /// Tenant of the local topics; `null` for the default tenant.
+    pub tenant: Option<String>,
+    /// URLs of the remote broker.
+    pub remote: Vec<String>,
+    /// Name of the node that runs the bridge; `null` if none does.
+    pub node: Option<String>,
+    /// Reason why no messages pass; `null` while the bridge is connected.
+    pub fault: Option<String>,
+    /// Number of messages that wait for the remote broker.
+    pub messages: u64,
+    /// Size of these messages.
+    pub bytes: u64,
+    /// Seconds for which the oldest of them has waited, at most since this node began to run the bridge.
+    pub oldest_seconds: Option<u64>,
+}
+
+impl Bridge {
+    /// Returns the state in words.
+    #[must_use]
+    pub fn state(&self) -> String {
+        self.fault.clone().unwrap_or_else(|| "connected".to_owned())
+    }
+
+    /// Returns the age of the oldest waiting message in words.
+    #[must_use]
+    pub fn age(&self) -> String {
+        self.oldest_seconds.map_or("-".to_owned(), crate::words::duration)
+    }
+}
+
+/// New or changed bridge.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BridgeEdit {
+    /// Name of the bridge, which is its client id at the remote broker.
+    pub name: String,
+    /// Object with `remote`, `topics`, and optionally `tenant` and `queueBytes`, as in the configuration. It must name
+    /// no file.
+    pub keys: Value,
+}

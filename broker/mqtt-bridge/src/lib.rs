@@ -1,0 +1,14 @@
+//! Bridge between two MQTT brokers: it is a client of both, and acknowledges a message to one broker after the other
+//! one has acknowledged it. `hermod bridge` runs it between any two brokers, and a node runs it for its own cluster.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
+
+mod bridge;
+mod broker;
+mod file;
+mod suspects;
+mod topic_size;
+mod way;
+
+pub use bridge::{Bridge, BridgeError, Pipe, Report};
+pub use file::{BridgeFile, Definition, yaml_as_json};

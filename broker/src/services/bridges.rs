@@ -1,0 +1,126 @@
+//! Runs the bridges of the cluster to other brokers.
+//!
+//! The messages of a bridge wait in its persistent session `$bridge/NAME`. The leader of that session runs the bridge,
+//! so it moves with the leadership, also to a promoted region. A stale one loses the session, like any client (P4).
+
+mod running;
+
+use super::Parts;
+use super::errors::{not_agreed, refused};
+use crate::cluster::SharedSettings;
+use crate::delivery::arrival::ConnectionLimit;
+use crate::delivery::node::Node;
+use crate::machine::output::OutputMemory;
+use crate::records::events::other_tenant;
+use management::AskError;
+use management::model::{Bridge, BridgeEdit};
+use mqtt_bridge::Definition;
+use parking_lot::Mutex;
+use running::Running;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of bridges that operators can add while the cluster runs.
+pub(crate) const BRIDGES_MAX: usize = 256;
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Memory for messages that this node has sent to its bridges, and that they have not read yet.
+const OUTPUT_BYTES: usize = 256 << 20;
+
+/// Bridges of the cluster, and those that this node runs.
+pub(crate) struct Bridges {
+    node: Arc<Node>,
+    name: String,
+    shared: Arc<SharedSettings>,
+    in_file: Vec<Definition>,
+    running: Mutex<BTreeMap<String, Running>>,
+}
+
+impl Bridges {
+    pub(super) fn new(parts: Parts<'_>, shared: Arc<SharedSettings>) -> Arc<Self> {
+        let (node, in_file) = (Arc::clone(parts.node), parts.loaded.config.bridges.0.clone());
+        Arc::new(Self { node, name: parts.name.to_owned(), shared, in_file, running: Mutex::default() })
+    }
+
+    /// Returns all bridges by their names. Those in the file win.
+    fn definitions(&self) -> BTreeMap<String, Definition> {
+        let entries = self.shared.entries().borrow().clone();
+        let shared = entries.iter().filter_map(|(name, entry)| Definition::read(name, &entry.value).ok());
+        let all = shared.filter(|bridge| !bridge.names_files()).chain(self.in_file.iter().cloned());
+        all.map(|bridge| (bridge.name.clone(), bridge)).collect()
+    }
+
+    pub(crate) fn list(&self) -> Vec<Bridge> {
+        let running = self.running.lock();
+        let describe = |(name, definition): (String, Definition)| {
+            let (tenant, remote) = (other_tenant(&definition.session.tenant), definition.urls().to_vec());
+            let why = "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge";
+            let state = match running.get(&name) {
+                Some(running) => Bridge { node: Some(self.name.clone()), ..running.state() },
+                None => Bridge { fault: Some(why.to_owned()), ..Bridge::default() },
+            };
+            Bridge { name, tenant, remote, ..state }
+        };
+        self.definitions().into_iter().map(describe).collect()
+    }
+
+    fn check_not_in_file(&self, name: &str) -> Result<(), AskError> {
+        let why = format!("the bridge {name:?} is in the configuration; change it there, and restart the nodes");
+        if self.in_file.iter().any(|bridge| bridge.name == name) { Err(AskError::conflict(why)) } else { Ok(()) }
+    }
+
+    pub(crate) async fn set(&self, BridgeEdit { name, keys }: BridgeEdit) -> Result<(), AskError> {
+        let bridge = Definition::read(&name, &keys).map_err(refused)?;
+        self.check_not_in_file(&name)?;
+        if bridge.names_files() {
+            return Err(refused(
+                "only a bridge in the configuration can name files, because a node would send them to the remote broker",
+            ));
+        }
+        if self.definitions().get(&name).is_some_and(|old| old.session != bridge.session) {
+            return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
+        }
+        self.shared.set(&name, bridge.source).await.map_err(not_agreed)
+    }
+
+    /// Removes a bridge from all nodes, and returns the tenant and the client id of its session.
+    pub(crate) async fn remove(&self, name: &str) -> Result<(String, String), AskError> {
+        self.check_not_in_file(name)?;
+        let why = || AskError::absent(format!("there is no bridge {name:?}; `hermod bridges` lists the bridges"));
+        let session = self.definitions().remove(name).ok_or_else(why)?.session;
+        self.shared.set(name, Value::Null).await.map_err(not_agreed)?;
+        Ok((session.tenant.as_str().to_owned(), session.client.as_str().to_owned()))
+    }
+
+    /// Runs the bridges whose sessions this node leads, until `stop`.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let limit = ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES));
+        let (mut changes, mut definitions) = (self.shared.entries(), self.definitions());
+        let follow = async {
+            loop {
+                self.start_and_stop(&definitions, &limit);
+                if timeout(LOOK_EVERY, changes.changed()).await.is_ok() {
+                    definitions = self.definitions();
+                }
+            }
+        };
+        stop.run_until_cancelled(follow).await;
+        self.running.lock().clear();
+    }
+
+    fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, limit: &ConnectionLimit) {
+        let (node, mut running) = (&self.node, self.running.lock());
+        let is_here = |bridge: &&Definition| node.inbox.leads_session(&bridge.session);
+        running.retain(|name, bridge| definitions.get(name).filter(is_here) == Some(&bridge.definition));
+        for bridge in definitions.values().filter(is_here) {
+            running
+                .entry(bridge.name.clone())
+                .or_insert_with(|| Running::start(node, bridge, limit))
+                .look_at_queue(node);
+        }
+        *node.bridge_alarm.lock() = running.values().find_map(Running::alarm);
+    }
+}

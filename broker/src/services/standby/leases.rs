@@ -1,0 +1,106 @@
+//! Keeps the active region from serving while a standby region is silent or too far behind (`hermod region max-lag`).
+//!
+//! Each active node asks all standby nodes for their lag once a second. An answer is a lease: the node may serve until
+//! the limit has passed since it asked, less the lag. It needs leases from most nodes of each standby region. A node
+//! that knows of a promotion gives none, so the promotion only has to wait for the limit.
+
+use super::{LOOK_EVERY, MOVE_SECS, NO_LEASE};
+use crate::cluster::Status;
+use crate::delivery::node::Node;
+use crate::services::drain::disconnect;
+use crate::services::peers;
+use base_kv_api::balance::RegionState;
+use base_rpc::Mesh;
+use base_types::NodeId;
+use futures_util::future::join_all;
+use management::ask;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// Time limit for an answer, so that a node that hangs does not delay the leases of the others for long.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+/// Time between two checks of the lease, while the node needs one.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// End of the latest lease from each standby node.
+#[derive(Default)]
+struct Leases(BTreeMap<NodeId, Instant>);
+
+impl Leases {
+    /// Returns the time until which most nodes of each region have given a lease; `None` if they have not.
+    fn end(&self, regions: &[Vec<NodeId>]) -> Option<Instant> {
+        let of_region = |nodes: &Vec<NodeId>| {
+            let mut ends: Vec<_> = nodes.iter().map(|node| self.0.get(node).copied()).collect();
+            ends.sort_unstable();
+            ends.get(nodes.len().saturating_sub(1) / 2).copied().flatten()
+        };
+        regions.iter().map(of_region).min().flatten()
+    }
+}
+
+/// Renews the lease of this node, whenever it needs one.
+pub(super) async fn renew(node: &Node, status: &Status, mesh: &dyn Mesh) {
+    let needed = || status.active_region.max_lag().filter(|_| !status.is_standby(node.run.node));
+    loop {
+        let Some(limit) = needed() else {
+            sleep(ASK_EVERY).await;
+            continue;
+        };
+        let mut leases = Leases::default();
+        while needed() == Some(limit) {
+            let (regions, asked_at, next) =
+                (status.nodes_of_regions(RegionState::Standby), node.clock.now(), sleep(ASK_EVERY));
+            let ask = async |to: NodeId| {
+                let lag = timeout(ANSWERS_WITHIN, peers::ask(mesh, to, ask::StandbyLag)).await.ok()?.ok()??;
+                Some((to, asked_at + limit.saturating_sub(Duration::from_millis(lag))))
+            };
+            leases.0.extend(join_all(regions.concat().into_iter().map(ask)).await.into_iter().flatten());
+            if let Some(end) = leases.end(&regions) {
+                node.lease.extend(end);
+            }
+            next.await;
+        }
+    }
+}
+
+/// Disconnects all clients while the node has no lease, so that they get no acknowledgement of any kind.
+pub(super) async fn enforce(node: &Node, status: &Status) {
+    let mut had_ended = false;
+    loop {
+        sleep(if status.active_region.max_lag().is_some() { CHECK_EVERY } else { LOOK_EVERY }).await;
+        let has_ended = node.lease.has_ended(node.clock.now());
+        match (std::mem::replace(&mut had_ended, has_ended), has_ended) {
+            (false, true) => warn!("{NO_LEASE}"),
+            (true, false) => info!("this node no longer waits for a standby region"),
+            _ => {}
+        }
+        if has_ended {
+            disconnect(node, &node.directory.sessions(), MOVE_SECS);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_needs_most_nodes_of_each_standby_region() {
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        let leases = Leases([1, 2, 3, 4].map(|node| (NodeId(node), at(node))).into());
+        let end = |regions: &[&[u64]]| {
+            leases.end(&regions.iter().map(|nodes| nodes.iter().copied().map(NodeId).collect()).collect::<Vec<_>>())
+        };
+        assert_eq!(end(&[&[1, 2, 3]]), Some(at(2)));
+        assert_eq!(end(&[&[3, 4]]), Some(at(3)));
+        assert_eq!(end(&[&[3, 4, 9]]), Some(at(3)));
+        assert_eq!(end(&[&[4], &[1]]), Some(at(1)));
+        assert_eq!(end(&[&[4, 8, 9]]), None);
+        assert_eq!(end(&[&[4], &[9]]), None);
+        assert_eq!(end(&[]), None, "a node that has just started knows no standby yet");
+    }
+}

@@ -1,0 +1,96 @@
+//! Tests of the bridges that run in the cluster.
+
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, Node, NodeSetup, wait_until};
+use serde_json::Value;
+use std::time::Duration;
+use std::{fs, io};
+use tempfile::TempDir;
+
+/// Time limit for a test that hangs.
+const LIMIT: Duration = Duration::from_secs(300);
+
+fn keys(centre: &Node) -> String {
+    let topics = "[{topic: 'sensors/#', remotePrefix: hall/}, {topic: 'commands/#', direction: in}]";
+    format!("{{remote: {{url: 'mqtt://{}'}}, topics: {topics}}}", centre.mqtt())
+}
+
+/// Waits until the only bridge of a cluster has a state, and returns it.
+fn until_bridge(cluster: &Cluster<'_>, node: usize, what: &str, holds: impl Fn(&Value) -> bool) -> io::Result<Value> {
+    let mut bridge = Value::Null;
+    wait_until(what, LIMIT, || {
+        bridge = cluster.json(node, "/api/v1/bridges")?[0].take();
+        Ok(bridge["node"].is_string() && holds(&bridge))
+    })?;
+    Ok(bridge)
+}
+
+#[test]
+fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() -> io::Result<()> {
+    let (net, scratch, mut centre) = (Net::loopback(3), TempDir::new()?, Node::start_default()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let watch = Connect::persistent(Level::V5, "watch");
+    let mut there = Client::connect(centre.mqtt(), &watch)?;
+    there.subscribe("hall/#", 1)?;
+    there.disconnect()?;
+    centre.daemon().kill()?;
+
+    let file = scratch.path().join("centre.yml");
+    fs::write(&file, keys(&centre))?;
+    let (code, text) = cluster.run(0, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+    assert_eq!(code, Some(0), "{text}");
+    let receivers = || cluster.json(0, "/api/v1/subscriptions?topic=sensors/1");
+    wait_until("the bridge has subscribed", LIMIT, || Ok(receivers()?.to_string().contains("$bridge/centre")))?;
+    let mut sensor = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "sensor"))?;
+    // A node confirms its routes for a message with QoS 1.
+    for (number, qos) in (0..200).zip([1, 0, 2].into_iter().cycle()) {
+        assert_eq!(sensor.publish("sensors/1", &number.to_string(), qos, false)?, 0);
+    }
+    let waiting =
+        until_bridge(&cluster, 0, "all messages wait", |it| it["messages"] == 200 && it["fault"] != "connecting")?;
+    assert!(waiting["fault"].to_string().contains("cannot connect"), "{waiting}");
+
+    let runner = cluster.wait_leader("inbox", LIMIT)?;
+    cluster.kill(runner)?;
+    centre.restart()?;
+    let (other, mut there) = ((runner + 1) % 3, Client::connect(centre.mqtt(), &watch)?);
+    let wanted: Vec<_> = (0..200).map(|number| ("hall/sensors/1".to_owned(), number.to_string())).collect();
+    assert_eq!(there.messages(200)?, wanted);
+    let moved = until_bridge(&cluster, other, "the queue is empty", |it| it["fault"].is_null() && it["messages"] == 0)?;
+    assert_ne!(moved["node"], waiting["node"]);
+
+    assert_eq!(cluster.run(other, &["bridges", "remove", "centre"])?.0, Some(0));
+    let sessions = || cluster.json(other, "/api/v1/clients?search=bridge");
+    wait_until("the session has ended", LIMIT, || Ok(!sessions()?.to_string().contains("$bridge/centre")))
+}
+
+#[test]
+fn a_bridge_of_the_configuration_passes_messages_back_and_keeps_its_id_and_password_to_itself() -> io::Result<()> {
+    let centre = Node::start_default()?;
+    let with_login = keys(&centre).replace("{url:", "{password: hunter2, url:");
+    let hall = Node::start(NodeSetup { top: format!("bridges: {{centre: {with_login}}}\n"), ..NodeSetup::default() })?;
+    wait_until("the bridge is connected", LIMIT, || Ok(hall.run(&["bridges"])?.1.ends_with(" connected\n")))?;
+    let mut here = Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "here"))?;
+    here.subscribe("commands/#", 1)?;
+    Client::connect(centre.mqtt(), &Connect::clean(Level::V5, "there"))?.publish("commands/1", "on", 1, false)?;
+    assert_eq!(here.messages(1)?, [("commands/1".into(), "on".into())]);
+
+    assert_eq!(Client::refused(hall.mqtt(), &Connect::clean(Level::V5, "$bridge/centre"))?, 0x85);
+    for path in ["/api/v1/configuration", "/api/v1/bridges", "/ui/bridges"] {
+        let shown = hall.get(path)?.1;
+        assert!(shown.contains("centre") && !shown.contains("hunter2"), "{shown}");
+    }
+    let file = hall.scratch().join("other.yml");
+    for (name, text, wanted) in [
+        ("centre", keys(&centre), "is in the configuration"),
+        ("other", keys(&centre).replace("{url:", "{passwordFile: secret, url:"), "can name files"),
+        ("other", keys(&centre).replace("topics", "topcis"), "unknown field `topcis`"),
+        ("a/b", keys(&centre), "the name of a bridge"),
+    ] {
+        fs::write(&file, text)?;
+        let (is_done, why) = hall.run(&["bridges", "set", name, &file.to_string_lossy()])?;
+        assert!(!is_done && why.contains(wanted), "{why}");
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! Tests of a cluster with a standby region.
+
+use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Drill, Net, RegionFate};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, wait_until};
+use std::io;
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Time limit for a test that hangs.
+const LIMIT: Duration = Duration::from_secs(300);
+
+#[test]
+fn the_service_moves_between_the_regions_and_survives_the_loss_of_one() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let clients = ClientStates { rate: 4.0, churn: 4.0, ..ClientStates::LIGHT };
+    let east = ClusterSetup { moves_sessions: true, ..ClusterSetup::of(3)? };
+    let drill = Drill { east, fate: RegionFate::Kill, clients, measures: Duration::ZERO };
+    let findings = drill.play(&net, scratch.path(), &mut |line| println!("{line}"))?;
+    assert_eq!(findings.violations(), 0, "{findings}");
+    Ok(())
+}
+
+/// Waits until a command prints a text, with or without success.
+fn until_says(cluster: &Cluster<'_>, node: usize, command: &str, succeeds: bool, wanted: &str) -> io::Result<()> {
+    let mut last = String::new();
+    let said = wait_until(&format!("`hermod {command}` says {wanted:?}"), LIMIT, || {
+        let code;
+        (code, last) = cluster.run(node, &command.split(' ').collect::<Vec<_>>())?;
+        Ok((code == Some(0)) == succeeds && last.contains(wanted))
+    });
+    said.map_err(|error| io::Error::other(format!("{error}; it says: {last}")))
+}
+
+fn launch(cluster: &mut Cluster<'_>, node: usize, labels: &str) -> io::Result<()> {
+    cluster.change_arguments(vec![format!("-DclusterConfig.labels={labels}"), format!("-DclusterConfig.name=n{node}")]);
+    cluster.launch(node)
+}
+
+#[test]
+fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 3, ..ClusterSetup::of(2)? }, scratch.path())?;
+    launch(&mut cluster, 0, "region=east")?;
+    launch(&mut cluster, 1, "regoin=east")?;
+    cluster.wait_whole(LIMIT)?;
+    until_says(&cluster, 0, "region switch east", false, "these nodes lack the label region: n1")?;
+    cluster.kill(1)?;
+    launch(&mut cluster, 1, "region=east")?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active, 2 nodes")?;
+    until_says(&cluster, 0, "region switch wset", false, "no node has the label region=wset; there is east")?;
+
+    launch(&mut cluster, 2, "region=west")?;
+    until_says(&cluster, 0, "status", true, "region west: standby, 1 node, ")?;
+    until_says(&cluster, 2, "region promote west --yes", false, "east still works")?;
+    assert!(cluster.get(0, "/metrics")?.1.contains("hermod_region_lag_seconds{region=\"west\"} "));
+
+    // Without a majority, the standby falls behind, and a new node gets no replica.
+    cluster.kill(1)?;
+    launch(&mut cluster, 3, "region=north")?;
+    until_says(&cluster, 0, "region switch west", false, "a switch needs a majority in all ranges")?;
+    until_says(&cluster, 3, "region promote north --yes", false, "no running node of the region north has a replica")?;
+    cluster.kill(0)?;
+    until_says(&cluster, 2, "status", false, "run `hermod region promote west`")?;
+    until_says(&cluster, 2, "recover --yes", false, "run `hermod region promote west`")?;
+    until_says(&cluster, 2, "region promote west", false, "west has everything that was acknowledged before")
+}
+
+#[test]
+fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_over() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 3, ..ClusterSetup::of(2)? }, scratch.path())?;
+    [0, 1].into_iter().try_for_each(|node| launch(&mut cluster, node, "region=east"))?;
+    cluster.wait_whole(LIMIT)?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    until_says(&cluster, 0, "region max-lag 10s", false, "the cluster has no standby region")?;
+    launch(&mut cluster, 2, "region=west")?;
+    until_says(&cluster, 0, "region max-lag 1", false, "the limit must be 10 to 3600 s")?;
+    until_says(&cluster, 0, "region max-lag 10s", true, "east stops while a standby is silent or behind for 10 s")?;
+    let (address, device) = (cluster.mqtt(0), Connect::persistent(Level::V5, "device"));
+    let connect = |address| {
+        let mut client = Err(io::Error::other("no attempt"));
+        wait_until("the node accepts a client", LIMIT, || {
+            client = Client::connect(address, &device);
+            Ok(client.is_ok())
+        })?;
+        client
+    };
+    let mut client = connect(address)?;
+
+    cluster.stop(2)?;
+    assert_eq!(client.closed()?, Some(0x9C));
+    assert_eq!(Client::refused(address, &device)?, 0x88);
+    until_says(&cluster, 0, "status", false, "`hermod region max-lag off` lets the cluster go on")?;
+    cluster.resume(2)?;
+    assert_eq!(connect(address)?.publish("a", "east", 1, true)?, 0);
+
+    // East has not noticed the promotion when it wakes up.
+    [0, 1].into_iter().try_for_each(|node| cluster.stop(node))?;
+    until_says(&cluster, 2, "region promote west --yes", true, "the old region may serve for another")?;
+    assert_eq!(connect(cluster.mqtt(2))?.publish("a", "west", 1, true)?, 0, "the limit has ended");
+    [0, 1].into_iter().try_for_each(|node| cluster.resume(node))?;
+    assert!(matches!(Client::refused(address, &device)?, 0x88 | 0x9C));
+    Ok(())
+}
