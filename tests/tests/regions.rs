@@ -9,6 +9,8 @@ use tempfile::TempDir;
 
 /// Time limit for a test that hangs.
 const LIMIT: Duration = Duration::from_secs(300);
+/// Reason code of a PUBACK for an accepted message that nobody has subscribed to.
+const NO_SUBSCRIBERS: u8 = 0x10;
 
 #[test]
 fn the_service_moves_between_the_regions_and_survives_the_loss_of_one() -> io::Result<()> {
@@ -93,12 +95,12 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     assert_eq!(Client::refused(address, &device)?, 0x88);
     until_says(&cluster, 0, "status", false, "`hermod region max-lag off` lets the cluster go on")?;
     cluster.resume(2)?;
-    assert_eq!(connect(address)?.publish("a", "east", 1, true)?, 0);
+    assert_eq!(connect(address)?.publish("a", "east", 1, true)?, NO_SUBSCRIBERS);
 
     // East has not noticed the promotion when it wakes up.
     [0, 1].into_iter().try_for_each(|node| cluster.stop(node))?;
     until_says(&cluster, 2, "region promote west --yes", true, "the old region may serve for another")?;
-    assert_eq!(connect(cluster.mqtt(2))?.publish("a", "west", 1, true)?, 0, "the limit has ended");
+    assert_eq!(connect(cluster.mqtt(2))?.publish("a", "west", 1, true)?, NO_SUBSCRIBERS, "the limit has ended");
     [0, 1].into_iter().try_for_each(|node| cluster.resume(node))?;
     assert!(matches!(Client::refused(address, &device)?, 0x88 | 0x9C));
     Ok(())
