@@ -5,14 +5,14 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick picture test check lints clusters deployment unpatched fix bench tools compare logins tenants streams durability powercut cluster lab weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters deployment streamclients unpatched fix bench tools compare logins tenants streams durability powercut cluster lab weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
 FUZZ_SECONDS ?= 600
 
 help: ## lists these commands
-	@grep -E '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
+	@grep -E '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 15
 
 run: quick ## builds Hermod and starts a node without any configuration; ARGS="-D key=value"
 	./target/quick/hermod start $(ARGS)
@@ -62,6 +62,9 @@ clusters: toolchain
 deployment: quick ## checks the Helm chart at a real kube-apiserver, the compose file and the recipe for HAProxy; ARGS=volumes
 	@scripts/setup.sh kubernetes
 	scripts/deployment.py target/quick/hermod $(ARGS)
+
+streamclients: quick ## checks that Paho Go, HiveMQ's Java client and Node-RED read a stream; needs go, mvn and npm
+	scripts/stream_clients.py target/quick/hermod
 
 unpatched: toolchain ## builds Hermod without [patch.crates-io], and compares the two bindgens; needs libclang
 	scripts/unpatched.py
