@@ -269,3 +269,20 @@ tests:
             exp_annotations:
               summary: "Node a refuses another node: secret"
               description: The other node has another secret, another cluster name (env) or an old certificate, or a stranger tries the port.
+
+  - name: a standby region that all nodes see behind
+    interval: 15s
+    input_series:
+      - { series: 'hermod_region_lag_seconds{instance="a", region="west"}', values: 0+15x20 }
+      - { series: 'hermod_region_lag_seconds{instance="a", region="north"}', values: 0+15x20 }
+      - { series: 'hermod_region_lag_seconds{instance="b", region="north"}', values: 1x20 }
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: HermodStandbyRegionBehind
+      - eval_time: 3m
+        alertname: HermodStandbyRegionBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, region: west }
+            exp_annotations:
+              summary: The standby region west lacks the latest data
+              description: A promotion would lose more than 30 s. Check its nodes and the network; `hermod region` shows the lag.
