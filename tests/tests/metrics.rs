@@ -16,7 +16,7 @@ const MOMENTARY: &str = "commands wait only for moments while the disk keeps up"
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 26] = [
+const ZERO: [(&str, &str); 27] = [
     ("hermod_certificate_alarm", "the node has no certificate"),
     ("hermod_cluster_nodes", NO_CLUSTER),
     ("hermod_cluster_packets_total", NO_CLUSTER),
@@ -32,6 +32,7 @@ const ZERO: [(&str, &str); 26] = [
     ("hermod_range_stopped", "no replica has stopped"),
     ("hermod_range_waiting_bytes", MOMENTARY),
     ("hermod_range_waiting_commands", MOMENTARY),
+    ("hermod_region_lag_seconds", NO_CLUSTER),
     ("hermod_rpc_bytes_total", NO_CLUSTER),
     ("hermod_tenant_messages_dropped_total", "all connected clients keep up"),
     ("hermod_tenant_quota_used_ratio", "no quota is set"),

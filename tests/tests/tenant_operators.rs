@@ -208,6 +208,8 @@ const REFUSED: &[Request] = &[
     ("GET /api/v1/regions/a/promotion", ""),
     ("POST /api/v1/regions/a/promotion", ""),
     ("DELETE /api/v1/active-region", ""),
+    ("POST /api/v1/active-region/max-lag", ""),
+    ("DELETE /api/v1/active-region/max-lag", ""),
     ("GET /api/v1/rules", ""),
     ("GET /api/v1/nodes", ""),
     ("GET /api/v1/history", ""),
