@@ -114,6 +114,12 @@ impl Checker {
         }
     }
 
+    /// Returns whether a rollback has begun and not ended.
+    #[must_use]
+    pub fn is_rolling_back(&self) -> bool {
+        self.rollback.is_some()
+    }
+
     /// Discards the violations since the rollback began, and all expectations that it may have made wrong.
     fn end_rollback(&mut self) {
         let Some((before, since)) = self.rollback.take() else { return };

@@ -451,7 +451,8 @@ impl Load {
         self.swarm.add(level);
         let node = node % self.addresses.len();
         let state = State::Down { retry: 0 };
-        self.links.push(Link { level, node, wanted: true, state, attempts: 0, heard: 0, pinged: 0 });
+        let (attempts, heard, pinged, has_missed_connack) = Default::default();
+        self.links.push(Link { level, node, wanted: true, state, attempts, heard, pinged, has_missed_connack });
         self.actors.push(actor);
     }
 

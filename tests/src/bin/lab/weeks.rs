@@ -57,15 +57,13 @@ impl Options {
 
     fn play_all(&self, plan: &WeekPlan, seeds: u64) -> io::Result<ExitCode> {
         let next = AtomicU64::new(0);
-        let work = || -> io::Result<Vec<u64>> {
+        let work = || -> io::Result<Vec<(u64, String)>> {
             let mut failed = Vec::new();
             while let number = next.fetch_add(1, Ordering::Relaxed)
                 && number < seeds
             {
                 let plan = WeekPlan { seed: plan.seed + number, ..plan.clone() };
-                if !self.judge(&plan)? {
-                    failed.push(plan.seed);
-                }
+                failed.extend(self.judge(&plan)?.map(|violation| (plan.seed, violation)));
             }
             Ok(failed)
         };
@@ -79,16 +77,17 @@ impl Options {
             println!("PASSED: {seeds} weeks");
             return Ok(ExitCode::SUCCESS);
         }
-        println!("FAILED: {} of {seeds} weeks, with the seeds {failed:?}", failed.len());
+        println!("FAILED: {} of {seeds} weeks", failed.len());
+        failed.iter().for_each(|(seed, violation)| println!("  seed {seed}: {violation}"));
         Ok(ExitCode::FAILURE)
     }
 
-    /// Plays one week and prints its result. Returns whether it has passed.
-    fn judge(&self, plan: &WeekPlan) -> io::Result<bool> {
+    /// Plays one week and prints its result. Returns its first violation, if it has failed.
+    fn judge(&self, plan: &WeekPlan) -> io::Result<Option<String>> {
         let (has_passed, mut output) = play_apart(plan)?;
         if has_passed {
             println!("{}", output.lines().last().unwrap_or_default());
-            return Ok(true);
+            return Ok(None);
         }
         println!("{output}");
         if !self.no_shrink {
@@ -101,7 +100,8 @@ impl Options {
             })?;
             println!("seed {}: the shortest sequence that fails is `--only {}`\n{output}", plan.seed, joined(&steps));
         }
-        Ok(false)
+        let example = output.lines().find_map(|line| line.trim().strip_prefix("e.g. "));
+        Ok(Some(example.or(output.lines().last()).unwrap_or_default().to_owned()))
     }
 }
 

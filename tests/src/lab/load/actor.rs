@@ -25,6 +25,10 @@ pub(super) trait Actor {
     /// Writes the packets that the client sends right behind CONNECT.
     fn dialed(&mut self, _out: &mut Vec<u8>) {}
     fn connected(&mut self, session_present: bool, receive_maximum: u16, io: &mut Io<'_>);
+    /// Returns whether the client treats its session as new if it can't know whether it is the old one.
+    fn begins_anew_in_doubt(&self) -> bool {
+        true
+    }
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>);
     fn disconnected(&mut self, io: &mut Io<'_>);
     /// Sends the packets that are due at this time. Only a client that is online may write to `io.out`.

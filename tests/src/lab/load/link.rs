@@ -17,6 +17,9 @@ pub(super) struct Link {
     /// Time of the last packet from the node, and of the last PINGREQ to it.
     pub(super) heard: u64,
     pub(super) pinged: u64,
+    /// Whether the client has given up a CONNECT during a rollback. If its session was lost, that CONNECT may have
+    /// created an empty one, which the next CONNACK reports as present.
+    pub(super) has_missed_connack: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +96,8 @@ impl Load {
             match event {
                 Event::Packet(Incoming::ConnAck { session_present, code: 0, receive_maximum }) => {
                     (link.state, link.attempts, io.online) = (State::Up, 0, true);
-                    actor.connected(session_present, receive_maximum, &mut io);
+                    let is_in_doubt = std::mem::take(&mut link.has_missed_connack) && actor.begins_anew_in_doubt();
+                    actor.connected(session_present && !is_in_doubt, receive_maximum, &mut io);
                 }
                 Event::Packet(Incoming::ConnAck { .. }) => {}
                 Event::Packet(incoming) => actor.packet(&incoming, &mut io),
@@ -121,7 +125,10 @@ impl Load {
         let link = &mut self.links[at];
         match link.state {
             State::Down { retry } if link.wanted && now >= retry => self.dial(at, now),
-            State::Connecting { since } if now > since + 2 * self.timeout || !link.wanted => self.cut(at, now),
+            State::Connecting { since } if now > since + 2 * self.timeout || !link.wanted => {
+                link.has_missed_connack |= self.checker.is_rolling_back();
+                self.cut(at, now);
+            }
             State::Leaving { since } if now > since + 2 * self.timeout => self.cut(at, now),
             State::Up if !link.wanted => {
                 link.state = State::Leaving { since: now };

@@ -89,6 +89,11 @@ impl Actor for Publisher {
         Identity { client_id, persistent: self.persistent, ..Identity::default() }
     }
 
+    /// The old session would take a new QoS 2 message with the packet id of an open exchange for a repetition.
+    fn begins_anew_in_doubt(&self) -> bool {
+        false
+    }
+
     fn connected(&mut self, session_present: bool, receive_maximum: u16, io: &mut Io<'_>) {
         self.window = WINDOW.min(receive_maximum.into());
         self.progress = io.at;

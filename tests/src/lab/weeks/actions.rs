@@ -33,7 +33,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action { name: "queue messages for a bridge", play: bridge::queue_messages },
 ];
 
-/// Actions of a short week, which also runs with debug builds. These are too slow for the last five.
+/// Actions of a short week. The last five take too long for it.
 pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 5).0;
 
 /// Smallest and largest number of nodes that the operator wants.
