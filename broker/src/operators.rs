@@ -253,7 +253,7 @@ impl Nodes {
             DeleteTenant { name } => self.delete_tenant(name).await?,
 
             Bridges => bridges.list(),
-            SetBridge(bridge) => bridges.set(bridge).await?,
+            SetBridge { edit, waiting } => bridges.set(edit, waiting).await?,
             RemoveBridge { name } => bridges.remove(&name).await?,
 
             Bans => bans.list(tenant),

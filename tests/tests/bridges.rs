@@ -51,6 +51,10 @@ fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() 
         until_bridge(&cluster, 0, "all messages wait", |it| it["messages"] == 200 && it["fault"] != "connecting")?;
     assert!(waiting["fault"].to_string().contains("cannot connect"), "{waiting}");
 
+    fs::write(&file, keys(&centre).replace("sensors/#", "meters/#"))?;
+    let (code, text) = cluster.run(1, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+    assert!(code != Some(0) && text.contains("200 waiting messages, and those for sensors/# would be lost"), "{text}");
+
     let runner = cluster.wait_leader("inbox", LIMIT)?;
     cluster.kill(runner)?;
     centre.restart()?;
@@ -86,11 +90,31 @@ fn a_bridge_of_the_configuration_passes_messages_back_and_keeps_its_id_and_passw
         ("centre", keys(&centre), "is in the configuration"),
         ("other", keys(&centre).replace("{url:", "{passwordFile: secret, url:"), "can name files"),
         ("other", keys(&centre).replace("topics", "topcis"), "unknown field `topcis`"),
+        (
+            "other",
+            keys(&centre).replace("{url:", "{clientId: centre, url:"),
+            "the bridge \"centre\" has this client id",
+        ),
         ("a/b", keys(&centre), "the name of a bridge"),
     ] {
         fs::write(&file, text)?;
         let (is_done, why) = hall.run(&["bridges", "set", name, &file.to_string_lossy()])?;
         assert!(!is_done && why.contains(wanted), "{why}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_bridge_is_deleted_with_its_tenant() -> io::Result<()> {
+    let (centre, hall) = (Node::start_default()?, Node::start_default()?);
+    let file = hall.scratch().join("bridge.yml");
+    for (name, tenant) in [("gone", "acme"), ("kept", "default")] {
+        fs::write(&file, keys(&centre).replace("{remote:", &format!("{{tenant: {tenant}, remote:")))?;
+        let (is_done, why) = hall.run(&["bridges", "set", name, &file.to_string_lossy()])?;
+        assert!(is_done, "{why}");
+    }
+    wait_until("the tenant is deleted", LIMIT, || Ok(hall.run(&["tenant", "delete", "acme", "--yes"])?.0))?;
+    let listed = hall.run(&["bridges"])?.1;
+    assert!(listed.contains("kept") && !listed.contains("gone"), "{listed}");
     Ok(())
 }

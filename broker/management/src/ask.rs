@@ -282,7 +282,12 @@ questions! {
     /// Requests the bridges that the node knows. Only those that it runs have a state.
     Bridges -> Vec<Bridge>;
     /// Adds or changes a bridge on all nodes.
-    SetBridge(BridgeEdit) -> ();
+    SetBridge {
+        /// Name and keys of the bridge.
+        edit: BridgeEdit,
+        /// Number of messages that wait for the remote broker.
+        waiting: u64,
+    } -> ();
     /// Removes a bridge from all nodes. The answer is the tenant and the client id of its session, which remains.
     RemoveBridge {
         /// Name of the bridge.

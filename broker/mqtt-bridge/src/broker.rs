@@ -94,6 +94,10 @@ impl Broker {
         Ok(())
     }
 
+    pub(super) fn client_id<'a>(&'a self, name: &'a str) -> &'a str {
+        self.client_id.as_deref().unwrap_or(name)
+    }
+
     pub(super) fn takes_retained(&self) -> bool {
         self.retain.unwrap_or(true)
     }
@@ -133,7 +137,7 @@ impl Broker {
             older.map(|older| (older, false)),
         ];
         let options = |(version, is_bridge)| {
-            let lasting = connect(self.client_id.as_deref().unwrap_or(name), version, self.clean_session == Some(true));
+            let lasting = connect(self.client_id(name), version, self.clean_session == Some(true));
             let (username, password) = (self.username.clone().map(Into::into), password.clone().map(Into::into));
             let connect =
                 Connect { is_bridge, keep_alive: self.keep_alive_sec.unwrap_or(60), username, password, ..lasting };

@@ -86,6 +86,19 @@ impl Definition {
         self.remote.urls()
     }
 
+    /// Returns the filters of the local topics that the bridge passes on.
+    #[must_use]
+    pub fn local_filters(&self) -> Vec<TopicFilter> {
+        self.topics.passed_from(true).into_iter().map(|topic| topic.filter).collect()
+    }
+
+    /// Returns whether both bridges have the same client id at the same URL, and would take each other's session.
+    #[must_use]
+    pub fn competes_with(&self, other: &Self) -> bool {
+        self.remote.client_id(&self.name) == other.remote.client_id(&other.name)
+            && self.urls().iter().any(|url| other.urls().contains(url))
+    }
+
     /// Returns whether the node has to read a file, whose content it may send to the remote broker.
     #[must_use]
     pub fn names_files(&self) -> bool {

@@ -40,6 +40,8 @@ pub(super) struct Way {
     accepted: TopicSize,
     suspects: Suspects,
     dropped: u64,
+    /// Number of messages that match none of the topics.
+    unwanted: u64,
     now: Connected,
     report: Reporter,
 }
@@ -66,8 +68,8 @@ struct Connected {
 impl Way {
     /// Creates a way for messages from the broker `from`.
     pub(super) fn new(from: usize, topics: Vec<PassedTopic>, retains: bool, report: Reporter) -> Self {
-        let (was_subscribed, suspects, dropped, now) = Default::default();
-        Self { from, topics, retains, was_subscribed, accepted: TopicSize::USUAL, suspects, dropped, now, report }
+        let ((was_subscribed, suspects, dropped, unwanted, now), accepted) = (Default::default(), TopicSize::USUAL);
+        Self { from, topics, retains, was_subscribed, accepted, suspects, dropped, unwanted, now, report }
     }
 
     fn warn(&self, text: std::fmt::Arguments<'_>) {
@@ -212,7 +214,16 @@ impl Way {
         let target =
             message.topic.as_ref().and_then(|topic| self.topics.iter().find_map(|passed| passed.target(topic)));
         // The session can still have a subscription from an earlier version of the file.
-        let Some(target) = target else { return from.acknowledge(&message).await.map_err(self.lost_sender()) };
+        let Some(target) = target else {
+            self.unwanted += 1;
+            if self.unwanted.is_power_of_two() {
+                let (count, topic) = (self.unwanted, message.topic.as_ref().map_or("", |topic| topic.as_str()));
+                self.warn(format_args!(
+                    "left out a message with the topic {topic:?}, which is no longer in `topics`; so far: {count}"
+                ));
+            }
+            return from.acknowledge(&message).await.map_err(self.lost_sender());
+        };
         if self.is_full() && message.qos == QoS::AtMostOnce {
             self.dropped += 1;
             if self.dropped.is_power_of_two() {

@@ -270,9 +270,11 @@ fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
         let why = format!("these nodes lack the label {REGION}: {}; set it in clusterConfig.labels", list(&lacking));
         return Err(AskError::conflict(why));
     }
-    if target.state != RegionState::Standby.name() {
-        return Ok(());
-    }
+    if target.state == RegionState::Standby.name() { check_follows(target) } else { Ok(()) }
+}
+
+/// Refuses a standby region that lacks replicas or lags.
+fn check_follows(target: &Region) -> Result<(), AskError> {
     check_replicas(target)?;
     let why = format!(
         "the region {} lags ({target}); switch when it is at most {} s behind",
@@ -280,4 +282,21 @@ fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
         SWITCH_LAG_MILLIS / 1000
     );
     if target.lag_millis.is_some_and(|lag| lag <= SWITCH_LAG_MILLIS) { Ok(()) } else { Err(AskError::conflict(why)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_switch_to_a_region_that_lags_is_refused_with_its_lag() {
+        let (name, state) = ("west".to_owned(), "standby".to_owned());
+        let west = Region { name, state, nodes: 1, running: 1, ..Region::default() };
+        let check = |lag_millis| check_follows(&Region { lag_millis, ..west.clone() }).map_err(|it| it.to_string());
+        assert_eq!(check(Some(5_000)), Ok(()));
+        for (lag, cause) in [(Some(7_000), "7.0 s behind"), (None, "not caught up")] {
+            let why = check(lag).unwrap_err();
+            assert!(why.contains("the region west lags") && why.contains(cause), "{why}");
+        }
+    }
 }

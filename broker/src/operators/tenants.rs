@@ -76,13 +76,14 @@ impl Nodes {
         }
     }
 
-    /// Returns the tenants that have users, tokens, bans or streams. They may have nothing else.
+    /// Returns the tenants that have users, tokens, bans, streams or bridges. They may have nothing else.
     fn named_tenants(&self) -> BTreeSet<TenantId> {
         let tokens = self.services.tokens.list(&TenantId::default()).into_iter().map(|token| token.tenant);
         let bans = self.services.bans.list_all().into_iter().map(|ban| ban.tenant);
         let names = tokens.chain(bans).flatten().chain(self.users.tenants());
         let of_streams = self.node.dist.stream_routes().into_iter().map(|route| route.tenant);
-        names.filter_map(|name| TenantId::new(name).ok()).chain(of_streams).collect()
+        let others = of_streams.chain(self.services.bridges.tenants());
+        names.filter_map(|name| TenantId::new(name).ok()).chain(others).collect()
     }
 
     /// Returns a tenant of which the cluster has anything. The census may not have counted its data yet.
@@ -172,6 +173,7 @@ impl Nodes {
         let is_unfinished = node.inbox.count_of(&id) > 0 || left > 0;
         if !is_unfinished {
             self.delete_streams(&id).await?;
+            self.services.bridges.remove_tenant(&id).await?;
             self.users.remove_tenant(&id).await.map_err(not_agreed)?;
             self.services.bans.remove_tenant(&id).await?;
             let set = self.services.tenants.set_by_operators().remove(&id).unwrap_or_default();

@@ -12,8 +12,10 @@ use crate::delivery::arrival::ConnectionLimit;
 use crate::delivery::node::Node;
 use crate::machine::output::OutputMemory;
 use crate::records::events::other_tenant;
+use base_types::TenantId;
 use management::AskError;
 use management::model::{Bridge, BridgeEdit};
+use management::words::count;
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
 use running::Running;
@@ -72,7 +74,8 @@ impl Bridges {
         if self.in_file.iter().any(|bridge| bridge.name == name) { Err(AskError::conflict(why)) } else { Ok(()) }
     }
 
-    pub(crate) async fn set(&self, BridgeEdit { name, keys }: BridgeEdit) -> Result<(), AskError> {
+    /// Adds or changes a bridge, for which `waiting` messages are queued.
+    pub(crate) async fn set(&self, BridgeEdit { name, keys }: BridgeEdit, waiting: u64) -> Result<(), AskError> {
         let bridge = Definition::read(&name, &keys).map_err(refused)?;
         self.check_not_in_file(&name)?;
         if bridge.names_files() {
@@ -80,8 +83,12 @@ impl Bridges {
                 "only a bridge in the configuration can name files, because a node would send them to the remote broker",
             ));
         }
-        if self.definitions().get(&name).is_some_and(|old| old.session != bridge.session) {
-            return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
+        let mut others = self.definitions();
+        others.remove(&name).map_or(Ok(()), |old| check_change(&old, &bridge, waiting))?;
+        if let Some(other) = others.values().find(|other| other.competes_with(&bridge)) {
+            let why =
+                format!("the bridge {:?} has this client id at the same broker; choose another `clientId`", other.name);
+            return Err(AskError::conflict(why));
         }
         self.shared.set(&name, bridge.source).await.map_err(not_agreed)
     }
@@ -93,6 +100,21 @@ impl Bridges {
         let session = self.definitions().remove(name).ok_or_else(why)?.session;
         self.shared.set(name, Value::Null).await.map_err(not_agreed)?;
         Ok((session.tenant.as_str().to_owned(), session.client.as_str().to_owned()))
+    }
+
+    /// Removes the bridges of a tenant from all nodes, except those in the configuration.
+    pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<(), AskError> {
+        for (name, bridge) in self.definitions() {
+            if bridge.session.tenant == *tenant && !self.in_file.contains(&bridge) {
+                self.remove(&name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the tenants that have bridges.
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = TenantId> {
+        self.definitions().into_values().map(|bridge| bridge.session.tenant)
     }
 
     /// Runs the bridges whose sessions this node leads, until `stop`.
@@ -122,5 +144,22 @@ impl Bridges {
                 .look_at_queue(node);
         }
         *node.bridge_alarm.lock() = running.values().find_map(Running::alarm);
+    }
+}
+
+/// Refuses a change of a bridge after which its `waiting` messages would not reach the remote broker.
+fn check_change(old: &Definition, new: &Definition, waiting: u64) -> Result<(), AskError> {
+    if old.session != new.session {
+        return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
+    }
+    let kept = new.local_filters();
+    match old.local_filters().into_iter().find(|filter| !kept.contains(filter)) {
+        Some(filter) if waiting > 0 => Err(AskError::conflict(format!(
+            "the bridge has {}, and those for {} would be lost; keep this topic until they have passed, or remove the \
+             bridge",
+            count(waiting, "waiting message"),
+            filter.as_str()
+        ))),
+        _ => Ok(()),
     }
 }

@@ -17,7 +17,8 @@ pub(super) fn routes() -> [Route; 3] {
         Route::new(PUT, "/bridges", Administer, "Adds or changes a bridge").take(
             async |management, caller, edit: BridgeEdit| {
                 let name = edit.name.clone();
-                management.ask_here(ask::SetBridge(edit)).await?;
+                let old = management.bridges().await.into_iter().find(|bridge| bridge.name == name);
+                management.ask_here(ask::SetBridge { edit, waiting: old.map_or(0, |old| old.messages) }).await?;
                 audit!(management.gate, &caller, {}, "set the bridge {name:?}");
                 Ok(Done { count: 1 })
             },
