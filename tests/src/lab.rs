@@ -31,6 +31,7 @@
 //! | split | a node that can't reach a majority has sent an acknowledgement |
 //! | stuck | the cluster did not recover in time |
 
+mod bridging;
 mod checker;
 mod cluster;
 mod findings;
@@ -49,6 +50,7 @@ mod throughput;
 mod weeks;
 mod wills;
 
+pub use bridging::{Bridging, bridging};
 pub use checker::{Checker, Delivery, Event, Message, Sink, SinkKind, Source};
 pub use cluster::{Cluster, ClusterSetup, Range, STORES};
 pub use findings::Findings;

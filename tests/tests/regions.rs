@@ -4,6 +4,7 @@ use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Drill, Net, RegionF
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, wait_until};
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -17,7 +18,7 @@ fn the_service_moves_between_the_regions_and_survives_the_loss_of_one() -> io::R
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let clients = ClientStates { rate: 4.0, churn: 4.0, ..ClientStates::LIGHT };
     let east = ClusterSetup { moves_sessions: true, ..ClusterSetup::of(3)? };
-    let drill = Drill { east, fate: RegionFate::Kill, clients, measures: Duration::ZERO };
+    let drill = Drill { east, fate: RegionFate::Kill, clients, measures: Duration::ZERO, megabytes: 0, speed: None };
     let findings = drill.play(&net, scratch.path(), &mut |line| println!("{line}"))?;
     assert_eq!(findings.violations(), 0, "{findings}");
     Ok(())
@@ -68,10 +69,9 @@ fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
     until_says(&cluster, 2, "region promote west", false, "west has everything that was acknowledged before")
 }
 
-#[test]
-fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_over() -> io::Result<()> {
-    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
-    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 3, ..ClusterSetup::of(2)? }, scratch.path())?;
+/// Starts two active nodes and a standby node, and limits the lag to 10 s.
+fn with_limited_lag<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
+    let mut cluster = Cluster::prepare(net, ClusterSetup { voters: 3, ..ClusterSetup::of(2)? }, directory)?;
     [0, 1].into_iter().try_for_each(|node| launch(&mut cluster, node, "region=east"))?;
     cluster.wait_whole(LIMIT)?;
     until_says(&cluster, 0, "region switch east", true, "region east: active")?;
@@ -79,6 +79,13 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     launch(&mut cluster, 2, "region=west")?;
     until_says(&cluster, 0, "region max-lag 1", false, "the limit must be 10 to 3600 s")?;
     until_says(&cluster, 0, "region max-lag 10s", true, "east stops while a standby is silent or behind for 10 s")?;
+    Ok(cluster)
+}
+
+#[test]
+fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_over() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
     let (address, device) = (cluster.mqtt(0), Connect::persistent(Level::V5, "device"));
     let connect = |address| {
         let mut client = Err(io::Error::other("no attempt"));
@@ -104,4 +111,15 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     [0, 1].into_iter().try_for_each(|node| cluster.resume(node))?;
     assert!(matches!(Client::refused(address, &device)?, 0x88 | 0x9C));
     Ok(())
+}
+
+#[test]
+fn the_status_names_the_limit_for_the_lag_after_the_standby_was_evicted() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    cluster.kill(2)?;
+    until_says(&cluster, 0, "evict n2", true, "")?;
+    until_says(&cluster, 0, "status", false, "once its standby region has been silent")?;
+    until_says(&cluster, 0, "region max-lag off", true, "")?;
+    until_says(&cluster, 0, "status", true, "")
 }

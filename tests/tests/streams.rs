@@ -362,6 +362,21 @@ fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Res
 }
 
 #[test]
+fn a_worker_whose_node_stays_away_after_a_power_cut_holds_up_no_group() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    insist(&cluster, 0, "stream create t dev/#")?;
+    let _lost = subscriber(cluster.mqtt(2), &clean("lost"), GROUP)?;
+    (0..3).try_for_each(|node| cluster.kill(node))?;
+    (0..2).try_for_each(|node| cluster.launch(node))?;
+    // After five minutes, the node counts as dead anyway.
+    wait_until("the group has no worker", LIMIT / 2, || {
+        let shown = cluster.json(0, "/api/v1/streams/t").unwrap_or_default();
+        Ok(shown["groups"][0]["workers"].as_array().is_some_and(Vec::is_empty))
+    })
+}
+
+#[test]
 fn real_clients_read_as_a_group_with_both_kinds_of_session() -> io::Result<()> {
     if lacks(&[Program::MosquittoClients, Program::Python, Program::NodeJs]) {
         return Ok(());

@@ -43,7 +43,9 @@ pub(crate) async fn run_dead_nodes(node: Arc<Node>, cluster: Option<Cluster>, st
         });
         let is_dead = |run: NodeRun| run != node.run && view.as_ref().is_none_or(|view| view.is_dead(run));
         remove_routes(&node, is_dead).await;
-        if let Err(error) = node.inbox.streams().evict(is_dead).await {
+        // A worker of an absent node would hold up its group, and has no will that could be published too early.
+        let is_absent = |run| start.elapsed() > STARTING && view.as_ref().is_some_and(|view| view.is_absent(run));
+        if let Err(error) = node.inbox.streams().evict(|run| is_dead(run) || is_absent(run)).await {
             debug!(%error, "workers on a crashed or restarted node can't be removed from their groups yet; tries again");
         }
         // A node without a cluster does this before it accepts clients (`Running::resume_sessions`). Here it only
@@ -76,10 +78,13 @@ struct View {
 }
 
 impl View {
+    /// Returns whether a node has stayed away after all nodes were down. Membership does not list such a node.
+    fn is_absent(&self, run: NodeRun) -> bool {
+        self.members.get(run.node).is_none()
+    }
+
     fn is_dead(&self, run: NodeRun) -> bool {
-        // Membership does not list a node that stayed away after all nodes were down.
-        let is_absent = self.members.get(run.node).is_none();
-        self.members.is_gone(run) || is_absent && (self.drops_absent || self.is_evicted(run))
+        self.members.is_gone(run) || self.is_absent(run) && (self.drops_absent || self.is_evicted(run))
     }
 
     fn is_evicted(&self, run: NodeRun) -> bool {

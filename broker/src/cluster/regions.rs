@@ -255,18 +255,11 @@ impl Status {
             let to_do = format!("Set {REGION} in their clusterConfig.labels, and restart them");
             found.push(Finding::new("regions", cause).remedies([to_do]));
         }
-        for region in self.regions_in_use().into_iter().filter(|it| it.state == RegionState::Standby.name()) {
-            let lag = region.lag_millis.map(Duration::from_millis);
-            if let Some(limit) = self.active_region.max_lag()
-                && (region.running * 2 <= region.nodes || lag.is_none_or(|lag| lag >= limit))
-            {
-                let (standby, limit) = (&region.name, limit.as_secs());
-                let cause = format!("it refuses all clients once {standby} has been silent or behind for {limit} s");
-                let to_do =
-                    format!("If {standby} is not being promoted, `hermod region max-lag off` lets the cluster go on");
-                found.push(Finding::new(format!("region {name}"), cause).remedies([to_do]).urgent());
-            }
-            let cause = match lag {
+        let mut standbys = self.regions_in_use();
+        standbys.retain(|region| region.state == RegionState::Standby.name());
+        found.extend(self.active_region.max_lag().and_then(|limit| lacks_lease(&name, &standbys, limit)));
+        for region in standbys {
+            let cause = match region.lag_millis.map(Duration::from_millis) {
                 _ if region.running == 0 => "none of its nodes answers, so it gets no new data".to_owned(),
                 None => "it has not caught up with all ranges, so it can't take over without a loss".to_owned(),
                 Some(lag) if lag > LAG_MAX => format!("it is more than {} s behind", LAG_MAX.as_secs()),
@@ -278,4 +271,19 @@ impl Status {
         }
         found
     }
+}
+
+/// Returns the problem of an active region that the limit for the lag stops, now or soon. The region may know no
+/// standby at all, after an eviction or after its own restart.
+fn lacks_lease(active: &str, standbys: &[Region], limit: Duration) -> Option<Finding> {
+    let follows = |region: &&Region| {
+        region.running * 2 > region.nodes && region.lag_millis.is_some_and(|lag| Duration::from_millis(lag) < limit)
+    };
+    let standby = match standbys {
+        [] => "its standby region",
+        _ => &standbys.iter().find(|region| !follows(region))?.name,
+    };
+    let cause = format!("it refuses all clients once {standby} has been silent or behind for {} s", limit.as_secs());
+    let to_do = format!("If {standby} is not being promoted, `hermod region max-lag off` lets the cluster go on");
+    Some(Finding::new(format!("region {active}"), cause).remedies([to_do]).urgent())
 }

@@ -9,8 +9,8 @@ mod weeks;
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use hermod_tests::lab::{
-    Flow, Growth, LeaderFate, Net, Plan, Queueing, Run, SCENARIOS, Sandbox, Scenario, ScenarioRunner, grow,
-    print_header, print_row, returning, scenario, spread, throughput, wills,
+    Bridging, Flow, Growth, LeaderFate, Net, Plan, Queueing, Run, SCENARIOS, Sandbox, Scenario, ScenarioRunner,
+    bridging, grow, print_header, print_row, returning, scenario, spread, throughput, wills,
 };
 use hermod_tests::{hermod, raise_file_limit};
 use std::io;
@@ -46,6 +46,18 @@ enum Command {
     Weeks(weeks::Options),
     /// Switches between two regions that are 100 ms apart, loses the active one, and promotes the standby.
     Regions(regions::Options),
+    /// Queues messages for a bridge to Mosquitto, and kills its node while it passes them on. Fails if one is missing.
+    Bridge {
+        /// Program under test. Default: $HERMOD, or else the program of the latest build.
+        #[arg(long)]
+        hermod: Option<PathBuf>,
+        /// Number of messages, with QoS 0 and 100 bytes each.
+        #[arg(long, default_value_t = 8_000_000)]
+        messages: usize,
+        /// Version of MQTT between the bridge and Mosquitto.
+        #[arg(long, default_value = "5.0", value_parser = ["3.1.1", "5.0"])]
+        protocol: String,
+    },
     /// Kills a node with many clients, measures how fast the other nodes publish their wills, and checks that each will
     /// arrives once.
     Wills {
@@ -167,6 +179,7 @@ fn main() -> ExitCode {
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
         Command::Weeks(options) => return end(options.run()),
         Command::Regions(options) => return end(options.run()),
+        Command::Bridge { hermod, messages, protocol } => return end(measure_bridge(hermod, messages, &protocol)),
         Command::List => {
             for Scenario { name, what, .. } in SCENARIOS {
                 println!("{name:<32} {what}");
@@ -276,6 +289,17 @@ fn measure_growth(hermod: Option<PathBuf>, messages: usize, runs: usize) -> io::
         }
     }
     Ok(code)
+}
+
+fn measure_bridge(hermod: Option<PathBuf>, messages: usize, protocol: &str) -> io::Result<ExitCode> {
+    let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
+    let Bridging { queued, passed_on, pause, repeated } =
+        bridging(&program(hermod.as_ref())?, directory.path(), messages, protocol)?;
+    println!(
+        "{messages} messages: queued in {queued:.1?}, passed on in {passed_on:.1?}, complete and in order; \
+         the kill caused a pause of {pause:.1?}, and {repeated} repetitions"
+    );
+    Ok(ExitCode::SUCCESS)
 }
 
 fn measure_wills(

@@ -141,11 +141,12 @@ impl Net {
         }
     }
 
-    /// Delays the packets between two groups of hosts, in each direction.
-    pub fn delay_between(&self, these: &[usize], those: &[usize], delay: Duration) {
+    /// Delays the packets between two groups of hosts, in each direction. `speed` limits the bytes per second between
+    /// each two hosts.
+    pub fn delay_between(&self, these: &[usize], those: &[usize], delay: Duration, speed: Option<u32>) {
         for (one, other) in these.iter().flat_map(|one| those.iter().map(move |other| (*one, *other))) {
-            self.set(one, other, |link| link.delay = delay);
-            self.set(other, one, |link| link.delay = delay);
+            self.set(one, other, |link| (link.delay, link.speed) = (delay, speed));
+            self.set(other, one, |link| (link.delay, link.speed) = (delay, speed));
         }
     }
 

@@ -5,14 +5,18 @@ use super::cluster::{Cluster, ClusterSetup};
 use super::findings::Findings;
 use super::load::{ClientStates, Load};
 use super::net::Net;
+use super::spread::{self, Queueing};
 use crate::wire::{Connect, Level, Will};
 use crate::{Client, wait_until};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
+/// Time limit for the first copy of the data.
+const COPIED: Duration = Duration::from_secs(3_600);
 /// Half of the round trip between the regions.
 const DELAY: Duration = Duration::from_millis(50);
 
@@ -36,6 +40,10 @@ pub struct Drill {
     pub clients: ClientStates,
     /// Time for which the lag and the time to PUBACK are measured.
     pub measures: Duration,
+    /// Megabytes of queued messages that `east` has before `west` joins.
+    pub megabytes: usize,
+    /// Bytes per second between a node of `east` and one of `west`; `None` without a limit.
+    pub speed: Option<u32>,
 }
 
 struct Regions<'a> {
@@ -59,20 +67,20 @@ impl Drill {
         let (east, west) = (0..net.hosts()).partition(|host| *host < self.east.nodes);
         let (cluster, arguments) = (Cluster::prepare(net, self.east.clone(), directory)?, self.east.arguments.clone());
         let mut regions = Regions { cluster, east, west, arguments, say };
-        net.delay_between(&regions.east, &regions.west, DELAY);
+        net.delay_between(&regions.east, &regions.west, DELAY, self.speed);
         regions.launch(&regions.east.clone())?;
         regions.cluster.wait_whole(TIMEOUT)?;
         wait_until("east is active", TIMEOUT, || {
             Ok(regions.cluster.run(0, &["region", "switch", "east"])?.0 == Some(0))
         })?;
         regions.measure(self, "without a standby", 1)?;
-        regions.launch(&regions.west.clone())?;
-        wait_until("west has caught up", TIMEOUT, || Ok(regions.lag(0, "west").is_some()))?;
+        regions.add_standby(self.megabytes)?;
         regions.measure(self, "with a standby", 2)?;
+        regions.measure_outage(self, 3)?;
 
         // The wills of clients that don't return after a move wait for ten minutes, longer than the checker.
         let clients = ClientStates { wills: 0, reads_in_faults: false, ..self.clients };
-        let mut load = Load::start(regions.cluster.addresses(), clients, 3, 1, TIMEOUT)?;
+        let mut load = Load::start(regions.cluster.addresses(), clients, 4, 1, TIMEOUT)?;
         regions.switch(&mut load, "west", false)?;
         regions.switch(&mut load, "east", true)?;
         regions.promote(&mut load, self.fate)?;
@@ -96,6 +104,51 @@ impl Regions<'_> {
             self.cluster.launch(node)?;
         }
         Ok(())
+    }
+
+    /// Queues messages in east, starts west, and waits until it has them.
+    fn add_standby(&mut self, megabytes: usize) -> io::Result<()> {
+        if megabytes > 0 {
+            spread::sleep(&self.cluster)?;
+            spread::publish(&self.cluster, Queueing { messages: megabytes * 1_000, payload: 1_000, window: 10 })?;
+        }
+        let began = Instant::now();
+        self.launch(&self.west.clone())?;
+        wait_until("west has caught up", COPIED, || Ok(self.lag(0, "west").is_some()))?;
+        (self.say)(format!("west has joined, and copied {megabytes} MB of messages, in {:.1?}", began.elapsed()));
+        Ok(())
+    }
+
+    /// Measures east while west is cut off, and checks that no replica moves. Then lets west catch up.
+    fn measure_outage(&mut self, drill: &Drill, run: u32) -> io::Result<()> {
+        if drill.measures.is_zero() {
+            return Ok(());
+        }
+        let before = self.roles()?;
+        self.cluster.net().cut(&self.east, &self.west);
+        self.measure(drill, "with the standby cut off", run)?;
+        check(self.roles()? == before, "replicas or votes have moved during the outage of west")?;
+        self.mend();
+        let began = Instant::now();
+        let is_close = |lag: Duration| lag < Duration::from_secs(1);
+        wait_until("west has caught up again", COPIED, || Ok(self.lag(0, "west").is_some_and(is_close)))?;
+        (self.say)(format!("west has caught up {:.1?} after the repair of the link", began.elapsed()));
+        Ok(())
+    }
+
+    /// Returns range and node of each replica, and whether it is a learner.
+    fn roles(&self) -> io::Result<BTreeSet<(String, String, bool)>> {
+        let (health, mut roles) = (self.cluster.json(0, "/api/v1/cluster")?, BTreeSet::new());
+        for range in health["ranges"].as_array().into_iter().flatten() {
+            let name = format!("{} {}", range["store"], range["range"]);
+            let copies = range["copies"].as_array().into_iter().flatten();
+            roles.extend(copies.map(|copy| (name.clone(), copy["node"].to_string(), copy["role"] == "learner")));
+        }
+        check(!roles.is_empty(), format!("the cluster lists no replicas: {health}")).map(|()| roles)
+    }
+
+    fn mend(&self) {
+        self.east.iter().for_each(|one| self.west.iter().for_each(|other| self.cluster.net().mend(*one, *other)));
     }
 
     /// Returns the lag of a standby region, as a node sees it.
@@ -216,7 +269,7 @@ impl Regions<'_> {
 
         match fate {
             RegionFate::Kill => self.launch(&east)?,
-            RegionFate::Cut => east.iter().for_each(|one| self.west.iter().for_each(|other| net.mend(*one, *other))),
+            RegionFate::Cut => self.mend(),
         }
         let began = Instant::now();
         until(load, "east is a standby", || Ok(self.lag(west, "east").is_some()))?;

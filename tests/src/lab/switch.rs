@@ -28,6 +28,8 @@ pub(super) struct Link {
     pub(super) delay: Duration,
     /// Largest difference from the average delay. Frames stay in order.
     pub(super) jitter: Duration,
+    /// Bytes per second that a link with a delay carries; `None` without a limit.
+    pub(super) speed: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -75,6 +77,8 @@ impl PartialOrd for Frame {
 
 /// Maximum number of delayed frames. The switch drops further ones, as a real switch does.
 const LATE: usize = 20_000;
+/// Maximum time for which a frame waits behind others at a link with a limited speed.
+const BUFFER: Duration = Duration::from_millis(100);
 
 impl Switch {
     /// Starts a switch between the devices. Its threads end with the process.
@@ -131,8 +135,10 @@ impl Switch {
             return;
         }
         let mut late = lock(&self.0.late);
-        if late.frames.len() < LATE {
-            let due = late.last[at].map_or(Instant::now() + wait, |last| last.max(Instant::now() + wait));
+        let sending = link.speed.map_or(Duration::ZERO, |speed| Duration::from_secs(frame.len() as u64) / speed);
+        let soonest = Instant::now() + wait;
+        let due = late.last[at].map_or(soonest, |last| last.max(soonest)) + sending;
+        if late.frames.len() < LATE && (link.speed.is_none() || due < soonest + BUFFER) {
             late.last[at] = Some(due);
             late.count += 1;
             let number = late.count;

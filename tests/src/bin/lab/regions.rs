@@ -20,7 +20,13 @@ pub(crate) struct Options {
     /// Messages per second of all publishers together.
     #[arg(long, default_value_t = 400.0)]
     rate: f64,
-    /// Seconds for which the lag and the time to PUBACK are measured.
+    /// Megabytes of queued messages that the standby has to copy when it joins.
+    #[arg(long, default_value_t = 0)]
+    megabytes: usize,
+    /// Speed of the link between the regions, in megabits per second. Default: no limit.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    megabits: Option<u32>,
+    /// Seconds for which the lag and the time to PUBACK are measured, and for which the standby is cut off.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Program under test. Default: $HERMOD, or else the program of the latest build.
@@ -46,7 +52,8 @@ impl Options {
         let east = ClusterSetup { voters: 3, moves_sessions: true, arguments, ..plain };
         let rate = self.rate / ClientStates::LIGHT.publishers as f64;
         let clients = ClientStates { rate, ..ClientStates::LIGHT };
-        let drill = Drill { east, fate: self.fate, clients, measures: Duration::from_secs(self.seconds) };
+        let (measures, speed) = (Duration::from_secs(self.seconds), self.megabits.map(|megabits| megabits * 125_000));
+        let drill = Drill { east, fate: self.fate, clients, measures, megabytes: self.megabytes, speed };
         let directory = sandbox.scratch().join("regions");
         let played = drill.play(&net, &directory, &mut |line| println!("{line}"));
         if played

@@ -109,7 +109,8 @@ fn fill(site: &mut Site<'_>) -> io::Result<Vec<String>> {
     add_user(site, MOVED)?;
     let page: Value = serde_json::from_str(&ask(site, "GET /api/v1/clients?limit=8", "")?)?;
     let clients = page["clients"].as_array().into_iter().flatten();
-    let ids: Vec<String> = clients.filter_map(|client| Some(client["clientId"].as_str()?.to_owned())).collect();
+    let ids = clients.filter_map(|client| client["clientId"].as_str());
+    let ids: Vec<String> = ids.filter(|id| !id.starts_with("$bridge/")).map(str::to_owned).collect();
     for id in &ids {
         let mut client = connect(site, Connect::persistent(Level::V5, id))?;
         client.subscribe("#", 2)?;
