@@ -108,8 +108,8 @@ weeks: quick ## plays random sequences of operators' actions and faults on real 
 	./target/quick/hermod-lab weeks --hermod target/quick/hermod $(or $(ARGS),--seeds 200)
 
 # With SEED alone, prints every event of one simulation. Without SEED, simulates 500 scenarios with recoveries
-# from a lost majority, then random faults, then clusters that become one, then clusters that spread their sessions, and
-# then faults that are put into the code to test the checks.
+# from a lost majority, then random faults, then clusters that become one, then clusters that spread their sessions,
+# then promotions of a standby region, and then faults that are put into the code to test the checks.
 sim: toolchain ## simulates clusters with random faults; SEED=n, SEEDS=n
 ifdef SEED
 	$(SIM) --seed $(SEED) $(if $(SEEDS),--seeds $(SEEDS),--aloud) $(ARGS)
@@ -118,6 +118,7 @@ else
 	$(SIM) --seeds 200 --faults
 	$(SIM) --seeds 100 --merge
 	$(SIM) --seeds 500 --ranges
+	$(SIM) --seeds 200 --promotion
 	$(SIM) --seeds 5000 --mutants
 endif
 

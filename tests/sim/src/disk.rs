@@ -50,6 +50,11 @@ impl NodeDisk {
         NodeRun { node, incarnation: Incarnation(self.starts.get()) }
     }
 
+    /// Returns the index of the node with this id.
+    pub(crate) fn place_of(node: NodeId) -> usize {
+        (node.0 / 100 - 1) as usize
+    }
+
     pub(crate) fn kv(&self) -> Disk {
         self.kv.borrow().clone()
     }

@@ -43,6 +43,8 @@ pub struct History {
     pub recovery: Option<Mode>,
     /// Recoveries from a lost majority.
     pub recoveries: Vec<Recovered>,
+    /// Moment that the promotion of a standby region has stated: nothing that was acknowledged before it is missing.
+    pub promoted_before: Option<Duration>,
     /// Highest log index that any replica knew to be committed, by store and Raft group.
     pub committed: BTreeMap<(&'static str, RangeId), u64>,
     /// Whether the clock of a node was wrong. Wills and expiry may then be late by the error of the clock.
@@ -239,6 +241,7 @@ impl Default for History {
             led_again: BTreeSet::new(),
             recovery: None,
             recoveries: Vec::new(),
+            promoted_before: None,
             committed: BTreeMap::new(),
             wrong_clocks: false,
             halves: false,
@@ -255,9 +258,9 @@ impl Default for History {
 }
 
 impl History {
-    /// Returns whether acknowledged data may be lost, because a recovery accepted that.
+    /// Returns whether acknowledged data may be lost, because a recovery or a promotion accepted that.
     pub(crate) fn may_lack_data(&self) -> bool {
-        self.recovery == Some(Mode::Lossy) && !self.recoveries.is_empty()
+        (self.recovery == Some(Mode::Lossy) || self.promoted_before.is_some()) && !self.recoveries.is_empty()
     }
 
     /// Records a recovery from a lost majority.
@@ -324,7 +327,8 @@ impl History {
     pub(crate) fn expected(&self, subscriber: &str, bound: Duration) -> BTreeSet<MessageId> {
         let Some(subscriptions) = self.subscriptions.get(subscriber) else { return BTreeSet::new() };
         let wanted = |published: &Published| {
-            let Some(acked_at) = published.acked_at else { return false };
+            let is_promised = |at: &Duration| !self.may_lack_data() || self.promoted_before.is_none_or(|end| *at < end);
+            let Some(acked_at) = published.acked_at.filter(is_promised) else { return false };
             // With QoS 2 the first PUBLISH may be the one that counts, since later ones are repetitions.
             let once = published.qos == QoS::ExactlyOnce;
             let sent_at = if once { published.first_sent_at } else { published.sent_at };

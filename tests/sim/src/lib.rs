@@ -27,6 +27,7 @@ mod node;
 mod packets;
 mod play;
 mod policy;
+mod regions;
 mod run;
 pub mod scenario;
 mod world;

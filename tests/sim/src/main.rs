@@ -35,6 +35,9 @@ struct Args {
     /// Lets the cluster get more nodes and spread its sessions over eight ranges during random faults.
     #[arg(long)]
     ranges: bool,
+    /// Loses the active region, promotes the standby, and lets the old region return at any step.
+    #[arg(long)]
+    promotion: bool,
     /// Prints this number of seeds in the end: those with the most Raft groups, and then with the most recoveries.
     #[arg(long, default_value_t = 0)]
     worst: usize,
@@ -55,6 +58,7 @@ struct Args {
 impl Args {
     fn kind(&self) -> Kind {
         match (self.ranges, self.merge, self.faults) {
+            _ if self.promotion => Kind::Promotion,
             (true, ..) => Kind::Ranges,
             (_, true, _) => Kind::Merge,
             (.., true) => Kind::Faults,
@@ -174,6 +178,7 @@ fn tell(report: &Report, args: &Args) {
             Kind::Ranges => " ARGS=--ranges",
             Kind::Merge => " ARGS=--merge",
             Kind::Faults => " ARGS=--faults",
+            Kind::Promotion => " ARGS=--promotion",
             Kind::Recovery => "",
         };
         println!("  every event: make sim SEED={seed}{kind}");

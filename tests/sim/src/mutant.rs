@@ -1,5 +1,6 @@
 //! Faults that are put into the code on purpose, to check that the simulation finds them.
 
+use crate::regions::{Fate, Regions};
 use crate::run::Kind;
 use crate::scenario::{Event, Mode, Scenario};
 use base_kv::sim::Fault;
@@ -31,11 +32,13 @@ pub enum Mutant {
     InsertTwice,
     /// A worker of a stream moves the position of its group with an acknowledgement from before a seek.
     StaleAdvance,
+    /// A standby region takes over by an ordinary recovery, which a region that was only cut off undoes.
+    UndoPromotion,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::AcknowledgeBeforeCommit,
         Self::SkipFsync,
         Self::ForgetVote,
@@ -46,6 +49,7 @@ impl Mutant {
         Self::LoseNotices,
         Self::InsertTwice,
         Self::StaleAdvance,
+        Self::UndoPromotion,
     ];
 
     /// Returns what must happen to the cluster so that the fault shows.
@@ -54,6 +58,7 @@ impl Mutant {
         match self {
             Self::TrustOldCopies | Self::IgnoreSuspensions => Kind::Recovery,
             Self::LoseNotices | Self::InsertTwice => Kind::Ranges,
+            Self::UndoPromotion => Kind::Promotion,
             _ => Kind::Faults,
         }
     }
@@ -79,6 +84,7 @@ impl Mutant {
                         if suspended.contains(time) && pause > time)
             }
             Self::StaleAdvance => crate::devices::has_stream(seed),
+            Self::UndoPromotion => matches!(Regions::new(seed), Regions { fate: Fate::CutOff, returns_after: 1.., .. }),
             _ => true,
         }
     }

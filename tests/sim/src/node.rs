@@ -140,6 +140,9 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
     let node = Rc::new(node);
     tokio::task::spawn_local(Rc::clone(&node).observe());
     tokio::task::spawn_local(Rc::clone(&node).reap());
+    if world.regions.is_some() {
+        tokio::task::spawn_local(crate::regions::measure_lag(Rc::clone(&node)));
+    }
     world.trace(format_args!("node {} started as {run:?}", name(index)));
     if world.growth.is_some() {
         // As in the broker, a node accepts no clients until it knows where their sessions are.

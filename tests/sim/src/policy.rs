@@ -1,11 +1,13 @@
 //! Runs the balancers of a store (policies that place its replicas) and carries out their commands, as the broker does.
 
+use crate::disk::NodeDisk;
 use crate::node::SESSIONS;
+use crate::regions::Regions;
 use crate::scenario::Mode;
 use crate::world::World;
 use base_cluster::{Cluster, Joined, MemberState};
 use base_kv::{ExecuteError, Host};
-use base_kv_api::balance::{self, Command, Decision, Landscape, Liveness, NodeView};
+use base_kv_api::balance::{self, Command, Decision, Landscape, Liveness, NodeView, REGION};
 use base_kv_api::recovery::{Recovery, Survey};
 use base_kv_api::{Met, OtherLineage};
 use base_kv_balance::{
@@ -232,6 +234,12 @@ impl Policy {
             other_leaders,
             surveys,
         };
+        if let Some(regions) = &self.world.regions {
+            for (id, node) in &mut landscape.nodes {
+                node.labels.insert(REGION.to_owned(), Regions::name_of(NodeDisk::place_of(*id)).to_owned());
+            }
+            landscape.set_active_region(regions.active(self.index));
+        }
         self.host.hide_discarded(&mut landscape);
         landscape
     }

@@ -11,7 +11,7 @@ use crate::invariants::{self, Finding};
 use crate::mutant::Mutant;
 use crate::node::{self, SESSIONS, STORES, name};
 use crate::play::play;
-use crate::scenario::Scenario;
+use crate::regions;
 use crate::world::{Phase, World};
 use base_kv::{AckPolicy, RangeSpec};
 use base_kv_api::balance::Role;
@@ -48,8 +48,11 @@ pub enum Kind {
     Merge,
     /// The same, while the cluster gets more nodes and spreads its persistent sessions over eight ranges.
     Ranges,
-    /// A [`Scenario`] of some minutes in which the cluster may lose its majority and recover from that, several times.
+    /// A [`Scenario`](crate::scenario::Scenario) of some minutes in which the cluster may lose its majority and recover
+    /// from that, several times.
     Recovery,
+    /// The active region is lost, the standby is promoted, and the old region returns at any step.
+    Promotion,
 }
 
 /// Result of a simulation.
@@ -146,17 +149,7 @@ fn run_here(plan: Plan) -> Report {
     base_kv::sim::begin(plan.seed);
     plan.mutant.into_iter().for_each(Mutant::begin);
     let mut chance = Chance::new(plan.seed, "run");
-    let scenario = (plan.kind == Kind::Recovery).then(|| Scenario::new(plan.seed));
-    let growth = (plan.kind == Kind::Ranges).then(|| Growth::new(plan.seed));
-    let size = match (chance.one_in(5), plan.kind) {
-        (_, Kind::Recovery) => scenario.as_ref().map_or(3, |scenario| scenario.nodes),
-        (_, Kind::Ranges) => growth.map_or(3, |growth| growth.nodes),
-        (true, _) => 5,
-        (false, Kind::Merge) => 4,
-        (false, Kind::Faults) => 3,
-    };
-    let halves = (plan.kind == Kind::Merge).then(|| chance.one_in(2));
-    let world = match World::new(plan.seed, size, halves, scenario, growth, plan.mutant, plan.aloud) {
+    let world = match World::new(plan, &mut chance) {
         Ok(world) => world,
         Err(error) => return Report::broken(plan.seed, format!("can't create the directories of the nodes: {error}")),
     };
@@ -197,6 +190,9 @@ fn drive(world: &Rc<World>, plan: Plan, chance: &mut Chance, count: &mut u64) ->
         world.trace(format_args!("{scenario}"));
         play(world, &mut sim, scenario)?;
         *count = scenario.steps.len() as u64;
+    } else if let Some(regions) = &world.regions {
+        regions::play(world, &mut sim, regions)?;
+        *count = 1;
     } else {
         storm(world, &mut sim, chance, count)?;
     }
@@ -259,7 +255,7 @@ fn hang_leader(world: &Rc<World>, sim: &mut Sim, after: Duration, lasts: Duratio
     pass(world, sim, CALM)
 }
 
-fn pass(world: &Rc<World>, sim: &mut Sim, time: Duration) -> Outcome {
+pub(crate) fn pass(world: &Rc<World>, sim: &mut Sim, time: Duration) -> Outcome {
     let until = world.now() + time;
     while world.now() < until {
         step(world, sim)?;
@@ -337,7 +333,8 @@ fn until(
 /// Returns the number of voters that each store must have when the cluster is healthy. With an even number of nodes
 /// above two, one of them is a learner.
 fn wanted_voters(node: &node::Node) -> usize {
-    let nodes = node.world.side(node.index).len().min(node.world.voters() as usize);
+    let voting = node.world.regions.as_ref().map_or(node.world.side(node.index), regions::Regions::voters);
+    let nodes = voting.len().min(node.world.voters() as usize);
     if nodes > 2 && nodes.is_multiple_of(2) { nodes - 1 } else { nodes }
 }
 

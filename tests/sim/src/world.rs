@@ -1,11 +1,14 @@
 //! State that the nodes, clients and faults of a simulation share, such as its phase, its disks, and the record of its
 //! packets.
 
+use crate::chance::Chance;
 use crate::disk::NodeDisk;
 use crate::growth::Growth;
 use crate::history::History;
 use crate::mutant::Mutant;
 use crate::node::{Node, name};
+use crate::regions::Regions;
+use crate::run::{Kind, Plan};
 use crate::scenario::Scenario;
 use base_kv::{AckPolicy, KvConfig};
 use base_kv_api::balance::ReplicaView;
@@ -55,6 +58,8 @@ pub(crate) struct World {
     pub(crate) scenario: Option<Scenario>,
     /// Set if the cluster gets more nodes, and spreads its sessions over eight ranges.
     pub(crate) growth: Option<Growth>,
+    /// Set if the cluster has a standby region, which is promoted.
+    pub(crate) regions: Option<Regions>,
     /// Highest percentage of the sessions that any node has reported as copied to eight ranges.
     copied: Cell<Option<u64>>,
     met: Cell<bool>,
@@ -104,15 +109,14 @@ impl World {
         Duration::from_millis(if self.scenario.is_some() { 6 * millis } else { millis })
     }
 
-    pub(crate) fn new(
-        seed: u64,
-        size: usize,
-        halves: Option<bool>,
-        scenario: Option<Scenario>,
-        growth: Option<Growth>,
-        mutant: Option<Mutant>,
-        aloud: bool,
-    ) -> std::io::Result<Rc<Self>> {
+    pub(crate) fn new(Plan { seed, mutant, kind, aloud }: Plan, chance: &mut Chance) -> std::io::Result<Rc<Self>> {
+        let scenario = (kind == Kind::Recovery).then(|| Scenario::new(seed));
+        let growth = (kind == Kind::Ranges).then(|| Growth::new(seed));
+        let regions = (kind == Kind::Promotion).then(|| Regions::new(seed));
+        let planned = scenario.as_ref().map(|it| it.nodes).or(growth.map(|it| it.nodes));
+        let drawn = if chance.one_in(5) { 5 } else { 3 + usize::from(kind == Kind::Merge) };
+        let size = planned.or(regions.as_ref().map(|it| it.nodes)).unwrap_or(drawn);
+        let halves = (kind == Kind::Merge).then(|| chance.one_in(2));
         let lies = mutant == Some(Mutant::SkipFsync);
         let recovery = scenario.as_ref().and_then(|scenario| scenario.recovery);
         Ok(Rc::new(Self {
@@ -121,6 +125,7 @@ impl World {
             halves,
             scenario,
             growth,
+            regions,
             copied: Cell::new(None),
             met: Cell::new(false),
             mutant,
@@ -185,7 +190,8 @@ impl World {
     pub(crate) fn known(&self) -> Vec<usize> {
         let middle = self.size / 2;
         let home = |index: &usize| self.is_well() || self.halves.is_none_or(|second| second == (*index >= middle));
-        self.up().into_iter().filter(home).collect()
+        let is_active = |index: &usize| self.regions.as_ref().is_none_or(|regions| regions.accepts_clients(*index));
+        self.up().into_iter().filter(home).filter(is_active).collect()
     }
 
     /// Returns the simulated time since the start, as of the latest step.

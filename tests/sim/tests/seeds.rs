@@ -83,6 +83,17 @@ fn clusters_that_spread_their_sessions_under_faults_lose_nothing() {
 }
 
 #[test]
+fn a_promotion_lasts_and_keeps_its_word_whenever_the_old_region_returns() {
+    let promoted = AtomicUsize::new(0);
+    let found = simulate(1..=10, Plan { kind: Kind::Promotion, ..PLAIN }, |report| {
+        promoted.fetch_add(report.recoveries, Ordering::Relaxed);
+        findings(report)
+    });
+    assert!(found.is_empty(), "{}", found.join("\n"));
+    assert!(promoted.into_inner() >= 10, "too few ranges were promoted");
+}
+
+#[test]
 fn the_same_seed_tells_the_same_story() {
     let differs = simulate(1..=3, PLAIN, |report| {
         let again = run(Plan { seed: report.seed, ..PLAIN });

@@ -11,6 +11,7 @@ mod no_resurrection;
 mod one_leader_per_term;
 mod one_owner;
 mod order;
+mod promotions_last;
 mod replicas_equal;
 mod safe_recovery;
 mod sessions_stay;
@@ -64,11 +65,18 @@ const WITHOUT_LOSS: [(&str, Check); 11] = [
     ("wills are published once", wills_once::check),
 ];
 
+/// Invariants that hold after the promotion of a standby region.
+const AFTER_PROMOTION: [(&str, Check); 2] = [
+    ("a promotion is never undone", promotions_last::check),
+    ("no message from before the stated moment is lost", no_acked_loss::check),
+];
+
 /// Checks all invariants that apply, and returns the violations.
 pub(crate) fn check(history: &History) -> Vec<Finding> {
     let of = |(invariant, check): (&'static str, Check)| {
         check(history).into_iter().map(move |what| Finding { invariant, what })
     };
+    let after_promotion = AFTER_PROMOTION.into_iter().filter(|_| history.promoted_before.is_some());
     let without_loss = WITHOUT_LOSS.into_iter().filter(|_| !history.may_lack_data());
-    without_loss.chain(ALWAYS).flat_map(of).collect()
+    without_loss.chain(after_promotion).chain(ALWAYS).flat_map(of).collect()
 }
