@@ -169,7 +169,9 @@ impl Regions<'_> {
             lags.extend(self.lag(0, "west"));
         }
         let (half, most) = (load.latency().quantile(0.5), load.latency().quantile(0.99));
-        let lag = lags.iter().max().map_or(String::new(), |lag| format!("; lag at most {lag:?}"));
+        let is_complete = lags.len() as u64 == drill.measures.as_secs();
+        let lag =
+            lags.iter().max().filter(|_| is_complete).map_or(String::new(), |lag| format!("; lag at most {lag:?}"));
         let findings = load.finish(TIMEOUT)?;
         let rate = findings.acknowledged / drill.measures.as_secs();
         (self.say)(format!("{when}: {rate} messages/s, PUBACK p50 {half:.1?}, p99 {most:.1?}{lag}"));

@@ -48,7 +48,10 @@ impl Options {
             return Err(io::Error::other(format!("the drill needs root, to delay and cut links: {why}")));
         }
         let plain = ClusterSetup::plain(super::program(self.hermod.as_ref())?, self.east.into());
-        let arguments = self.set.iter().map(|set| format!("-D{set}")).collect();
+        // Some subscribers stay offline until the end.
+        let settings =
+            ["tenantSettings.SessionInboxSize=1000000"].into_iter().chain(self.set.iter().map(String::as_str));
+        let arguments = settings.map(|set| format!("-D{set}")).collect();
         let east = ClusterSetup { voters: 3, moves_sessions: true, arguments, ..plain };
         let rate = self.rate / ClientStates::LIGHT.publishers as f64;
         let clients = ClientStates { rate, ..ClientStates::LIGHT };
