@@ -21,13 +21,16 @@ fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Resul
     writer.disconnect()?;
     let mut meter = Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "meter"))?;
     let mut publish = |count| (0..count).try_for_each(|_| meter.publish("readings", "1", 1, false).map(drop));
+    // During an election, the overview names that first.
+    let overview_says =
+        |node, text: &str| wait_until(text, LIMIT, || Ok(cluster.ask(node, "GET /ui/overview", "")?.1.contains(text)));
     let all_begin_with = |start: &str| {
         (0..3).try_for_each(|node| {
             wait_until(start, LIMIT, || {
                 let (code, text) = cluster.run(node, &["status"])?;
                 Ok(code == Some(2) && text.starts_with(start) && text.contains("The client is offline"))
             })?;
-            assert!(cluster.ask(node, "GET /ui/overview", "")?.1.contains(start));
+            overview_says(node, start)?;
             assert!(
                 !cluster.get(node, "/cluster")?.1.contains("writer"),
                 "a request without a token learns no client id"
@@ -46,7 +49,7 @@ fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Resul
         std::thread::sleep(Duration::from_millis(200));
     }
     all_begin_with("A queue will soon be full.")?;
-    assert!(cluster.ask(2, "GET /ui/overview", "")?.1.contains("The queue of writer will be full in"));
+    overview_says(2, "The queue of writer will be full in")?;
     publish(60)?;
     all_begin_with("Acknowledged messages were dropped.")
 }
