@@ -31,6 +31,8 @@ mod rules;
 mod scenario;
 mod sleepers;
 mod streams;
+mod subscribes;
+mod synced;
 mod tenants;
 
 pub use backup::{BackupFigures, back_up};
@@ -39,13 +41,15 @@ pub use figures::{Figures, Target};
 pub use logins::{Accounts, LoginFigures, logins};
 pub use rules::{LOGIN, RuleKind};
 pub use scenario::{SCENARIOS, Scenario, scenario};
-pub use sleepers::{ListFigures, list_sleepers};
+pub use sleepers::sleepers;
 pub use streams::{streams_in_cluster, streams_on_one_node};
+pub use synced::DurableBroker;
 pub use tenants::{Flood, FloodFigures, Stage, idle_tenants};
 
 use crate::wire::{self, Incoming};
-use crate::{Event, Swarm};
+use crate::{Event, Random, Swarm};
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 /// Time limit for a step of the load generator whose duration is not measured.
@@ -59,20 +63,37 @@ fn connect(
     prefix: &str,
     count: usize,
     clean: bool,
-) -> io::Result<(std::ops::Range<usize>, u16)> {
-    let start = swarm.len();
+) -> io::Result<(Range<usize>, u16)> {
+    let clients = swarm.len()..swarm.len() + count;
+    clients.clone().for_each(|_| _ = swarm.add(target.level));
+    Ok((clients.clone(), connect_again(swarm, target, prefix, clients, clean)?))
+}
+
+/// Connects existing clients as [`connect`] does. Returns the smallest Receive Maximum.
+fn connect_again(
+    swarm: &mut Swarm,
+    target: &Target,
+    prefix: &str,
+    clients: Range<usize>,
+    clean: bool,
+) -> io::Result<u16> {
+    // Clients connect in small batches, because the backlog of a listener is limited.
+    const BATCH: usize = 100;
     let mut receive_maximum = u16::MAX;
-    while swarm.len() < start + count {
-        // Clients connect in small batches, because the backlog of a listener is limited.
-        let batch = (start + count - swarm.len()).min(100);
-        for _ in 0..batch {
-            let client_id = format!("{prefix}-{}", swarm.len() - start);
+    for first in clients.clone().step_by(BATCH) {
+        let batch = BATCH.min(clients.end - first);
+        // A broker gives its threads new connections in turn. In a regular order, each publisher would be on the
+        // thread of its subscriber.
+        let mut order: Vec<usize> = (first..first + batch).collect();
+        order.sort_by_cached_key(|client| Random::new(*client as u64).below(u64::MAX));
+        for client in order {
+            let client_id = format!("{prefix}-{}", client - clients.start);
             let connect = if clean {
                 wire::Connect::clean(target.level, &client_id)
             } else {
                 wire::Connect::persistent(target.level, &client_id)
             };
-            swarm.connect(target.address, &wire::Connect { login: target.login, ..connect })?;
+            swarm.reconnect(client, target.address, &wire::Connect { login: target.login, ..connect })?;
         }
         let (mut connected, mut refused) = (0, None);
         let limit = std::time::Instant::now() + TIMEOUT;
@@ -96,7 +117,7 @@ fn connect(
             return Err(io::Error::other(refused));
         }
     }
-    Ok((start..start + count, receive_maximum))
+    Ok(receive_maximum)
 }
 
 /// Subscribes clients at one QoS and waits for the SUBACKs. Each client gets `filters` filters, in SUBSCRIBE packets of

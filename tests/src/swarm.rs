@@ -1,6 +1,11 @@
 //! Many MQTT clients on one thread.
 
+mod connection;
+
+pub use connection::Transport;
+
 use crate::wire::{self, AckKind, Incoming, Level};
+use connection::Connection;
 use mio::{Events, Interest, Poll, Token};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -17,10 +22,12 @@ pub struct Swarm {
     clients: Vec<Client>,
     unsent: Vec<usize>,
     auto_ack: bool,
+    transport: Transport,
 }
 
 struct Client {
-    stream: Option<mio::net::TcpStream>,
+    stream: Option<Connection>,
+    transport: Transport,
     level: Level,
     /// Beginning of a packet whose rest has not arrived yet.
     partial: Vec<u8>,
@@ -54,7 +61,14 @@ impl Swarm {
             clients: Vec::new(),
             unsent: Vec::new(),
             auto_ack,
+            transport: Transport::Tcp,
         })
+    }
+
+    /// Lets [`Self::connect`] and [`Self::reconnect`] use this transport.
+    #[must_use]
+    pub fn over(self, transport: Transport) -> Self {
+        Self { transport, ..self }
     }
 
     /// Adds a client, connects it and sends its CONNECT. The CONNACK arrives as an event. Returns the number of the
@@ -74,22 +88,14 @@ impl Swarm {
     /// No process listens at the address.
     pub fn reconnect(&mut self, client: usize, to: SocketAddr, connect: &wire::Connect<'_>) -> io::Result<()> {
         self.close(client);
-        let stream = std::net::TcpStream::connect(to)?;
-        stream.set_nodelay(true)?;
-        stream.set_nonblocking(true)?;
-        let mut stream = mio::net::TcpStream::from_std(stream);
-        self.poll.registry().register(&mut stream, Token(client), Interest::READABLE | Interest::WRITABLE)?;
-        let state = &mut self.clients[client];
-        state.stream = Some(stream);
-        wire::connect(&mut state.out, connect);
-        self.touched(client);
-        Ok(())
+        self.begin(client, Connection::open(to, &self.clients[client].transport)?, connect)
     }
 
     /// Adds a client without a connection; [`Self::dial`] connects it.
     pub fn add(&mut self, level: Level) -> usize {
         self.clients.push(Client {
             stream: None,
+            transport: self.transport.for_one_client(),
             level,
             partial: Vec::new(),
             out: Vec::new(),
@@ -113,11 +119,15 @@ impl Swarm {
     pub(crate) fn dial_over(
         &mut self,
         client: usize,
-        mut stream: mio::net::TcpStream,
+        stream: mio::net::TcpStream,
         connect: &wire::Connect<'_>,
     ) -> io::Result<()> {
         let _ = stream.set_nodelay(true);
-        self.poll.registry().register(&mut stream, Token(client), Interest::READABLE | Interest::WRITABLE)?;
+        self.begin(client, Connection::Tcp(stream), connect)
+    }
+
+    fn begin(&mut self, client: usize, mut stream: Connection, connect: &wire::Connect<'_>) -> io::Result<()> {
+        self.poll.registry().register(stream.socket(), Token(client), Interest::READABLE | Interest::WRITABLE)?;
         let state = &mut self.clients[client];
         state.stream = Some(stream);
         wire::connect(&mut state.out, connect);
@@ -129,7 +139,7 @@ impl Swarm {
     pub fn close(&mut self, client: usize) {
         let state = &mut self.clients[client];
         if let Some(mut stream) = state.stream.take() {
-            let _ = self.poll.registry().deregister(&mut stream);
+            let _ = self.poll.registry().deregister(stream.socket());
         }
         state.out.clear();
         state.partial.clear();
@@ -139,6 +149,12 @@ impl Swarm {
     #[must_use]
     pub fn is_open(&self, client: usize) -> bool {
         self.clients[client].stream.is_some()
+    }
+
+    /// Returns whether the connection of a client has resumed an earlier TLS session.
+    #[must_use]
+    pub fn is_resumed(&self, client: usize) -> bool {
+        self.clients[client].stream.as_ref().is_some_and(Connection::is_resumed)
     }
 
     /// Returns the protocol level of a client.
@@ -190,7 +206,7 @@ impl Swarm {
         for event in &self.events {
             let index = event.token().0;
             let client = &mut self.clients[index];
-            if event.is_writable() && !client.out.is_empty() && !client.listed {
+            if event.is_writable() && client.may_write() && !client.listed {
                 client.listed = true;
                 self.unsent.push(index);
             }
@@ -201,13 +217,13 @@ impl Swarm {
             let ends = event.is_read_closed() || event.is_error();
             if !client.read(&mut self.scratch, self.auto_ack, ends, |event, out| handle(index, event, out))? {
                 if let Some(mut stream) = client.stream.take() {
-                    let _ = self.poll.registry().deregister(&mut stream);
+                    let _ = self.poll.registry().deregister(stream.socket());
                 }
                 client.partial.clear();
                 client.out.clear();
                 handle(index, Event::Closed, &mut client.out);
                 client.out.clear();
-            } else if !client.out.is_empty() && !client.listed {
+            } else if client.may_write() && !client.listed {
                 client.listed = true;
                 self.unsent.push(index);
             }
@@ -220,7 +236,7 @@ impl Swarm {
         for index in std::mem::take(&mut self.unsent) {
             let client = &mut self.clients[index];
             client.listed = false;
-            // If the connection is broken, the next read reports that.
+            // If the connection is broken, the next read reports that. If it is full, the poll reports new room.
             let _ = client.write();
         }
     }
@@ -258,6 +274,10 @@ impl Swarm {
 }
 
 impl Client {
+    fn may_write(&self) -> bool {
+        !self.out.is_empty() || self.stream.as_ref().is_some_and(Connection::has_buffers)
+    }
+
     /// Reads until the socket is empty. Returns false if the connection is closed. With `ends`, the stream ends after
     /// the data. The poll reports that only once, so the function reads on until it finds the end.
     fn read(
@@ -281,7 +301,7 @@ impl Client {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(_) => return Ok(false),
             };
-            let (filled, full) = (start + count, start + count == scratch.len());
+            let (filled, has_more) = (start + count, start + count == scratch.len() || stream.has_buffers());
             let mut rest = &scratch[..filled];
             while let Some((first, body, length)) = wire::split(rest)? {
                 let incoming = wire::parse(self.level, first, body)?;
@@ -293,7 +313,7 @@ impl Client {
             }
             self.partial.clear();
             self.partial.extend_from_slice(rest);
-            if !full && !ends {
+            if !has_more && !ends {
                 return Ok(true);
             }
         }
@@ -308,12 +328,11 @@ impl Client {
         let mut sent = 0;
         let result = loop {
             if sent == self.out.len() {
-                break Ok(());
+                break stream.flush();
             }
             match stream.write(&self.out[sent..]) {
                 Ok(count) => sent += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break Ok(()),
                 Err(error) => break Err(error),
             }
         };

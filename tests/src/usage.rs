@@ -1,5 +1,6 @@
-//! CPU time and memory of processes.
+//! CPU time, memory and disk space of processes.
 
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -44,4 +45,10 @@ fn time_of_threads(pid: u32) -> io::Result<Duration> {
         counters.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
     };
     Ok(fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(time).sum())
+}
+
+/// Returns the size of a file, or of all files in a directory, in bytes.
+pub(crate) fn bytes_in(path: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(path) else { return fs::metadata(path).map_or(0, |file| file.len()) };
+    entries.flatten().map(|entry| bytes_in(&entry.path())).sum()
 }

@@ -3,11 +3,11 @@
 
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;
-use hermod_tests::load::{Figures, LOGIN, RuleKind, SCENARIOS, Scenario, Target};
+use hermod_tests::load::{DurableBroker, Figures, LOGIN, RuleKind, SCENARIOS, Scenario, Target};
 use hermod_tests::wire::Level;
-use hermod_tests::{Node, NodeSetup, Peer, Usage, Watchers, raise_file_limit};
+use hermod_tests::{Listener, Node, NodeSetup, Peer, Usage, Watchers, raise_file_limit};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,6 +25,13 @@ struct Arguments {
     /// Path of the program `hermod` of another version. Compares Hermod with it instead of Mosquitto.
     #[arg(long, conflicts_with_all = ["flashmq", "alone", "watched"])]
     baseline: Option<PathBuf>,
+    /// Path of the program `nats-server`, version 2.10 or later. Compares only the rates at which Hermod and NATS store
+    /// messages, on one node and on three.
+    #[arg(long, conflicts_with_all = ["flashmq", "baseline", "alone", "watched", "rules", "shards", "scenarios"])]
+    nats: Option<PathBuf>,
+    /// Compares Hermod with itself instead of Mosquitto: with this number of threads for connections, and with one.
+    #[arg(long, conflicts_with_all = ["flashmq", "baseline", "alone", "watched", "rules"])]
+    shards: Option<usize>,
     /// Number of runs of each scenario on each broker, in turns. The median counts.
     #[arg(long, default_value_t = 3, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     rounds: usize,
@@ -55,6 +62,10 @@ struct Arguments {
 /// Highest allowed ratio between two versions of Hermod, and between Hermod with and without observers or access rules:
 /// 3 % more.
 const ITSELF_BAR: f64 = 1.03;
+/// Highest allowed ratio between Hermod with several threads for connections, and with one.
+const SHARDS_BAR: f64 = 1.3;
+/// Lowest allowed ratio of the rate at which Hermod stores messages to that of another broker that calls fsync.
+const SYNCED_BAR: f64 = 10.0;
 /// Scenarios that show the cost of access rules.
 const WITH_RULES: [&str; 3] = ["fan-in-0", "pairs-1", "fan-out-0"];
 
@@ -68,6 +79,8 @@ enum Rival {
     Unwatched,
     /// Hermod without access rules, while the measured node has some.
     Unruled,
+    /// Hermod with one thread for connections.
+    OneShard,
     Nobody,
 }
 
@@ -77,6 +90,7 @@ impl Rival {
             _ if arguments.alone => Self::Nobody,
             _ if arguments.watched => Self::Unwatched,
             _ if arguments.rules => Self::Unruled,
+            _ if arguments.shards.is_some() => Self::OneShard,
             (_, Some(program)) => Self::Baseline(program.clone()),
             (Some(program), None) => Self::FlashMq(program.clone()),
             (None, None) => Self::Mosquitto(arguments.mosquitto.clone()),
@@ -90,6 +104,7 @@ impl Rival {
             Self::FlashMq(_) => "flashmq",
             Self::Baseline(_) => "baseline",
             Self::Unwatched | Self::Unruled => "hermod",
+            Self::OneShard => "hermod, one shard",
             Self::Nobody => "nobody",
         }
     }
@@ -100,27 +115,46 @@ impl Rival {
             Self::Mosquitto(_) | Self::Nobody => scenario.bar,
             Self::FlashMq(_) => scenario.flashmq_bar(),
             Self::Baseline(_) | Self::Unwatched | Self::Unruled => Some(ITSELF_BAR),
+            Self::OneShard => Some(SHARDS_BAR),
         }
     }
 
     /// Runs a scenario once with this broker. Returns `None` if there is nothing to compare.
     fn run(&self, arguments: &Arguments, scenario: &Scenario) -> io::Result<Option<Figures>> {
+        let listener = scenario.listener()?;
+        let more = |lines: fn(&Listener) -> String| listener.as_ref().map(lines).unwrap_or_default();
+        let hermod = |setup| run_on_hermod(setup, false, arguments, scenario).map(Some);
         let peer = match self {
-            Self::Mosquitto(program) if scenario.has_bar() => Peer::mosquitto(program, "")?,
-            Self::FlashMq(program) if scenario.has_bar() => Peer::flashmq(program)?,
+            Self::Mosquitto(program) if scenario.has_bar() => Peer::mosquitto(program, &more(Listener::mosquitto))?,
+            Self::FlashMq(program) if scenario.has_bar() => Peer::flashmq(program, &more(Listener::flashmq))?,
             Self::Mosquitto(_) | Self::FlashMq(_) | Self::Nobody => return Ok(None),
             Self::Baseline(program) => {
-                let setup = NodeSetup { program: Some(program.clone()), ..NodeSetup::default() };
-                return run_on(&Node::start(setup)?, arguments, scenario).map(Some);
+                return hermod(NodeSetup { program: Some(program.clone()), ..NodeSetup::default() });
             }
-            Self::Unwatched | Self::Unruled => return run_on(&Node::start_default()?, arguments, scenario).map(Some),
+            Self::Unwatched | Self::Unruled => return hermod(NodeSetup::default()),
+            Self::OneShard => return hermod(with_shards(1)),
         };
-        scenario.run(&target(arguments, peer.mqtt(), peer.pid(), None)).map(Some)
+        scenario.run(&target(arguments, peer.mqtt(), peer.pid(), None).through(listener.as_ref())).map(Some)
     }
 }
 
-fn run_on(node: &Node, arguments: &Arguments, scenario: &Scenario) -> io::Result<Figures> {
-    scenario.run(&target(arguments, node.mqtt(), node.pid(), Some(node.scratch().to_owned())))
+fn with_shards(shards: usize) -> NodeSetup {
+    NodeSetup { server: format!("workerThreads: {shards}"), ..NodeSetup::default() }
+}
+
+/// Runs a scenario once on a new node. Otherwise memory that one scenario left behind would count for the next.
+fn run_on_hermod(
+    mut setup: NodeSetup,
+    is_watched: bool,
+    arguments: &Arguments,
+    scenario: &Scenario,
+) -> io::Result<Figures> {
+    let listener = scenario.listener()?;
+    setup.arguments.extend(listener.iter().flat_map(Listener::hermod));
+    let node = Node::start(setup)?;
+    let _watchers = is_watched.then(|| Watchers::open(node.http())).transpose()?;
+    let target = target(arguments, node.mqtt(), node.pid(), Some(node.scratch().to_owned()));
+    scenario.run(&target.through(listener.as_ref()))
 }
 
 fn main() -> ExitCode {
@@ -140,8 +174,13 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         let known: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
         return Err(io::Error::other(format!("unknown scenario {unknown:?}; known scenarios: {}", known.join(", "))));
     }
+    if let Some(nats) = &arguments.nats {
+        return compare_with_nats(nats, arguments.rounds);
+    }
     let mut json = arguments.json.as_ref().map(std::fs::File::create).transpose()?;
-    empty_node()?;
+    if arguments.scenarios.is_empty() {
+        empty_node()?;
+    }
     let rival = Rival::new(arguments);
     if let Rival::Mosquitto(program) | Rival::FlashMq(program) = &rival {
         let version = Peer::version(program)?;
@@ -156,8 +195,8 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         if arguments.protocol == 5 { "5.0" } else { "3.1.1" }
     );
     println!(
-        "{:<42} {:>8} {:>8} {:>7} {:>6} {:>6}  {:>9} {:>15}  faults",
-        "scenario", "hermod", "peer", "ratio", "bar", "best", "msg/s", "p50/p99 us"
+        "{:<42} {:>8} {:>8} {:>7} {:>6} {:>6}  {:>9} {:>13} {:>13}  faults",
+        "scenario", "hermod", "peer", "ratio", "bar", "best", "msg/s", "p50/p99 us", "of the peer"
     );
     let mut fine = true;
     for scenario in SCENARIOS {
@@ -186,12 +225,12 @@ fn compare(
     let (mut ours, mut theirs, folder) = (Vec::new(), Vec::new(), tempfile::tempdir()?);
     let mut failed = None;
     for _ in 0..arguments.rounds {
-        // Each run starts a new broker process. Otherwise memory that one scenario left behind would count for the
-        // next.
         theirs.extend(rival.run(arguments, scenario)?);
-        let node = Node::start(rules.map_or_else(|| Ok(NodeSetup::default()), |rules| rules.setup(folder.path()))?)?;
-        let _watchers = if arguments.watched { Some(Watchers::open(node.http())?) } else { None };
-        match run_on(&node, arguments, scenario) {
+        let setup = match rules {
+            Some(rules) => rules.setup(folder.path())?,
+            None => arguments.shards.map(with_shards).unwrap_or_default(),
+        };
+        match run_on_hermod(setup, arguments.watched, arguments, scenario) {
             Ok(figures) => ours.push(figures),
             Err(error) => failed = Some(error),
         }
@@ -216,13 +255,15 @@ fn compare(
         println!("failed: {}", failed.map_or_else(String::new, |error| error.to_string()));
         return Ok(false);
     };
-    let peer = self::median(&mut theirs).map(|figures| figures.cpu_per_million);
+    let of_peer = self::median(&mut theirs);
+    let peer = of_peer.map(|figures| figures.cpu_per_million);
+    let latency = |figures: &Figures| format!("{}/{}", figures.p50_us, figures.p99_us);
     let ratio = peer.map(|peer| median.cpu_per_million / peer);
     let or_dash = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.2}"));
     let bar = rival.bar(scenario);
     let met = bar.zip(ratio).is_none_or(|(bar, ratio)| ratio <= bar) && !median.is_late();
     println!(
-        "{:>8.2} {:>8} {:>6}{} {:>6} {:>6}  {:>9.0} {:>15}  {}",
+        "{:>8.2} {:>8} {:>6}{} {:>6} {:>6}  {:>9.0} {:>13} {:>13}  {}",
         median.cpu_per_million,
         or_dash(peer),
         or_dash(ratio),
@@ -230,13 +271,17 @@ fn compare(
         or_dash(bar),
         or_dash(scenario.best),
         median.rate(),
-        format!("{}/{}", median.p50_us, median.p99_us),
+        latency(median),
+        of_peer.map_or_else(|| "-".to_owned(), latency),
         faulty.map_or_else(
             || "none".to_owned(),
             |found| { format!("lost {}, reordered {}, duplicates {}", found.lost, found.reordered, found.duplicates) }
         ),
     );
-    median.more.iter().for_each(|(name, value)| println!("    {name}: {value:.1}"));
+    for (name, value) in &median.more {
+        let same = of_peer.and_then(|figures| figures.more.iter().find(|(other, _)| other == name));
+        println!("    {name}: {value:.1}{}", same.map(|(_, value)| format!("; peer {value:.1}")).unwrap_or_default());
+    }
     if let Some(error) = failed {
         println!("    a round failed: {error}");
         return Ok(false);
@@ -248,7 +293,32 @@ fn target(arguments: &Arguments, address: std::net::SocketAddr, pid: u32, disk: 
     let level = if arguments.protocol == 5 { Level::V5 } else { Level::V4 };
     // A node that checks no passwords ignores them.
     let login = arguments.rules.then_some(LOGIN);
-    Target { address, pid, level, login, measure: Duration::from_secs_f64(arguments.seconds), disk }
+    Target { login, measure: Duration::from_secs_f64(arguments.seconds), disk, ..Target::new(address, pid, level) }
+}
+
+/// Prints the rates at which Hermod and NATS store messages. Returns whether Hermod has lost none, and is fast enough.
+fn compare_with_nats(program: &Path, rounds: usize) -> io::Result<bool> {
+    println!("Messages with QoS 1 per second, stored for 10 offline sessions; median of {rounds} rounds of 20,000");
+    println!("nodes   hermod  NATS without fsync  NATS with fsync  ratio to that");
+    let nats = |syncs| DurableBroker::Nats { program, syncs };
+    let mut fine = true;
+    for nodes in [1, 3] {
+        let mut runs: [Vec<Figures>; 3] = Default::default();
+        for _ in 0..rounds {
+            for (broker, runs) in [DurableBroker::Hermod, nats(false), nats(true)].into_iter().zip(&mut runs) {
+                runs.push(broker.store(nodes)?);
+            }
+        }
+        let is_faulty = runs[0].iter().any(Figures::is_faulty);
+        let [hermod, unsynced, synced] = runs.map(|mut runs| {
+            runs.sort_by(|a, b| a.rate().total_cmp(&b.rate()));
+            runs[rounds / 2].rate()
+        });
+        let faults = if is_faulty { "  Hermod lost, reordered or repeated messages" } else { "" };
+        println!("{nodes:>5} {hermod:>8.0} {unsynced:>19.0} {synced:>16.0} {:>14.1}{faults}", hermod / synced);
+        fine &= !is_faulty && hermod >= SYNCED_BAR * synced;
+    }
+    Ok(fine)
 }
 
 fn median(runs: &mut [Figures]) -> Option<&Figures> {

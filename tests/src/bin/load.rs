@@ -2,8 +2,8 @@
 
 use clap::Parser;
 use hermod_tests::load::{
-    Accounts, BackupFigures, Figures, Flood, FloodFigures, ListFigures, LoginFigures, SCENARIOS, Stage, Target,
-    back_up, idle_tenants, list_sleepers, logins, scenario, streams_in_cluster, streams_on_one_node,
+    Accounts, BackupFigures, Figures, Flood, FloodFigures, LoginFigures, SCENARIOS, Stage, Target, back_up,
+    idle_tenants, logins, scenario, sleepers, streams_in_cluster, streams_on_one_node,
 };
 use hermod_tests::raise_file_limit;
 use hermod_tests::wire::Level;
@@ -24,7 +24,7 @@ struct Arguments {
     /// need it, because they start nodes of their own.
     #[arg(long)]
     pid: Option<u32>,
-    /// Number of devices that log in at the same time (`logins`), or of sessions to list (`sleepers`).
+    /// Number of devices that log in at the same time (`logins`), or that are offline (`sleepers`).
     #[arg(long, default_value_t = 5000)]
     devices: usize,
     /// Number of queued messages of 256 bytes that are backed up and restored (`backup`), or of messages in a stream
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
 /// Name of the scenario that needs a users file and a node that has just started.
 const LOGINS: &str = "logins";
 
-/// Name of the scenario that lists sessions over HTTP.
+/// Name of the scenario with many offline devices.
 const SLEEPERS: &str = "sleepers";
 
 /// Name of the scenario that backs up a node.
@@ -88,7 +88,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         return all_logins(arguments.devices).map(|()| false);
     }
     if arguments.scenarios == [SLEEPERS] {
-        return all_sleepers(arguments.devices).map(|()| false);
+        return sleepers(arguments.devices, &mut |line| println!("{line}")).map(|()| false);
     }
     if arguments.scenarios == [BACKUP] {
         return backup(arguments.messages).map(|()| false);
@@ -108,14 +108,9 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     }
     let is_list = arguments.scenarios.iter().all(|name| name == "list");
     let pid = arguments.pid.or(is_list.then_some(0));
-    let target = Target {
-        address: arguments.address,
-        pid: pid.ok_or_else(|| io::Error::other("--pid is missing: the process id of the broker"))?,
-        level: if arguments.protocol == 5 { Level::V5 } else { Level::V4 },
-        login: None,
-        measure,
-        disk: arguments.disk.clone(),
-    };
+    let pid = pid.ok_or_else(|| io::Error::other("--pid is missing: the process id of the broker"))?;
+    let level = if arguments.protocol == 5 { Level::V5 } else { Level::V4 };
+    let target = Target { measure, disk: arguments.disk.clone(), ..Target::new(arguments.address, pid, level) };
     let mut faulty = false;
     for name in &arguments.scenarios {
         if name == "list" {
@@ -123,18 +118,23 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
             println!(
                 "{LOGINS:<16} devices with passwords log in after a restart, and once more (run it alone, without --pid)"
             );
-            println!("{SLEEPERS:<16} list of sessions whose clients are disconnected (run it alone, without --pid)");
+            println!("{SLEEPERS:<16} time, memory and disk for offline devices (run it alone, without --pid)");
             println!("{BACKUP:<16} backup and restore of queued messages (run it alone, without --pid)");
             println!("{STREAMS:<16} a stream is written and read, and workers fail (run it alone, without --pid)");
             println!("{TENANTS:<16} a quiet tenant beside floods of another one (run it alone, without --pid)");
             println!("{IDLE_TENANTS:<16} processor time for 10,000 idle tenants (run it alone, without --pid)");
             continue;
         }
-        let all = SCENARIOS.iter().filter(|scenario| name == "all" || scenario.name == name);
+        let all = SCENARIOS.iter().filter(|scenario| name == "all" && scenario.is_plain() || scenario.name == name);
         if name != "all" && scenario(name).is_none() {
             return Err(io::Error::other(format!("unknown scenario {name:?}; `list` shows all scenarios")));
         }
         for scenario in all {
+            if !scenario.is_plain() {
+                return Err(io::Error::other(format!(
+                    "{name} needs a listener of its own: `hermod-compare --alone {name}`"
+                )));
+            }
             let figures = scenario.run(&target)?;
             faulty |= figures.is_faulty() || figures.is_late();
             if arguments.json {
@@ -172,18 +172,6 @@ fn tenants(stage: Stage) -> io::Result<bool> {
         println!("two floods ({flood:?}) with 1 and 1,000 connections: the first gets {part:.0} % of {all:.0}/s");
     }
     Ok(has_lost)
-}
-
-fn all_sleepers(sessions: usize) -> io::Result<()> {
-    let ListFigures { made, listed, slowest, rss_before, rss_peak } = list_sleepers(sessions)?;
-    println!("{sessions} sessions created in {:.1} s, listed in {:.1} s", made.as_secs_f64(), listed.as_secs_f64());
-    println!(
-        "slowest page of 1,000 sessions: {:.0} ms; memory of the node {} MB before, {} MB at most",
-        slowest.as_secs_f64() * 1e3,
-        rss_before / 1_000_000,
-        rss_peak / 1_000_000
-    );
-    Ok(())
 }
 
 fn backup(messages: usize) -> io::Result<()> {

@@ -47,14 +47,7 @@ pub struct Latency {
 /// A node does not start, or a command fails.
 pub fn back_up(messages: usize) -> io::Result<BackupFigures> {
     let node = Node::start_default()?;
-    let target = Target {
-        address: node.mqtt(),
-        pid: node.pid(),
-        level: Level::V5,
-        login: None,
-        measure: Duration::ZERO,
-        disk: None,
-    };
+    let target = Target::new(node.mqtt(), node.pid(), Level::V5);
     let sessions = SESSIONS.min(messages);
     let each = (messages / sessions) as u64;
     let mut swarm = Swarm::new(true)?;

@@ -1,7 +1,7 @@
 //! Measures connecting and disconnecting.
 
 use super::figures::Span;
-use super::{Figures, TIMEOUT, Target, connect};
+use super::{Figures, TIMEOUT, Target, connect, connect_again};
 use crate::wire::{self, Connect, Incoming};
 use crate::{Event, Swarm, Usage, raise_file_limit, wait_until};
 use mio::net::TcpStream;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Connects clients without a persistent session, up to 100 at a time, and then disconnects all of them.
 pub(super) fn one_by_one(target: &Target, clients: usize) -> io::Result<Figures> {
     let before = Usage::of(target.pid)?;
-    let mut swarm = Swarm::new(true)?;
+    let mut swarm = target.swarm()?;
     let files = open_files(target)?;
     let span = Span::start(target)?;
     let (clients, _) = connect(&mut swarm, target, "load-client", clients, true)?;
@@ -25,6 +25,24 @@ pub(super) fn one_by_one(target: &Target, clients: usize) -> io::Result<Figures>
     wait_until("the broker has closed its sockets", TIMEOUT, || Ok(open_files(target)? <= files + 10))?;
     let mut figures = Figures { unit: "connected", rss_before: before.rss, ..Figures::default() };
     span.end(&mut figures, count)?;
+    Ok(figures)
+}
+
+/// Connects clients over TLS, and keeps them connected. With `resumed`, measures their second connections, which resume
+/// the TLS sessions of the first ones.
+pub(super) fn handshakes(target: &Target, clients: usize, resumed: bool) -> io::Result<Figures> {
+    let mut figures = Figures { unit: "connected", rss_before: Usage::of(target.pid)?.rss, ..Figures::default() };
+    let (mut swarm, mut span) = (target.swarm()?, Span::start(target)?);
+    let (numbers, _) = connect(&mut swarm, target, "load-client", clients, true)?;
+    if resumed {
+        numbers.clone().for_each(|client| wire::disconnect(swarm.out(client)));
+        until_closed(&mut swarm, clients as u64)?;
+        span = Span::start(target)?;
+        connect_again(&mut swarm, target, "load-client", numbers.clone(), true)?;
+    }
+    span.end(&mut figures, clients as u64)?;
+    let count = numbers.filter(|client| swarm.is_resumed(*client)).count();
+    figures.more.push(("resumed TLS sessions, %", 100.0 * count as f64 / clients as f64));
     Ok(figures)
 }
 
@@ -68,7 +86,7 @@ pub(super) fn at_once(target: &Target, clients: usize) -> io::Result<Figures> {
     let limit = usize::try_from(raise_file_limit()).unwrap_or(usize::MAX);
     let clients = clients.min(limit.saturating_sub(2_000));
     let before = Usage::of(target.pid)?;
-    let mut swarm = Swarm::new(true)?;
+    let mut swarm = target.swarm()?;
     (0..clients).for_each(|_| _ = swarm.add(target.level));
     let span = Span::start(target)?;
     let start = Instant::now();

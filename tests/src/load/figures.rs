@@ -1,7 +1,7 @@
 //! Measured values of the load generator.
 
 use crate::wire::Level;
-use crate::{Found, Histogram, Usage};
+use crate::{Found, Histogram, Listener, Swarm, Transport, Usage};
 use serde::Serialize;
 use std::io;
 use std::net::SocketAddr;
@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 pub struct Target {
     /// MQTT address of the broker.
     pub address: SocketAddr,
+    /// Protocol that carries MQTT at this address.
+    pub transport: Transport,
     /// Process id of the broker, whose CPU time and memory are measured.
     pub pid: u32,
     /// Protocol level of the clients.
@@ -23,6 +25,26 @@ pub struct Target {
     pub measure: Duration,
     /// Directory on the disk that holds the broker's data. The scenario `durable` measures the cost of an fsync there.
     pub disk: Option<PathBuf>,
+}
+
+impl Target {
+    /// Returns a broker that is reached over TCP without a login, for scenarios with an end of their own.
+    #[must_use]
+    pub fn new(address: SocketAddr, pid: u32, level: Level) -> Self {
+        Self { address, transport: Transport::Tcp, pid, level, login: None, measure: Duration::ZERO, disk: None }
+    }
+
+    /// Returns the same broker, reached through this listener if there is one.
+    #[must_use]
+    pub fn through(self, listener: Option<&Listener>) -> Self {
+        let Some(listener) = listener else { return self };
+        Self { address: listener.address(), transport: listener.transport.clone(), ..self }
+    }
+
+    /// Creates a group of clients for the broker, which acknowledge messages by themselves.
+    pub(super) fn swarm(&self) -> io::Result<Swarm> {
+        Ok(Swarm::new(true)?.over(self.transport.clone()))
+    }
 }
 
 /// Longest time that a client may wait because a broker has a lot of work for others.

@@ -61,7 +61,7 @@ enum Judge {
 impl Flow {
     pub(super) fn run(&self, target: &Target) -> io::Result<Figures> {
         let before = Usage::of(target.pid)?;
-        let mut swarm = Swarm::new(true)?;
+        let mut swarm = target.swarm()?;
         let (receivers, _) = connect(&mut swarm, target, "load-receiver", self.receivers, true)?;
         let receivers: Vec<usize> = receivers.collect();
         subscribe(&mut swarm, &receivers, self.qos, 1, |receiver, _| self.filter(receiver))?;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 pub(super) fn idle(target: &Target, connections: usize, subscribed: bool) -> io::Result<Figures> {
     let limit = raise_file_limit();
     let connections = connections.min(usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(200));
-    let mut swarm = Swarm::new(true)?;
+    let mut swarm = target.swarm()?;
     // The broker allocates some memory with its first connections, which must not count for the measured ones.
     warm_up(&mut swarm, target)?;
     let before = settled(target)?;
@@ -35,7 +35,7 @@ pub(super) fn idle(target: &Target, connections: usize, subscribed: bool) -> io:
 pub(super) fn subscriptions(target: &Target, each: usize) -> io::Result<Figures> {
     const CLIENTS: usize = 200;
     const FEW: usize = 5;
-    let mut swarm = Swarm::new(true)?;
+    let mut swarm = target.swarm()?;
     let (clients, _) = connect(&mut swarm, target, "load-subscriber", CLIENTS, true)?;
     let clients: Vec<usize> = clients.collect();
     let (publisher, _) = connect(&mut swarm, target, "load-publisher", 1, true)?;

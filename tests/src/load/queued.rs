@@ -6,6 +6,8 @@ use super::{Figures, Target, connect};
 use crate::{Swarm, Usage};
 use std::io;
 
+const WINDOW: u64 = 100;
+
 /// Messages with QoS 1 that wait for clients with persistent sessions.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Queued {
@@ -20,7 +22,6 @@ pub(super) struct Queued {
 
 impl Queued {
     pub(super) fn run(&self, target: &Target) -> io::Result<Figures> {
-        const WINDOW: u64 = 100;
         let before = Usage::of(target.pid)?;
         let mut swarm = Swarm::new(true)?;
         create_sessions(&mut swarm, target, self.sessions, self.shared)?;
@@ -36,4 +37,23 @@ impl Queued {
         }
         Ok(Figures { found: draining.found, ..queueing })
     }
+}
+
+/// Measures messages for queues that are full, and drop their oldest message for each new one. For comparison, measures
+/// the messages that fill them.
+pub(super) fn full(target: &Target) -> io::Result<Figures> {
+    const SESSIONS: usize = 16;
+    /// The default of `SessionInboxSize`.
+    const ROOM: u64 = 10_000;
+    let (mut swarm, rss_before) = (target.swarm()?, Usage::of(target.pid)?.rss);
+    create_sessions(&mut swarm, target, SESSIONS, false)?;
+    let (publishers, _) = connect(&mut swarm, target, "load-publisher", SESSIONS, true)?;
+    let mut queue = |each| -> io::Result<Figures> {
+        let (mut figures, span) = (Figures { unit: "queued", rss_before, ..Figures::default() }, Span::start(target)?);
+        publish(&mut swarm, publishers.start, SESSIONS, WINDOW, each)?;
+        span.end(&mut figures, each * SESSIONS as u64).map(|()| figures)
+    };
+    let (filling, mut full) = (queue(ROOM)?, queue(3 * ROOM)?);
+    full.more.push(("CPU time in % of that with room", 100.0 * full.cpu_per_million / filling.cpu_per_million));
+    Ok(full)
 }

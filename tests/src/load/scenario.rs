@@ -2,7 +2,8 @@
 
 use super::flow::{Flow, PAYLOAD, Route};
 use super::queued::Queued;
-use super::{Figures, Target, connects, durable, fleet, memory, retained};
+use super::{Figures, Target, connects, durable, fleet, memory, queued, retained, subscribes};
+use crate::Listener;
 use std::io;
 
 /// Load scenario with a name.
@@ -18,6 +19,15 @@ pub struct Scenario {
     /// Lowest CPU time per message that was measured for any other broker, as the same ratio.
     pub best: Option<f64>,
     kind: Kind,
+    over: Over,
+}
+
+/// Protocol that carries MQTT in a scenario.
+#[derive(Clone, Copy, Debug)]
+enum Over {
+    Tcp,
+    Tls,
+    WebSocket,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -25,8 +35,11 @@ enum Kind {
     Flow(Flow),
     Retained { set: bool },
     Connects { at_once: bool },
+    Handshakes { resumed: bool },
+    Subscribes { clients: usize, each: usize },
     Queued(Queued),
-    Idle { subscribed: bool },
+    FullQueues,
+    Idle { connections: usize, subscribed: bool },
     Subscriptions,
     Durable,
     Fleet,
@@ -60,9 +73,25 @@ pub const SCENARIOS: &[Scenario] = &[
     queued("copies-write", "1,000 messages queued for 100 sessions each", 100, 1_000, true, false),
     queued("copies-drain", "the same when their clients return", 100, 1_000, true, true),
     other("connects", "10,000 clients connect and disconnect", Some((1.0, 1.0)), Kind::Connects { at_once: false }),
+    subscribing("subscribe-one", "10,000 clients subscribe to one filter each", 10_000, 1),
+    subscribing("subscribe-many", "100 clients subscribe to 1,000 filters each", 100, 1_000),
+    tls("tls-full", "2,000 full TLS handshakes", Kind::Handshakes { resumed: false }),
+    tls("tls-resumed", "2,000 resumed TLS handshakes", Kind::Handshakes { resumed: true }),
+    tls("tls-pairs", "TLS, 1,000 pairs QoS 1, window 1", Kind::Flow(single_messages(TLS_CLIENTS / 2))),
+    tls("tls-idle", "2,000 idle TLS connections", Kind::Idle { connections: TLS_CLIENTS, subscribed: false }),
+    Scenario {
+        over: Over::WebSocket,
+        ..other("ws-pairs", "WebSocket, 500 pairs QoS 1, window 1", Some((1.0, 1.0)), Kind::Flow(single_messages(500)))
+    },
+    other("full-queues", "queues that are full drop their oldest", None, Kind::FullQueues),
     other("crowd", "20,000 clients connect at the same moment", None, Kind::Connects { at_once: true }),
-    other("idle", "5,000 idle connections", None, Kind::Idle { subscribed: false }),
-    other("idle-subscribed", "5,000 idle connections, one subscription", None, Kind::Idle { subscribed: true }),
+    other("idle", "5,000 idle connections", None, Kind::Idle { connections: 5_000, subscribed: false }),
+    other(
+        "idle-subscribed",
+        "5,000 idle connections, one subscription",
+        None,
+        Kind::Idle { connections: 5_000, subscribed: true },
+    ),
     other("subscriptions", "1 M subscriptions of 200 clients", None, Kind::Subscriptions),
     other("durable", "QoS 1 to offline sessions, 100 × 10", None, Kind::Durable),
     other("fleet", "1,000 sessions return to 2,000 messages", None, Kind::Fleet),
@@ -75,6 +104,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
+const TLS_CLIENTS: usize = 2_000;
 const LONG_QUEUES: Queued = Queued { sessions: 1_000, each: 10_000, shared: false, drained: false };
 
 /// Returns the load scenario called `name`.
@@ -91,6 +121,24 @@ impl Scenario {
         matches!(self.kind, Kind::Flow(flow) if flow.payload > PAYLOAD).then_some(0.7)
     }
 
+    /// Returns whether the clients of the scenario use plain TCP.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        matches!(self.over, Over::Tcp)
+    }
+
+    /// Returns the listener that a broker needs for the scenario, unless its clients use plain TCP.
+    ///
+    /// # Errors
+    /// As [`Listener::tls`].
+    pub fn listener(&self) -> io::Result<Option<Listener>> {
+        match self.over {
+            Over::Tcp => Ok(None),
+            Over::Tls => Listener::tls().map(Some),
+            Over::WebSocket => Listener::websocket().map(Some),
+        }
+    }
+
     /// Runs the scenario against a broker.
     ///
     /// # Errors
@@ -101,8 +149,11 @@ impl Scenario {
             Kind::Retained { set } => retained::run(target, 50_000, 10, set),
             Kind::Connects { at_once: false } => connects::one_by_one(target, 10_000),
             Kind::Connects { at_once: true } => connects::at_once(target, 20_000),
+            Kind::Handshakes { resumed } => connects::handshakes(target, TLS_CLIENTS, resumed),
+            Kind::Subscribes { clients, each } => subscribes::run(target, clients, each),
             Kind::Queued(queued) => queued.run(target),
-            Kind::Idle { subscribed } => memory::idle(target, 5_000, subscribed),
+            Kind::FullQueues => queued::full(target),
+            Kind::Idle { connections, subscribed } => memory::idle(target, connections, subscribed),
             Kind::Subscriptions => memory::subscriptions(target, 5_000),
             Kind::Durable => durable::run(target, 100, 10, 900),
             Kind::Fleet => fleet::run(target, 1_000, 2_000),
@@ -163,6 +214,19 @@ const fn paced(name: &'static str, title: &'static str, bars: Option<(f64, f64)>
     other(name, title, bars, Kind::Flow(flow))
 }
 
+/// Returns pairs of clients that exchange one message at a time.
+const fn single_messages(pairs: usize) -> Flow {
+    Flow { publishers: pairs, receivers: pairs, route: Route::Pairs, qos: 1, payload: PAYLOAD, window: 1, rate: None }
+}
+
+const fn subscribing(name: &'static str, title: &'static str, clients: usize, each: usize) -> Scenario {
+    other(name, title, Some((1.2, 1.0)), Kind::Subscribes { clients, each })
+}
+
+const fn tls(name: &'static str, title: &'static str, kind: Kind) -> Scenario {
+    Scenario { over: Over::Tls, ..other(name, title, Some((0.7, 1.0)), kind) }
+}
+
 /// Creates a scenario with messages for offline clients.
 const fn queued(
     name: &'static str,
@@ -180,5 +244,5 @@ const fn other(name: &'static str, title: &'static str, bars: Option<(f64, f64)>
         Some((bar, best)) => (Some(bar), Some(best)),
         None => (None, None),
     };
-    Scenario { name, title, bar, best, kind }
+    Scenario { name, title, bar, best, kind, over: Over::Tcp }
 }

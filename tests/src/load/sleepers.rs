@@ -1,83 +1,111 @@
-//! Measures how fast a node lists many sessions whose clients are offline, page by page.
+//! Measures what a large fleet of offline devices costs a node. Each device has a persistent session, a subscription
+//! and a waiting message.
 
-use super::TIMEOUT;
-use crate::wire::{Connect, Incoming, Level};
-use crate::{Event, Node, Swarm, Usage, http_get};
+use super::figures::Span;
+use super::flow::PAYLOAD;
+use super::{Figures, TIMEOUT, Target, connect};
+use crate::wire::{self, AckKind, Connect, Incoming, Level, Publish};
+use crate::{Event, Node, Swarm, Usage, bytes_in, http_get};
 use serde_json::Value;
+use std::cell::Cell;
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Time and memory that a node needs to list its sessions.
-#[derive(Clone, Copy, Debug)]
-pub struct ListFigures {
-    /// Time until all sessions were created.
-    pub made: Duration,
-    /// Time until the last page of the list was read.
-    pub listed: Duration,
-    /// Time that the slowest page of the list took.
-    pub slowest: Duration,
-    /// Resident memory of the node before the list, in bytes.
-    pub rss_before: u64,
-    /// Highest resident memory of the node during the list, in bytes.
-    pub rss_peak: u64,
-}
-
-/// Number of clients that are connected at the same time while sessions are created.
+/// Number of clients that are connected at the same time while sessions are created, and of open messages.
 const AT_ONCE: usize = 500;
 
-/// Starts a node, creates a number of persistent sessions there, and lists them over HTTP.
+/// Starts a node, creates a number of persistent sessions there, queues a message for each, lists them over HTTP, and
+/// restarts the node. Passes each result to `say`.
 ///
 /// # Errors
-/// The node does not start, refuses a client, or omits a session from the list.
-pub fn list_sleepers(sessions: usize) -> io::Result<ListFigures> {
-    let node = Node::start_default()?;
-    let start = Instant::now();
-    make(&node, sessions)?;
-    let made = start.elapsed();
-    let rss_before = Usage::of(node.pid())?.rss;
-    let (mut found, mut slowest, mut rss_peak) = (0, Duration::ZERO, rss_before);
-    let start = Instant::now();
-    let mut after = String::new();
-    loop {
-        let asked = Instant::now();
-        let (status, body) = http_get(node.http(), &format!("/api/v1/clients?limit=1000{after}"), TIMEOUT)?;
-        slowest = slowest.max(asked.elapsed());
-        rss_peak = rss_peak.max(Usage::of(node.pid())?.rss);
-        let page: Value = serde_json::from_str(&body)?;
-        found += page["clients"].as_array().map_or(0, Vec::len);
-        match page["next"].as_str() {
-            Some(next) if status == 200 => after = format!("&after={next}"),
-            _ => break,
-        }
+/// The node does not start, refuses a client or a message, or omits a session from the list.
+pub fn sleepers(sessions: usize, say: &mut dyn FnMut(String)) -> io::Result<()> {
+    let mut node = Node::start_default()?;
+    let target = Target::new(node.mqtt(), node.pid(), Level::V5);
+    let steps: [(_, fn(&Target, usize) -> io::Result<()>); 2] =
+        [("connect, subscribe and leave", create), ("queue a message for each", queue)];
+    for (name, step) in steps {
+        let (span, mut figures) = (Span::start(&target)?, Figures::default());
+        step(&target, sessions)?;
+        span.end(&mut figures, sessions as u64)?;
+        say(format!("{name}: {:.1} s, {:.0} us each; {}", figures.seconds, figures.cpu_per_million, size(&node)?));
     }
-    if found != sessions {
-        return Err(io::Error::other(format!("the node lists {found} of {sessions} sessions")));
-    }
-    Ok(ListFigures { made, listed: start.elapsed(), slowest, rss_before, rss_peak })
+    let began = Instant::now();
+    let slowest = list(&node, sessions)?;
+    say(format!("list: {:.1?}, up to {slowest:.0?} for a page of 1,000; {}", began.elapsed(), size(&node)?));
+    let began = Instant::now();
+    node.restart()?;
+    say(format!("kill and restart: {:.1?}; {}", began.elapsed(), size(&node)?));
+    list(&node, sessions).map(drop)
 }
 
-fn make(node: &Node, sessions: usize) -> io::Result<()> {
-    let mut swarm = Swarm::new(true)?;
-    (0..AT_ONCE.min(sessions)).for_each(|_| _ = swarm.add(Level::V5));
+fn size(node: &Node) -> io::Result<String> {
+    let Usage { rss, peak, .. } = Usage::of(node.pid())?;
+    let [rss, peak, disk] = [rss, peak, bytes_in(&node.data_dir())].map(|bytes| bytes / 1_000_000);
+    Ok(format!("{rss} MB of memory (at most {peak} MB), {disk} MB on disk"))
+}
+
+fn topic(session: usize) -> String {
+    format!("devices/{session}/commands")
+}
+
+/// Handles events until `is_answer` was true for `count` packets.
+fn wait_for(swarm: &mut Swarm, count: usize, what: &str, is_answer: fn(Incoming<'_>) -> bool) -> io::Result<()> {
+    let answers = Cell::new(0);
+    let handle = |_, event: Event<'_>, _: &mut Vec<u8>| {
+        answers.set(answers.get() + usize::from(matches!(event, Event::Packet(packet) if is_answer(packet))));
+    };
+    swarm.turn_until(what, TIMEOUT, handle, || answers.get() == count)
+}
+
+fn create(target: &Target, sessions: usize) -> io::Result<()> {
+    let mut swarm = target.swarm()?;
+    (0..AT_ONCE).for_each(|_| _ = swarm.add(target.level));
     for first in (0..sessions).step_by(AT_ONCE) {
         let count = AT_ONCE.min(sessions - first);
         for client in 0..count {
             let client_id = format!("sleeper-{}", first + client);
-            swarm.dial(client, node.mqtt(), &Connect::persistent(Level::V5, &client_id))?;
+            swarm.dial(client, target.address, &Connect::persistent(target.level, &client_id))?;
+            wire::subscribe(swarm.out(client), target.level, 1, &[(topic(first + client), 1)]);
         }
-        let (mut connected, mut refused) = (0, None);
-        let limit = Instant::now() + TIMEOUT;
-        while connected < count && refused.is_none() && Instant::now() < limit {
-            swarm.turn(Duration::from_millis(50), |_, event, _| match event {
-                Event::Packet(Incoming::ConnAck { code: 0, .. }) => connected += 1,
-                Event::Packet(Incoming::ConnAck { code, .. }) => refused = Some(code),
-                _ => {}
-            })?;
-        }
-        if connected < count {
-            return Err(io::Error::other(format!("the node did not accept a client: {refused:?}")));
-        }
+        wait_for(&mut swarm, count, "each client is subscribed", |packet| matches!(packet, Incoming::SubAck(_, [1])))?;
         (0..count).for_each(|client| swarm.close(client));
     }
     Ok(())
+}
+
+fn queue(target: &Target, sessions: usize) -> io::Result<()> {
+    let mut swarm = target.swarm()?;
+    let publisher = connect(&mut swarm, target, "load-publisher", 1, true)?.0.start;
+    for first in (0..sessions).step_by(AT_ONCE) {
+        let count = AT_ONCE.min(sessions - first);
+        for topic in (first..first + count).map(topic) {
+            let (topic, packet_id) = (topic.as_bytes(), swarm.packet_id(publisher));
+            let message = Publish { dup: false, qos: 1, retain: false, packet_id, topic, payload: &[b'c'; PAYLOAD] };
+            wire::publish(swarm.out(publisher), target.level, &message);
+        }
+        // The code 0 also says that the message has found a subscriber.
+        wait_for(&mut swarm, count, "each message is queued", |packet| {
+            matches!(packet, Incoming::Ack(AckKind::PubAck, _, 0))
+        })?;
+    }
+    Ok(())
+}
+
+/// Lists the sessions page by page. Returns the time for the slowest page.
+fn list(node: &Node, sessions: usize) -> io::Result<Duration> {
+    let (mut found, mut slowest, mut after) = (0, Duration::ZERO, String::new());
+    loop {
+        let asked = Instant::now();
+        let (status, body) = http_get(node.http(), &format!("/api/v1/clients?limit=1000{after}"), TIMEOUT)?;
+        slowest = slowest.max(asked.elapsed());
+        let page: Value = serde_json::from_str(&body)?;
+        let is_sleeper = |client: &&Value| client["clientId"].as_str().is_some_and(|id| id.starts_with("sleeper-"));
+        found += page["clients"].as_array().into_iter().flatten().filter(is_sleeper).count();
+        match page["next"].as_str() {
+            Some(next) if status == 200 => after = format!("&after={next}"),
+            _ if found == sessions => return Ok(slowest),
+            _ => return Err(io::Error::other(format!("the node lists {found} of {sessions} sessions"))),
+        }
+    }
 }

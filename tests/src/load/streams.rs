@@ -8,12 +8,11 @@ use super::figures::Span;
 use super::flow::PAYLOAD;
 use super::{Figures, TIMEOUT, Target, connect};
 use crate::wire::{self, AckKind, Connect, Incoming, Level};
-use crate::{Event, Node, NodeSetup, Swarm, Tracker};
+use crate::{Event, Node, NodeSetup, Swarm, Tracker, bytes_in};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 pub use cluster::streams_in_cluster;
 
@@ -24,7 +23,7 @@ const GROUP: &str = "$share/stream:t:g/#";
 const STORED: usize = PAYLOAD + 70;
 
 fn target(address: SocketAddr, pid: u32) -> Target {
-    Target { address, pid, level: Level::V5, login: None, measure: Duration::ZERO, disk: None }
+    Target::new(address, pid, Level::V5)
 }
 
 /// Publishes about this number of messages with QoS 1, and returns their cost.
@@ -107,11 +106,6 @@ impl Workers {
 fn run(node: &Node, command: &str) -> io::Result<Duration> {
     let (began, (is_done, text)) = (Instant::now(), node.run(&command.split(' ').collect::<Vec<_>>())?);
     if is_done { Ok(began.elapsed()) } else { Err(io::Error::other(format!("hermod {command}: {text}"))) }
-}
-
-fn bytes_in(path: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(path) else { return fs::metadata(path).map_or(0, |file| file.len()) };
-    entries.flatten().map(|entry| bytes_in(&entry.path())).sum()
 }
 
 fn line(what: &str, figures: &Figures) -> String {

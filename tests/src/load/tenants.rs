@@ -87,15 +87,14 @@ impl Stage {
         let before = Quiet::start(at)?.measure(self.measure / 2)?;
         let greedy = Flooder::start(flood, "greedy", flood.publishers(), at)?;
         thread::sleep(WARM_UP);
-        let (alone, own_wait) = greedy.rate_during(|| longest_wait(at.publishers, self.measure / 2))?;
+        // The control takes processor time from the flood, so it runs during both measurements.
+        let ((alone, own_wait), _) =
+            with_control(control, self.measure, || greedy.rate_during(|| longest_wait(at.publishers, self.measure)))?;
 
-        let (quiet, control) = (Quiet::start(at)?, Quiet::start(control)?);
+        let quiet = Quiet::start(at)?;
         thread::sleep(WARM_UP / 2);
-        let (beside, (waits, control)) = greedy.rate_during(|| {
-            let control = thread::spawn(move || control.measure(self.measure));
-            let waits = quiet.measure(self.measure)?;
-            Ok((waits, control.join().map_err(|_| io::Error::other("the control has failed"))??))
-        })?;
+        let ((beside, waits), control) =
+            with_control(control, self.measure, || greedy.rate_during(|| quiet.measure(self.measure)))?;
         // The queue of new connections is shared, because their tenant is not known yet.
         let kinds =
             (0..Waits::KINDS.len()).filter(|kind| flood != Flood::Connections || Waits::KINDS[*kind] != "login");
@@ -121,6 +120,13 @@ impl Stage {
             Ok([of_one, of_many])
         })
     }
+}
+
+/// Calls `measure` while the control runs for the same time. Returns both results.
+fn with_control<T>(at: Addresses, during: Duration, measure: impl FnOnce() -> io::Result<T>) -> io::Result<(T, Waits)> {
+    let control = Quiet::start(at)?;
+    let control = thread::spawn(move || control.measure(during));
+    Ok((measure()?, control.join().map_err(|_| io::Error::other("the control has failed"))??))
 }
 
 /// Returns the longest time for a PINGRESP or a login of the greedy tenant.

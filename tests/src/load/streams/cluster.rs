@@ -1,9 +1,9 @@
 //! Measures how fast workers take over from each other, how a node catches up, and how a stream spreads.
 
-use super::{GROUP, STORED, TIMEOUT, Workers, bytes_in, target, write};
+use super::{GROUP, STORED, TIMEOUT, Workers, target, write};
 use crate::lab::{Cluster, ClusterSetup, Net};
 use crate::wire::{Connect, Level};
-use crate::{Client, wait_until};
+use crate::{Client, bytes_in, wait_until};
 use std::io;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
