@@ -118,3 +118,28 @@ fn a_bridge_is_deleted_with_its_tenant() -> io::Result<()> {
     assert!(listed.contains("kept") && !listed.contains("gone"), "{listed}");
     Ok(())
 }
+
+#[test]
+fn a_removed_topic_is_unsubscribed_and_its_waiting_messages_count_as_dropped() -> io::Result<()> {
+    let (mut centre, data) = (Node::start_default()?, TempDir::new()?);
+    let [old, new] = ["sensors/#", "meters/#"].map(|topic| keys(&centre).replace("sensors/#", topic));
+    let start = |keys: String| {
+        let top = format!("bridges: {{centre: {keys}}}\n");
+        Node::start(NodeSetup { top, data_dir: Some(data.path().join("data")), ..NodeSetup::default() })
+    };
+    let is_subscribed = |hall: &Node| -> io::Result<bool> {
+        Ok(hall.get("/api/v1/subscriptions?topic=sensors/1")?.1.contains("$bridge/centre"))
+    };
+    centre.daemon().kill()?;
+    let hall = start(old)?;
+    wait_until("the bridge has subscribed", LIMIT, || is_subscribed(&hall))?;
+    let mut sensor = Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "sensor"))?;
+    wait_until("a message waits for the bridge", LIMIT, || Ok(sensor.publish("sensors/1", "x", 1, false)? == 0))?;
+    drop(hall);
+
+    let hall = start(new)?;
+    wait_until("the bridge has unsubscribed", LIMIT, || Ok(!is_subscribed(&hall)?))?;
+    let dropped = || hall.metric("hermod_messages_dropped_total{cause=\"bridge_left_out\"}");
+    wait_until("the message is counted", LIMIT, || Ok(dropped()? == 1.0))?;
+    wait_until("the log names it", LIMIT, || Ok(hall.log().contains("\"sensors/1\", which is no longer in `topics`")))
+}

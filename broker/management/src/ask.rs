@@ -285,8 +285,8 @@ questions! {
     SetBridge {
         /// Name and keys of the bridge.
         edit: BridgeEdit,
-        /// Number of messages that wait for the remote broker.
-        waiting: u64,
+        /// Number of messages that wait for the remote broker; `None` if no node that answers runs the bridge.
+        waiting: Option<u64>,
     } -> ();
     /// Removes a bridge from all nodes. The answer is the tenant and the client id of its session, which remains.
     RemoveBridge {

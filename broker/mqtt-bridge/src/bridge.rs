@@ -43,6 +43,8 @@ pub enum Report {
     },
     /// Messages are lost, or can be lost.
     Warning(String),
+    /// One message is not passed on. The text is missing if many such messages would fill the log.
+    LeftOut(Option<String>),
 }
 
 pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
@@ -121,6 +123,13 @@ impl Bridge {
         let (ways, has_both_directions) =
             ([way(LOCAL, remote.takes_retained()), way(REMOTE, local_retains)], topics.has_both_directions());
         Self { name, local, remote, has_both_directions, next: [0; 2], pause: PAUSE_MIN, ways, report }
+    }
+
+    /// Lets the bridge end those of the `subscriptions` of its local session that its topics no longer have.
+    #[must_use]
+    pub fn with_subscriptions(mut self, subscriptions: impl IntoIterator<Item = String>) -> Self {
+        self.ways[LOCAL].found_subscriptions(subscriptions);
+        self
     }
 
     /// Passes messages on, and connects again after each failure, until `stop` completes.

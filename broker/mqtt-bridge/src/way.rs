@@ -32,6 +32,8 @@ pub(super) struct Way {
     /// Number of the sending broker.
     from: usize,
     topics: Vec<PassedTopic>,
+    /// Subscriptions at the sending broker from an earlier version of the topics.
+    outdated: Vec<String>,
     /// Whether messages keep their RETAIN flag.
     retains: bool,
     /// Whether the sending broker has answered all SUBSCRIBEs since the start of the bridge.
@@ -69,11 +71,33 @@ impl Way {
     /// Creates a way for messages from the broker `from`.
     pub(super) fn new(from: usize, topics: Vec<PassedTopic>, retains: bool, report: Reporter) -> Self {
         let ((was_subscribed, suspects, dropped, unwanted, now), accepted) = (Default::default(), TopicSize::USUAL);
-        Self { from, topics, retains, was_subscribed, accepted, suspects, dropped, unwanted, now, report }
+        Self {
+            from,
+            topics,
+            outdated: Vec::new(),
+            retains,
+            was_subscribed,
+            accepted,
+            suspects,
+            dropped,
+            unwanted,
+            now,
+            report,
+        }
     }
 
     fn warn(&self, text: std::fmt::Arguments<'_>) {
         (self.report)(Report::Warning(text.to_string()));
+    }
+
+    /// Reports a message that is not passed on. It is number `count` with its cause, and only some of these get a text.
+    fn report_left_out(&self, count: u64, text: std::fmt::Arguments<'_>) {
+        (self.report)(Report::LeftOut(count.is_power_of_two().then(|| text.to_string())));
+    }
+
+    pub(super) fn found_subscriptions(&mut self, subscriptions: impl IntoIterator<Item = String>) {
+        let is_outdated = |filter: &String| self.topics.iter().all(|topic| topic.filter.as_str() != filter);
+        self.outdated = subscriptions.into_iter().filter(is_outdated).collect();
     }
 
     fn lost_sender(&self) -> impl FnOnce(ClientError) -> Lost + use<> {
@@ -167,6 +191,9 @@ impl Way {
             let packet_id = from.subscribe(subscribe).await.map_err(self.lost_sender())?;
             self.now.unanswered.insert(packet_id, number * FILTERS_MAX);
         }
+        if !self.outdated.is_empty() {
+            from.unsubscribe(&self.outdated).await.map_err(self.lost_sender())?;
+        }
         self.was_subscribed = false;
         Ok(())
     }
@@ -216,22 +243,22 @@ impl Way {
         // The session can still have a subscription from an earlier version of the file.
         let Some(target) = target else {
             self.unwanted += 1;
-            if self.unwanted.is_power_of_two() {
-                let (count, topic) = (self.unwanted, message.topic.as_ref().map_or("", |topic| topic.as_str()));
-                self.warn(format_args!(
+            let (count, topic) = (self.unwanted, message.topic.as_ref().map_or("", |topic| topic.as_str()));
+            self.report_left_out(
+                count,
+                format_args!(
                     "left out a message with the topic {topic:?}, which is no longer in `topics`; so far: {count}"
-                ));
-            }
+                ),
+            );
             return from.acknowledge(&message).await.map_err(self.lost_sender());
         };
         if self.is_full() && message.qos == QoS::AtMostOnce {
             self.dropped += 1;
-            if self.dropped.is_power_of_two() {
-                let (dropped, name) = (self.dropped, NAMES[1 - self.from]);
-                self.warn(format_args!(
-                    "the {name} broker takes messages with QoS 0 too slowly; dropped so far: {dropped}"
-                ));
-            }
+            let (count, name) = (self.dropped, NAMES[1 - self.from]);
+            self.report_left_out(
+                count,
+                format_args!("the {name} broker takes messages with QoS 0 too slowly; dropped so far: {count}"),
+            );
             return Ok(());
         }
         self.now.waiting_bytes += message.payload.len();
@@ -308,7 +335,7 @@ impl Way {
 
     async fn leave_out(&mut self, message: &Publish, why: &str, from: &mut Client) -> Result<(), Lost> {
         let topic = message.topic.as_ref().map_or("", |topic| topic.as_str());
-        self.warn(format_args!("left out a message with the topic {topic:?}: {why}"));
+        self.report_left_out(1, format_args!("left out a message with the topic {topic:?}: {why}"));
         self.now.has_passed = true;
         from.acknowledge(message).await.map_err(self.lost_sender())
     }
@@ -337,7 +364,10 @@ impl Way {
             }
             Some((_, why)) => {
                 let (name, topic) = (NAMES[1 - self.from], &mark.topic);
-                self.warn(format_args!("the {name} broker refused a message with the topic {topic:?}: {why}"));
+                self.report_left_out(
+                    1,
+                    format_args!("the {name} broker refused a message with the topic {topic:?}: {why}"),
+                );
             }
         }
         self.now.has_passed = true;

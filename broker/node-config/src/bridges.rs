@@ -19,6 +19,12 @@ impl Leaf for DeclaredBridges {
             Definition::read(&name, &keys).map_err(|why| format!("valid bridges, but in {name:?}: {why}"))
         };
         self.0 = value.as_mapping().ok_or(FORM)?.iter().map(read).collect::<Result<_, _>>()?;
+        for (index, bridge) in self.0.iter().enumerate() {
+            if let Some(other) = self.0[..index].iter().find(|other| other.competes_with(bridge)) {
+                let (one, other) = (&other.name, &bridge.name);
+                return Err(format!("bridges with different `clientId`s, but {one:?} and {other:?} have the same one"));
+            }
+        }
         Ok(())
     }
 
@@ -33,5 +39,21 @@ impl Leaf for DeclaredBridges {
             (name.as_str().into(), serde_yaml::to_value(keys).unwrap_or_default())
         };
         if self.0.is_empty() { Value::Null } else { Value::Mapping(self.0.iter().map(printed).collect()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_bridges_can_have_the_same_client_id_only_at_different_brokers() {
+        let set = |host| {
+            let bridge = |host| format!("{{remote: {{url: 'mqtt://{host}', clientId: x}}, topics: [{{topic: t}}]}}");
+            let text = format!("{{a: {}, b: {}}}", bridge("one"), bridge(host));
+            DeclaredBridges::default().set(&serde_yaml::from_str(&text).unwrap())
+        };
+        assert_eq!(set("two"), Ok(()));
+        assert!(set("one").unwrap_err().contains("\"a\" and \"b\" have the same one"));
     }
 }

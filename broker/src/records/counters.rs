@@ -36,6 +36,8 @@ pub(crate) const STREAM_RETENTION: &str = "stream_retention";
 pub(crate) const TENANT_QUOTA: &str = "tenant_quota";
 /// Dropped will: it fell due while its tenant is disabled. Each will counts once, however many subscribers it has.
 pub(crate) const TENANT_DISABLED: &str = "tenant_disabled";
+/// Dropped message: a bridge of this node did not pass it on, for example because the other broker has refused it.
+pub(crate) const BRIDGE_LEFT_OUT: &str = "bridge_left_out";
 /// Dropped message: the message queue of a connected client was full.
 const QUEUE_FULL: &str = "queue_full";
 /// Dropped message: it was the oldest one in the full queue of a persistent session, and made room for a new one.
@@ -102,7 +104,7 @@ pub(crate) fn expect(node: &NodeMetrics) {
         DropReason::TopicInvalid,
     ];
     node.dropped.expect(drops.map(drop_cause));
-    node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE]);
+    node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE, BRIDGE_LEFT_OUT]);
     node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM, TENANT_QUOTA, TENANT_DISABLED]);
     node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN, STREAM]);
     node.handshakes_failed.expect([

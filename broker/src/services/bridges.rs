@@ -22,13 +22,16 @@ use running::Running;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use telemetry::Reason;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of bridges that operators can add while the cluster runs.
 pub(crate) const BRIDGES_MAX: usize = 256;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Time without a connection after which a bridge is a problem.
+const ALARM_AFTER: Duration = Duration::from_secs(30);
 /// Memory for messages that this node has sent to its bridges, and that they have not read yet.
 const OUTPUT_BYTES: usize = 256 << 20;
 
@@ -74,8 +77,12 @@ impl Bridges {
         if self.in_file.iter().any(|bridge| bridge.name == name) { Err(AskError::conflict(why)) } else { Ok(()) }
     }
 
-    /// Adds or changes a bridge, for which `waiting` messages are queued.
-    pub(crate) async fn set(&self, BridgeEdit { name, keys }: BridgeEdit, waiting: u64) -> Result<(), AskError> {
+    /// Adds or changes a bridge, for which `waiting` messages are queued. That is `None` if no node knows.
+    pub(crate) async fn set(
+        &self,
+        BridgeEdit { name, keys }: BridgeEdit,
+        waiting: Option<u64>,
+    ) -> Result<(), AskError> {
         let bridge = Definition::read(&name, &keys).map_err(refused)?;
         self.check_not_in_file(&name)?;
         if bridge.names_files() {
@@ -122,8 +129,12 @@ impl Bridges {
         let limit = ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES));
         let (mut changes, mut definitions) = (self.shared.entries(), self.definitions());
         let follow = async {
+            let mut unattended_since = None;
             loop {
                 self.start_and_stop(&definitions, &limit);
+                let is_unattended = self.in_file.iter().any(|bridge| self.is_unattended(bridge));
+                unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
+                self.update_alarm(unattended_since);
                 if timeout(LOOK_EVERY, changes.changed()).await.is_ok() {
                     definitions = self.definitions();
                 }
@@ -143,23 +154,52 @@ impl Bridges {
                 .or_insert_with(|| Running::start(node, bridge, limit))
                 .look_at_queue(node);
         }
-        *node.bridge_alarm.lock() = running.values().find_map(Running::alarm);
+    }
+
+    /// Returns whether this node can see that no node runs a bridge, for example because the configuration of the
+    /// session's leader lacks it.
+    fn is_unattended(&self, bridge: &Definition) -> bool {
+        let (inbox, (_, has_all_replicas)) = (&self.node.inbox, self.node.inbox.replicas());
+        let session = inbox.view(&bridge.session, 0, 0);
+        session.is_ok_and(|session| session.map_or(has_all_replicas, |session| session.summary.attached.is_none()))
+    }
+
+    fn update_alarm(&self, unattended_since: Option<Instant>) {
+        let since = self.running.lock().values().filter_map(Running::failed_since).chain(unattended_since).min();
+        // Everybody can read the alarms, and the name of a bridge may tell a tenant.
+        let why = "a bridge is not connected, so it passes no messages on; `hermod bridges` shows the cause";
+        let alarm = || Reason { what: "bridges".to_owned(), why: why.to_owned() };
+        *self.node.bridge_alarm.lock() = since.is_some_and(|since| since.elapsed() >= ALARM_AFTER).then(alarm);
     }
 }
 
 /// Refuses a change of a bridge after which its `waiting` messages would not reach the remote broker.
-fn check_change(old: &Definition, new: &Definition, waiting: u64) -> Result<(), AskError> {
+fn check_change(old: &Definition, new: &Definition, waiting: Option<u64>) -> Result<(), AskError> {
     if old.session != new.session {
         return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
     }
     let kept = new.local_filters();
-    match old.local_filters().into_iter().find(|filter| !kept.contains(filter)) {
-        Some(filter) if waiting > 0 => Err(AskError::conflict(format!(
-            "the bridge has {}, and those for {} would be lost; keep this topic until they have passed, or remove the \
-             bridge",
-            count(waiting, "waiting message"),
-            filter.as_str()
-        ))),
-        _ => Ok(()),
+    let Some(removed) = old.local_filters().into_iter().find(|filter| !kept.contains(filter)) else { return Ok(()) };
+    let has = match waiting {
+        Some(0) => return Ok(()),
+        Some(waiting) => format!("has {}", count(waiting, "waiting message")),
+        None => "runs on no node that answers. It may have waiting messages".to_owned(),
+    };
+    Err(AskError::conflict(format!(
+        "the bridge {has}, and those for {} would be lost; keep this topic until they have passed, or remove the bridge",
+        removed.as_str()
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_can_be_removed_only_if_it_is_known_that_no_message_waits() {
+        let keys = |topic| serde_json::json!({"remote": {"url": "mqtt://centre"}, "topics": [{"topic": topic}]});
+        let [old, new] = ["a/#", "b/#"].map(|topic| Definition::read("centre", &keys(topic)).unwrap());
+        assert_eq!([Some(0), Some(1), None].map(|it| check_change(&old, &new, it).is_ok()), [true, false, false]);
+        assert!(check_change(&old, &old, None).is_ok());
     }
 }

@@ -67,9 +67,11 @@ impl BridgesArgs {
 
 fn render(bridges: &[Bridge]) -> String {
     let mut table = Table::new(["name", "tenant", "node", "waiting", "size", "oldest", "state"]);
-    for bridge @ Bridge { name, tenant, node, messages, bytes, .. } in bridges {
+    for bridge @ Bridge { name, tenant, node, bytes, .. } in bridges {
         let [tenant, node] = [tenant, node].map(|text| text.clone().unwrap_or_default());
-        table.row([name.clone(), tenant, node, messages.to_string(), size(*bytes), bridge.age(), bridge.state()]);
+        let [waiting, size] =
+            bridge.waiting().map_or(["?", "?"].map(String::from), |it| [it.to_string(), size(*bytes)]);
+        table.row([name.clone(), tenant, node, waiting, size, bridge.age(), bridge.state()]);
     }
     table.hide_unused_tenants();
     if table.is_empty() { "the cluster has no bridge\n".to_owned() } else { table.to_string() }

@@ -18,7 +18,7 @@ pub(super) fn routes() -> [Route; 3] {
             async |management, caller, edit: BridgeEdit| {
                 let name = edit.name.clone();
                 let old = management.bridges().await.into_iter().find(|bridge| bridge.name == name);
-                management.ask_here(ask::SetBridge { edit, waiting: old.map_or(0, |old| old.messages) }).await?;
+                management.ask_here(ask::SetBridge { edit, waiting: old.and_then(|old| old.waiting()) }).await?;
                 audit!(management.gate, &caller, {}, "set the bridge {name:?}");
                 Ok(Done { count: 1 })
             },

@@ -18,7 +18,7 @@ pub struct Bridge {
     pub node: Option<String>,
     /// Reason why no messages pass; `null` while the bridge is connected.
     pub fault: Option<String>,
-    /// Number of messages that wait for the remote broker.
+    /// Number of messages that wait for the remote broker; 0 if no node runs the bridge.
     pub messages: u64,
     /// Size of these messages.
     pub bytes: u64,
@@ -31,6 +31,12 @@ impl Bridge {
     #[must_use]
     pub fn state(&self) -> String {
         self.fault.clone().unwrap_or_else(|| "connected".to_owned())
+    }
+
+    /// Returns the number of waiting messages. Only the node that runs the bridge knows it.
+    #[must_use]
+    pub fn waiting(&self) -> Option<u64> {
+        self.node.as_ref().map(|_| self.messages)
     }
 
     /// Returns the age of the oldest waiting message in words.

@@ -114,6 +114,7 @@ fn in_words(cause: &str) -> &'static str {
         "tenant_quota" => "The tenant had no room: delivered, but not stored",
         "stream_retention" => "A stream removed the message before a group had read it",
         "tenant_disabled" => "The will belongs to a disabled tenant",
+        "bridge_left_out" => "A bridge did not pass the message on",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
         "not_authorized" | "will_not_authorized" => "Access rules denied the message",
         _ => "Another cause",

@@ -3,6 +3,7 @@
 use crate::delivery::arrival::{BridgeArrival, BridgeLogin, ConnectionLimit, ListenerConnections};
 use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::node::Node;
+use crate::records::counters::BRIDGE_LEFT_OUT;
 use inbox_api::{FullPolicy, QueueLimits};
 use management::model;
 use mqtt_bridge::{Bridge, Definition, Pipe, Report};
@@ -12,13 +13,10 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use telemetry::Reason;
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
-/// Time without a connection after which a bridge is a problem.
-const ALARM_AFTER: Duration = Duration::from_secs(30);
 /// Pause after a bridge has ended, because a file can't be used or another client has taken its session.
 const START_AGAIN: Duration = Duration::from_secs(4);
 /// Maximum number of remembered ends of the queue. Beyond it, every second one is forgotten.
@@ -68,12 +66,9 @@ impl Running {
         model::Bridge { fault, messages, bytes, oldest_seconds, ..model::Bridge::default() }
     }
 
-    pub(super) fn alarm(&self) -> Option<Reason> {
-        self.fault.lock().as_ref().filter(|(_, since)| since.elapsed() >= ALARM_AFTER)?;
-        let why =
-            "a bridge is not connected, so its messages wait on disk; `hermod bridges` shows the cause".to_owned();
-        // Everybody can read the alarms, and the name of a bridge may tell a tenant.
-        Some(Reason { what: "bridges".to_owned(), why })
+    /// Returns the time since which no messages pass.
+    pub(super) fn failed_since(&self) -> Option<Instant> {
+        self.fault.lock().as_ref().map(|(_, since)| *since)
     }
 }
 
@@ -87,18 +82,20 @@ async fn keep_running(
     let name = &definition.name;
     info!(bridge = name, "this node runs the bridge {name} now");
     while !stop.is_cancelled() {
-        let (own_name, own_fault) = (name.clone(), Arc::clone(&fault));
-        let report = move |report| record(&own_name, &own_fault, report);
+        let (own_node, own_name, own_fault) = (Arc::clone(&node), name.clone(), Arc::clone(&fault));
+        let report = move |report| record(&own_node, &own_name, &own_fault, report);
         let bridge = Bridge::in_node(definition.clone(), pipe(&node, &definition, &limit), report);
-        if let Err(error) = bridge.run(stop.cancelled()).await {
-            record(name, &fault, Report::Lost { why: error.to_string(), pause: START_AGAIN });
+        let session = node.inbox.view(&definition.session, 0, 0).ok().flatten();
+        let subscriptions = session.into_iter().flat_map(|it| it.subscriptions).map(|(filter, _)| filter.to_text());
+        if let Err(error) = bridge.with_subscriptions(subscriptions).run(stop.cancelled()).await {
+            record(&node, name, &fault, Report::Lost { why: error.to_string(), pause: START_AGAIN });
             stop.run_until_cancelled(tokio::time::sleep(START_AGAIN)).await;
         }
     }
 }
 
 /// Records the state of a bridge, and logs each change.
-fn record(name: &str, fault: &Fault, report: Report) {
+fn record(node: &Node, name: &str, fault: &Fault, report: Report) {
     let mut fault = fault.lock();
     match report {
         Report::Connected(text) => {
@@ -112,6 +109,10 @@ fn record(name: &str, fault: &Fault, report: Report) {
             *fault = Some((why, fault.as_ref().map_or_else(Instant::now, |(_, since)| *since)));
         }
         Report::Warning(text) => warn!(bridge = name, "bridge {name}: {text}"),
+        Report::LeftOut(text) => {
+            node.metrics.node().dropped.inc(BRIDGE_LEFT_OUT);
+            text.inspect(|text| warn!(bridge = name, cause = BRIDGE_LEFT_OUT, "bridge {name}: {text}"));
+        }
     }
 }
 
