@@ -115,6 +115,7 @@ type Request = (&'static str, &'static str);
 
 /// Requests that the administrator of a tenant may send. Each succeeds, in this order, while `pump` is connected.
 const IN_TENANT: &[Request] = &[
+    ("GET /api/v1/tenants/acme", ""),
     ("GET /api/v1/clients", ""),
     ("GET /api/v1/clients/pump", ""),
     ("GET /api/v1/top?order=waiting", ""),

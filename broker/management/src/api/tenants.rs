@@ -2,6 +2,7 @@
 
 use super::openapi::{DELETE, GET, PUT, Route};
 use super::{Management, Role};
+use crate::access::in_tenant;
 use crate::cluster::ask_all;
 use crate::model::{DeletedTenant, Tenant};
 use crate::{Problem, ask};
@@ -16,7 +17,7 @@ pub(super) fn routes() -> [Route; 4] {
     use Role::{Administer, View};
     [
         Route::new(GET, "/tenants", View, "Lists the tenants with their usage, quotas and settings").ask(ask::Tenants),
-        Route::new(GET, "/tenants/{name}", View, "Shows a tenant").ask_with(|OneTenant { name }| ask::Tenant { name }),
+        Route::new(GET, "/tenants/{name}", View, "Shows a tenant").act(show).in_tenant(),
         Route::new(PUT, "/tenants", Administer, "Changes settings and quotas of a tenant on all nodes").take(change),
         Route::new(DELETE, "/tenants/{name}", Administer, "Disables a tenant, and deletes all its data").act(delete),
     ]
@@ -38,6 +39,12 @@ struct TenantChange {
     /// New values by the name of their setting, such as `{"TotalConnections": 5000}`. The value null restores the
     /// configured value. Other settings stay as they are.
     settings: BTreeMap<String, Value>,
+}
+
+async fn show(management: Arc<Management>, caller: Caller, OneTenant { name }: OneTenant) -> Result<Tenant, Problem> {
+    // Refuses the token of another tenant.
+    in_tenant(caller, &management, Some(name.clone()))?;
+    management.of_cluster().ask_here(ask::Tenant { name }).await
 }
 
 async fn change(management: Arc<Management>, caller: Caller, change: TenantChange) -> Result<Tenant, Problem> {
