@@ -398,3 +398,21 @@ fn real_clients_read_as_a_group_with_both_kinds_of_session() -> io::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_configuration_creates_no_stream_for_a_deleted_tenant() -> io::Result<()> {
+    let top = "streams: {acme/t: {topics: 'dev/#'}, last: {topics: 'dev/#'}}\n".to_owned();
+    let mut node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    let until_created = |node: &Node| {
+        wait_until("the file has created its streams", LIMIT, || Ok(node.run(&["stream", "show", "last"])?.0))
+    };
+    until_created(&node)?;
+    run(&node, "stream show t --tenant acme")?;
+    run(&node, "tenant delete acme --yes")?;
+    run(&node, "stream delete last --yes")?;
+    node.restart()?;
+    until_created(&node)?;
+    let (exists, text) = node.run(&["stream", "show", "t", "--tenant", "acme"])?;
+    assert!(!exists && text.contains("there is no stream"), "{text}");
+    Ok(())
+}

@@ -190,9 +190,12 @@ impl StreamService {
     }
 
     /// Creates the missing streams of the configuration file. It changes none, because the files of the nodes may
-    /// differ.
+    /// differ. It creates none for a disabled tenant, which may have been deleted.
     async fn declare(&self, declared: Vec<DeclaredStream>) {
         for DeclaredStream { tenant, name, wanted } in declared {
+            if !self.node.tenants.settings(&tenant).enabled {
+                continue;
+            }
             // Another node may create the stream at the same time, so only a lasting refusal counts.
             let mut refusals = 0;
             while let Err(error) = self.create(&tenant, &name, &wanted).await {

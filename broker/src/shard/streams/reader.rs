@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 use stream_api::{Cursor, Part, Progress, Record};
 
-/// Number and size of the waiting messages below which the next page is read. A page is not larger.
-pub(super) const PAGE_MESSAGES: usize = 1024;
+/// Number and size of the waiting messages below which the next page is read. A page is not larger, because the
+/// other connections of the shard wait while it is read and sent.
+pub(super) const PAGE_MESSAGES: usize = 256;
 pub(super) const PAGE_BYTES: usize = 256 * 1024;
 /// Maximum distance between the oldest message that is not acknowledged and the next one to send.
 const SENT_MAX: usize = 16 * 1024;
