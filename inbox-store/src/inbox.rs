@@ -4,6 +4,7 @@
 use crate::corrupt;
 use crate::fetched::Account;
 use crate::ledger::{Ledger, TenantUsage};
+use crate::oldest::{OldEntry, Oldest};
 use crate::schema::body::BodyId;
 use crate::schema::cursor::Queue;
 use crate::schema::entry::{self, EntryBody, EntryHead};
@@ -46,6 +47,8 @@ pub(crate) struct Inbox {
     pub(crate) subscriptions: SubscriptionCount,
     /// Newest messages of the queue, kept in memory. Present only while the client is connected to this node.
     pub(crate) tail: Option<Box<Tail>>,
+    /// Next entries to drop. Present only after the queue was full, until it is empty.
+    oldest: Option<Box<Oldest>>,
     /// Whether the listener was notified of new messages since the connection last read its message queue.
     pub(crate) notified: bool,
 }
@@ -78,6 +81,7 @@ impl Inbox {
             inbound: BTreeMap::new(),
             subscriptions: SubscriptionCount::default(),
             tail: None,
+            oldest: None,
             notified: false,
         }
     }
@@ -174,7 +178,7 @@ impl Inbox {
         let key = entry::key(self.incarnation(), seq);
         let (cost, body) = match self.take_recent(seq, ledger) {
             Some(recent) => (recent.cost, recent.body),
-            None => match self.take_fetched(seq..seq + 1).first() {
+            None => match self.take_fetched(seq..seq + 1).pop().or_else(|| Some(self.known_old(seq)?.account)) {
                 Some(account) => (account.cost, account.body),
                 None => Self::read_account(&key, space)?,
             },
@@ -187,6 +191,18 @@ impl Inbox {
             None => space.freed(cost),
         }
         Ok(true)
+    }
+
+    /// Returns the entry with the number `seq`, which is the next one to drop from a full queue.
+    pub(crate) fn old_entry(&mut self, seq: u64, space: &dyn KvSpace) -> Result<Option<OldEntry>, KvError> {
+        if self.known_old(seq).is_none() {
+            self.oldest = Some(Box::new(Oldest::read(self.incarnation(), seq, self.queue.messages, space)?));
+        }
+        Ok(self.known_old(seq))
+    }
+
+    fn known_old(&mut self, seq: u64) -> Option<OldEntry> {
+        self.oldest.as_mut()?.advance_to(seq)
     }
 
     /// Removes runs of consecutive entries from the message queue: each is deleted with one key range. Returns how
@@ -247,6 +263,7 @@ impl Inbox {
         queue.messages = queue.messages.saturating_sub(count);
         queue.bytes = queue.bytes.saturating_sub(cost);
         queue.shared = queue.shared.saturating_sub(shared);
+        self.oldest.take_if(|_| queue.messages == 0);
         ledger.stats.queued_messages = ledger.stats.queued_messages.saturating_sub(count);
         ledger.stats.queued_bytes = ledger.stats.queued_bytes.saturating_sub(cost);
         ledger.change_usage(&self.id.tenant, TenantUsage::of_bytes(cost), TenantUsage::NOTHING);

@@ -31,6 +31,7 @@ mod fetched;
 mod inbox;
 mod index;
 mod ledger;
+mod oldest;
 mod range;
 mod remote;
 mod reply;

@@ -6,7 +6,7 @@ use crate::inbox::{Inbox, NewEntry};
 use crate::ledger::Ledger;
 use crate::reply;
 use crate::schema::body::{self, BodyId};
-use crate::schema::entry::{self, EntryBody, EntryHead};
+use crate::schema::entry::{EntryBody, EntryHead};
 use crate::schema::inbound::Progress;
 use crate::schema::inbox::Holder;
 use crate::tail::Recent;
@@ -253,11 +253,7 @@ fn expired_make_room(
             break;
         }
         let Some(oldest) = inbox.seqs.lowest_from(inbox.queue.sent_upto) else { break };
-        let expires_at = match space.get(&entry::key(inbox.incarnation(), oldest))? {
-            Some(value) => entry::decode(value).map_err(crate::corrupt("read a queued message"))?.0.expires_at,
-            None => None,
-        };
-        if expires_at.is_none_or(|at| at > now) {
+        if inbox.old_entry(oldest, space)?.and_then(|entry| entry.expires_at).is_none_or(|at| at > now) {
             break;
         }
         inbox.remove(oldest, ledger, space)?;
