@@ -185,9 +185,13 @@ impl Shard {
         let mut commands = Vec::new();
         while !(self.shutting_down.get() && self.conns.borrow().is_empty()) {
             self.mailbox.arrived().await;
-            self.mailbox.take(&mut commands);
+            let is_much = self.mailbox.take(&mut commands);
             for command in commands.drain(..) {
                 self.execute(command);
+            }
+            if is_much {
+                // The next commands are probably there already, and the connections would not run meanwhile.
+                tokio::task::yield_now().await;
             }
         }
         self.send_batches();

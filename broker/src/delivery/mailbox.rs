@@ -17,13 +17,17 @@ use tokio::sync::{Notify, oneshot};
 pub(crate) struct Mailbox {
     commands: Mutex<Vec<ShardCommand>>,
     arrived: Notify,
-    /// Size of the messages in the queue, in bytes. A message counts once for each command that contains it.
+    /// Size of the messages in the queue, in bytes. A message counts once for each command that contains it, and
+    /// [`DELIVERY_BYTES`] for each receiver.
     bytes: AtomicUsize,
 }
 
 /// Size of the messages that wait for one shard, in bytes, above which all shards stop reading from publishers. This
 /// bounds the queue (P6 in `docs/promises.md`).
 const BYTES_HIGH: usize = 32 << 20;
+/// Size that each receiver of a waiting message counts for. It keeps the deliveries that wait for a shard to about
+/// 10 ms of work, because logins wait behind them.
+const DELIVERY_BYTES: usize = 1024;
 
 /// Request to a shard, the thread that serves a part of the client connections.
 #[derive(Debug)]
@@ -68,9 +72,9 @@ pub(crate) enum ShardCommand {
 }
 
 impl ShardCommand {
-    /// Returns the size of the message in this command, in bytes; 0 if it has none.
+    /// Returns the size of the message in this command and of its deliveries, in bytes; 0 if it has none.
     fn bytes(&self) -> usize {
-        if let Self::Deliver { message, .. } = self { message.cost() } else { 0 }
+        if let Self::Deliver { message, targets } = self { message.cost() + targets.len() * DELIVERY_BYTES } else { 0 }
     }
 }
 
@@ -108,10 +112,11 @@ impl Mailbox {
         self.bytes.load(Ordering::Relaxed) > BYTES_HIGH
     }
 
-    /// Moves all commands to `into`, which must be empty. The memory of `into` is used for the next commands.
-    pub(crate) fn take(&self, into: &mut Vec<ShardCommand>) {
+    /// Moves all commands to `into`, which must be empty. The memory of `into` is used for the next commands. Returns
+    /// whether they are much work.
+    pub(crate) fn take(&self, into: &mut Vec<ShardCommand>) -> bool {
         std::mem::swap(&mut *self.commands.lock(), into);
-        self.bytes.store(0, Ordering::Relaxed);
+        self.bytes.swap(0, Ordering::Relaxed) > BYTES_HIGH / 8
     }
 
     /// Waits until commands have arrived since the last [`Mailbox::take`].
@@ -160,5 +165,26 @@ impl ShardHandle {
 
     pub(crate) fn is_congested(&self) -> bool {
         self.mailbox.is_congested()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_types::{QoS, TopicName};
+
+    #[test]
+    fn small_messages_congest_a_mailbox_if_they_have_many_receivers() {
+        let (topic, (payload, properties), qos) = (TopicName::new("t").unwrap(), Default::default(), QoS::AtMostOnce);
+        let message = Message { topic, payload, qos, retain: false, properties, expires_at: None, publisher: None };
+        let session = SessionRef { shard: 0, slot: 0, generation: 0 };
+        let target = Target::new(session, SubscriptionOptions::default(), qos, false);
+        for (receivers, is_congested) in [(1, false), (1000, true)] {
+            let (mailbox, targets) = (Mailbox::default(), SmallVec::from_elem(target.clone(), receivers));
+            for _ in 0..100 {
+                mailbox.push(ShardCommand::Deliver { message: Arc::new(message.clone()), targets: targets.clone() });
+            }
+            assert_eq!(mailbox.is_congested(), is_congested);
+        }
     }
 }
