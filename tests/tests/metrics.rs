@@ -144,9 +144,8 @@ fn figures_of_the_stores_count_what_the_documentation_says() -> io::Result<()> {
     shows("hermod_sessions{state=\"disconnected\"}", 1)?;
     shows("hermod_subscriptions", 7)?;
     shows("hermod_shared_subscriptions", 3)?;
-    // Three routes lead to persistent sessions. The sessions that end with their connection share one route for each
-    // filter.
-    shows("hermod_routes", 5)?;
+    // Three routes lead to persistent sessions. The members of a group that end with their connection share one.
+    shows("hermod_routes", 4)?;
     shows("hermod_retained_messages", 1)?;
     shows("hermod_retained_bytes", 2)?;
 

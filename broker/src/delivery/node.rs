@@ -164,7 +164,7 @@ impl Node {
             events: Events::default(),
             bans: Bans::default(),
             access_error: ArcSwapOption::default(),
-            routes: RouteKeeper::default(),
+            routes: RouteKeeper::new(is_in_cluster),
             dist,
             inbox,
             retain,

@@ -102,6 +102,11 @@ impl Cursor {
     pub(super) fn up_to(self, upto: Position) -> Self {
         Self { upto, ..self }
     }
+
+    fn may_have_messages(&self) -> bool {
+        let has_more = |first: &Page| !first.messages.is_empty() || first.next.is_some();
+        self.filter.as_str().starts_with('$') || self.first.as_ref().is_none_or(has_more)
+    }
 }
 
 impl Conn {
@@ -145,7 +150,7 @@ impl Shard {
         tenant: &TenantId,
         filters: &[SubscriptionFilter],
         me: SessionRef,
-        cursors: &mut [Cursor],
+        cursors: &mut Vec<Cursor>,
     ) {
         let retain = &self.node.retain;
         let mut begun = None;
@@ -165,6 +170,7 @@ impl Shard {
             cursors.iter_mut().for_each(|cursor| cursor.first = None);
             begun = self.node.live_write().begin(tenant, filters, me, None);
         }
+        cursors.retain(Cursor::may_have_messages);
         cursors.iter_mut().for_each(|cursor| cursor.upto = begun.unwrap_or(Position::LAST));
     }
 

@@ -36,7 +36,7 @@ const OF_OPERATOR: OpId = OpId(u64::MAX);
 #[derive(Default)]
 pub(super) struct Subscriptions {
     /// Topic filters as the client sent them, so a shared one begins with `$share/`.
-    pub(super) filters: HashSet<Box<str>>,
+    pub(super) filters: HashSet<Box<str>, foldhash::fast::RandomState>,
     /// Number of SUBSCRIBEs and UNSUBSCRIBEs that have not taken effect yet.
     pub(super) pending: usize,
     order: SubscribeOrder,
@@ -269,7 +269,7 @@ impl Shard {
         self.report_over_quota(conn, Quota::TransientSubscriptions, &over_quota);
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
-            let mut cursors = Vec::new();
+            let mut cursors = Vec::with_capacity(added.len());
             let (committed, is_updated) = tokio::join!(committed, shard.update_retained());
             let is_committed = matches!(committed, Ok(Ok(())));
             if is_committed && !is_updated {
@@ -517,7 +517,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_subscription_remains_if_the_route_of_another_one_can_not_be_committed() {
-        let cluster = Cluster::start(1).await;
+        let cluster = Cluster::start(2).await;
         let mut client = cluster.connect(0, clean(Version::V5, "client")).await;
         client.subscribe("old", QoS::AtLeastOnce).await;
         cluster.members[0].to_routes.doom("new", Fate::Refused);
@@ -527,5 +527,17 @@ mod tests {
         assert_eq!(failed, [false, true]);
         client.publish(publish("old", "x", QoS::AtLeastOnce, 9)).await;
         assert_eq!(client.payload().await, "x");
+    }
+
+    #[tokio::test]
+    async fn a_single_node_commits_routes_to_itself_only_for_shared_subscriptions() {
+        let cluster = Cluster::start(1).await;
+        let mut client = cluster.connect(0, clean(Version::V5, "client")).await;
+        for (filter, topic, routes) in [("own", "own", 0), ("$share/group/shared", "shared", 1)] {
+            client.subscribe(filter, QoS::AtLeastOnce).await;
+            client.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
+            assert_eq!(client.payload().await, topic);
+            assert_eq!(cluster.members[0].node.dist.route_count(), routes);
+        }
     }
 }

@@ -5,6 +5,9 @@
 //! together afterwards. The table of the subscriptions (`live/table.rs`) remains locked until the change of the route
 //! is queued, so the routes change in the same order as the table. The queue is bounded, because a client can have only
 //! a limited number of unanswered SUBSCRIBEs and UNSUBSCRIBEs, and the end of a session adds one change.
+//!
+//! A node without a cluster needs these routes only for shared subscriptions, whose groups may also have persistent
+//! sessions. It finds its other subscribers in the table.
 
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
@@ -20,9 +23,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 /// Queue for changes of the subscription routes that lead to this node.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct RouteKeeper {
     queue: Arc<Queue>,
+    is_in_cluster: bool,
 }
 
 #[derive(Debug, Default)]
@@ -35,34 +39,42 @@ struct Queue {
 #[derive(Debug)]
 struct Change {
     tenant: TenantId,
-    add: Vec<SubscriptionFilter>,
-    remove: Vec<SubscriptionFilter>,
+    filters: Vec<SubscriptionFilter>,
+    /// Whether the routes of these filters are added or removed.
+    is_added: bool,
     /// Reports the outcome to the caller who requested this change of routes.
-    done: Option<oneshot::Sender<Result<(), DistError>>>,
+    done: oneshot::Sender<Result<(), DistError>>,
 }
 
 /// Receiver for the outcome of a change of routes.
 pub(crate) type Changed = oneshot::Receiver<Result<(), DistError>>;
 
 impl RouteKeeper {
-    /// Queues new subscription routes that lead to this node. The outcome arrives after all changes that were queued
-    /// earlier are committed, also if `add` is empty.
+    pub(crate) fn new(is_in_cluster: bool) -> Self {
+        Self { queue: Arc::default(), is_in_cluster }
+    }
+
+    /// Queues new subscription routes that lead to this node. In a cluster, the outcome arrives after all changes that
+    /// were queued earlier are committed, also if `add` is empty.
     pub(crate) fn add(&self, tenant: &TenantId, add: Vec<SubscriptionFilter>) -> Changed {
-        let (done, changed) = oneshot::channel();
-        self.push(Change { tenant: tenant.clone(), add, remove: Vec::new(), done: Some(done) });
-        changed
+        self.push(tenant, add, true)
     }
 
     /// Queues the removal of subscription routes that lead to this node.
     pub(crate) fn remove(&self, tenant: &TenantId, remove: Vec<SubscriptionFilter>) -> Changed {
-        let (done, changed) = oneshot::channel();
-        self.push(Change { tenant: tenant.clone(), add: Vec::new(), remove, done: Some(done) });
-        changed
+        self.push(tenant, remove, false)
     }
 
-    fn push(&self, change: Change) {
-        self.queue.changes.lock().push(change);
-        self.queue.arrived.notify_one();
+    fn push(&self, tenant: &TenantId, mut filters: Vec<SubscriptionFilter>, is_added: bool) -> Changed {
+        let (done, changed) = oneshot::channel();
+        filters.retain(|filter| self.is_in_cluster || matches!(filter, SubscriptionFilter::Shared(_)));
+        if self.is_in_cluster || !filters.is_empty() {
+            self.queue.changes.lock().push(Change { tenant: tenant.clone(), filters, is_added, done });
+            self.queue.arrived.notify_one();
+        } else {
+            drop(done.send(Ok(())));
+        }
+        changed
     }
 
     /// Commits the queued changes of routes until `stop`.
@@ -74,15 +86,11 @@ impl RouteKeeper {
             }
             let changes = std::mem::take(&mut *self.queue.changes.lock());
             // Only the last change of each filter counts.
-            let mut last: HashMap<(TenantId, SubscriptionFilter), bool> = HashMap::new();
+            let mut last: HashMap<_, _, foldhash::fast::RandomState> = HashMap::default();
             let mut waiting = Vec::new();
-            for change in changes {
-                for (filters, added) in [(change.add, true), (change.remove, false)] {
-                    for filter in filters {
-                        last.insert((change.tenant.clone(), filter), added);
-                    }
-                }
-                waiting.extend(change.done);
+            for Change { tenant, filters, is_added, done } in changes {
+                last.extend(filters.into_iter().map(|filter| ((tenant.clone(), filter), is_added)));
+                waiting.push(done);
             }
             let (mut add, mut remove) = (Vec::new(), Vec::new());
             for ((tenant, filter), added) in last {

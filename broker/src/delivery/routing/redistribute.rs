@@ -41,7 +41,7 @@ impl Filters {
     }
 
     /// Parses the topic filters of a connected client. Returns `None` if none of them is shared.
-    pub(crate) fn parse(subscriptions: &HashSet<Box<str>>) -> Option<Self> {
+    pub(crate) fn parse(subscriptions: &HashSet<Box<str>, foldhash::fast::RandomState>) -> Option<Self> {
         let parse = |text: &str| SubscriptionFilter::parse(&ByteString::from(text)).ok();
         Self::new(subscriptions.iter().filter_map(|text| parse(text)))
     }
