@@ -17,7 +17,7 @@ mod rate;
 pub(crate) mod usage;
 
 use arc_swap::{ArcSwap, Guard};
-use backlog::{Backlog, COMMITS, DELIVERIES};
+use backlog::{Backlog, COMMITS_MIN, DELIVERIES_MIN};
 use base_types::TenantId;
 use groups::Groups;
 use mqtt_session::Settings;
@@ -43,7 +43,7 @@ pub(crate) struct Tenant {
 
 impl Tenant {
     fn new(id: TenantId, settings: Arc<Settings>, shards: usize) -> Arc<Self> {
-        let (limits, [commits, deliveries]) = (Limits::default(), [COMMITS, DELIVERIES].map(Backlog::new));
+        let (limits, [commits, deliveries]) = (Limits::default(), [COMMITS_MIN, DELIVERIES_MIN].map(Backlog::new));
         let tenant = Self { id, settings: settings.into(), meter: Meter::new(shards), limits, commits, deliveries };
         tenant.update_limits(&tenant.meter.tally());
         Arc::new(tenant)

@@ -11,19 +11,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Lower bounds for the limit of a backlog.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
-    /// Smallest limit. It applies while the time of an empty queue is measured.
-    least: u64,
-    /// Limit that a tenant gets however slowly its messages pass. On a busy machine, all of them are slow.
-    granted: u64,
-}
-
-/// Fewer than 32 messages would not be worth the fsync, and storing 256 takes about as long as one.
-pub(super) const COMMITS: Bounds = Bounds { least: 32, granted: 256 };
-/// A message to another node has the weight 1, but may have thousands of receivers there.
-pub(super) const DELIVERIES: Bounds = Bounds { least: 2, granted: 2 };
+/// Smallest limit for commits. Fewer messages would not be worth the fsync.
+pub(super) const COMMITS_MIN: u64 = 32;
+/// Smallest limit for deliveries. A message to another node has the weight 1, but may have thousands of receivers
+/// there.
+pub(super) const DELIVERIES_MIN: u64 = 2;
 /// Limit that a tenant gets without using it, as a multiple of the smallest one.
 const UNUSED_FACTOR: u64 = 16;
 const LIMIT_MAX: u64 = 16 * 1024;
@@ -50,7 +42,7 @@ pub(crate) struct Backlog(Mutex<State>);
 #[derive(Debug)]
 struct State {
     limit: u64,
-    bounds: Bounds,
+    limit_min: u64,
     /// Sum of the weights in `loads`.
     waiting: u64,
     /// Beginning and weight of each load from the number `first` on. The weight of a load that has passed is 0.
@@ -87,14 +79,14 @@ impl Drop for Load {
 
 impl Backlog {
     /// Creates a backlog with its smallest limit. The first messages then measure how fast an empty queue is.
-    pub(super) fn new(bounds: Bounds) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State::new(bounds))))
+    pub(super) fn new(limit_min: u64) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(State::new(limit_min))))
     }
 
     /// Returns the weight that may enter now. It is none, or enough for a batch that is worth its cost.
     pub(crate) fn room(&self, now: Instant) -> u64 {
         let mut state = self.0.lock();
-        state.room(now).next_multiple_of(state.bounds.least.max(state.limit / 8))
+        state.room(now).next_multiple_of(state.limit_min.max(state.limit / 8))
     }
 
     pub(crate) fn limit(&self) -> u64 {
@@ -107,9 +99,9 @@ impl Backlog {
 }
 
 impl State {
-    fn new(bounds: Bounds) -> Self {
-        let (limit, loads, shortest) = (bounds.least, VecDeque::new(), [COUNTS_FOR; 2]);
-        Self { limit, bounds, waiting: 0, loads, first: 0, lowered_at: 0, shortest, period_ends: None }
+    fn new(limit_min: u64) -> Self {
+        let (limit, loads, shortest) = (limit_min, VecDeque::new(), [COUNTS_FOR; 2]);
+        Self { limit, limit_min, waiting: 0, loads, first: 0, lowered_at: 0, shortest, period_ends: None }
     }
 
     fn room(&mut self, now: Instant) -> u64 {
@@ -144,20 +136,18 @@ impl State {
         }
         self.shortest[0] = self.shortest[0].min(took);
         let quick = 3 * self.shortest[0].min(self.shortest[1]) + SLACK;
-        let may_grow = took < quick && (tests_limit || self.limit < UNUSED_FACTOR * self.bounds.least);
         if number < self.lowered_at {
             // These messages say nothing about the new limit.
-        } else if may_grow || self.limit < self.bounds.granted {
+        } else if took < quick && (tests_limit || self.limit < UNUSED_FACTOR * self.limit_min) {
             let growth = (self.limit / 8).clamp(1, GROWTH);
             self.limit = (self.limit + (growth * weight).div_ceil(self.limit).min(GROWTH)).min(LIMIT_MAX);
         } else if took >= quick && tests_limit {
-            let lower = if took < 4 * quick { self.limit * 7 / 8 } else { self.limit / 2 };
-            self.lower_to(lower.max(self.bounds.granted));
+            self.lower_to(if took < 4 * quick { self.limit * 7 / 8 } else { self.limit / 2 });
         }
     }
 
     fn lower_to(&mut self, limit: u64) {
-        (self.limit, self.lowered_at) = (limit.max(self.bounds.least), self.first + self.loads.len() as u64);
+        (self.limit, self.lowered_at) = (limit.max(self.limit_min), self.first + self.loads.len() as u64);
     }
 }
 
@@ -168,7 +158,7 @@ mod tests {
     /// Floods a queue that needs `base` for an empty pass, and `each` more for each unit of weight in it. Returns the
     /// longest time of a pass in the last of 60 seconds, and the part of that second in which the queue worked.
     fn flood(base: Duration, each: Duration) -> (Duration, f64) {
-        let (mut state, start) = (State::new(COMMITS), Instant::now());
+        let (mut state, start) = (State::new(COMMITS_MIN), Instant::now());
         let (mut now, mut free_at, mut passing) = (start, start, VecDeque::new());
         let (last_second, mut longest, mut worked) = (start + Duration::from_secs(59), Duration::ZERO, Duration::ZERO);
         while now < last_second + Duration::from_secs(1) {
@@ -191,27 +181,15 @@ mod tests {
         for (base, each) in [(300, 10), (2000, 10), (10_000, 20), (2000, 100)] {
             let (base, each) = (Duration::from_micros(base), Duration::from_micros(each));
             let (longest, busy) = flood(base, each);
-            let allowed = (4 * (base + each * 16) + 2 * SLACK).max(base + each * (COMMITS.granted as u32 + 32));
-            assert!(longest < allowed && busy > 0.9, "{base:?}: {longest:?}, {busy}");
+            assert!(longest < 4 * (base + each * 16) + 2 * SLACK && busy > 0.9, "{base:?}: {longest:?}, {busy}");
         }
-    }
-
-    #[test]
-    fn a_tenant_keeps_a_useful_limit_if_the_machine_delays_all_messages() {
-        let (mut state, mut now) = (State::new(COMMITS), Instant::now());
-        for took in [Duration::from_micros(500)].into_iter().chain([Duration::from_millis(5); 100]) {
-            let ticket = state.enter(state.limit, now);
-            now += took;
-            state.leave(ticket, now);
-        }
-        assert_eq!(state.limit, 256);
     }
 
     #[test]
     fn messages_that_hang_stop_the_tenant_only_for_a_short_time() {
-        let (mut state, now) = (State::new(COMMITS), Instant::now());
-        let hanging = state.enter(COMMITS.least, now);
-        assert_eq!([now, now + COUNTS_FOR].map(|at| state.room(at)), [0, COMMITS.least]);
+        let (mut state, now) = (State::new(COMMITS_MIN), Instant::now());
+        let hanging = state.enter(COMMITS_MIN, now);
+        assert_eq!([now, now + COUNTS_FOR].map(|at| state.room(at)), [0, COMMITS_MIN]);
         state.leave(hanging, now + 50 * COUNTS_FOR);
         assert_eq!(state.waiting, 0);
     }
