@@ -400,7 +400,7 @@ fn real_clients_read_as_a_group_with_both_kinds_of_session() -> io::Result<()> {
 }
 
 #[test]
-fn the_configuration_creates_no_stream_for_a_deleted_tenant() -> io::Result<()> {
+fn the_configuration_creates_the_stream_of_a_deleted_tenant_only_when_it_is_enabled_again() -> io::Result<()> {
     let top = "streams: {acme/t: {topics: 'dev/#'}, last: {topics: 'dev/#'}}\n".to_owned();
     let mut node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
     let until_created = |node: &Node| {
@@ -414,5 +414,6 @@ fn the_configuration_creates_no_stream_for_a_deleted_tenant() -> io::Result<()> 
     until_created(&node)?;
     let (exists, text) = node.run(&["stream", "show", "t", "--tenant", "acme"])?;
     assert!(!exists && text.contains("there is no stream"), "{text}");
-    Ok(())
+    run(&node, "tenant unset acme Enabled")?;
+    wait_until("the stream exists again", LIMIT, || Ok(node.run(&["stream", "show", "t", "--tenant", "acme"])?.0))
 }

@@ -190,23 +190,26 @@ impl StreamService {
     }
 
     /// Creates the missing streams of the configuration file. It changes none, because the files of the nodes may
-    /// differ. It creates none for a disabled tenant, which may have been deleted.
-    async fn declare(&self, declared: Vec<DeclaredStream>) {
-        for DeclaredStream { tenant, name, wanted } in declared {
-            if !self.node.tenants.settings(&tenant).enabled {
-                continue;
+    /// differ. Those of a disabled tenant wait until it is enabled, because the tenant may have been deleted.
+    async fn declare(&self, mut declared: Vec<DeclaredStream>) {
+        while !declared.is_empty() {
+            match declared.iter().position(|stream| self.node.tenants.settings(&stream.tenant).enabled) {
+                Some(index) => self.create_declared(declared.remove(index)).await,
+                None => sleep(LOOK_EVERY).await,
             }
-            // Another node may create the stream at the same time, so only a lasting refusal counts.
-            let mut refusals = 0;
-            while let Err(error) = self.create(&tenant, &name, &wanted).await {
-                refusals += usize::from(self.node.inbox.streams().are_known() && !matches!(error, AskError::Failed(_)));
-                if refusals > 2 {
-                    let tenant = tenant.as_str();
-                    warn!(tenant, stream = name, "the stream {name} of the configuration is not applied: {error}");
-                    break;
-                }
-                sleep(BOUND).await;
+        }
+    }
+
+    async fn create_declared(&self, DeclaredStream { tenant, name, wanted }: DeclaredStream) {
+        // Another node may create the stream at the same time, so only a lasting refusal counts.
+        let mut refusals = 0;
+        while let Err(error) = self.create(&tenant, &name, &wanted).await {
+            refusals += usize::from(self.node.inbox.streams().are_known() && !matches!(error, AskError::Failed(_)));
+            if refusals > 2 {
+                let tenant = tenant.as_str();
+                return warn!(tenant, stream = name, "the stream {name} of the configuration is not applied: {error}");
             }
+            sleep(BOUND).await;
         }
     }
 
