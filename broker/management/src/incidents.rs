@@ -385,7 +385,7 @@ pub fn advice(cause: &str) -> &'static str {
         "tenant_quota" => "Delete retained messages of the tenant, or raise its quota with `hermod tenant set`.",
         "stream_retention" => "Start more workers, or keep more with `hermod stream change`.",
         "tenant_disabled" => "Do nothing if the tenant is disabled on purpose.",
-        "bridge_left_out" => "Read the warnings of the bridge with `hermod log`.",
+        "bridge_left_out" => "Read the warnings in the log of the node that `hermod bridges` names.",
         "disk_alarm" => "Free space on the disk with the data directory.",
         "session_ended" => "Raise MaxSessionExpirySeconds, or the session expiry that the client requests.",
         "session_taken_over" => "Give each device a client id of its own.",

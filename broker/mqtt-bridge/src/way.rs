@@ -167,8 +167,13 @@ impl Way {
         self.now.unanswered.is_empty()
     }
 
-    /// Subscribes at the sending broker `from`, unless this was done already.
+    /// Subscribes at the sending broker `from`, unless this was done already. Ends the outdated subscriptions after the
+    /// answers, because they may cover the same topics until then.
     pub(super) async fn subscribe(&mut self, from: &mut Client) -> Result<(), Lost> {
+        if self.is_ready() && !self.outdated.is_empty() {
+            from.unsubscribe(&self.outdated).await.map_err(self.lost_sender())?;
+            self.outdated.clear();
+        }
         self.now.postponed.take_if(|(at, _)| *at <= Instant::now());
         if self.now.postponed.is_some() || std::mem::replace(&mut self.now.has_subscribed, true) {
             return Ok(());
@@ -190,9 +195,6 @@ impl Way {
             };
             let packet_id = from.subscribe(subscribe).await.map_err(self.lost_sender())?;
             self.now.unanswered.insert(packet_id, number * FILTERS_MAX);
-        }
-        if !self.outdated.is_empty() {
-            from.unsubscribe(&self.outdated).await.map_err(self.lost_sender())?;
         }
         self.was_subscribed = false;
         Ok(())
@@ -226,8 +228,8 @@ impl Way {
     /// Subscribes at the sending broker, and takes its first messages, while the other one can't be reached. Ends only
     /// if the connection is lost.
     pub(super) async fn collect(&mut self, from: &mut Client) -> Result<Infallible, Lost> {
-        self.subscribe(from).await?;
         loop {
+            self.subscribe(from).await?;
             match from.step().await.map_err(self.lost_sender())? {
                 Incoming::Message(message) => self.add(message, from).await?,
                 Incoming::SubAck(suback) => self.subscribed(&suback)?,
@@ -407,6 +409,22 @@ mod tests {
         assert!(way.subscribe(&mut from).await.is_ok());
         assert!(matches!(sender.next().await, Some(Packet::Subscribe(_))));
         (way, [from, to], [sender, receiver])
+    }
+
+    #[tokio::test]
+    async fn an_outdated_subscription_ends_only_when_the_new_ones_are_granted() {
+        let (mut way, [mut from, _to], [mut sender, _receiver]) = begin(ConnAck::default()).await;
+        way.found_subscriptions(["#".to_owned(), "old/#".to_owned()]);
+        for code in [ReasonCode::UnspecifiedError, ReasonCode::GrantedQoS1] {
+            way.reset();
+            assert!(way.subscribe(&mut from).await.is_ok() && way.subscribe(&mut from).await.is_ok());
+            let Some(Packet::Subscribe(asked)) = sender.next().await else { panic!("no SUBSCRIBE") };
+            let suback = SubAck { packet_id: asked.packet_id, reason_codes: vec![code], properties: None };
+            assert_eq!(way.subscribed(&suback).is_err(), code.is_error());
+        }
+        assert!(way.subscribe(&mut from).await.is_ok());
+        let Some(Packet::Unsubscribe(ended)) = sender.next().await else { panic!("no UNSUBSCRIBE") };
+        assert_eq!(ended.filters, ["old/#"]);
     }
 
     #[tokio::test]
