@@ -50,8 +50,9 @@ impl Peer {
         })
     }
 
-    /// Starts NATS with JetStream on a number of nodes, each of which stores all messages, and waits until each accepts a
-    /// client. With `syncs`, NATS calls fsync before each acknowledgement (`sync_interval: always`, since version 2.10).
+    /// Starts NATS with JetStream on a number of nodes, each of which stores all messages, and waits until each accepts
+    /// a client. With `syncs`, NATS calls fsync before each acknowledgement (`sync_interval: always`, since version
+    /// 2.10).
     ///
     /// # Errors
     /// NATS does not start.

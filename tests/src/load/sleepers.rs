@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 /// Number of clients that are connected at the same time while sessions are created, and of open messages.
 const AT_ONCE: usize = 500;
 
+/// Work for each of a number of sessions.
+type Step = fn(&Target, usize) -> io::Result<()>;
+
 /// Starts a node, creates a number of persistent sessions there, queues a message for each, lists them over HTTP, and
 /// restarts the node. Passes each result to `say`.
 ///
@@ -22,8 +25,7 @@ const AT_ONCE: usize = 500;
 pub fn sleepers(sessions: usize, say: &mut dyn FnMut(String)) -> io::Result<()> {
     let mut node = Node::start_default()?;
     let target = Target::new(node.mqtt(), node.pid(), Level::V5);
-    let steps: [(_, fn(&Target, usize) -> io::Result<()>); 2] =
-        [("connect, subscribe and leave", create), ("queue a message for each", queue)];
+    let steps: [(_, Step); 2] = [("connect, subscribe and leave", create), ("queue a message for each", queue)];
     for (name, step) in steps {
         let (span, mut figures) = (Span::start(&target)?, Figures::default());
         step(&target, sessions)?;
