@@ -408,7 +408,7 @@ fn the_configuration_creates_the_stream_of_a_deleted_tenant_only_when_it_is_enab
     };
     until_created(&node)?;
     run(&node, "stream show t --tenant acme")?;
-    run(&node, "tenant delete acme --yes")?;
+    assert!(run(&node, "tenant delete acme --yes")?.contains("with 0 sessions, 1 stream and 0 retained messages"));
     run(&node, "stream delete last --yes")?;
     node.restart()?;
     until_created(&node)?;

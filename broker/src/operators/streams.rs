@@ -108,14 +108,16 @@ impl Nodes {
         Ok(describe(view, &catalog, self.node.clock.wall()))
     }
 
-    /// Deletes all streams of a tenant.
-    pub(super) async fn delete_streams(&self, tenant: &TenantId) -> Result<(), AskError> {
+    /// Deletes all streams of a tenant, and returns their number.
+    pub(super) async fn delete_streams(&self, tenant: &TenantId) -> Result<u64, AskError> {
+        let mut deleted = 0;
         if self.node.inbox.streams().are_known() {
             for view in all(&self.services.streams.catalog().await?).filter(|view| view.stream.tenant == *tenant) {
                 self.services.streams.delete(&view.stream).await?;
+                deleted += 1;
             }
         }
-        Ok(())
+        Ok(deleted)
     }
 
     /// Returns the one group that an operator means, with its stream and its number of workers.

@@ -171,8 +171,9 @@ impl Nodes {
         }
         let left = node.retain.usage_of(&id).topics;
         let is_unfinished = node.inbox.count_of(&id) > 0 || left > 0;
+        let mut streams = 0;
         if !is_unfinished {
-            self.delete_streams(&id).await?;
+            streams = self.delete_streams(&id).await?;
             self.services.bridges.remove_tenant(&id).await?;
             self.users.remove_tenant(&id).await.map_err(not_agreed)?;
             self.services.bans.remove_tenant(&id).await?;
@@ -180,7 +181,7 @@ impl Nodes {
             let others = set.into_keys().filter(|name| name != ENABLED).map(|name| (name, None));
             self.services.tenants.change(&id, others.collect()).await?;
         }
-        Ok(DeletedTenant { sessions: 0, retained_messages: before.saturating_sub(left), is_unfinished })
+        Ok(DeletedTenant { sessions: 0, streams, retained_messages: before.saturating_sub(left), is_unfinished })
     }
 }
 

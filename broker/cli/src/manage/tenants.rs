@@ -169,6 +169,7 @@ impl TenantArgs {
             });
             let step: DeletedTenant = read(answer?)?;
             all.sessions += step.sessions;
+            all.streams += step.streams;
             all.retained_messages += step.retained_messages;
             if !step.is_unfinished {
                 break;
@@ -184,7 +185,8 @@ impl TenantArgs {
         self.access.print(json!(all), |all: DeletedTenant| {
             let (sessions, retained) =
                 (count(all.sessions, "session"), count(all.retained_messages, "retained message"));
-            format!("deleted the tenant {} with {sessions} and {retained}; it stays disabled\n", shown(name))
+            let streams = if all.streams > 0 { format!(", {}", count(all.streams, "stream")) } else { String::new() };
+            format!("deleted the tenant {} with {sessions}{streams} and {retained}; it stays disabled\n", shown(name))
         })
     }
 }

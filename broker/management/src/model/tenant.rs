@@ -66,6 +66,8 @@ impl Tenant {
 pub struct DeletedTenant {
     /// Number of sessions that this request has ended.
     pub sessions: u64,
+    /// Number of streams that this request has deleted.
+    pub streams: u64,
     /// Number of retained messages that this request has deleted.
     pub retained_messages: u64,
     /// Whether data of the tenant is left. The same request continues then.
