@@ -13,6 +13,7 @@ mod qos;
 mod serialize;
 mod subscription;
 mod topic;
+pub mod units;
 pub mod wire;
 
 pub use chain::Chain;
@@ -23,5 +24,6 @@ pub use message::Message;
 pub use qos::{InvalidQoS, PacketId, QoS};
 pub use subscription::{RetainHandling, SubscriptionOptions};
 pub use topic::{
-    MatchKind, SharedFilter, SharedMode, SubscriptionFilter, TopicError, TopicFilter, TopicName, filter_matches,
+    MatchKind, SharedFilter, SharedMode, SubscriptionFilter, TopicError, TopicFilter, TopicName, filter_covers,
+    filter_covers_levels, filter_matches,
 };

@@ -197,6 +197,32 @@ pub fn filter_matches(filter: &str, topic: &str) -> bool {
     }
 }
 
+/// Returns whether `pattern` matches every topic that `filter` matches. Both are topic filters.
+#[must_use]
+pub fn filter_covers(pattern: &str, filter: &str) -> bool {
+    // A filter that starts with a wildcard matches no `$` topic [MQTT-4.7.2-1].
+    !(pattern.starts_with(['+', '#']) && filter.starts_with('$')) && filter_covers_levels(pattern, filter)
+}
+
+/// Like [`filter_covers`], but treats `$` as any other character.
+#[must_use]
+pub fn filter_covers_levels(pattern: &str, filter: &str) -> bool {
+    // Every topic has at least one level, so `+/#` matches the same topics as `#`.
+    let pattern = if pattern == "+/#" { "#" } else { pattern };
+    let mut levels = filter.split('/');
+    for level in pattern.split('/') {
+        if level == "#" {
+            return true; // `#` also matches the parent level, so `filter` may end here or have more levels.
+        }
+        match levels.next() {
+            Some("#") | None => return false,
+            Some(theirs) if level == "+" || level == theirs => {}
+            Some(_) => return false,
+        }
+    }
+    levels.next().is_none()
+}
+
 /// Way in which a shared subscription picks the group member that gets a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SharedMode {
@@ -346,6 +372,31 @@ mod tests {
 
     fn filter(text: &str) -> Result<SubscriptionFilter, TopicError> {
         SubscriptionFilter::parse(&ByteString::from(text))
+    }
+
+    #[test]
+    fn covering_is_matching_for_every_topic_of_the_filter() {
+        for (pattern, filter, want) in [
+            ("#", "#", true),
+            ("#", "a/+", true),
+            ("+/#", "#", true),
+            ("#", "$SYS/#", false),
+            ("$SYS/#", "$SYS/+", true),
+            ("$SYS/#", "$SYS", true),
+            ("a/#", "a", true),
+            ("a/#", "a/#", true),
+            ("a/+", "a/#", false),
+            ("a/+/#", "a/#", false),
+            ("a/+", "a/b", true),
+            ("a/b", "a/+", false),
+            ("+/b", "a/b", true),
+            ("a", "a/b", false),
+            ("a/b", "a", false),
+            ("+", "+", true),
+            ("+/+", "/", true),
+        ] {
+            assert_eq!(filter_covers(pattern, filter), want, "{pattern} {filter}");
+        }
     }
 
     #[test]

@@ -55,6 +55,11 @@ fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() 
     let (code, text) = cluster.run(1, &["bridges", "set", "centre", &file.to_string_lossy()])?;
     assert!(code != Some(0) && text.contains("200 waiting messages, and those for sensors/# would be lost"), "{text}");
 
+    let wider = keys(&centre).replace("sensors/#", "+/#").replace("{remote:", "{queueBytes: 1GB, remote:");
+    fs::write(&file, wider)?;
+    let (code, text) = cluster.run(1, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+    assert_eq!(code, Some(0), "a wider filter passes all waiting messages on: {text}");
+
     let runner = cluster.wait_leader("inbox", LIMIT)?;
     cluster.kill(runner)?;
     centre.restart()?;

@@ -1,7 +1,7 @@
 //! Topic patterns of access rules: checks whether they cover or overlap a topic filter, and inserts client ids and user
 //! names into them.
 
-use base_types::filter_matches;
+use base_types::{filter_covers, filter_covers_levels, filter_matches};
 use bytestring::ByteString;
 
 /// Topics to which a compiled access rule applies.
@@ -25,7 +25,7 @@ impl Pattern {
     /// Returns whether every topic that matches `filter` also matches the pattern.
     pub(crate) fn covers(&self, filter: &str) -> bool {
         match self {
-            Self::Filter(pattern) => covers(pattern, filter),
+            Self::Filter(pattern) => filter_covers(pattern, filter),
             Self::Everything => true,
         }
     }
@@ -33,7 +33,7 @@ impl Pattern {
     /// Like [`Self::covers`], but treats `$` as any other character.
     pub(crate) fn covers_levels(&self, filter: &str) -> bool {
         match self {
-            Self::Filter(pattern) => covers_levels(pattern, filter),
+            Self::Filter(pattern) => filter_covers_levels(pattern, filter),
             Self::Everything => true,
         }
     }
@@ -49,29 +49,6 @@ impl Pattern {
 
 fn starts_with_wildcard(filter: &str) -> bool {
     filter.starts_with(['+', '#'])
-}
-
-/// Returns whether `pattern` matches every topic that `filter` matches. Both are topic filters.
-fn covers(pattern: &str, filter: &str) -> bool {
-    // A filter that starts with a wildcard matches no `$` topic [MQTT-4.7.2-1].
-    !(starts_with_wildcard(pattern) && filter.starts_with('$')) && covers_levels(pattern, filter)
-}
-
-fn covers_levels(pattern: &str, filter: &str) -> bool {
-    // Every topic has at least one level, so `+/#` matches the same topics as `#`.
-    let (pattern, filter) = (if pattern == "+/#" { "#" } else { pattern }, filter);
-    let mut levels = filter.split('/');
-    for level in pattern.split('/') {
-        if level == "#" {
-            return true; // `#` also matches the parent level, so `filter` may end here or have more levels.
-        }
-        match levels.next() {
-            Some("#") | None => return false,
-            Some(theirs) if level == "+" || level == theirs => {}
-            Some(_) => return false,
-        }
-    }
-    levels.next().is_none()
 }
 
 /// Returns whether at least one topic matches both filters.
@@ -146,31 +123,6 @@ pub(crate) fn is_plain(value: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn covering_is_matching_for_every_topic_of_the_filter() {
-        for (pattern, filter, want) in [
-            ("#", "#", true),
-            ("#", "a/+", true),
-            ("+/#", "#", true),
-            ("#", "$SYS/#", false),
-            ("$SYS/#", "$SYS/+", true),
-            ("$SYS/#", "$SYS", true),
-            ("a/#", "a", true),
-            ("a/#", "a/#", true),
-            ("a/+", "a/#", false),
-            ("a/+/#", "a/#", false),
-            ("a/+", "a/b", true),
-            ("a/b", "a/+", false),
-            ("+/b", "a/b", true),
-            ("a", "a/b", false),
-            ("a/b", "a", false),
-            ("+", "+", true),
-            ("+/+", "/", true),
-        ] {
-            assert_eq!(covers(pattern, filter), want, "{pattern} {filter}");
-        }
-    }
 
     #[test]
     fn overlapping_is_one_topic_in_common() {

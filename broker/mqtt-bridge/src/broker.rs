@@ -41,7 +41,7 @@ pub(super) struct Broker {
 }
 
 /// Reads a number or a flag from its text.
-pub(super) fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(text: D) -> Result<Option<T>, D::Error> {
+fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(text: D) -> Result<Option<T>, D::Error> {
     Option::<String>::deserialize(text)?.map(|text| text.to_lowercase().parse().map_err(D::Error::custom)).transpose()
 }
 

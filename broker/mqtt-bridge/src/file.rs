@@ -1,8 +1,8 @@
 //! Configuration of a bridge: the brokers, and the topics that the bridge passes on.
 
-use crate::broker::{Broker, parsed};
+use crate::broker::Broker;
 use base_files::yaml::{self, Data, Node};
-use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName};
+use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName, units};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -43,8 +43,7 @@ struct DefinitionKeys {
     tenant: Option<String>,
     remote: Broker,
     topics: Topics,
-    #[serde(default, deserialize_with = "parsed")]
-    queue_bytes: Option<u64>,
+    queue_bytes: Option<String>,
 }
 
 impl PartialEq for Definition {
@@ -72,11 +71,11 @@ impl Definition {
         topics.check()?;
         let tenant = tenant.map(TenantId::new).transpose().map_err(|error| format!("tenant: {error}"))?;
         let client = ClientId::new(format!("{}{name}", ClientId::BRIDGE)).map_err(|error| error.to_string())?;
-        let (session, queue_bytes) =
-            (ClientKey { tenant: tenant.unwrap_or_default(), client }, queue_bytes.unwrap_or(QUEUE_BYTES));
-        if queue_bytes < 1_000_000 {
-            return Err("`queueBytes` must be at least 1000000".to_owned());
-        }
+        let session = ClientKey { tenant: tenant.unwrap_or_default(), client };
+        let size = queue_bytes.map_or(Some(QUEUE_BYTES), |text| text.parse().ok().or_else(|| units::bytes(&text)));
+        let queue_bytes = size
+            .filter(|size| *size >= 1_000_000)
+            .ok_or("`queueBytes` must be a size of at least 1MB, such as 10GB")?;
         Ok(Self { name: name.to_owned(), session, queue_bytes, source, remote, topics })
     }
 
@@ -305,6 +304,17 @@ mod tests {
         for (local, topic) in [(true, "commands/1"), (false, "hall-7/sensors/1"), (false, "commands/1"), (true, "x")] {
             assert_eq!(targets(&file, local, topic), [""; 0], "{topic}");
         }
+    }
+
+    #[test]
+    fn the_size_of_a_queue_is_a_number_of_bytes_or_has_a_unit() {
+        let read = |size: Value| {
+            let keys =
+                serde_json::json!({"remote": {"url": "mqtt://b"}, "topics": [{"topic": "#"}], "queueBytes": size});
+            Definition::read("b", &keys).map(|bridge| bridge.queue_bytes).ok()
+        };
+        let sizes = [2_000_000.into(), "5GB".into(), Value::Null, "999kB".into(), "much".into()];
+        assert_eq!(sizes.map(read), [Some(2_000_000), Some(5_000_000_000), Some(QUEUE_BYTES), None, None]);
     }
 
     #[test]

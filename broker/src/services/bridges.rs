@@ -12,7 +12,7 @@ use crate::delivery::arrival::ConnectionLimit;
 use crate::delivery::node::Node;
 use crate::machine::output::OutputMemory;
 use crate::records::events::other_tenant;
-use base_types::TenantId;
+use base_types::{TenantId, TopicFilter, filter_covers};
 use management::AskError;
 use management::model::{Bridge, BridgeEdit};
 use management::words::count;
@@ -179,7 +179,8 @@ fn check_change(old: &Definition, new: &Definition, waiting: Option<u64>) -> Res
         return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
     }
     let kept = new.local_filters();
-    let Some(removed) = old.local_filters().into_iter().find(|filter| !kept.contains(filter)) else { return Ok(()) };
+    let is_removed = |old: &TopicFilter| !kept.iter().any(|new| filter_covers(new.as_str(), old.as_str()));
+    let Some(removed) = old.local_filters().into_iter().find(is_removed) else { return Ok(()) };
     let has = match waiting {
         Some(0) => return Ok(()),
         Some(waiting) => format!("has {}", count(waiting, "waiting message")),

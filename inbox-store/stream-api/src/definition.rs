@@ -1,7 +1,7 @@
 //! Definition of a stream, and the choice of the partition for a message.
 
-use crate::{Invalid, units};
-use base_types::{ClientId, Message, TenantId, TopicFilter};
+use crate::Invalid;
+use base_types::{ClientId, Message, TenantId, TopicFilter, units};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;

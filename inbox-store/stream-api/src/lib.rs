@@ -10,7 +10,6 @@
 mod definition;
 mod read;
 mod subscription;
-mod units;
 mod view;
 
 pub use definition::{Key, Settings, Stage, Stream, StreamId, StreamRoute, Wanted, check_name, partition_id};

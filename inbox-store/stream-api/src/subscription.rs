@@ -1,7 +1,7 @@
 //! Subscriptions to streams: `$share/stream:NAME[:GROUP][@START]/FILTER`.
 
-use crate::{Invalid, check_name, units};
-use base_types::{SubscriptionFilter, TopicFilter, WallMs};
+use crate::{Invalid, check_name};
+use base_types::{SubscriptionFilter, TopicFilter, WallMs, units};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;

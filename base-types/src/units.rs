@@ -21,10 +21,14 @@ fn amount(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(*factor)
 }
 
-pub(crate) fn seconds(text: &str) -> Option<u64> {
+/// Parses a duration such as `90m` or `7d` into seconds.
+#[must_use]
+pub fn seconds(text: &str) -> Option<u64> {
     amount(text, SECONDS)
 }
 
-pub(crate) fn bytes(text: &str) -> Option<u64> {
+/// Parses a size such as `5GB` or `64MiB` into bytes.
+#[must_use]
+pub fn bytes(text: &str) -> Option<u64> {
     amount(text, BYTES)
 }
