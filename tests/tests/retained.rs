@@ -1,7 +1,7 @@
 //! Tests of retained messages: which ones a new subscriber gets, and whether messages arrive with the RETAIN flag.
 
 use hermod_tests::wire::{self, Connect, Level, Publish};
-use hermod_tests::{Client, Node};
+use hermod_tests::{Client, Node, NodeSetup};
 use std::io;
 
 fn reader(node: &Node, filter: &str, options: u8) -> io::Result<Client> {
@@ -87,6 +87,21 @@ fn thousands_are_read_without_a_cap() -> io::Result<()> {
 }
 
 /// Sends PUBLISH and SUBSCRIBE together, so that the node reads them at once.
+#[test]
+fn a_persistent_session_gets_more_retained_messages_than_its_queue_holds() -> io::Result<()> {
+    let node =
+        Node::start(NodeSetup { top: "tenantSettings: {SessionInboxSize: 20}\n".to_owned(), ..NodeSetup::default() })?;
+    let mut setter = Client::connect(node.mqtt(), &Connect::clean(Level::V4, "setter"))?;
+    let topics: Vec<String> = (0..300).map(|number| format!("r/{number:03}")).collect();
+    topics.iter().try_for_each(|topic| setter.publish(topic, "x", 1, true).map(drop))?;
+    let mut client = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "reader"))?;
+    client.subscribe("r/#", 1)?;
+    for topic in &topics {
+        assert_eq!(client.message()?.topic, *topic);
+    }
+    Ok(())
+}
+
 #[test]
 fn who_retains_a_message_and_then_subscribes_gets_it_once_and_as_retained() -> io::Result<()> {
     let node = Node::start_default()?;

@@ -113,8 +113,7 @@ impl Conn {
     /// Returns how many retained messages the session can take now.
     fn retained_room(&self) -> usize {
         match self.retained.front() {
-            Some(cursor) if !cursor.is_queueing && self.session.has_inbox() => PAGE,
-            Some(cursor) if !cursor.is_queueing => self.session.live_room(PAGE_BYTES).min(PAGE),
+            Some(cursor) if !cursor.is_queueing => self.session.retained_room(PAGE_BYTES).min(PAGE),
             _ => 0,
         }
     }
@@ -321,6 +320,7 @@ impl Shard {
     /// topic, `latest.rs` leaves it out.
     fn queue_page(self: &Rc<Self>, conn: &mut Conn, options: SubscriptionOptions, page: Vec<Arc<Message>>) {
         let Some((id, version)) = conn.inbox() else { return };
+        conn.session.queues_retained(&page);
         let Some(cursor) = conn.retained.front_mut() else { return };
         let progress = cursor.is_stored.then(|| (cursor.filter.clone(), cursor.after.clone()));
         // The first page of a filter with `$` has the values in memory, and no last topic.

@@ -308,11 +308,24 @@ impl Session {
         denied
     }
 
-    /// Returns how many retained messages the broker may read for the client now: as many as fit into the empty queue
-    /// in memory. Returns 0 while messages wait in this queue, and for a stored session. A page of retained messages
-    /// has less than `page_bytes` bytes before its last message.
+    /// Returns how many retained messages the broker may read for the client now, so that no full queue drops any. They
+    /// may fill the queue in memory once it is empty, or half of a stored queue. A page of retained messages has less
+    /// than `page_bytes` bytes before its last message.
     #[must_use]
-    pub fn live_room(&self, page_bytes: usize) -> usize {
-        if self.inbox.is_some() { 0 } else { self.queue.room(page_bytes as u64, &self.settings) }
+    pub fn retained_room(&self, page_bytes: usize) -> usize {
+        let Some(inbox) = &self.inbox else { return self.queue.room(page_bytes as u64, &self.settings) };
+        let taken = inbox.puller.unread_retained().saturating_add(self.window.in_flight().into());
+        self.settings.session_inbox_size.div_ceil(2).saturating_sub(taken) as usize
+    }
+
+    /// Records that the broker adds retained messages for a new subscription to the stored queue.
+    pub fn queues_retained(&mut self, messages: &[Arc<Message>]) {
+        let (size, bytes_max) = (self.settings.session_inbox_size, self.settings.session_inbox_bytes.max(1));
+        // Large messages fill the queue before their number does.
+        let bytes: u64 = messages.iter().map(|message| message.payload.len() as u64).sum();
+        let places = (bytes.saturating_mul(size.into()) / bytes_max).max(messages.len() as u64);
+        if let Some(inbox) = &mut self.inbox {
+            inbox.puller.add_retained(u32::try_from(places).unwrap_or(u32::MAX));
+        }
     }
 }
