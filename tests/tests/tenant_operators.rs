@@ -448,6 +448,38 @@ fn the_token_of_a_tenant_keeps_its_role_and_creates_only_a_few_tokens_of_its_ten
 }
 
 #[test]
+fn the_token_of_a_tenant_is_no_way_around_its_quotas() -> io::Result<()> {
+    let node = start()?;
+    let mut pump = connect(&node, "acme", "ann", "pump")?;
+    pump.subscribe("site/a", 1)?;
+    pump.disconnect()?;
+    let token = token_of_acme(&node, "administer")?;
+    let is_refused = |request: Request, cause: &str| {
+        let (status, why) = send(&node, &token, request, None)?;
+        assert!((400..500).contains(&status) && why.contains(cause), "{}: {status} {why}", request.0);
+        io::Result::Ok(())
+    };
+    let (queued, retained) = (
+        ("POST /api/v1/publish", r#"{"topic": "site/a", "payload": "x", "qos": 1}"#),
+        ("POST /api/v1/publish", r#"{"topic": "state", "payload": "x", "retain": true}"#),
+    );
+    assert_eq!([send(&node, &token, queued, None)?.0, send(&node, &token, retained, None)?.0], [200, 200]);
+    run(
+        &node,
+        "tenant set acme TotalPersistentSessionSpaceBytes=1 TotalRetainTopics=1 TotalPersistentSubscriptions=1",
+    )?;
+    wait_until("the usage is counted", LIMIT, || Ok(!run(&node, "tenant show acme")?.contains("(0 %)")))?;
+
+    is_refused(queued, "TotalPersistentSessionSpaceBytes")?;
+    is_refused(("POST /retain", "x"), "TotalRetainTopics")?;
+    is_refused(("PUT /sub", ""), "TotalPersistentSubscriptions")?;
+    assert_eq!(send(&node, &token, retained, None)?.0, 200, "it replaces a retained message");
+    assert!(run(&node, "events --tenant acme")?.contains("refused a message from the HTTP API"));
+    run(&node, "tenant set acme Enabled=false")?;
+    is_refused(retained, "is disabled")
+}
+
+#[test]
 fn a_command_that_misses_a_client_names_its_tenant() -> io::Result<()> {
     let node = start()?;
     let mut flood = connect(&node, "acme", "ann", "flood")?;

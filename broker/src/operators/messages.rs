@@ -7,6 +7,7 @@ use crate::delivery::live::SessionRef;
 use crate::delivery::node::Node;
 use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routing::Receivers as Found;
+use crate::records::events::EventClient;
 use crate::services::errors::not_retained;
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, WallMs,
@@ -227,9 +228,23 @@ fn message(node: &Node, tenant: &TenantId, publish: Publish) -> Result<Message, 
     Ok(Message { topic, payload, qos, retain: publish.retain, properties: Bytes::new(), expires_at, publisher: None })
 }
 
+/// Refuses a message for which a tenant has no room. Otherwise a tenant's token would be a way around its quotas.
+fn check_room(node: &Node, id: &TenantId, message: &Message, may_be_queued: bool) -> Result<(), AskError> {
+    let tenant = node.tenants.find(id);
+    if !tenant.settings().enabled {
+        return Err(AskError::conflict(format!("the tenant {:?} is disabled, so it takes no messages", id.as_str())));
+    }
+    let of_queues = tenant.queue_shortage().filter(|_| may_be_queued);
+    let Some(shortage) = node.shortage(&tenant, of_queues, message) else { return Ok(()) };
+    let who = EventClient { tenant: Some(id), topic: message.topic.as_str(), ..EventClient::default() };
+    node.report_shortage(&tenant, shortage, who, format_args!("refused a message from the HTTP API"));
+    Err(AskError::conflict(shortage.text()))
+}
+
 /// Publishes a message of an operator. Returns whether any client subscribes to the topic.
 pub(crate) async fn publish(node: &Arc<Node>, tenant: &TenantId, publish: Publish) -> Result<bool, AskError> {
     let message = Arc::new(message(node, tenant, publish)?);
+    check_room(node, tenant, &message, true)?;
     publish_message(node, tenant, message).await
 }
 
@@ -259,6 +274,7 @@ pub(super) async fn publish_message(
 pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> Result<(), AskError> {
     let message = message(node, tenant, Publish { retain: true, ..publish })?;
     node.check_disk(&message)?;
+    check_room(node, tenant, &message, false)?;
     node.retain.retain(tenant, Arc::new(message), newest(node)).await.map_err(not_retained)
 }
 

@@ -4,6 +4,8 @@ use super::clients::id;
 use crate::delivery::detach;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use crate::records::events::EventClient;
+use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId};
 use bytestring::ByteString;
 use dist_worker::api::Route;
@@ -91,6 +93,15 @@ async fn of_sleeper(
     if node.access.of_stored(&principal).iter().all(is_denied) {
         let denied = "an access rule does not let this client subscribe to the filter".to_owned();
         return Err(NotChanged::Denied { denied });
+    }
+    let tenant = node.tenants.find(&id.tenant);
+    let is_new = options.is_some() && view.subscriptions.iter().all(|(old, _)| *old != filter);
+    if is_new && !tenant.grant_persistent_subscription() {
+        let (shortage, topic) = (Shortage::Quota(Quota::PersistentSubscriptions), &filter.to_text());
+        let who = EventClient { tenant: Some(&id.tenant), client: Some(&id.client), topic, ..EventClient::default() };
+        let client = id.client.as_str();
+        node.report_shortage(&tenant, shortage, who, format_args!("refused a subscription of client {client:?}"));
+        return Err(NotChanged::Wrong(shortage.text().to_owned()));
     }
     let attach = Attach {
         inbox: id.clone(),

@@ -212,7 +212,7 @@ impl Shard {
         {
             return batch.done.push((op, NO_SPACE));
         }
-        if let Some(shortage) = self.shortage(batch, &message) {
+        if let Some(shortage) = self.node.shortage(&batch.share.tenant, batch.queue_shortage, &message) {
             let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };
             self.report_shortage(&batch.conn.borrow(), shortage, action, message.topic.as_str());
             if let Some(op) = op {
