@@ -43,12 +43,12 @@ fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() 
     let receivers = || cluster.json(0, "/api/v1/subscriptions?topic=sensors/1");
     wait_until("the bridge has subscribed", LIMIT, || Ok(receivers()?.to_string().contains("$bridge/centre")))?;
     let mut sensor = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "sensor"))?;
-    // A node confirms its routes for a message with QoS 1.
-    for (number, qos) in (0..200).zip([1, 0, 2].into_iter().cycle()) {
+    // A node confirms its routes for a message with QoS 1. The last message is acknowledged.
+    for (number, qos) in (0..200).zip([1, 2, 0].into_iter().cycle()) {
         assert_eq!(sensor.publish("sensors/1", &number.to_string(), qos, false)?, 0);
     }
-    let waiting =
-        until_bridge(&cluster, 0, "all messages wait", |it| it["messages"] == 200 && it["fault"] != "connecting")?;
+    assert_eq!(cluster.json(0, "/api/v1/bridges")?[0]["messages"], 200, "a change relies on this number");
+    let waiting = until_bridge(&cluster, 0, "the bridge has tried to connect", |it| it["fault"] != "connecting")?;
     assert!(waiting["fault"].to_string().contains("cannot connect"), "{waiting}");
 
     fs::write(&file, keys(&centre).replace("sensors/#", "meters/#"))?;

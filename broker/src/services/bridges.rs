@@ -59,7 +59,9 @@ impl Bridges {
     }
 
     pub(crate) fn list(&self) -> Vec<Bridge> {
-        let running = self.running.lock();
+        let mut running = self.running.lock();
+        // The number of waiting messages decides whether a topic may be removed.
+        running.values_mut().for_each(|bridge| bridge.look_at_queue(&self.node));
         let describe = |(name, definition): (String, Definition)| {
             let (tenant, remote) = (other_tenant(&definition.session.tenant), definition.urls().to_vec());
             let why = "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge";
@@ -85,6 +87,11 @@ impl Bridges {
     ) -> Result<(), AskError> {
         let bridge = Definition::read(&name, &keys).map_err(refused)?;
         self.check_not_in_file(&name)?;
+        // Bridges came with the release that has streams.
+        if !self.node.inbox.streams().are_known() {
+            let why = "a node of the cluster may run a release without bridges; upgrade all nodes";
+            return Err(AskError::conflict(why));
+        }
         if bridge.names_files() {
             return Err(refused(
                 "only a bridge in the configuration can name files, because a node would send them to the remote broker",
