@@ -96,6 +96,7 @@ pub(crate) async fn start(
         Some(cluster) => Some(Membership::join(cluster, config, &stores.host, &stores.inbox, &stop)?),
         None => {
             stores.create_ranges(config).await?;
+            stores.follow_alone(network.mesh.me(), &stop);
             None
         }
     };

@@ -46,3 +46,13 @@ pub async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster, host: 
         spreading::keep_moving(&landscape, host, inbox)
     );
 }
+
+/// Like [`follow`], for a node without a cluster. It may be what is left of a cluster whose sessions have moved to
+/// eight ranges, or were moving there. Never returns.
+pub(crate) async fn follow_alone(landscape: impl Fn() -> Landscape, host: &Host, inbox: &InboxStore) {
+    if division::moves(&landscape()) {
+        inbox.expect_spreading();
+        tokio::join!(spreading::keep_chosen_ranges(host, inbox), spreading::keep_moving(&landscape, host, inbox));
+    }
+    std::future::pending().await
+}

@@ -445,10 +445,14 @@ impl InboxStore {
     /// Returns counters of the persistent sessions, for metrics. If there are several ranges, the sessions in those
     /// that other nodes lead are not counted, except for the connections of this node.
     pub fn stats(&self) -> InboxStats {
-        if let Some(only) = self.ranges().only() {
-            return only.stats();
-        }
+        // The ranges in which the sessions were before have counted events too.
+        let unused = if self.is_spread() { Some(&self.whole) } else { self.spread.as_ref().map(|it| &it.ranges) };
         let mut all = InboxStats::default();
+        unused.iter().flat_map(|ranges| ranges.all()).for_each(|range| all += range.stats().counts());
+        if let Some(only) = self.ranges().only() {
+            all += only.stats();
+            return all;
+        }
         for stats in self.ranges().all().iter().map(|range| range.stats()) {
             let InboxStats { attached_here, cached_bytes, .. } = stats;
             all += if stats.leads { stats } else { InboxStats { attached_here, cached_bytes, ..stats.counts() } };

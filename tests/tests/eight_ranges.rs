@@ -3,7 +3,7 @@
 
 use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, released, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, released, wait_until};
 use inbox_store::Division;
 use std::io;
 use std::time::Duration;
@@ -84,6 +84,62 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     let name = names.iter().find(|name| Division::Spread.range_of(name) == 8).ok_or(io::ErrorKind::NotFound)?;
     let mut meter = Client::connect(cluster.mqtt(left[0]), &Connect::persistent(Level::V5, name))?;
     assert_eq!(meter.message()?.payload, "waiting");
+    Ok(())
+}
+
+/// Returns how many messages full queues have dropped on all nodes together.
+fn dropped(cluster: &Cluster<'_>) -> io::Result<u64> {
+    let mut sum = 0;
+    for node in (0..4).filter(|node| cluster.runs(*node)) {
+        let (_, metrics) = cluster.get(node, "/metrics")?;
+        let count = |line: &str| {
+            line.strip_prefix("hermod_messages_dropped_total{cause=\"queue_full_oldest\"} ")?.parse::<u64>().ok()
+        };
+        sum += metrics.lines().find_map(count).unwrap_or(0);
+    }
+    Ok(sum)
+}
+
+#[test]
+fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_cluster() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let arguments = vec!["-DSessionInboxSize=1".to_owned()];
+    let setup = ClusterSetup { moves_sessions: true, arguments, ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let meter = Connect::persistent(Level::V5, "meter");
+    let mut client = Client::connect(cluster.mqtt(0), &meter)?;
+    client.subscribe("orders", 1)?;
+    client.disconnect()?;
+    let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
+    wait_until("the queue is full", LIMIT, || {
+        Ok(control.publish("orders", "x", 1, false)? == 0 && dropped(&cluster)? > 0)
+    })?;
+    let before = dropped(&cluster)?;
+
+    cluster.launch(3)?;
+    let has_moved = |node| cluster.run(node, &["status"]).map(|(_, text)| text.contains("8 of 8 ranges serve"));
+    (0..4).try_for_each(|node| wait_until("the node uses eight ranges", LIMIT, || has_moved(node)))?;
+    assert!(dropped(&cluster)? >= before, "a counter has decreased");
+
+    let run = |cluster: &Cluster<'_>, command: &[&str]| {
+        wait_until(&command.join(" "), LIMIT, || Ok(cluster.run(0, command)?.0 == Some(0)))
+    };
+    let others: Vec<String> = cluster.addresses()[1..].iter().map(|address| address.ip().to_string()).collect();
+    others.iter().try_for_each(|name| cluster.run(0, &["drain", name]).map(drop))?;
+    run(&cluster, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
+    for (node, name) in (1..).zip(&others) {
+        run(&cluster, &["can-stop", name])?;
+        cluster.kill(node)?;
+        run(&cluster, &["evict", name])?;
+    }
+    let has_no_learner = |range: &serde_json::Value| range["copies"].as_array().is_some_and(|all| all.len() == 1);
+    wait_until("the last node has the only replicas", LIMIT, || {
+        Ok(cluster.json(0, "/api/v1/cluster")?["ranges"].as_array().is_some_and(|all| all.iter().all(has_no_learner)))
+    })?;
+    cluster.kill(0)?;
+
+    let alone = Node::start(NodeSetup { data_dir: Some(cluster.copy(0)?), ..NodeSetup::default() })?;
+    assert_eq!(Client::connect(alone.mqtt(), &meter)?.message()?.payload, "x");
     Ok(())
 }
 

@@ -39,6 +39,21 @@ pub struct Landscape {
 }
 
 impl Landscape {
+    /// Returns the landscape of a node without a cluster, which has these replicas of a store.
+    #[must_use]
+    pub fn alone(run: NodeRun, store: &str, replicas: Vec<ReplicaView>) -> Self {
+        let me = NodeView { liveness: Liveness::Alive, known: true, replicas, ..NodeView::unknown(run) };
+        Self {
+            me: run.node,
+            store: store.to_owned(),
+            nodes: BTreeMap::from([(run.node, me)]),
+            joined: Joined::Alone,
+            missing_seeds: 0,
+            other_leaders: BTreeMap::new(),
+            surveys: Vec::new(),
+        }
+    }
+
     /// Sets [`NodeView::region`] of all nodes, for a cluster whose active region has this name.
     pub fn set_active_region(&mut self, name: &str) {
         let spreads = |node: &NodeView| {

@@ -9,9 +9,10 @@ use crate::delivery::tasks::StoreQueues;
 use crate::operators::gauges::CommitTimes;
 use crate::sessions::{self, SESSIONS};
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
-use base_kv_api::balance::Command;
+use base_kv_api::balance::{Command, Landscape};
 use base_kv_api::{NEWEST_LOG_FORMAT, RangeClient};
-use base_types::Clock;
+use base_task::service;
+use base_types::{Clock, NodeRun};
 use dist_worker::{DistCoproc, DistWorker};
 use inbox_store::{Division, InboxConfig, InboxStore};
 use node_config::NodeConfig;
@@ -19,6 +20,7 @@ use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::Metrics;
+use tokio_util::sync::CancellationToken;
 
 /// Stores of a node, and the queues through which the stores notify the node, for example of a will that has to be
 /// published.
@@ -76,9 +78,10 @@ impl Stores {
     /// Creates the missing Raft groups (ranges) of the stores on a node without a cluster. In a cluster, the balancers
     /// create them.
     pub(super) async fn create_ranges(&self, config: &NodeConfig) -> Result<(), Unusable> {
-        // The node may have been in a cluster whose sessions are spread over several ranges.
-        let present = self.host.replicas(SESSIONS).into_iter().find_map(|replica| Division::of(replica.range.id));
-        let division = present.unwrap_or(Division::Whole);
+        // The node may have been in a cluster with eight ranges. If it has the single one too, that one tells later
+        // where the sessions are.
+        let first = self.host.replicas(SESSIONS).into_iter().map(|replica| replica.range.id).min();
+        let division = first.and_then(Division::of).unwrap_or(Division::Whole);
         self.inbox.divide(division);
         let is_missing = |store: &str| store != SESSIONS || division == Division::Whole;
         for (store, _) in self.ranges.iter().filter(|(store, _)| is_missing(store)) {
@@ -87,6 +90,15 @@ impl Stores {
         }
         let allowed = self.host.log_format().allow(NEWEST_LOG_FORMAT).await;
         allowed.map_err(|error| Unusable::stores(&config.data_dir, false, &error))
+    }
+
+    /// Lets a node without a cluster follow its sessions to their ranges, until `stop`.
+    pub(super) fn follow_alone(&self, me: NodeRun, stop: &CancellationToken) {
+        let (host, inbox, stop) = (Arc::clone(&self.host), Arc::clone(&self.inbox), stop.clone());
+        service("session ranges", &stop.clone(), async move {
+            let landscape = || Landscape::alone(me, SESSIONS, host.replicas(SESSIONS));
+            stop.run_until_cancelled(sessions::follow_alone(landscape, &host, &inbox)).await;
+        });
     }
 }
 
