@@ -6,7 +6,7 @@ mod backup;
 mod bans;
 mod bridges;
 mod census;
-mod drain;
+pub(crate) mod drain;
 pub(crate) mod errors;
 pub(crate) mod history;
 mod losses;

@@ -45,6 +45,7 @@ fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 3, ..ClusterSetup::of(2)? }, scratch.path())?;
     launch(&mut cluster, 0, "region=east")?;
+    until_says(&cluster, 0, "region promote east --yes", false, "this node has no replicas")?;
     launch(&mut cluster, 1, "regoin=east")?;
     cluster.wait_whole(LIMIT)?;
     until_says(&cluster, 0, "region switch east", false, "these nodes lack the label region: n1")?;
@@ -111,6 +112,22 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     [0, 1].into_iter().try_for_each(|node| cluster.resume(node))?;
     assert!(matches!(Client::refused(address, &device)?, 0x88 | 0x9C));
     Ok(())
+}
+
+#[test]
+fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    launch(&mut cluster, 3, "region=east")?;
+    until_says(&cluster, 0, "can-stop n1", true, "yes")?;
+    for (node, command) in [(0, "can-stop"), (2, "drain")] {
+        let (code, why) = cluster.run(node, &[command, "n2"])?;
+        assert!(code != Some(0) && why.contains("once most nodes of west have been silent"), "{command}: {why}");
+    }
+    assert_eq!(cluster.json(0, "/api/v1/cluster")?["tolerates"], 0);
+    until_says(&cluster, 0, "region max-lag off", true, "")?;
+    until_says(&cluster, 0, "can-stop n2", true, "yes")?;
+    until_says(&cluster, 0, "status", true, "tolerates the loss of one node")
 }
 
 #[test]

@@ -182,6 +182,27 @@ impl Status {
         regions.into_values().collect()
     }
 
+    /// Returns how many standby nodes can fail before the limit for the lag stops the active region, if there is one.
+    pub(crate) fn spare_standby_nodes(&self) -> Option<usize> {
+        self.active_region.max_lag()?;
+        let standbys = self.regions().regions.into_iter().filter(|it| it.state == RegionState::Standby.name());
+        standbys.map(|it| usize::try_from(it.running.saturating_sub(it.nodes / 2 + 1)).unwrap_or(usize::MAX)).min()
+    }
+
+    /// Returns why the limit for the lag would stop the active region without `node` and the drained nodes.
+    pub(crate) fn lacks_lease_without(&self, node: NodeId) -> Option<String> {
+        let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
+        let own = self.nodes_of_regions(RegionState::Standby).into_iter().find(|nodes| nodes.contains(&node))?;
+        let stays = |id: &&NodeId| **id != node && all.nodes.get(id).is_some_and(|it| is_running(it) && !it.draining);
+        let name = all.nodes.get(&node)?.region_name()?;
+        (own.iter().filter(stays).count() * 2 <= own.len()).then(|| {
+            format!(
+                "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; start \
+                 another node there, or run `hermod region max-lag off`"
+            )
+        })
+    }
+
     /// Returns the lag of the region of this node in milliseconds, if it is a standby that has caught up.
     pub(crate) fn own_lag(&self) -> Option<u64> {
         let all = self.with_regions()?;

@@ -2,7 +2,7 @@
 
 use super::Nodes;
 use super::recovery::Purpose;
-use crate::cluster::{Active, AgreeError, Status, is_available};
+use crate::cluster::{Active, AgreeError, STORES, Status, is_available};
 use crate::services::errors::not_agreed;
 use crate::services::standby::{self, MOVE_SECS};
 use crate::sessions::SESSIONS;
@@ -61,8 +61,13 @@ impl Nodes {
 
     fn with_regions(&self) -> Result<&Status, AskError> {
         let status = self.status.as_deref().ok_or_else(|| AskError::conflict("this node runs alone"))?;
-        let why = "a node of the cluster may run a release without regions; upgrade all nodes";
-        if self.host.log_format().writes() < REGIONS_FORMAT { Err(AskError::conflict(why)) } else { Ok(status) }
+        if self.host.log_format().writes() >= REGIONS_FORMAT {
+            return Ok(status);
+        }
+        Err(AskError::conflict(match STORES.iter().all(|store| self.host.replicas(store).is_empty()) {
+            true => "this node has no replicas, because it has not joined its cluster yet; `hermod status` shows why",
+            false => "a node of the cluster may run a release without regions; upgrade all nodes",
+        }))
     }
 
     async fn activate(&self, status: &Status, active: Option<Active>) -> Result<(), AgreeError> {

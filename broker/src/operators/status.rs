@@ -4,13 +4,14 @@
 use super::Nodes;
 use super::readiness::{CLIENTS, RESTORE};
 use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
+use crate::services::drain::refusal_without;
 use crate::services::peers::node_id;
 use crate::sessions::SESSIONS;
 use crate::tenants::quotas::Quota;
 use crate::tenants::usage::{Figures, Traffic};
 use axum::http::StatusCode;
 use base_kv_api::ReplicaId;
-use base_kv_api::balance::{Joined, Landscape, Liveness, NodeView};
+use base_kv_api::balance::{Landscape, Liveness, NodeView};
 use base_kv_balance::{RangeHealth, diagnose, replica_json};
 use base_types::NodeId;
 use management::model::{
@@ -29,7 +30,9 @@ impl Nodes {
         let stores: Vec<StoreStatus> = STORES.into_iter().map(|store| self.store(store)).collect();
         let is_whole =
             |store: &StoreStatus| !store.ranges.is_empty() && store.ranges.iter().all(|range| range.available);
-        let tolerates = stores.iter().map(|store| store.tolerates).min().filter(|_| stores.iter().all(is_whole));
+        let of_standby = self.status.as_ref().and_then(|status| status.spare_standby_nodes());
+        let tolerates = stores.iter().map(|store| store.tolerates).chain(of_standby).min();
+        let tolerates = tolerates.filter(|_| stores.iter().all(is_whole));
         let (mut problems, mut notes) = match &self.status {
             Some(status) => {
                 let own = self.readiness.not_ready().into_iter().filter(|it| [RESTORE, CLIENTS].contains(&&*it.what));
@@ -132,7 +135,7 @@ impl Nodes {
                     for_seconds: since.map(|since| since.elapsed().as_secs()),
                     is_draining: about.draining,
                     stop_breaks: status.would_break_without(node),
-                    serves_alone: self.node.tenants.groups.load().served_only_by(node),
+                    stop_refuses: refusal_without(node, &self.node, status),
                     leads: leads(&id),
                     id,
                 },
@@ -161,22 +164,8 @@ impl Nodes {
 
     /// Returns all nodes and their replicas of a store, as this node knows them.
     pub(super) fn landscape(&self, store: &str) -> Landscape {
-        if let Some(control) = self.control(store) {
-            return control.landscape();
-        }
-        let run = self.node.run;
-        let replicas = self.host.replicas(store);
-        let me = NodeView { liveness: Liveness::Alive, known: true, replicas, ..NodeView::unknown(run) };
-        let (nodes, joined) = (BTreeMap::from([(run.node, me)]), Joined::Alone);
-        Landscape {
-            me: run.node,
-            store: store.to_owned(),
-            nodes,
-            joined,
-            missing_seeds: 0,
-            other_leaders: BTreeMap::new(),
-            surveys: Vec::new(),
-        }
+        let alone = || Landscape::alone(self.node.run, store, self.host.replicas(store));
+        self.control(store).map_or_else(alone, |control| control.landscape())
     }
 
     /// Returns the store that a request names.

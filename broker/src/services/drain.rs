@@ -1,7 +1,7 @@
 //! Drains this node for maintenance: hands its Raft leaderships over to other nodes, then disconnects its clients in
 //! steps.
 
-use crate::cluster::Membership;
+use crate::cluster::{Membership, Status};
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
@@ -105,9 +105,7 @@ impl Drain {
             if !membership.others_stay() {
                 return Err(LAST_ONE.to_owned());
             }
-            if let Some(tenants) = self.node.tenants.groups.load().served_only_by(self.node.run.node) {
-                return Err(format!("no other node accepts the clients of {tenants}; start one first"));
-            }
+            refusal_without(self.node.run.node, &self.node, &membership.status).map_or(Ok(()), Err)?;
             self.ask_to_drain(membership).await?;
         }
         self.node.drained.store(is_drained, Ordering::Relaxed);
@@ -165,6 +163,11 @@ impl Drain {
             }
         }
     }
+}
+
+/// Returns why clients would be refused if the node `stopped` stopped, although all ranges keep their majority.
+pub(crate) fn refusal_without(stopped: NodeId, node: &Node, status: &Status) -> Option<String> {
+    node.tenants.groups.load().lack_node_without(stopped).or_else(|| status.lacks_lease_without(stopped))
 }
 
 /// Waits until all live nodes know that this one is drained. Then, of two nodes that are drained at once, the later one

@@ -25,12 +25,13 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    /// Returns the clients that would have no node if this one stopped, in words.
-    pub(crate) fn served_only_by(&self, node: NodeId) -> Option<String> {
-        Some(match self.last.get(&node)? {
+    /// Returns why some clients would have no node if this one stopped.
+    pub(crate) fn lack_node_without(&self, node: NodeId) -> Option<String> {
+        let tenants = match self.last.get(&node)? {
             Some(group) => format!("the tenants of the group {group:?}"),
             None => "the tenants without a group".to_owned(),
-        })
+        };
+        Some(format!("no other node accepts the clients of {tenants}; start one first"))
     }
 
     /// Returns the alarm for operators if the clients of a tenant have no node.

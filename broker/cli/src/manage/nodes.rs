@@ -18,7 +18,7 @@ const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
 /// Check whether the cluster keeps working if a node is stopped
 ///
 /// The exit code is 0 if the node can be stopped, 2 if the cluster could no longer store subscriptions, sessions or
-/// retained messages without the node, or a group of nodes would be empty, and 1 after an error.
+/// retained messages without the node, or would refuse clients, and 1 after an error.
 #[derive(Args, Debug)]
 pub struct CanStopArgs {
     /// Name or address of the node, or the first digits of its id
@@ -44,7 +44,7 @@ impl CanStopArgs {
         }
         output::line(match (can_stop, node.is_there(), node.leads.is_empty()) {
             (false, ..) if node.stop_breaks.is_empty() => {
-                format!("no: only node {} accepts the clients of {}", node.name, node.serves_alone.unwrap_or_default())
+                format!("no: without node {}, {}", node.name, node.stop_refuses.unwrap_or_default())
             }
             (false, ..) => {
                 format!(

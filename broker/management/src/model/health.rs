@@ -49,9 +49,10 @@ pub struct Member {
     /// Ranges (parts of the stores, each with a Raft group of its own) that would lose the majority of their voters if
     /// this node stopped. These ranges could then store no data. The list is empty if the node can be stopped safely.
     pub stop_breaks: Vec<String>,
-    /// Tenants whose clients no other node accepts, because the nodes are in groups.
+    /// Reason why clients would be refused if this node stopped, although all ranges keep their majority: it is the
+    /// last one of a group, or the active region needs this standby node.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub serves_alone: Option<String>,
+    pub stop_refuses: Option<String>,
     /// Stores whose Raft group the node leads. After its stop, writes to these stores wait for a new leader.
     pub leads: Vec<String>,
 }
@@ -66,7 +67,7 @@ impl Member {
     /// Returns whether the cluster stores data and accepts all clients without this node.
     #[must_use]
     pub fn can_stop(&self) -> bool {
-        !self.is_there() || self.stop_breaks.is_empty() && self.serves_alone.is_none()
+        !self.is_there() || self.stop_breaks.is_empty() && self.stop_refuses.is_none()
     }
 }
 

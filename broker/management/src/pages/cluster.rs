@@ -120,8 +120,8 @@ fn cost(member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
             format!("Too few copies would be left: {}.", list(&member.stop_breaks)),
         );
     }
-    if let Some(tenants) = &member.serves_alone {
-        return ("Clients can't connect".to_owned(), format!("No other node accepts the clients of {tenants}."));
+    if let Some(why) = &member.stop_refuses {
+        return ("Clients can't connect".to_owned(), format!("Without it, {why}."));
     }
     let clients = figures.map_or(0, |figures| figures.clients);
     let move_on = match clients {
