@@ -89,15 +89,26 @@ fn thousands_are_read_without_a_cap() -> io::Result<()> {
 /// Sends PUBLISH and SUBSCRIBE together, so that the node reads them at once.
 #[test]
 fn a_persistent_session_gets_more_retained_messages_than_its_queue_holds() -> io::Result<()> {
-    let node =
-        Node::start(NodeSetup { top: "tenantSettings: {SessionInboxSize: 20}\n".to_owned(), ..NodeSetup::default() })?;
-    let mut setter = Client::connect(node.mqtt(), &Connect::clean(Level::V4, "setter"))?;
-    let topics: Vec<String> = (0..300).map(|number| format!("r/{number:03}")).collect();
-    topics.iter().try_for_each(|topic| setter.publish(topic, "x", 1, true).map(drop))?;
-    let mut client = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "reader"))?;
-    client.subscribe("r/#", 1)?;
-    for topic in &topics {
-        assert_eq!(client.message()?.topic, *topic);
+    for limit in ["SessionInboxSize: 20", "SessionInboxBytes: 20000"] {
+        let node = Node::start(NodeSetup { top: format!("tenantSettings: {{{limit}}}\n"), ..NodeSetup::default() })?;
+        let mut setter = Client::connect(node.mqtt(), &Connect::clean(Level::V4, "setter"))?;
+        let reader = Connect::persistent(Level::V5, "reader");
+        let mut client = Client::connect(node.mqtt(), &reader)?;
+        client.subscribe("queued", 1)?;
+        client.disconnect()?;
+        let retained = (0..100).map(|number| format!("r/{number:02}"));
+        let topics: Vec<String> = std::iter::repeat_n("queued".to_owned(), 18).chain(retained).collect();
+        for topic in &topics {
+            setter.publish(topic, &"x".repeat(1000), 1, topic != "queued")?;
+        }
+        // The queue is nearly full when the client subscribes.
+        let mut client = Client::connect(node.mqtt(), &reader)?;
+        let mut subscribe = Vec::new();
+        wire::subscribe(&mut subscribe, Level::V5, 1, &[("r/#", 1)]);
+        client.send(&subscribe)?;
+        for topic in &topics {
+            assert_eq!(client.message()?.topic, *topic, "{limit}");
+        }
     }
     Ok(())
 }

@@ -320,7 +320,6 @@ impl Shard {
     /// topic, `latest.rs` leaves it out.
     fn queue_page(self: &Rc<Self>, conn: &mut Conn, options: SubscriptionOptions, page: Vec<Arc<Message>>) {
         let Some((id, version)) = conn.inbox() else { return };
-        conn.session.queues_retained(&page);
         let Some(cursor) = conn.retained.front_mut() else { return };
         let progress = cursor.is_stored.then(|| (cursor.filter.clone(), cursor.after.clone()));
         // The first page of a filter with `$` has the values in memory, and no last topic.

@@ -308,24 +308,19 @@ impl Session {
         denied
     }
 
-    /// Returns how many retained messages the broker may read for the client now, so that no full queue drops any. They
-    /// may fill the queue in memory once it is empty, or half of a stored queue. A page of retained messages has less
-    /// than `page_bytes` bytes before its last message.
+    /// Returns how many retained messages the broker may read for the client now, so that no full queue drops a
+    /// message. Returns 0 while messages wait in the queue. A page of retained messages has less than `page_bytes`
+    /// bytes before its last message.
     #[must_use]
     pub fn retained_room(&self, page_bytes: usize) -> usize {
-        let Some(inbox) = &self.inbox else { return self.queue.room(page_bytes as u64, &self.settings) };
-        let taken = inbox.puller.unread_retained().saturating_add(self.window.in_flight().into());
-        self.settings.session_inbox_size.div_ceil(2).saturating_sub(taken) as usize
-    }
-
-    /// Records that the broker adds retained messages for a new subscription to the stored queue.
-    pub fn queues_retained(&mut self, messages: &[Arc<Message>]) {
-        let (size, bytes_max) = (self.settings.session_inbox_size, self.settings.session_inbox_bytes.max(1));
-        // Large messages fill the queue before their number does.
-        let bytes: u64 = messages.iter().map(|message| message.payload.len() as u64).sum();
-        let places = (bytes.saturating_mul(size.into()) / bytes_max).max(messages.len() as u64);
-        if let Some(inbox) = &mut self.inbox {
-            inbox.puller.add_retained(u32::try_from(places).unwrap_or(u32::MAX));
+        let fit = super::live_queue::page_room(page_bytes as u64, &self.settings);
+        match &self.inbox {
+            None if self.queue.is_empty() => fit,
+            // A stored queue keeps its messages until their acknowledgement, and new ones arrive during the commit.
+            Some(inbox) if inbox.puller.has_read_all() && inbox.commits.gathered.done.is_empty() => {
+                fit.div_ceil(2).saturating_sub(self.window.in_flight().into())
+            }
+            _ => 0,
         }
     }
 }

@@ -60,20 +60,6 @@ impl LiveQueue {
                 && self.bytes.saturating_add(cost) <= settings.session_inbox_bytes)
     }
 
-    /// Returns how many messages of a page fit into the empty queue. The page has less than `page_bytes` bytes before
-    /// its last message, which may have the maximum size. Returns 0 while messages are waiting.
-    pub(crate) fn room(&self, page_bytes: u64, settings: &Settings) -> usize {
-        if !self.waiting.is_empty() {
-            return 0;
-        }
-        let largest = u64::from(settings.max_user_payload_bytes);
-        let size = settings.session_inbox_size as usize;
-        if settings.session_inbox_bytes >= page_bytes.saturating_add(largest) {
-            return size;
-        }
-        usize::try_from(settings.session_inbox_bytes / largest).unwrap_or(usize::MAX).clamp(1, size)
-    }
-
     pub(crate) fn take(&mut self) -> Vec<Delivery> {
         std::mem::take(self).waiting.into()
     }
@@ -101,6 +87,16 @@ fn cost(delivery: &Delivery) -> u64 {
     delivery.message.cost() as u64
 }
 
+/// Returns how many messages of a page fit into the empty queue of a session. The page has less than `page_bytes` bytes
+/// before its last message, which may have the maximum size.
+pub(crate) fn page_room(page_bytes: u64, settings: &Settings) -> usize {
+    let (largest, size) = (u64::from(settings.max_user_payload_bytes), settings.session_inbox_size as usize);
+    if settings.session_inbox_bytes >= page_bytes.saturating_add(largest) {
+        return size;
+    }
+    usize::try_from(settings.session_inbox_bytes / largest).unwrap_or(usize::MAX).clamp(1, size)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,7 +110,7 @@ mod tests {
                 max_user_payload_bytes: 1000,
                 ..Settings::default()
             };
-            LiveQueue::default().room(3000, &settings)
+            page_room(3000, &settings)
         };
         assert_eq!([4000, 3999, 999].map(room), [500, 3, 1]);
     }

@@ -50,8 +50,6 @@ pub(crate) struct InboxReader {
     ahead: u64,
     /// Answers that wait until their messages are read, by the sequence numbers of these.
     answers: BTreeMap<u64, EarlyAnswer>,
-    /// Number of places in the queue that retained messages have taken since it was last read to its end.
-    retained: u32,
 }
 
 impl InboxReader {
@@ -74,7 +72,6 @@ impl InboxReader {
             requested: sent_upto,
             ahead: u64::from(u32::from(window).min(queue / 8).max(1)),
             answers: BTreeMap::new(),
-            retained: 0,
         }
     }
 
@@ -104,17 +101,8 @@ impl InboxReader {
         needless.into_iter().filter_map(|(seq, answer)| (answer == EarlyAnswer::Received).then_some(seq))
     }
 
-    fn has_read_all(&self) -> bool {
+    pub(crate) fn has_read_all(&self) -> bool {
         !self.more && !self.fetching && self.ready.is_empty()
-    }
-
-    /// Returns how many places in the queue hold retained messages that may not have been read yet.
-    pub(crate) fn unread_retained(&self) -> u32 {
-        if self.has_read_all() { 0 } else { self.retained }
-    }
-
-    pub(crate) fn add_retained(&mut self, places: u32) {
-        self.retained = self.unread_retained().saturating_add(places);
     }
 
     pub(crate) fn queued(&mut self) {
