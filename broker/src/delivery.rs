@@ -18,6 +18,7 @@ pub(crate) mod node;
 pub(crate) mod publish;
 #[cfg(test)]
 mod publish_test;
+mod quotas;
 pub(crate) mod remote;
 pub(crate) mod rights;
 pub(crate) mod routes;

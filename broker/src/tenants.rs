@@ -14,7 +14,6 @@ pub(crate) mod groups;
 pub(crate) mod owners;
 pub(crate) mod quotas;
 mod rate;
-mod refusals;
 pub(crate) mod usage;
 
 use arc_swap::{ArcSwap, Guard};

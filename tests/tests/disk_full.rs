@@ -248,6 +248,8 @@ fn before_the_disk_is_full_it_is_told_and_then_nothing_new_is_stored_while_consu
     assert_eq!(publisher.publish("queue/x", "refused", 1, false)?, 0x97);
     assert_eq!(publisher.publish("queue/x", "refused", 2, false)?, 0x97);
     assert_eq!(publisher.publish("kept", "refused", 1, true)?, 0x97);
+    let mut persistent = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "persistent"))?;
+    assert_eq!(persistent.publish("queue/x", "refused", 2, false)?, 0x97, "its connection does not end");
     // Before MQTT 5.0, a broker can't refuse a PUBLISH, so it sends no PUBACK.
     let mut v4 = Client::connect(node.mqtt(), &Connect::clean(Level::V4, "four"))?;
     v4.send(&publish(Level::V4, 7, "queue/x", "refused"))?;

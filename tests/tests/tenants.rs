@@ -227,6 +227,7 @@ fn a_quota_is_named_to_the_client_and_each_loss_is_counted() -> io::Result<()> {
     let will = Will { topic: "gone", payload: "will", delay: 10 };
     let mut publisher = Client::connect(node.mqtt(), &Connect { will: Some(will), ..stored("acme", "publisher") })?;
     wait_until("the queues are full", LIMIT, || Ok(publisher.publish("queue", "x", 1, false)? == QUOTA_EXCEEDED))?;
+    assert_eq!(publisher.publish("queue", "x", 2, false)?, QUOTA_EXCEEDED, "a persistent session stays connected");
     let arguments = format!("pub -p {} -u acme -P secret -q 1 -t queue -m x", node.mqtt().port());
     let done = std::process::Command::new(hermod_tests::hermod()?).args(arguments.split(' ')).output()?;
     let why = String::from_utf8_lossy(&done.stderr);

@@ -127,8 +127,10 @@ pub enum PublishOutcome {
     ///
     /// A client sends an unacknowledged message again on its next connection.
     Failed(ReasonCode),
-    /// The tenant has no room for the message now. The client is treated as for a full disk, with another reason
-    /// string.
+    /// The disk has no room for the message now, so the broker has not tried to store it. Like [`Self::Failed`] with
+    /// [`ReasonCode::QuotaExceeded`], but a new message with QoS 2 can be refused without ending the connection.
+    DiskIsFull,
+    /// The tenant has no room for the message now. Like [`Self::DiskIsFull`], with another reason string.
     TenantIsFull,
 }
 

@@ -132,7 +132,10 @@ pub(crate) fn published(is_v5: bool, outcome: PublishOutcome) -> AckState {
         (PublishOutcome::Refused(reason) | PublishOutcome::Failed(reason), true) => AckState::Ack(in_pub_ack(reason)),
         (PublishOutcome::Refused(_), false) => AckState::Ack(ReasonCode::Success),
         (PublishOutcome::TenantIsFull, true) => AckState::TenantIsFull,
-        (PublishOutcome::Failed(_) | PublishOutcome::TenantIsFull, false) => AckState::Silent,
+        (PublishOutcome::DiskIsFull, true) => AckState::Ack(ReasonCode::QuotaExceeded),
+        (PublishOutcome::Failed(_) | PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull, false) => {
+            AckState::Silent
+        }
     }
 }
 

@@ -1,10 +1,10 @@
 //! Finds the messages for which a tenant has no room, and reports what its quotas refuse.
 
-use super::Tenant;
-use super::quotas::Shortage;
-use crate::delivery::node::Node;
-use crate::delivery::routing::{DeliveryPath, Receivers};
+use super::node::Node;
+use super::routing::{DeliveryPath, Receivers};
 use crate::records::events::EventClient;
+use crate::tenants::Tenant;
+use crate::tenants::quotas::Shortage;
 use base_types::{ClientId, Message, QoS};
 use management::model::EventKind;
 use management::words::count;

@@ -65,6 +65,9 @@ fn refused(reason: ReasonCode, denied: ReasonCode) -> NotChanged {
     let why = format!("this client can't subscribe to the filter: {reason:?}");
     match reason {
         _ if reason == denied => NotChanged::Denied { denied: why },
+        ReasonCode::QuotaExceeded => NotChanged::Wrong(format!(
+            "{why}, because of MaxTopicFiltersPerInbox or of a quota that `hermod tenant show` names"
+        )),
         ReasonCode::UnspecifiedError | ReasonCode::ImplementationSpecificError => NotChanged::failed(why),
         _ => NotChanged::Wrong(why),
     }

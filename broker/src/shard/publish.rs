@@ -6,7 +6,6 @@ use super::connection::Conn;
 use super::outcome::origin;
 use super::topic_order::TopicOrder;
 use super::turns::Share;
-use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::latest_connections::PublisherConnection;
@@ -210,7 +209,7 @@ impl Shard {
         if let Some(op) = op
             && batch.conn.borrow().publishing().is_some_and(|publishing| publishing.has_unanswered)
         {
-            return batch.done.push((op, NO_SPACE));
+            return batch.done.push((op, PublishOutcome::DiskIsFull));
         }
         if let Some(shortage) = self.node.shortage(&batch.share.tenant, batch.queue_shortage, &message) {
             let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };
@@ -247,7 +246,7 @@ impl Shard {
             Ok(dispatched) => dispatched,
             Err(DiskFull) => {
                 self.lacks_space_for(batch.conn, None);
-                batch.done.extend(op.map(|op| (op, NO_SPACE)));
+                batch.done.extend(op.map(|op| (op, PublishOutcome::DiskIsFull)));
                 return;
             }
         };

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Outcome of a message for which the disk has no space.
+/// Outcome of a message that a store has tried to write to a full disk.
 pub(super) const NO_SPACE: PublishOutcome = PublishOutcome::Failed(ReasonCode::QuotaExceeded);
 /// Time between two checks whether the disk has space again.
 const LOOK_EVERY: Duration = Duration::from_secs(2);

@@ -179,7 +179,10 @@ impl Session {
         };
         let failure = match outcome {
             PublishOutcome::Failed(reason) => Some(reason),
-            PublishOutcome::TenantIsFull => Some(ReasonCode::QuotaExceeded),
+            // An earlier connection may have stored this message.
+            PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull => {
+                (answer.earlier == EarlierUse::Stored).then_some(ReasonCode::QuotaExceeded)
+            }
             PublishOutcome::Accepted { .. } | PublishOutcome::Refused(_) => None,
         };
         if let Some(reason) = failure {
