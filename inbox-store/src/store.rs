@@ -503,9 +503,13 @@ impl InboxStore {
     }
 
     /// Returns the tenants in the ranges that this node leads, each with the number of its sessions and their usage.
-    /// A tenant comes once for each of these ranges, and once more for each of its streams there.
-    pub fn usage(&self) -> impl Iterator<Item = (TenantId, u64, TenantUsage)> {
-        self.ranges().all().iter().filter(|range| range.leads()).flat_map(|range| range.usage())
+    /// A tenant comes once for each of these ranges, and once more for each of its streams there. The first value has a
+    /// bit for each eighth of the sessions that the range has.
+    pub fn usage(&self) -> impl Iterator<Item = (u8, (TenantId, u64, TenantUsage))> {
+        let ranges = self.ranges();
+        let eighths = move |index: usize| if ranges.only().is_some() { u8::MAX } else { 1 << index };
+        let led = ranges.all().iter().enumerate().filter(|(_, range)| range.leads());
+        led.flat_map(move |(index, range)| range.usage().into_iter().map(move |usage| (eighths(index), usage)))
     }
 
     /// Returns all that is stored about one session, with at most `max` queued messages from number `from_seq` on. The

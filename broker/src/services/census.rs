@@ -21,6 +21,8 @@ pub(super) const COUNT_EVERY: Duration = Duration::from_secs(1);
 const PARTS: usize = 64;
 /// A tenant with less than this part of the disk is not the reason why the disk fills up.
 const NEGLIGIBLE_PART: u64 = 1000;
+/// Bit in [`Figures::ranges`] for the range of the retained messages. The lower ones are for the sessions.
+const RETAIN_RANGE: u64 = 1 << u8::BITS;
 
 /// Figures of some tenants on another node, as they were shared and decoded.
 struct Part {
@@ -29,7 +31,7 @@ struct Part {
 }
 
 /// Name of a tenant with [`Figures::lists`], as JSON has them.
-type Shared = (String, (Vec<u64>, Vec<u64>));
+type Shared = (String, (Vec<u64>, Vec<u64>, u64));
 
 struct Census {
     node: Arc<Node>,
@@ -61,8 +63,9 @@ fn part_of(tenant: &TenantId) -> usize {
 
 fn decode(shared: &[u8]) -> Vec<(TenantId, Figures)> {
     let lists: Vec<Shared> = serde_json::from_slice(shared).unwrap_or_default();
-    let tenant =
-        |(name, (quotas, traffic)): Shared| Some((TenantId::new(name).ok()?, Figures::from_lists(&quotas, &traffic)));
+    let tenant = |(name, (quotas, traffic, ranges)): Shared| {
+        Some((TenantId::new(name).ok()?, Figures::from_lists(&quotas, &traffic, ranges)))
+    };
     lists.into_iter().filter_map(tenant).collect()
 }
 
@@ -99,21 +102,26 @@ impl Census {
 
     /// Counts the subscriptions on this node, and the data in the ranges that it leads.
     fn count_stored(&self) {
-        let add = |tenant: &TenantId, used: &[(Quota, u64)]| {
+        let add = |tenant: &TenantId, ranges: u64, used: &[(Quota, u64)]| {
             let tenant = self.node.tenants.find(tenant);
             let mut tally = tenant.meter.tally();
             used.iter().for_each(|(quota, more)| tally.next_own[*quota] += more);
+            tally.next_own.ranges |= ranges;
         };
-        for (tenant, sessions, usage) in self.node.inbox.usage() {
+        for (eighths, (tenant, sessions, usage)) in self.node.inbox.usage() {
             let subscriptions = (Quota::PersistentSubscriptions, usage.subscriptions);
-            add(&tenant, &[(Quota::Sessions, sessions), subscriptions, (Quota::SessionBytes, usage.bytes)]);
+            add(
+                &tenant,
+                eighths.into(),
+                &[(Quota::Sessions, sessions), subscriptions, (Quota::SessionBytes, usage.bytes)],
+            );
         }
         for (tenant, usage) in if self.node.retain.leads() { self.node.retain.usage() } else { Vec::new() } {
-            add(&tenant, &[(Quota::RetainTopics, usage.topics), (Quota::RetainBytes, usage.bytes)]);
+            add(&tenant, RETAIN_RANGE, &[(Quota::RetainTopics, usage.topics), (Quota::RetainBytes, usage.bytes)]);
         }
         let transient = self.node.live_read().subscriptions_by_tenant();
         for (tenant, subscriptions) in transient {
-            add(&tenant, &[(Quota::TransientSubscriptions, subscriptions)]);
+            add(&tenant, 0, &[(Quota::TransientSubscriptions, subscriptions)]);
         }
     }
 

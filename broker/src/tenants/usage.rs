@@ -9,6 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use telemetry::Counter;
 
+/// Quotas for the data in the ranges.
+const STORED: [Quota; 5] =
+    [Quota::Sessions, Quota::PersistentSubscriptions, Quota::SessionBytes, Quota::RetainTopics, Quota::RetainBytes];
+
 /// Figure about the messages of a tenant for which there is no quota. Nodes send each other the figures in this order,
 /// so a new one belongs at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +32,8 @@ pub(crate) enum Traffic {
 pub(crate) struct Figures {
     quotas: [u64; Quota::ALL.len()],
     traffic: [u64; Traffic::SentPerSecond as usize + 1],
+    /// One bit for each range in which stored data was counted.
+    pub(crate) ranges: u64,
 }
 
 macro_rules! index {
@@ -53,19 +59,24 @@ impl AddAssign<&Self> for Figures {
     fn add_assign(&mut self, other: &Self) {
         let pairs = self.quotas.iter_mut().zip(other.quotas).chain(self.traffic.iter_mut().zip(other.traffic));
         pairs.for_each(|(sum, more)| *sum = sum.saturating_add(more));
+        self.ranges |= other.ranges;
     }
 }
 
 impl Figures {
     /// Returns the figures as they are sent to other nodes.
-    pub(crate) fn lists(&self) -> (&[u64], &[u64]) {
-        (&self.quotas, &self.traffic)
+    pub(crate) fn lists(&self) -> (&[u64], &[u64], u64) {
+        (&self.quotas, &self.traffic, self.ranges)
     }
 
     /// Reads the figures of another node, whose release may know more or fewer of them.
-    pub(crate) fn from_lists(quotas: &[u64], traffic: &[u64]) -> Self {
+    pub(crate) fn from_lists(quotas: &[u64], traffic: &[u64], ranges: u64) -> Self {
         let at = |list: &[u64], index: usize| list.get(index).copied().unwrap_or(0);
-        Self { quotas: std::array::from_fn(|i| at(quotas, i)), traffic: std::array::from_fn(|i| at(traffic, i)) }
+        Self {
+            quotas: std::array::from_fn(|i| at(quotas, i)),
+            traffic: std::array::from_fn(|i| at(traffic, i)),
+            ranges,
+        }
     }
 
     pub(crate) fn stored_bytes(&self) -> u64 {
@@ -104,10 +115,13 @@ pub(crate) struct Others {
     /// Number of nodes at which clients have connected in the last second, and from whose clients they have read.
     pub(super) connecting: u64,
     pub(super) reading: u64,
+    /// Whether two nodes have counted the same range.
+    overlap: bool,
 }
 
 impl Others {
     pub(crate) fn add(&mut self, node: &Figures) {
+        self.overlap |= self.sum.ranges & node.ranges != 0;
         self.sum += node;
         self.connecting += u64::from(node[Quota::ConnectRate] > 0);
         self.reading += u64::from(node[Quota::InboundRate] > 0);
@@ -180,6 +194,10 @@ impl Tenant {
         let (has_changed, others) = (own != tally.own, std::mem::take(&mut tally.next_others));
         let mut all = own;
         all += &others.sum;
+        // After a change of leader, the figures of the old one last for some seconds, and must not count twice.
+        if others.overlap || own.ranges & others.sum.ranges != 0 {
+            STORED.into_iter().for_each(|quota| all[quota] = all[quota].min(tally.all[quota]));
+        }
         let is_same = !has_changed && all == tally.all;
         *tally = Tally { own, others, all, connects, read_bytes, ..Tally::default() };
         self.forget_granted();
@@ -187,5 +205,31 @@ impl Tenant {
             self.update_limits(&tally);
         }
         (has_changed, all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_types::TenantId;
+    use std::sync::Arc;
+
+    #[test]
+    fn a_range_counts_once_while_its_old_and_its_new_leader_report_it() {
+        let tenant = Tenant::new(TenantId::default(), Arc::default(), 1);
+        let counted = |(ranges, bytes): (u64, u64)| {
+            let mut figures = Figures { ranges, ..Figures::default() };
+            figures[Quota::SessionBytes] = bytes;
+            figures
+        };
+        let census = |own, others: [(u64, u64); 2]| {
+            tenant.meter.tally().next_own = counted(own);
+            others.iter().for_each(|other| tenant.meter.tally().next_others.add(&counted(*other)));
+            tenant.complete_census(Duration::from_secs(1)).1[Quota::SessionBytes]
+        };
+        assert_eq!(census((0b01, 10), [(0b10, 50), (0, 0)]), 60);
+        assert_eq!(census((0b01, 10), [(0b10, 50), (0b10, 50)]), 60, "another node has taken over");
+        assert_eq!(census((0b11, 60), [(0, 0), (0b10, 50)]), 60, "this node has taken over");
+        assert_eq!(census((0b11, 70), [(0, 0), (0, 0)]), 70);
     }
 }
