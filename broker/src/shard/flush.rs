@@ -176,7 +176,7 @@ impl Shard {
     }
 
     /// Flushes a connection again after the other tasks of the shard had their turn.
-    fn flush_again(self: &Rc<Self>, me: SessionRef) {
+    pub(super) fn flush_again(self: &Rc<Self>, me: SessionRef) {
         let shard = Rc::clone(self);
         super::SHARD.spawn_local(async move {
             tokio::task::yield_now().await;

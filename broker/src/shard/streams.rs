@@ -36,7 +36,7 @@ const MESSAGE_BITS: u32 = 48;
 pub(super) struct Readings {
     all: Vec<Reading>,
     next: u16,
-    /// Subscriptions that the access rules have allowed before, but deny now.
+    /// Subscriptions of workers that the access rules have allowed before, but deny now.
     denied: Vec<SubscribeEntry>,
     /// Generation of the access rules with which all subscriptions were last compared.
     generation: u64,
@@ -46,6 +46,8 @@ struct Reading {
     number: u16,
     entry: SubscribeEntry,
     shared: Rc<Shared>,
+    /// Whether the access rules deny this subscription without a group. It keeps its position, which is stored nowhere.
+    is_paused: bool,
 }
 
 /// State that the connection shares with the task of a subscription.
@@ -151,7 +153,7 @@ impl Shard {
         }
         let (number, entry) = (readings.next, SubscribeEntry { filter: entry.filter.detached(), ..*entry });
         readings.next = number.wrapping_add(1);
-        readings.all.push(Reading { number, entry, shared: Rc::clone(&shared) });
+        readings.all.push(Reading { number, entry, shared: Rc::clone(&shared), is_paused: false });
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             Follower { shard: Rc::clone(&shard), me, client, shared, since: wall }.run(outcome).await;
@@ -182,9 +184,11 @@ impl Shard {
         if std::mem::replace(&mut readings.generation, generation) == generation {
             return;
         }
-        let (paused, running) = (std::mem::take(&mut readings.denied), std::mem::take(&mut readings.all));
-        for reading in running.iter().filter(|reading| !reading.shared.reader.borrow().is_stopped()) {
-            if self.pause_if_denied(conn, &reading.entry) {
+        let (paused, mut running) = (std::mem::take(&mut readings.denied), std::mem::take(&mut readings.all));
+        for reading in running.iter_mut().filter(|reading| !reading.shared.reader.borrow().is_stopped()) {
+            if reading.shared.subscription.group.is_none() {
+                self.pause_in_place(conn, reading);
+            } else if self.pause_if_denied(conn, &reading.entry) {
                 reading.stop(true, self.node.clock.now());
             }
         }
@@ -193,6 +197,16 @@ impl Shard {
             if conn.subscriptions.filters.contains(&*entry.filter.to_text()) {
                 self.resume_stream(conn, entry);
             }
+        }
+    }
+
+    /// Pauses or continues a subscription without a group, as the access rules demand.
+    fn pause_in_place(self: &Rc<Self>, conn: &mut Conn, reading: &mut Reading) {
+        let why = denial(conn.identity.permissions(&self.node.access), &reading.shared.subscription, &reading.entry);
+        match (std::mem::replace(&mut reading.is_paused, why.is_some()), why) {
+            (false, Some(why)) => self.report_refused_stream(conn, &reading.entry.filter, &why),
+            (true, None) => self.flush_again(conn.me),
+            _ => {}
         }
     }
 
@@ -250,7 +264,10 @@ impl Shard {
         // The subscriptions take turns in getting the room first.
         readings.rotate_left(1);
         let permissions = conn.identity.permissions(&self.node.access).clone();
-        readings.iter().for_each(|reading| self.send_stream(conn, at, reading, &permissions));
+        readings
+            .iter()
+            .filter(|it| !it.is_paused)
+            .for_each(|reading| self.send_stream(conn, at, reading, &permissions));
         conn.rare().streams.all = readings;
     }
 
