@@ -243,6 +243,14 @@ fn a_reader_needs_the_right_to_the_stream_and_a_worker_to_its_whole_filter() -> 
     client.publish("dev/2", "later", 1, false)?;
     replace(text)?;
     while worker.message()?.payload != "later" {}
+
+    // A reader without a group goes on where it was.
+    let mut reader = subscriber(node.mqtt(), &clean("reader"), "$share/stream:t@now/dev/#")?;
+    replace(&text.replace("$stream/t", "$stream/u"))?;
+    wait_until("the reader pauses", LIMIT, || Ok(node.log().contains("subscription of client \"reader\"")))?;
+    worker.publish("dev/3", "meanwhile", 1, false)?;
+    replace(text)?;
+    assert_eq!(reader.message()?.payload, "meanwhile");
     Ok(())
 }
 
@@ -335,6 +343,28 @@ fn a_restore_keeps_a_stream_and_its_restored_copy_apart_and_can_be_repeated() ->
         assert_eq!(found, [("t", 40), ("t-restored", 20)]);
     }
     Ok(())
+}
+
+#[test]
+fn a_restore_brings_a_deleted_stream_back_and_warns_of_messages_that_are_too_old() -> io::Result<()> {
+    let node = node()?;
+    let [file, outdated] = ["1", "2"].map(|name| node.scratch().join(name).display().to_string());
+    publish(node.mqtt(), 0..1)?;
+    run(&node, &format!("backup create {file}"))?;
+    assert!(run(&node, &format!("restore {file} --only streams"))?.contains("exists already"));
+    run(&node, "stream delete t --yes")?;
+    assert!(!run(&node, &format!("restore {file} --only streams"))?.contains("warning"));
+    assert_eq!(show(&node)?["messages"], 20);
+
+    run(&node, "stream change t --keep 1s")?;
+    wait_until("a backup has messages that are too old", LIMIT, || {
+        publish(node.mqtt(), 0..1)?;
+        drop(fs::remove_file(&outdated));
+        run(&node, &format!("backup create {outdated}"))?;
+        wait_until("retention has removed the messages", LIMIT, || Ok(show(&node)?["messages"] == 0))?;
+        run(&node, "stream delete t-restored --yes")?;
+        Ok(run(&node, &format!("restore {outdated} --only streams:t"))?.contains("older than its `--keep`"))
+    })
 }
 
 #[test]

@@ -54,4 +54,7 @@ pub struct RestoreEnd {
     /// Names under which streams were restored because the cluster has streams with their own names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renamed_streams: Vec<String>,
+    /// Names of the restored streams with messages that are older than the stream keeps them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outdated_streams: Vec<String>,
 }

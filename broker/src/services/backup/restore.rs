@@ -294,17 +294,17 @@ impl Backups {
     pub(crate) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
         let (progress, _) = self.restore_goes_on(run).await?;
         let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
-            return Ok(RestoreEnd { is_unfinished: true, renamed_streams: Vec::new() });
+            return Ok(RestoreEnd { is_unfinished: true, ..RestoreEnd::default() });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
-        let renamed_streams = self.open_streams(&progress.wanted.backup).await?;
+        let end = self.open_streams(&progress.wanted.backup).await?;
         if progress.is_whole() {
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }
         self.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
         self.node.restoring.fetch_and(!progress.is_whole(), Ordering::Relaxed);
-        Ok(RestoreEnd { is_unfinished: false, renamed_streams })
+        Ok(end)
     }
 }
 

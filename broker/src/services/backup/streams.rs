@@ -9,6 +9,7 @@ use crate::services::streams::{existing, successor};
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
 use management::AskError;
+use management::model::RestoreEnd;
 use ring::digest::{SHA256, digest};
 use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView};
 use tracing::warn;
@@ -63,7 +64,10 @@ impl Backups {
         let candidates = [(saved.clone(), false), (Stream { name, settings, ..saved.clone() }, true)]
             .map(|(stream, is_beside)| Stream { id: id(backup, &stream, is_beside), ..stream });
         let found = |stream: &Stream| existing(&catalog, &stream.tenant, &stream.name).ok();
-        if let Some(begun) = candidates.iter().find_map(|it| found(it).filter(|view| view.stream.id == it.id)) {
+        // A complete copy from an earlier restore does not stand for a stream that was deleted since.
+        let is_replaced = |view: &StreamView| view.stream.stage == Stage::Open && found(saved).is_none();
+        let begun = |it: &Stream| found(it).filter(|view| view.stream.id == it.id && !is_replaced(view));
+        if let Some(begun) = candidates.iter().find_map(begun) {
             if catalog.unfinished.contains(&begun.stream) {
                 self.streams.define(&begun.stream).await?;
             }
@@ -90,21 +94,24 @@ impl Backups {
         self.streams.define(&new).await.map(|()| new)
     }
 
-    /// Opens the streams that a restore has filled. Returns the names of those that were restored beside another one.
-    pub(super) async fn open_streams(&self, backup: &str) -> Result<Vec<String>, AskError> {
-        let streams = self.node.inbox.streams();
+    /// Opens the streams that a restore has filled, and says which of them an operator has to know about.
+    pub(super) async fn open_streams(&self, backup: &str) -> Result<RestoreEnd, AskError> {
+        let (streams, mut end) = (self.node.inbox.streams(), RestoreEnd::default());
         let is_own = |stream: &Stream| stream.stage != Stage::Deleted && comes_from(backup, stream);
         let has_own = |catalog: Catalog| catalog.streams.values().any(|view| is_own(&view.stream));
         if !streams.are_known() || !has_own(streams.catalog(None, true).await) {
-            return Ok(Vec::new());
+            return Ok(end);
         }
-        let mut beside = Vec::new();
-        for StreamView { stream, .. } in
+        for StreamView { stream, oldest, .. } in
             self.streams.catalog().await?.streams.into_values().filter(|it| is_own(&it.stream))
         {
-            beside.extend((stream.id == id(backup, &stream, true)).then(|| stream.name.clone()));
+            if stream.stage == Stage::Restoring {
+                let is_outdated = |at| self.node.clock.wall().since(at) / 1000 >= stream.settings.keep_secs;
+                end.outdated_streams.extend(oldest.is_some_and(is_outdated).then(|| stream.name.clone()));
+                end.renamed_streams.extend((stream.id == id(backup, &stream, true)).then(|| stream.name.clone()));
+            }
             self.streams.define(&Stream { revision: stream.revision + 1, stage: Stage::Open, ..stream }).await?;
         }
-        Ok(beside)
+        Ok(end)
     }
 }

@@ -86,6 +86,11 @@ impl RestoreArgs {
             for name in &end.renamed_streams {
                 output::warn(format_args!("a stream of the backup exists already, so it was restored as {name:?}"));
             }
+            for name in &end.outdated_streams {
+                output::warn(format_args!(
+                    "the stream {name:?} removes the restored messages that are older than its `--keep`"
+                ));
+            }
             if !end.is_unfinished {
                 break;
             }
