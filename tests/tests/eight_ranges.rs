@@ -125,7 +125,11 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
         wait_until(&command.join(" "), LIMIT, || Ok(cluster.run(0, command)?.0 == Some(0)))
     };
     let others: Vec<String> = cluster.addresses()[1..].iter().map(|address| address.ip().to_string()).collect();
-    others.iter().try_for_each(|name| cluster.run(0, &["drain", name]).map(drop))?;
+    for name in &others {
+        // The last node is drained too, but may not stop yet.
+        let is_drained = || cluster.run(0, &["drain", name]).map(|(code, _)| matches!(code, Some(0 | 2)));
+        wait_until("the node is drained", LIMIT, is_drained)?;
+    }
     run(&cluster, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
     for (node, name) in (1..).zip(&others) {
         run(&cluster, &["can-stop", name])?;

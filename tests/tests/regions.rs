@@ -101,6 +101,7 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     cluster.stop(2)?;
     assert_eq!(client.closed()?, Some(0x9C));
     assert_eq!(Client::refused(address, &device)?, 0x88);
+    assert_eq!(cluster.ask(0, "POST /api/v1/publish", r#"{"topic": "a", "payload": "x", "qos": 1}"#)?.0, 503);
     until_says(&cluster, 0, "status", false, "`hermod region max-lag off` lets the cluster go on")?;
     cluster.resume(2)?;
     assert_eq!(connect(address)?.publish("a", "east", 1, true)?, NO_SUBSCRIBERS);
@@ -124,6 +125,10 @@ fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it
         let (code, why) = cluster.run(node, &[command, "n2"])?;
         assert!(code != Some(0) && why.contains("once most nodes of west have been silent"), "{command}: {why}");
     }
+    let nodes = cluster.json(0, "/api/v1/cluster")?["nodes"].take();
+    let standby = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == "n2")?["id"].as_str());
+    let (code, why) = cluster.run(0, &["evict", standby.ok_or(io::ErrorKind::NotFound)?])?;
+    assert!(code != Some(0) && why.contains("once most nodes of west have been silent"), "{why}");
     assert_eq!(cluster.json(0, "/api/v1/cluster")?["tolerates"], 0);
     until_says(&cluster, 0, "region max-lag off", true, "")?;
     until_says(&cluster, 0, "can-stop n2", true, "yes")?;
@@ -137,6 +142,7 @@ fn the_status_names_the_limit_for_the_lag_after_the_standby_was_evicted() -> io:
     cluster.kill(2)?;
     until_says(&cluster, 0, "evict n2", true, "")?;
     until_says(&cluster, 0, "status", false, "once its standby region has been silent")?;
+    until_says(&cluster, 0, "status", false, "The active region refuses all clients")?;
     until_says(&cluster, 0, "region max-lag off", true, "")?;
     until_says(&cluster, 0, "status", true, "")
 }

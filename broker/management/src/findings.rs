@@ -93,6 +93,12 @@ fn outage(health: &Health) -> String {
 pub fn verdict(health: &Health) -> Verdict {
     let Some(tolerates) = health.tolerates else { return Verdict { grade: Some(Grade::Bad), says: outage(health) } };
     let (away, is_alone) = (health.nodes.iter().any(is_away), health.nodes.len() == 1 && health.name.is_empty());
+    if health.alarms.iter().any(|alarm| alarm.is_urgent && alarm.what.starts_with("region ")) {
+        return Verdict {
+            grade: Some(Grade::Bad),
+            says: "The active region refuses all clients, now or soon.".to_owned(),
+        };
+    }
     let has = |what: &str| health.alarms.iter().any(|alarm| alarm.what.starts_with(what));
     let (grade, state) = match () {
         () if has(LOSSES_ALARM) => (Some(Grade::Bad), "Acknowledged messages were dropped."),

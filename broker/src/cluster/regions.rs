@@ -194,7 +194,7 @@ impl Status {
         let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
         let own = self.nodes_of_regions(RegionState::Standby).into_iter().find(|nodes| nodes.contains(&node))?;
         let stays = |id: &&NodeId| **id != node && all.nodes.get(id).is_some_and(|it| is_running(it) && !it.draining);
-        let name = all.nodes.get(&node)?.region_name()?;
+        let name = all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?;
         (own.iter().filter(stays).count() * 2 <= own.len()).then(|| {
             format!(
                 "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; start \

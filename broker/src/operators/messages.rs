@@ -9,6 +9,7 @@ use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routing::Receivers as Found;
 use crate::records::events::EventClient;
 use crate::services::errors::not_retained;
+use crate::services::standby::NO_LEASE;
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, WallMs,
 };
@@ -254,7 +255,7 @@ pub(super) async fn publish_message(
     tenant: &TenantId,
     message: Arc<Message>,
 ) -> Result<bool, AskError> {
-    node.check_disk(&message)?;
+    node.check_message(&message)?;
     let mut routed = Matches::default();
     node.dist.matches(tenant, &message.topic, &mut routed);
     let has_subscribers = !routed.is_empty() || !node.live_read().subscribers(tenant, &message.topic).is_empty();
@@ -273,14 +274,18 @@ pub(super) async fn publish_message(
 /// subscribers don't receive it.
 pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> Result<(), AskError> {
     let message = message(node, tenant, Publish { retain: true, ..publish })?;
-    node.check_disk(&message)?;
+    node.check_message(&message)?;
     check_room(node, tenant, &message, false)?;
     node.retain.retain(tenant, Arc::new(message), newest(node)).await.map_err(not_retained)
 }
 
 impl Node {
-    /// Refuses a message that must be retained while the disk is too full.
-    fn check_disk(&self, message: &Message) -> Result<(), AskError> {
+    /// Refuses a message while another region may have taken over, and one that must be retained while the disk is too
+    /// full.
+    fn check_message(&self, message: &Message) -> Result<(), AskError> {
+        if self.lease.has_ended(self.clock.now()) {
+            return Err(AskError::Failed(NO_LEASE.to_owned()));
+        }
         if message.retain && !message.payload.is_empty() && self.disk.refuses() {
             return Err(disk_full());
         }

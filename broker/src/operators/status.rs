@@ -236,8 +236,8 @@ impl Nodes {
         StoreStatus { name: name.to_owned(), ranges, tolerates: diagnosis.tolerates, balancers }
     }
 
-    /// Evicts a node: all nodes treat it as dead until it is restarted. Refuses to take the majority from a store,
-    /// unless `force` is true.
+    /// Evicts a node: all nodes treat it as dead until it is restarted. Refuses to take the majority from a store
+    /// or from a standby region that the active one needs, unless `force` is true.
     pub(super) async fn evict(&self, ToEvict { node: id, force }: ToEvict) -> Result<EvictedNode, AskError> {
         let node = node_id(&id).map_err(AskError::Refused)?;
         let Some(status) = &self.status else {
@@ -247,6 +247,9 @@ impl Nodes {
         if !broken.is_empty() && !force {
             let why = format!("without node {node}, these stores would lose their majority: {}", broken.join("; "));
             return Err(AskError::Status(StatusCode::PRECONDITION_FAILED, why));
+        }
+        if let Some(why) = status.lacks_lease_without(node).filter(|_| !force) {
+            return Err(AskError::Status(StatusCode::PRECONDITION_FAILED, format!("without node {node}, {why}")));
         }
         // The address of the node is unknown once the node is evicted and forgotten.
         let name = status.name_of(node);

@@ -101,7 +101,7 @@ impl DrainArgs {
         let path = format!("/api/v1/nodes/{}/drain", escape(&node.id));
         if self.undo {
             api.delete(&path)?;
-            return output::line(format_args!("node {} accepts clients again", node.name)).map(|()| true);
+            return output::line(format_args!("the maintenance of node {} has ended", node.name)).map(|()| true);
         }
         api.post(&path, &Value::Null)?;
         let mut reported: Option<Instant> = None;
