@@ -187,6 +187,8 @@ impl<S: Read + Write> Client<S> {
     /// The broker does not close the connection in time.
     pub fn disconnect(mut self) -> io::Result<()> {
         self.send(&[0xe0, 0])?;
+        // A client sends nothing after DISCONNECT [MQTT-3.14.4-1], although a PUBREL may still be on its way.
+        self.be_silent();
         self.closed().map(|_| ())
     }
 

@@ -16,9 +16,7 @@ async fn a_node_without_its_votes_gets_a_new_replica_from_the_others() {
     three.0.shutdown().await.unwrap();
     drop(three);
     // A node with a damaged log does not start. The operator lets it start with an empty directory.
-    std::fs::rename(dir.path().join("3"), dir.path().join("damaged")).unwrap();
-
-    let (host, range) = open(&hub, dir.path(), 3, 2).await;
+    let (host, range) = open(&hub, &dir.path().join("empty"), 3, 2).await;
     assert!(host.replicas("inbox").is_empty(), "a replica without its vote must not take part");
 
     // These are the commands of `ReplicaCntBalancer`.
