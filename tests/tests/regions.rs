@@ -79,6 +79,7 @@ fn with_limited_lag<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n
     until_says(&cluster, 0, "region max-lag 10s", false, "the cluster has no standby region")?;
     launch(&mut cluster, 2, "region=west")?;
     until_says(&cluster, 0, "region max-lag 1", false, "the limit must be 10 to 3600 s")?;
+    until_says(&cluster, 0, "region max-lag 2h", false, "the limit must be 10 to 3600 s")?;
     until_says(&cluster, 0, "region max-lag 10s", true, "east stops while a standby is silent or behind for 10 s")?;
     Ok(cluster)
 }
@@ -132,7 +133,11 @@ fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it
     assert_eq!(cluster.json(0, "/api/v1/cluster")?["tolerates"], 0);
     until_says(&cluster, 0, "region max-lag off", true, "")?;
     until_says(&cluster, 0, "can-stop n2", true, "yes")?;
-    until_says(&cluster, 0, "status", true, "tolerates the loss of one node")
+    until_says(&cluster, 0, "status", true, "tolerates the loss of one node")?;
+
+    cluster.kill(3)?;
+    until_says(&cluster, 0, "evict n3", true, "")?;
+    until_says(&cluster, 0, "status", false, "Start another node with an empty data directory: it gets the vote")
 }
 
 #[test]

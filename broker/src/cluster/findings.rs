@@ -231,7 +231,7 @@ impl Status {
     /// Returns what to do if a voter is lost for good.
     fn new_voter(&self) -> String {
         let members = self.cluster.members().borrow().clone();
-        let live = || members.nodes.values().filter(|member| member.state.is_live());
+        let live = || members.nodes.values().filter(|it| it.state.is_live() && !self.is_standby(it.run.node));
         let has_spare = |control: &Arc<Control>| {
             let ranges = control.diagnosis().ranges;
             let votes = |node: NodeId| ranges.iter().any(|range| range.voters.values().any(|home| *home == node));

@@ -37,9 +37,10 @@ fn find<'a>(Regions { regions, .. }: &'a Regions, name: &str) -> Result<&'a Regi
     }
 }
 
-/// Refuses a standby region that lacks the replicas of some ranges.
-fn check_replicas(Region { name, missing_ranges, .. }: &Region) -> Result<(), AskError> {
-    let why = format!("no running node of the region {name} has a replica of these ranges: {}", list(missing_ranges));
+/// Refuses a standby region that lacks the replicas of some ranges, and says what `to_do`.
+fn check_replicas(Region { name, missing_ranges, .. }: &Region, to_do: &str) -> Result<(), AskError> {
+    let ranges = list(missing_ranges);
+    let why = format!("no running node of the region {name} has a replica of these ranges: {ranges}; {to_do}");
     if missing_ranges.is_empty() { Ok(()) } else { Err(AskError::conflict(why)) }
 }
 
@@ -154,7 +155,9 @@ impl Nodes {
         };
         let has_begun = regions.is_promoting && regions.active.as_deref() == Some(name);
         if !has_begun {
-            check_replicas(region)?;
+            let to_do = "start a node that has them. If all are lost for good, `hermod recover --force` lets ranges of \
+                         the sessions begin empty; then promote again";
+            check_replicas(region, to_do)?;
         }
         let mut promotion = Promotion { complete_before_millis: active.complete_before_millis, obstacles: Vec::new() };
         if is_dry_run {
@@ -280,7 +283,7 @@ fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
 
 /// Refuses a standby region that lacks replicas or lags.
 fn check_follows(target: &Region) -> Result<(), AskError> {
-    check_replicas(target)?;
+    check_replicas(target, "start its nodes, and wait until they have caught up")?;
     let why = format!(
         "the region {} lags ({target}); switch when it is at most {} s behind",
         target.name,

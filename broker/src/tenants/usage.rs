@@ -59,7 +59,6 @@ impl AddAssign<&Self> for Figures {
     fn add_assign(&mut self, other: &Self) {
         let pairs = self.quotas.iter_mut().zip(other.quotas).chain(self.traffic.iter_mut().zip(other.traffic));
         pairs.for_each(|(sum, more)| *sum = sum.saturating_add(more));
-        self.ranges |= other.ranges;
     }
 }
 
@@ -123,6 +122,7 @@ impl Others {
     pub(crate) fn add(&mut self, node: &Figures) {
         self.overlap |= self.sum.ranges & node.ranges != 0;
         self.sum += node;
+        self.sum.ranges |= node.ranges;
         self.connecting += u64::from(node[Quota::ConnectRate] > 0);
         self.reading += u64::from(node[Quota::InboundRate] > 0);
     }

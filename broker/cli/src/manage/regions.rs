@@ -3,6 +3,7 @@
 use super::{Access, Node, escape, output, read};
 use crate::CliError;
 use crate::ask::confirmed;
+use base_types::units;
 use clap::{Args, Subcommand};
 use management::model::{Promotion, Regions};
 use management::words::{count, instant};
@@ -61,7 +62,7 @@ enum Action {
     /// Two regions then never serve at the same time, and a promotion loses little more than this time. The price: an
     /// outage of the standby stops the cluster until you remove the limit. A promotion waits for it, and removes it.
     MaxLag {
-        /// Seconds, such as 30s, or `off`
+        /// Time, such as 30s or 5m, or `off`
         #[arg(value_parser = limit)]
         limit: Limit,
     },
@@ -76,8 +77,8 @@ enum Limit {
 }
 
 fn limit(text: &str) -> Result<Limit, &'static str> {
-    let seconds = || text.strip_suffix('s').unwrap_or(text).parse().map_err(|_| "write seconds, such as 30s, or off");
-    if text == "off" { Ok(Limit::Off) } else { seconds().map(Limit::Seconds) }
+    let seconds = units::seconds(text).or_else(|| text.parse().ok()).ok_or("write a time, such as 30s or 5m, or off");
+    if text == "off" { Ok(Limit::Off) } else { seconds.map(Limit::Seconds) }
 }
 
 impl RegionArgs {
