@@ -125,10 +125,9 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
         wait_until(&command.join(" "), LIMIT, || Ok(cluster.run(0, command)?.0 == Some(0)))
     };
     let others: Vec<String> = cluster.addresses()[1..].iter().map(|address| address.ip().to_string()).collect();
-    for name in &others {
-        // The last node is drained too, but may not stop yet.
-        let is_drained = || cluster.run(0, &["drain", name]).map(|(code, _)| matches!(code, Some(0 | 2)));
-        wait_until("the node is drained", LIMIT, is_drained)?;
+    // The node that stays has a vote in each range once two nodes may stop. The third may not stop yet.
+    for (name, code) in others.iter().zip([0, 0, 2]) {
+        wait_until("the node is drained", LIMIT, || Ok(cluster.run(0, &["drain", name])?.0 == Some(code)))?;
     }
     run(&cluster, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
     for (node, name) in (1..).zip(&others) {
