@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup =
-        ClusterSetup { arguments: vec!["-DtenantSettings.SessionInboxSize=100".into()], ..ClusterSetup::of(3)? };
+        ClusterSetup { arguments: vec!["-DtenantSettings.SessionInboxSize=400".into()], ..ClusterSetup::of(3)? };
     let cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let mut writer = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "writer"))?;
     writer.subscribe("readings", 1)?;
@@ -39,18 +39,17 @@ fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Resul
         })
     };
 
-    publish(50)?;
-    // The growth shows only if the leader has seen the queue before, so it goes on slowly.
-    for _ in 0..40 {
+    publish(200)?;
+    // The growth shows only after two looks of the leader, which a busy machine takes less often. So it goes on, too
+    // slowly to fill the queue within the time limit.
+    wait_until("the leader has seen the queue grow", LIMIT, || {
         publish(1)?;
-        if cluster.run(0, &["status"])?.1.contains("will be full") {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
+        std::thread::sleep(Duration::from_millis(700));
+        Ok(cluster.run(0, &["status"])?.1.contains("will be full"))
+    })?;
     all_begin_with("A queue will soon be full.")?;
     overview_says(2, "The queue of writer will be full in")?;
-    publish(60)?;
+    publish(210)?;
     all_begin_with("Acknowledged messages were dropped.")
 }
 
