@@ -1,8 +1,9 @@
 //! Data of released versions, and the names that users of these versions rely on. For each release, `tests/released`
-//! holds the data directory of a stopped node and of a killed node, those of a [`cluster`], and a list of its
-//! commands, flags, configuration keys, metrics and HTTP routes.
+//! holds the data directories of a stopped node, a killed node, a [`cluster`] and a [`promoted`] region, and a list of
+//! its commands, flags, configuration keys, metrics and HTTP routes.
 
 pub mod cluster;
+pub mod promoted;
 
 mod routes;
 mod stored;
@@ -79,11 +80,13 @@ pub fn add(name: &str, program: &Path, folder: &Path) -> io::Result<()> {
         let mut node = start(&scratch.path().join("data"), Some(program))?;
         fill(node.mqtt())?;
         if killed {
-            let file = folder.join(format!("{name}.backup")).display().to_string();
+            // The node records the path of a backup in its data, so the path must not name the checkout.
+            let file = scratch.path().join("backup").display().to_string();
             let (is_done, text) = node.run(&["backup", "create", &file])?;
             if !is_done {
                 return Err(io::Error::other(text));
             }
+            std::fs::copy(file, folder.join(format!("{name}.backup")))?;
             node.daemon().kill()?;
         } else {
             node.daemon().terminate(Duration::from_secs(60))?;
@@ -97,20 +100,28 @@ pub fn add(name: &str, program: &Path, folder: &Path) -> io::Result<()> {
     std::fs::write(folder.join(format!("{name}.surface")), lines)
 }
 
-/// Adds the data and the backups of a cluster that runs `program` to `folder`, as the file `NAME-cluster.tar.gz`.
+/// Adds the data and the backups of two clusters that run `program` to `folder`, as the files `NAME-cluster.tar.gz` and
+/// `NAME-promoted.tar.gz`.
 ///
 /// # Errors
 /// As [`add`].
-pub fn add_cluster(name: &str, program: &Path, folder: &Path) -> io::Result<()> {
+pub fn add_clusters(name: &str, program: &Path, folder: &Path) -> io::Result<()> {
+    promoted::add(program, &folder.join(format!("{name}-promoted.tar.gz")))?;
     cluster::add(program, &folder.join(format!("{name}-cluster.tar.gz")))
 }
 
-/// Returns the files `NAME-cluster.tar.gz` of all releases. The first two releases have none.
+/// Unpacks the file `NAME-KIND.tar.gz` of each release that has one, and checks its content.
 ///
 /// # Errors
-/// The folder can't be read, or has no such file.
-pub fn clusters() -> io::Result<Vec<PathBuf>> {
+/// No release has such a file, or `check` fails.
+pub fn check_each(kind: &str, check: fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    let suffix = format!("-{kind}.tar.gz");
     let files = std::fs::read_dir(folder())?.filter_map(|file| Some(file.ok()?.path()));
-    let archives: Vec<_> = files.filter(|path| path.to_string_lossy().ends_with("-cluster.tar.gz")).collect();
-    if archives.is_empty() { Err(io::Error::other("no release has the data of a cluster")) } else { Ok(archives) }
+    let archives: Vec<_> = files.filter(|path| path.to_string_lossy().ends_with(&suffix)).collect();
+    if archives.is_empty() {
+        return Err(io::Error::other(format!("no release has a file *{suffix}")));
+    }
+    archives.iter().try_for_each(|archive| {
+        check(unpack(archive)?.path()).map_err(|error| io::Error::other(format!("{}: {error}", archive.display())))
+    })
 }

@@ -148,7 +148,5 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
 
 #[test]
 fn four_nodes_find_everything_that_a_released_cluster_stored() -> io::Result<()> {
-    released::clusters()?
-        .iter()
-        .try_for_each(|archive| released::cluster::check_data(released::unpack(archive)?.path()))
+    released::check_each("cluster", released::cluster::check_data)
 }

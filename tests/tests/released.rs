@@ -1,7 +1,7 @@
 //! Checks that the current `hermod` opens the data of all released versions, and still has all their commands, flags,
 //! configuration keys, metrics and HTTP routes.
 
-use hermod_tests::released::{self, KINDS, cluster};
+use hermod_tests::released::{self, KINDS, cluster, promoted};
 use hermod_tests::{Node, hermod};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -89,7 +89,17 @@ fn a_node_restores_the_backups_of_released_versions() -> io::Result<()> {
 
 #[test]
 fn a_node_restores_the_incremental_backups_of_released_clusters() -> io::Result<()> {
-    released::clusters()?.iter().try_for_each(|archive| cluster::check_backup(released::unpack(archive)?.path()))
+    released::check_each("cluster", cluster::check_backup)
+}
+
+#[test]
+fn a_region_that_a_released_version_promoted_stays_active_and_keeps_its_data() -> io::Result<()> {
+    released::check_each("promoted", promoted::check_data)
+}
+
+#[test]
+fn a_node_restores_the_streams_quotas_and_users_of_released_versions() -> io::Result<()> {
+    released::check_each("promoted", promoted::check_backup)
 }
 
 #[test]

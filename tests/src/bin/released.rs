@@ -23,7 +23,7 @@ fn main() -> io::Result<()> {
     let Arguments { name, program, folder } = Arguments::parse();
     let program = program.map_or_else(hermod, std::path::absolute)?;
     released::add(&name, &program, &folder)?;
-    released::add_cluster(&name, &program, &folder)?;
+    released::add_clusters(&name, &program, &folder)?;
     println!("the files of release {name} are in {}", folder.display());
     Ok(())
 }
