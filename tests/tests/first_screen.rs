@@ -14,13 +14,14 @@ const LIMIT: Duration = Duration::from_secs(120);
 fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup =
-        ClusterSetup { arguments: vec!["-DtenantSettings.SessionInboxSize=400".into()], ..ClusterSetup::of(3)? };
+        ClusterSetup { arguments: vec!["-DtenantSettings.SessionInboxBytes=1000000".into()], ..ClusterSetup::of(3)? };
     let cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let mut writer = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "writer"))?;
     writer.subscribe("readings", 1)?;
     writer.disconnect()?;
     let mut meter = Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "meter"))?;
-    let mut publish = |count| (0..count).try_for_each(|_| meter.publish("readings", "1", 1, false).map(drop));
+    let mut publish =
+        |count, bytes| (0..count).try_for_each(|_| meter.publish("readings", &"x".repeat(bytes), 1, false).map(drop));
     // During an election, the overview names that first.
     let overview_says =
         |node, text: &str| wait_until(text, LIMIT, || Ok(cluster.ask(node, "GET /ui/overview", "")?.1.contains(text)));
@@ -39,17 +40,15 @@ fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Resul
         })
     };
 
-    publish(200)?;
-    // The growth shows only after two looks of the leader, which a busy machine takes less often. So it goes on, too
-    // slowly to fill the queue within the time limit.
+    publish(9, 90_000)?;
+    // The growth shows only after two looks of the leader. So it goes on, in steps too small to fill the queue.
     wait_until("the leader has seen the queue grow", LIMIT, || {
-        publish(1)?;
-        std::thread::sleep(Duration::from_millis(700));
+        publish(1, 1)?;
         Ok(cluster.run(0, &["status"])?.1.contains("will be full"))
     })?;
     all_begin_with("A queue will soon be full.")?;
     overview_says(2, "The queue of writer will be full in")?;
-    publish(210)?;
+    publish(3, 90_000)?;
     all_begin_with("Acknowledged messages were dropped.")
 }
 
