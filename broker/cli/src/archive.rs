@@ -9,10 +9,10 @@ use management::model::{Archive, ArchivePage, Archives, CreatedArchives, Importe
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Manage archives of replaced data: list, create, import, export and delete them
+/// List, create, import, export or delete archives of replaced data
 ///
-/// An archive is the old data of a store on one node. The node keeps it when the data of other nodes has replaced it,
-/// for example after a recovery from a lost majority (`hermod recover`), or when two clusters join.
+/// A node archives its replica of a store when data from other nodes replaces it, for example after recovery from
+/// quorum loss (`hermod recover`) or when two clusters merge.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod archive list
@@ -28,40 +28,38 @@ pub struct ArchiveArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the archives of the node
+    /// List the node's archives
     List {
         /// Print the list as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Archive the sessions and retained messages of this cluster, and let its nodes join a second cluster
+    /// Archive this cluster's sessions and retained messages so that its nodes can join another cluster
     ///
-    /// This is for two clusters that were created separately. The command works only while nodes of both clusters are
-    /// connected to each other.
+    /// Use this to merge two clusters that were created separately. Nodes from both must be connected to each other.
     Create {
-        /// Archive the data without asking for a confirmation
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
-    /// Add the sessions, waiting messages and retained messages of archives to the current data
+    /// Merge archived sessions, queued messages and retained messages into the current data
     ///
-    /// An existing session keeps its state, and gets the archived subscriptions and messages in addition. An existing
-    /// retained message is not replaced. A second import of the same archive has no effect.
+    /// Existing sessions keep their state and gain the archived subscriptions and messages. Existing retained messages
+    /// are not replaced. Importing the same archive again has no effect.
     Import {
-        /// Names of the archives in `hermod archive list`. Default: all archives that were created when this cluster
-        /// joined another one
+        /// Archive names from `hermod archive list`. Default: all archives created when this cluster joined another one
         archives: Vec<String>,
     },
-    /// Print the messages of an archive, one JSON object in each line
+    /// Print an archive's messages, one JSON object per line
     Export {
-        /// Name of the archive in `hermod archive list`
+        /// Archive name from `hermod archive list`
         archive: String,
     },
     /// Delete an archive permanently
     Delete {
-        /// Name of the archive in `hermod archive list`
+        /// Archive name from `hermod archive list`
         archive: String,
-        /// Delete the archive without asking for a confirmation
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },

@@ -16,10 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Show, change and test the balancers, which place the replicas of the stores on nodes and recover them
+/// Show, configure and test the balancers, which place and recover replicas
 ///
-/// A changed setting applies to all nodes at once. It remains after restarts, and takes precedence over the
-/// configuration files.
+/// Changes apply to all nodes immediately, persist across restarts, and override the configuration files.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod balancer list
@@ -36,17 +35,17 @@ pub struct BalancerArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the balancers of each store with their options and their current state
+    /// List each store's balancers with their options and current state
     List {
         /// Print the list as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Turn a balancer on
+    /// Enable a balancer
     Enable(Named),
-    /// Turn a balancer off
+    /// Disable a balancer
     Disable(Named),
-    /// Set options of a balancer. OPTION= without a value restores the configured value
+    /// Set balancer options. OPTION= without a value restores the configured value
     Set {
         #[command(flatten)]
         named: Named,
@@ -54,36 +53,36 @@ enum Action {
         #[arg(required = true, value_name = "OPTION=VALUE", value_parser = option)]
         options: Vec<(String, Value)>,
     },
-    /// List the last decisions of the balancers on the node, with their reasons and results
+    /// List the node's recent balancer decisions with their reasons and results
     Log {
         /// Print the decisions as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Print the JSON schema of the messages between a node and a balancer program (a balancer that you have written)
+    /// Print the JSON schema of the balancer plugin protocol
     Schema,
-    /// Test a balancer program (a balancer that you have written) on simulated clusters
+    /// Test a balancer plugin on simulated clusters
     ///
-    /// In the simulation, nodes die, return, lose their disks, leave and join. Afterwards the program must reach a
-    /// stable state with enough replicas, and must not undo the decisions of other balancers. The simulated nodes have
-    /// the addresses 10.0.0.1, 10.1.0.2, 10.2.0.3, 10.0.0.4 and so on, and the label zone=a, b or c.
+    /// Simulated nodes fail, come back, lose their disks, leave and join. The plugin must then reach a stable state
+    /// with enough replicas, without undoing other balancers' decisions. The nodes have the addresses 10.0.0.1,
+    /// 10.1.0.2, 10.2.0.3, 10.0.0.4 and so on, and the label zone=a, b or c.
     ///
-    /// The exit code is 0 if the program passes the test, 2 if it fails, and 1 if the test could not run.
+    /// The exit code is 0 if the plugin passes, 2 if it fails, and 1 if the test could not run.
     Test {
         /// Number of simulated clusters
         #[arg(long, default_value_t = 20)]
         seeds: u64,
-        /// Seed of the first simulated cluster. To repeat a failed test, use the seed that the report names
+        /// Seed of the first simulated cluster. To reproduce a failure, use the seed from its report
         #[arg(long, default_value_t = 0)]
         first: u64,
-        /// Time limit for each answer of the balancer program, in milliseconds
+        /// Timeout for each plugin response, in milliseconds
         #[arg(long, default_value_t = 1000)]
         timeout: u64,
-        /// Other balancers that run in the test, separated by commas. `none`: only the balancers that can't be turned
-        /// off. Default: the balancers that are on by default
+        /// Comma-separated balancers to run alongside the plugin. `none` runs only those that can't be disabled.
+        /// Default: the default balancers
         #[arg(long, value_name = "NAMES", value_delimiter = ',')]
         beside: Option<Vec<String>>,
-        /// Balancer program to test, with its arguments
+        /// Plugin executable to test, with its arguments
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         program: Vec<String>,
     },
@@ -94,9 +93,9 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 struct Named {
-    /// Name of the balancer in `hermod balancer list`
+    /// Balancer name from `hermod balancer list`
     balancer: String,
-    /// Change the balancer only in this store: dist, inbox or retain. Default: in all stores
+    /// Apply the change to one store: dist, inbox or retain. Default: all stores
     #[arg(long)]
     store: Option<String>,
 }

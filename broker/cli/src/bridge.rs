@@ -7,12 +7,13 @@ use mqtt_bridge::{Bridge, BridgeError, BridgeFile, Report};
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Pass messages on between two MQTT brokers
+/// Forward messages between two MQTT brokers
 ///
-/// The bridge connects to both brokers as a client. Messages with QoS 1 wait in its persistent sessions while a
-/// connection is down. SIGTERM or Ctrl-C stops it. `hermod bridges` manages bridges that the cluster runs itself.
+/// The bridge connects to both brokers as a client. While a connection is down, QoS 1 messages are queued in its
+/// persistent sessions. Stop it with SIGTERM or Ctrl-C. To run a bridge inside the cluster instead, use `hermod
+/// bridges`.
 #[derive(Args, Debug)]
-#[command(after_help = "Example of a file:
+#[command(after_help = "Example file:
   name: hall-7
   local: {url: \"mqtt://127.0.0.1\"}
   remote: {url: \"mqtts://broker.example.org\", username: hall-7, passwordFile: remote.password}
@@ -20,7 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
     - {topic: sensors/#, direction: out, remotePrefix: hall-7/}
     - {topic: commands/#, direction: in, remotePrefix: hall-7/}")]
 pub struct BridgeArgs {
-    /// File with the two brokers and the topics (YAML); docs/bridges.md describes it
+    /// YAML file that defines the two brokers and the topics (see docs/bridges.md)
     file: PathBuf,
 }
 

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 /// Sources of the configuration of a node.
 #[derive(Args, Clone, Debug)]
 pub struct ConfigSource {
-    /// Configuration file of the node (YAML); conf/node.yml describes every key. Default: no file
+    /// Node configuration file (YAML); conf/node.yml describes every key. Default: no file
     #[arg(short = 'c', long, alias = "conf", value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
 
-    /// Set a value of the configuration, such as log.level=debug or MaxTopicLevels=16. Takes precedence over the file
-    /// and the environment. Can be repeated
+    /// Set a configuration key, such as log.level=debug or MaxTopicLevels=16. Overrides the file and the environment.
+    /// Can be repeated
     #[arg(short = 'D', long = "define", value_name = "NAME=VALUE", value_parser = definition, global = true)]
     pub define: Vec<(String, String)>,
 }

@@ -21,15 +21,15 @@ pub(crate) struct ConnectionArgs {
     #[arg(short = 'p', long, default_value_t = 1883)]
     pub(crate) port: u16,
 
-    /// Use TLS (usually on port 8883), and trust the certificate authorities in this PEM file
+    /// Use TLS (usually on port 8883) and trust the CA certificates in this PEM file
     #[arg(long, value_name = "FILE")]
     pub(crate) cafile: Option<PathBuf>,
 
-    /// PEM file with a client certificate
+    /// PEM file with a client certificate, for mTLS
     #[arg(long, value_name = "FILE", requires_all = ["cafile", "key"])]
     pub(crate) cert: Option<PathBuf>,
 
-    /// PEM file with the private key of the client certificate
+    /// PEM file with the client certificate's private key
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub(crate) key: Option<PathBuf>,
 
@@ -37,15 +37,15 @@ pub(crate) struct ConnectionArgs {
     #[arg(short = 'i', long, value_name = "ID")]
     pub(crate) id: Option<String>,
 
-    /// User name
+    /// Username
     #[arg(short = 'u', long)]
     pub(crate) username: Option<String>,
 
-    /// Password. Other users of this machine can see it; --password-file avoids that
+    /// Password. It is visible to other users on this machine, so prefer --password-file
     #[arg(short = 'P', long, value_name = "PASSWORD", requires = "username")]
     pub(crate) pw: Option<String>,
 
-    /// File with the password
+    /// Read the password from this file
     #[arg(long, value_name = "FILE", requires = "username", conflicts_with = "pw")]
     pub(crate) password_file: Option<PathBuf>,
 
@@ -53,16 +53,15 @@ pub(crate) struct ConnectionArgs {
     #[arg(short = 'V', long, value_enum, default_value = "5")]
     pub(crate) protocol_version: ProtocolVersion,
 
-    /// Seconds without a packet before a ping is sent. 0: no pings
+    /// Keep-alive interval in seconds. 0 disables pings
     #[arg(short = 'k', long, value_name = "SECONDS", default_value_t = 60)]
     pub(crate) keepalive: u16,
 
-    /// Keep the session after the connection ends: its subscriptions remain, and messages wait. Requires -i
+    /// Use a persistent session, which keeps subscriptions and queues messages while disconnected. Requires -i
     #[arg(short = 'c', long, requires = "id")]
     pub(crate) disable_clean_session: bool,
 
-    /// Seconds for which the broker keeps the session after the connection ends (MQTT 5.0). Default: forever if the
-    /// session is kept (-c), otherwise 0
+    /// Session expiry interval in seconds (MQTT 5.0). Default: never expires with -c, otherwise 0
     #[arg(short = 'x', long, value_name = "SECONDS")]
     session_expiry_interval: Option<u32>,
 
@@ -82,11 +81,11 @@ pub(crate) struct ConnectionArgs {
     #[arg(long, requires = "will_topic")]
     will_retain: bool,
 
-    /// Seconds between the loss of the connection and the will (MQTT 5.0)
+    /// Seconds to delay the will after the connection is lost (MQTT 5.0)
     #[arg(long, value_name = "SECONDS", requires = "will_topic", default_value_t = 0)]
     will_delay: u32,
 
-    /// Print each sent and received packet type on standard error
+    /// Log the type of each packet sent or received to standard error
     #[arg(short = 'd', long)]
     pub(crate) debug: bool,
 

@@ -8,21 +8,21 @@ use management::model::{ClusterStatus, Member, ReplicaStatus};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Declare that a node will not return
+/// Remove a node that is not coming back
 ///
-/// The other nodes replace its replicas at once, and treat the node as dead until it is started again. If a store would
-/// lose its Raft majority without the node, the command asks for a confirmation.
+/// The other nodes replace its replicas immediately and treat it as dead until it is restarted. If a store would lose
+/// quorum without the node, the command asks for confirmation.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   hermod evict 04f8c3
   hermod evict hall-2")]
 pub struct EvictArgs {
-    /// Name, address or id of the node in `hermod status`. The first digits of the id are enough
+    /// Node name, address or id (a prefix is enough), as shown by `hermod status`
     node: String,
-    /// Evict the node without asking for a confirmation, even if a store loses its Raft majority
+    /// Skip the confirmation prompt, even if a store would lose quorum
     #[arg(long)]
     force: bool,
-    #[command(flatten, next_help_heading = "Another node, which evicts it")]
+    #[command(flatten, next_help_heading = "Node that performs the eviction")]
     asked: NodeArgs,
 }
 

@@ -4,15 +4,15 @@ use super::node::NodeArgs;
 use super::{CliError, output};
 use clap::Args;
 
-/// Check whether the process of a node works, or with --ready whether the node accepts clients
+/// Check whether a node is healthy or, with --ready, accepting clients
 ///
-/// The exit code is 0 if it does, and 1 if not. The output has the reason.
+/// The exit code is 0 if it is and 1 if not. The output explains why.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod health
   until hermod health --ready; do sleep 1; done")]
 pub struct HealthArgs {
-    /// Check whether the node accepts clients. Without this option, only a node that needs a restart fails
+    /// Check whether the node accepts clients. Without this option, the check fails only if the node needs a restart
     #[arg(long)]
     ready: bool,
     #[command(flatten, next_help_heading = "Node")]

@@ -25,16 +25,16 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Import the configuration, the sessions and the retained messages of Mosquitto
+/// Import configuration, sessions and retained messages from Mosquitto
 ///
-/// From a mosquitto.conf, this command writes a configuration file for Hermod. The new file has the listeners,
-/// certificates, limits, users and rules of Mosquitto. Its files with passwords and rules are used as they are. Each
-/// bridge gets a file for `hermod bridge`, or runs in the node. The command warns about every setting that Hermod does
-/// not have, and stops if Hermod would let more clients in. The end of the new file says what has become of each line.
+/// Given a mosquitto.conf, this command writes a Hermod configuration with the same listeners, certificates, limits,
+/// users and ACL. Password and ACL files are used unchanged. Each bridge either gets a file for `hermod bridge` or runs
+/// in the node. The command warns about unsupported settings, and fails if Hermod would admit clients that Mosquitto
+/// refuses. A report at the end of the new file shows how each line was converted.
 ///
-/// From a mosquitto.db, it brings the retained messages and the persistent sessions with their subscriptions and queues
-/// into a running node or cluster. Stop Mosquitto first. Existing retained messages are not replaced, and you can
-/// repeat the command after an error.
+/// Given a mosquitto.db, it loads retained messages and persistent sessions, including subscriptions and queues, into a
+/// running node or cluster. Stop Mosquitto first. Existing retained messages are not replaced, and you can retry after
+/// an error.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod import /etc/mosquitto/mosquitto.conf
@@ -42,10 +42,10 @@ use std::path::{Path, PathBuf};
   hermod start --config node.yml
   hermod import /var/lib/mosquitto/mosquitto.db --config node.yml")]
 pub struct ImportArgs {
-    /// File of Mosquitto: mosquitto.conf or mosquitto.db
+    /// Path to mosquitto.conf or mosquitto.db
     file: PathBuf,
 
-    /// Name of the new configuration file. It must not exist yet
+    /// Configuration file to create. It must not exist yet
     #[arg(short, long, value_name = "FILE", default_value = "node.yml")]
     output: PathBuf,
 
@@ -53,12 +53,11 @@ pub struct ImportArgs {
     #[arg(long)]
     port: Option<u16>,
 
-    /// Write the bridges into the new configuration, so that the node runs them. Only you can then read that file
+    /// Include the bridges in the new configuration so that the node runs them. The file is then readable only by you
     #[arg(long)]
     bridges_in_node: bool,
 
-    /// Tenant that gets the sessions and retained messages. Default: the tenant of the clients to which no login gives
-    /// another one
+    /// Tenant to import sessions and retained messages into. Default: the default tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<String>,
 

@@ -70,8 +70,7 @@ impl Access {
 pub(crate) struct InTenant {
     #[command(flatten)]
     access: Access,
-    /// Tenant that the command is about. Default: the tenant of the token, or else that of the clients to which no
-    /// login gives another one
+    /// Tenant to operate on. Default: the API token's tenant if it has one, otherwise the default tenant
     #[arg(long, value_name = "NAME", global = true)]
     tenant: Option<String>,
 }

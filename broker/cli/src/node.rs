@@ -20,11 +20,11 @@ const SYSTEM_DATA: &str = "/var/lib/hermod";
 /// Arguments that select a node and a token.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct NodeArgs {
-    /// HTTP port of the node to ask. Default: the one in the configuration
+    /// HTTP address of the node to query. Default: taken from the configuration
     #[arg(long, value_name = "HOST:PORT", global = true)]
     api: Option<String>,
-    /// File with a token for the HTTP port. Default: apiServerConfig.token in the configuration, or the file
-    /// `api-token` in the data directory of a node on this machine
+    /// Read the API token from this file. Default: apiServerConfig.token from the configuration, or the `api-token`
+    /// file in a local node's data directory
     #[arg(long, value_name = "FILE", global = true)]
     token_file: Option<PathBuf>,
     #[command(flatten)]

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 
 /// Publish messages to a topic
 ///
-/// The flags are those of mosquitto_pub. With QoS 1 and 2, the command waits until the broker has acknowledged all
-/// messages. The exit code is 1 if the broker refused a message.
+/// The flags match mosquitto_pub. With QoS 1 and 2, the command waits for the broker to acknowledge every message. The
+/// exit code is 1 if the broker rejects one.
 #[derive(Args, Debug)]
 #[command(
     disable_help_flag = true,
@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
   hermod pub -h broker.example -u ann --password-file secret -t a -f picture.png"
 )]
 pub struct PubArgs {
-    /// Topic of the messages
+    /// Topic to publish to
     #[arg(short = 't', long)]
     topic: String,
 
@@ -44,11 +44,11 @@ pub struct PubArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 1, conflicts_with_all = ["stdin_line"])]
     repeat: u64,
 
-    /// Seconds between two repetitions
+    /// Seconds to wait between repeated messages
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0, value_parser = seconds)]
     repeat_delay: f64,
 
-    /// Seconds after which the message is no longer delivered (MQTT 5.0)
+    /// Message expiry interval in seconds (MQTT 5.0)
     #[arg(long, value_name = "SECONDS")]
     message_expiry: Option<u32>,
 
@@ -60,7 +60,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "TOPIC")]
     response_topic: Option<String>,
 
-    /// Correlation data, which the response repeats (MQTT 5.0)
+    /// Correlation data for matching a response to this message (MQTT 5.0)
     #[arg(long, value_name = "TEXT")]
     correlation_data: Option<String>,
 
@@ -79,7 +79,7 @@ struct What {
     #[arg(short = 'm', long)]
     message: Option<String>,
 
-    /// File with the payload
+    /// Read the payload from this file
     #[arg(short = 'f', long, value_name = "FILE")]
     file: Option<PathBuf>,
 
@@ -91,7 +91,7 @@ struct What {
     #[arg(short = 's', long)]
     stdin_file: bool,
 
-    /// Publish a message without a payload. With -r, it deletes the retained message of the topic
+    /// Publish an empty message. With -r, this deletes the topic's retained message
     #[arg(short = 'n', long)]
     null_message: bool,
 }

@@ -10,23 +10,22 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// Make stores work again that have lost the majority of their Raft voters
+/// Recover stores that have lost quorum
 ///
-/// The most advanced remaining replica of such a store becomes its only voter. Acknowledged messages that were stored
-/// only on the lost nodes are lost. Run the command once, for any surviving node.
+/// The most up-to-date surviving replica of each affected store becomes its only voter. Acknowledged messages that were
+/// stored only on the missing nodes are lost. Run the command once, against any surviving node.
 ///
-/// If a missing node was shut down normally and its disk is intact, start that node instead: it still has its data. A
-/// recovery without that node asks for a confirmation even with --yes. Only --force skips this question.
+/// If a missing node was shut down gracefully and its disk is intact, restart it instead, because it still has its
+/// data. Recovering without it requires confirmation even with --yes; only --force skips that prompt.
 ///
-/// If the sessions are spread over eight ranges, all replicas of one of them may be lost. That range can continue only
-/// without its sessions. The command first recovers all other ranges, and then asks for this. --force skips the
-/// question.
+/// If the session store has eight ranges, one of them may have lost every replica, and can only restart empty. The
+/// command recovers the other ranges first, then asks for confirmation unless you pass --force.
 ///
-/// Recover only if the missing nodes are off. Afterwards, start them only while the surviving nodes run, or with empty
-/// data directories: otherwise they could go on with their old data.
+/// Recover only while the missing nodes are stopped. Afterward, start them only while the surviving nodes are running,
+/// or with empty data directories. Otherwise they could resume serving their old data.
 ///
-/// The exit code is 0 if nothing is left to recover, 2 if a store still has no majority, and 1 if the node can't be
-/// reached or a confirmation is missing.
+/// The exit code is 0 if nothing is left to recover, 2 if a store still has no quorum, and 1 if the node is unreachable
+/// or you did not confirm.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod recover --dry-run           shows all replicas, and how many writes may be lost
@@ -36,18 +35,16 @@ pub struct RecoverArgs {
     /// Recover only this store: `dist` (subscriptions), `inbox` (sessions) or `retain` (retained messages)
     #[arg(long, value_parser = ["dist", "inbox", "retain"])]
     store: Option<String>,
-    /// Show the replicas of each store, also the missing ones, and change nothing
+    /// Show each store's replicas, including missing ones, without changing anything
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Recover without asking for a confirmation. Exception: if a missing node was shut down normally, the command asks
-    /// nevertheless, because that node still has its data
+    /// Skip the confirmation prompt, unless a missing node was shut down gracefully and so still has its data
     #[arg(long)]
     yes: bool,
-    /// Recover without asking for a confirmation, even if a missing node was shut down normally and still has its data,
-    /// or if a range has no replica left
+    /// Skip all confirmation prompts, even if a missing node was shut down gracefully or a range has no replicas left
     #[arg(long, conflicts_with = "dry_run")]
     force: bool,
-    /// Show the earlier recoveries on this node, and how many writes may have been lost in each
+    /// Show past recoveries on this node and how many writes each may have lost
     #[arg(long, conflicts_with_all = ["yes", "force", "dry_run", "store"])]
     report: bool,
     /// Print JSON. Nothing is changed without --yes or --force

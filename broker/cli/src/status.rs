@@ -10,15 +10,15 @@ use management::{Grade, Trouble, combine, verdict};
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal};
 
-/// Show whether all is well, and the clients, problems, nodes and replicas of the cluster
+/// Show cluster health, clients, problems, nodes and replicas
 ///
-/// Any node can answer. The exit code is 0 if everything is healthy, 2 if there is a problem, and 1 after an error.
+/// You can query any node. The exit code is 0 if everything is healthy, 2 if there is a problem, and 1 on error.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod status
   hermod status --api 10.0.0.2:8091 --json")]
 pub struct StatusArgs {
-    /// Print the answer of the node as JSON
+    /// Print the node's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten, next_help_heading = "Node")]

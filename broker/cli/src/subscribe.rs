@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// Subscribe to topics and print the messages
 ///
-/// The flags are those of mosquitto_sub. The command ends with Ctrl-C, after -C messages, or after -W seconds.
+/// The flags match mosquitto_sub. The command exits on Ctrl-C, after -C messages, or after -W seconds.
 #[derive(Args, Debug)]
 #[command(
     disable_help_flag = true,
@@ -33,7 +33,7 @@ pub struct SubArgs {
     #[arg(short = 'T', long, value_name = "FILTER")]
     filter_out: Vec<String>,
 
-    /// Remove this subscription of an existing session (-c). Can be repeated
+    /// Unsubscribe an existing session (-c) from this filter. Can be repeated
     #[arg(short = 'U', long, value_name = "FILTER")]
     unsubscribe: Vec<String>,
 
@@ -41,16 +41,16 @@ pub struct SubArgs {
     #[arg(short = 'q', long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
     qos: u8,
 
-    /// End after this number of messages
+    /// Exit after this many messages
     #[arg(short = 'C', value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 
-    /// End after this number of seconds, with exit code 27
+    /// Exit with code 27 after this many seconds
     #[arg(short = 'W', value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     timeout: Option<u64>,
 
-    /// End when the broker has acknowledged the subscriptions. With -c and QoS 1 or 2 (-q), messages with QoS 1 and 2
-    /// then wait in the session until the client connects again
+    /// Exit once the broker acknowledges the subscriptions. With -c and -q 1 or 2, the session then queues QoS 1 and 2
+    /// messages until the client reconnects
     #[arg(short = 'E')]
     exit_after_subscribe: bool,
 
@@ -58,13 +58,13 @@ pub struct SubArgs {
     #[arg(short = 'v', long, conflicts_with = "format")]
     verbose: bool,
 
-    /// Format of the output: `json`, or a text with these placeholders: %t topic, %p payload, %x payload in
-    /// hexadecimal, %l length of the payload, %q QoS, %r retain flag, %d duplicate flag, %m packet id, %U time of
-    /// receipt in seconds since 1970, %j the whole message as JSON
+    /// Output format: `json`, or a template with these placeholders: %t topic, %p payload, %x payload in hex, %l
+    /// payload length, %q QoS, %r retain flag, %d duplicate flag, %m packet id, %U Unix time of receipt, %j the whole
+    /// message as JSON
     #[arg(short = 'F', value_name = "FORMAT")]
     format: Option<String>,
 
-    /// Print no line end after each message
+    /// Don't print a newline after each message
     #[arg(short = 'N')]
     no_line_end: bool,
 
@@ -88,7 +88,7 @@ pub struct SubArgs {
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
     retain_handling: u8,
 
-    /// Number that the broker adds to each message of these subscriptions (MQTT 5.0)
+    /// Identifier that the broker attaches to messages matching these subscriptions (MQTT 5.0)
     #[arg(long, value_name = "NUMBER")]
     subscription_identifier: Option<NonZeroU32>,
 

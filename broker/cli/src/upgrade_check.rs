@@ -12,17 +12,17 @@ use management::model::{ClusterStatus, Member, NodeStatus};
 use plan::{Advice, Plan};
 use std::fmt::Write as _;
 
-/// Check whether the nodes can be upgraded to the version of this program, and show the next step
+/// Check whether the cluster can be upgraded to this binary's version, and show the next step
 ///
-/// Run the command with the new program before you upgrade the first node, and again before each further node. The exit
-/// code is 0 if a node may be upgraded now, 2 if something has to be done first, and 1 after an error.
+/// During a rolling upgrade, run this command with the new binary before upgrading each node. The exit code is 0 if a
+/// node can be upgraded now, 2 if you need to do something first, and 1 on error.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod upgrade-check
   hermod upgrade-check --changes
   ./hermod-new/bin/hermod upgrade-check --api 10.0.0.2:8091")]
 pub struct UpgradeCheckArgs {
-    /// Print everything that the changelog says about this upgrade
+    /// Print all changelog entries for this upgrade
     #[arg(long)]
     changes: bool,
     /// Print the result as JSON

@@ -16,18 +16,18 @@ use std::path::{Path, PathBuf};
 /// Number of users that one request imports.
 const IMPORT_AT_ONCE: usize = 1000;
 
-/// Manage the users who may connect over MQTT
+/// Manage MQTT users
 ///
-/// Without --file, a change is in force on all nodes of the cluster at once. With --file, the command changes a users
-/// file (auth.usersFile), which only the nodes with a copy of this file use. A user that is added with --tenant logs in
+/// By default, changes apply to the whole cluster immediately. With --file, the command edits a users file
+/// (auth.usersFile) instead, which affects only the nodes that have a copy of it. A user added with --tenant connects
 /// as TENANT/USER.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The password comes from the terminal, or from the first line of standard input. The nodes store only its hash.
+    after_help = "The password is read from the terminal or the first line of standard input. The nodes store only its hash.
 
-The check of a normal password takes about 20 ms of processor time, so that a thief of the hashes can guess only \
-slowly. A node checks each password once after its start: 5000 devices keep it busy for a minute or two. Long random \
-passwords can't be guessed, and their check is about 40 times faster. Use them for devices, with --generate or \
+Verifying a regular password takes tens of milliseconds of CPU time, which makes stolen hashes slow to crack. A node \
+verifies each password once after startup, so 5000 devices keep it busy for a minute or two. Long random passwords \
+can't be guessed, so they can use a hash that is about 40 times faster. Use them for devices, with --generate or \
 --random. Never use --random for a password that a person has chosen.
 
 Examples:
@@ -55,9 +55,9 @@ enum UserCommand {
         #[command(flatten)]
         rules: OwnRules,
     },
-    /// Change the password of a user
+    /// Change a user's password
     Passwd(NewPassword),
-    /// Show or change the topics that a user of the cluster may use
+    /// Show or change a cluster user's ACL rules
     Rules {
         /// Name of the user
         name: String,
@@ -67,20 +67,20 @@ enum UserCommand {
         #[arg(long, conflicts_with_all = ["publish", "subscribe"])]
         reset: bool,
     },
-    /// Remove a user, and disconnect its clients
+    /// Remove a user and disconnect their clients
     Remove(User),
-    /// List the names of all users
+    /// List all usernames
     List {
-        /// Users file to list, instead of the users of a node
+        /// List the users in this file instead of querying a node
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Copy all users of a file of Hermod, Mosquitto or EMQX to the cluster. Users with the same names are replaced
+    /// Import users into the cluster from a Hermod, Mosquitto or EMQX file, replacing any with the same name
     Import {
-        /// Users file, or CSV or JSON file of EMQX
+        /// Users file, or EMQX CSV or JSON file
         users: PathBuf,
-        /// Algorithm of the hashes in a file of EMQX, unless it is bcrypt: the name and the salt_position of
-        /// password_hash_algorithm, such as sha256-suffix, or pbkdf2-DIGEST-ITERATIONS, such as pbkdf2-sha256-4096
+        /// Hash algorithm of an EMQX file, if not bcrypt. Give the name and salt_position from password_hash_algorithm
+        /// (such as sha256-suffix), or pbkdf2-DIGEST-ITERATIONS (such as pbkdf2-sha256-4096)
         #[arg(long, value_name = "ALGORITHM")]
         emqx_hash: Option<EmqxAlgorithm>,
     },
@@ -99,7 +99,7 @@ impl UserCommand {
 
 #[derive(Args, Debug)]
 struct User {
-    /// Users file to change (auth.usersFile), instead of the users of the cluster
+    /// Edit this users file (auth.usersFile) instead of the cluster's users
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Name of the user
@@ -110,13 +110,13 @@ struct User {
 struct NewPassword {
     #[command(flatten)]
     user: User,
-    /// File with the new password
+    /// Read the new password from this file
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Store a hash that is quick to check. Only for a random password with at least 20 characters
+    /// Store a fast hash. Use only for random passwords of at least 20 characters
     #[arg(long)]
     random: bool,
-    /// Create and print a random password, and store a hash that is quick to check
+    /// Generate and print a random password, and store a fast hash
     #[arg(long, conflicts_with = "password_file")]
     generate: bool,
 }
@@ -124,11 +124,11 @@ struct NewPassword {
 /// Access rules of one user of the cluster.
 #[derive(Args, Debug)]
 struct OwnRules {
-    /// Topic filter to which the user may publish, with %u for the user name and %c for the client id. With --publish
-    /// or --subscribe, the user may use no other topics. Otherwise, the rules in auth.aclFile apply
+    /// Topic filter that the user may publish to; %u is the username and %c the client id. With --publish or
+    /// --subscribe, all other topics are denied. With neither, auth.aclFile applies
     #[arg(long, value_name = "FILTER")]
     publish: Vec<String>,
-    /// Topic filter to which the user may subscribe
+    /// Topic filter that the user may subscribe to
     #[arg(long, value_name = "FILTER")]
     subscribe: Vec<String>,
 }

@@ -13,7 +13,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// An MQTT broker cluster in one binary
+/// A highly available MQTT broker cluster in one binary
 #[derive(Debug, Parser)]
 #[command(name = "hermod", version = crate::VERSION, after_help = "`hermod start` runs a node. Each command has its own --help.")]
 pub(super) struct Cli {

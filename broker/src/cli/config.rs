@@ -9,7 +9,7 @@ use mqtt_auth::{Access, Anonymous};
 use mqtt_transport::Tls;
 use node_config::Loaded;
 
-/// Check or print the configuration of a node
+/// Check or print a node's configuration
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod config check --config conf/node.yml
@@ -22,9 +22,9 @@ pub struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Check the configuration and all files that it names, and list all mistakes
+    /// Validate the configuration and the files it refers to, and list all errors
     Check(ConfigSource),
-    /// Print the effective configuration as YAML, with the source of each value that is not the default
+    /// Print the effective configuration as YAML, with the source of each non-default value
     Print(ConfigSource),
 }
 

@@ -18,9 +18,8 @@ use tracing::{info, warn};
 
 /// Run a node
 ///
-/// Without a configuration, the node accepts clients only from this machine: MQTT on 127.0.0.1:1883, MQTT over
-/// WebSocket on 127.0.0.1:8080/mqtt, and HTTP on 127.0.0.1:8091. It stores its data in ./data. SIGTERM or Ctrl-C stops
-/// it.
+/// By default, the node accepts only local clients: MQTT on 127.0.0.1:1883, MQTT over WebSocket on 127.0.0.1:8080/mqtt,
+/// and HTTP on 127.0.0.1:8091. It stores its data in ./data. Stop it with SIGTERM or Ctrl-C.
 #[derive(Debug, clap::Args)]
 pub struct StartArgs {
     #[command(flatten)]

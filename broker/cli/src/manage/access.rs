@@ -23,13 +23,13 @@ pub struct BanArgs {
 
 #[derive(Debug, Subcommand)]
 enum BanCommand {
-    /// List the current bans. Without --tenant, those of all tenants
+    /// List active bans. Covers all tenants unless --tenant is given
     List,
-    /// Ban a client, a user or an address, and disconnect all clients to which the ban applies
+    /// Ban a client, user or address, and disconnect all matching clients
     Add {
-        /// Kind of ban: client (by client id), user (by user name) or address (by IP address)
+        /// Kind of ban: client (by client id), user (by username) or address (by IP address)
         kind: Kind,
-        /// Client id, user name or IP address
+        /// Client id, username or IP address
         value: String,
         /// Duration of the ban, such as 30s, 15m, 12h or 7d. Default: until the ban is removed
         #[arg(long = "for", value_name = "TIME", value_parser = millis)]
@@ -40,9 +40,9 @@ enum BanCommand {
     },
     /// Remove a ban
     Remove {
-        /// Kind of ban: client (by client id), user (by user name) or address (by IP address)
+        /// Kind of ban: client (by client id), user (by username) or address (by IP address)
         kind: Kind,
-        /// Client id, user name or IP address
+        /// Client id, username or IP address
         value: String,
     },
 }
@@ -131,10 +131,10 @@ impl BanArgs {
     }
 }
 
-/// Manage tokens for the HTTP port and the dashboard
+/// Manage API tokens for the HTTP API and the dashboard
 ///
-/// A token is valid on all nodes. The nodes store only its hash. With --tenant, it is valid only for the clients,
-/// messages, bans, users and tokens of this tenant.
+/// Tokens are valid on all nodes, which store only their hashes. A token created with --tenant is limited to that
+/// tenant's clients, messages, bans, users and tokens.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod token add wall-display --role view
@@ -150,17 +150,17 @@ pub struct TokenArgs {
 
 #[derive(Debug, Subcommand)]
 enum TokenCommand {
-    /// List the valid tokens. Without --tenant, also those of all tenants
+    /// List valid tokens. Covers all tenants unless --tenant is given
     List,
-    /// Create a token and print it. If a token with the same name exists, the new token replaces it
+    /// Create and print a token, replacing any existing token with the same name
     Add {
-        /// Name of the token, which the audit log shows
+        /// Token name, as it appears in the audit log
         name: String,
         /// Permissions. `view`: read only. `operate`: also manage clients and messages. `administer`: also change the
         /// cluster
         #[arg(long, value_parser = ["view", "operate", "administer"])]
         role: String,
-        /// Time for which the token is valid, such as 30s, 15m, 12h or 7d. Default: until the token is removed
+        /// Time until the token expires, such as 30s, 15m, 12h or 7d. Default: never
         #[arg(long = "for", value_name = "TIME", value_parser = millis)]
         lasts: Option<u64>,
     },

@@ -20,13 +20,13 @@ use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Back up the cluster to a file while it runs
+/// Back up a running cluster to a file
 ///
-/// A backup has all sessions with their subscriptions and waiting messages, the streams, the retained messages, the
-/// users, the bans and the tokens. `hermod restore` brings it into an empty cluster, or a part of it into a running
-/// one.
+/// A backup contains all sessions (with their subscriptions and queued messages), streams, retained messages, users,
+/// bans and API tokens. Use `hermod restore` to load it into an empty cluster, or part of it into a cluster that has
+/// data.
 ///
-/// The file contains messages, and hashes of passwords and tokens. Only the user who runs this command can read it.
+/// Because the file contains messages as well as password and token hashes, only its owner can read it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod backup create /var/backups/hermod/monday.backup
@@ -43,23 +43,24 @@ pub struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
-    /// Make a backup
+    /// Create a backup
     Create {
-        /// New file for the backup; `-` writes it to standard output
+        /// Backup file to create; `-` writes to standard output
         file: PathBuf,
-        /// Store only what differs from this earlier backup. `hermod restore` then needs both files, in one directory
+        /// Store only the changes since this earlier backup. `hermod restore` then needs both files in the same
+        /// directory
         #[arg(long, value_name = "FILE")]
         since: Option<PathBuf>,
-        /// Store only the data of this tenant, for example to move it to another cluster
+        /// Back up only this tenant, for example to move it to another cluster
         #[arg(long, value_name = "NAME", value_parser = tenant, conflicts_with = "since")]
         tenant: Option<TenantId>,
-        /// Leave the streams out, with the positions of their groups
+        /// Exclude streams and their consumer group positions
         #[arg(long)]
         no_streams: bool,
     },
     /// List the backups in a directory
     ///
-    /// This reads only the beginning and the end of each file. `check` reads all.
+    /// This reads only the start and end of each file. Use `check` to verify a whole file.
     List {
         /// Directory with backups
         #[arg(default_value = ".")]
@@ -67,7 +68,7 @@ enum BackupCommand {
     },
     /// Check that a backup is complete and undamaged
     Check {
-        /// File with the backup; `-` reads it from standard input
+        /// Backup file; `-` reads from standard input
         file: PathBuf,
     },
 }

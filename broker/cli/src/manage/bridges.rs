@@ -8,12 +8,12 @@ use management::model::Bridge;
 use management::words::size;
 use std::path::PathBuf;
 
-/// List, add or remove the bridges that the cluster runs to other brokers
+/// List, add or remove the cluster's bridges to other brokers
 ///
-/// One node runs each bridge, and another one takes over if it fails. Messages wait on disk while the remote broker
-/// can't be reached. The key `bridges` in the configuration defines bridges too.
+/// Each bridge runs on one node and fails over to another automatically. Messages are queued on disk while the remote
+/// broker is unreachable. You can also define bridges with the `bridges` configuration key.
 #[derive(Args, Debug)]
-#[command(after_help = "Example of a file for `hermod bridges set centre FILE`:
+#[command(after_help = "Example file for `hermod bridges set center FILE`:
   remote: {url: \"mqtts://broker.example.org\", username: hall-7, password: secret}
   topics:
     - {topic: sensors/#, direction: out, remotePrefix: hall-7/}")]
@@ -26,14 +26,14 @@ pub struct BridgesArgs {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Add a bridge, or change one. Its waiting messages stay
+    /// Add or update a bridge. Its queued messages are kept
     Set {
-        /// Name of the bridge, which is its client id at the remote broker
+        /// Bridge name, also used as its client id on the remote broker
         name: String,
-        /// File with the remote broker and the topics (YAML); docs/bridges.md describes it
+        /// YAML file that defines the remote broker and the topics (see docs/bridges.md)
         file: PathBuf,
     },
-    /// Remove a bridge, and delete its waiting messages
+    /// Remove a bridge and delete its queued messages
     Remove {
         /// Name of the bridge
         name: String,

@@ -10,26 +10,26 @@ use management::model::{Client, ClientPage, ClientView, State};
 use management::words::{count, duration, grouped, moment, now_millis, per_second, size};
 use serde_json::{Value, json};
 
-/// List the connected and disconnected clients of all nodes
+/// List connected and disconnected clients across the cluster
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod clients                    shows the first 100 clients
   hermod clients pump --connected   shows connected clients with `pump` in their id, user or address
-  hermod clients --order sends      begins with the client that publishes most")]
+  hermod clients --order sends      lists the busiest publishers first")]
 pub struct ClientsArgs {
-    /// Part of the client id, the user name or the address. Default: all clients
+    /// Text to find in the client id, username or address. Default: all clients
     search: Option<String>,
     /// Show only connected clients
     #[arg(long)]
     connected: bool,
-    /// Show only disconnected clients, whose sessions the broker keeps
+    /// Show only disconnected clients with a persistent session
     #[arg(long, conflicts_with = "connected")]
     asleep: bool,
-    /// Show only the clients of this node: its address, or the first digits of its id
+    /// Show only clients on this node, given by address or id prefix
     #[arg(long)]
     node: Option<String>,
-    /// Number by which the list is sorted, the largest first. `sends`: messages per second from the client. `gets`:
-    /// messages per second to the client. `waiting`: messages that wait for the client
+    /// Sort in descending order by `sends` (messages per second from the client), `gets` (messages per second to the
+    /// client) or `waiting` (queued messages)
     #[arg(long, value_parser = ["sends", "gets", "waiting"])]
     order: Option<String>,
     /// Maximum number of rows; 0 shows all
@@ -59,9 +59,9 @@ impl ClientsArgs {
 /// List the sessions of disconnected clients
 #[derive(Args, Debug)]
 pub struct SessionsArgs {
-    /// Part of the client id or the user name. Default: all sessions
+    /// Text to find in the client id or username. Default: all sessions
     search: Option<String>,
-    /// Sort by waiting messages, the largest number first
+    /// Sort by queue length, longest first
     #[arg(long)]
     fullest: bool,
     /// Maximum number of rows; 0 shows all
@@ -165,7 +165,7 @@ fn table(clients: &[Client], of_sessions: bool, with_titles: bool) -> String {
     }
 }
 
-/// Show one client, disconnect it, or end its session
+/// Show a client, disconnect it, or delete its session
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod client historian-2
@@ -174,17 +174,17 @@ fn table(clients: &[Client], of_sessions: bool, with_titles: bool) -> String {
 pub struct ClientArgs {
     /// Client id
     client: String,
-    /// Disconnect the client. Most clients connect again at once; `hermod ban` prevents that
+    /// Disconnect the client. Most clients reconnect immediately; use `hermod ban` to prevent that
     #[arg(long)]
     disconnect: bool,
-    /// Disconnect the client, and delete its session with its subscriptions and waiting messages. Those of a shared
-    /// subscription go to its other members
+    /// Disconnect the client and delete its session, including subscriptions and queued messages. Messages queued for a
+    /// shared subscription go to its other members
     #[arg(long, conflicts_with = "disconnect")]
     end_session: bool,
-    /// End the session without asking for a confirmation
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
-    /// Maximum number of waiting messages to show
+    /// Maximum number of queued messages to show
     #[arg(long, value_name = "COUNT", default_value_t = 10)]
     waiting: usize,
     #[command(flatten)]

@@ -7,13 +7,13 @@ use clap_complete::Shell;
 use std::fs;
 use std::path::PathBuf;
 
-/// Print a completion script for a shell
+/// Print a shell completion script
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod completions bash > /etc/bash_completion.d/hermod
   hermod completions zsh > /usr/share/zsh/site-functions/_hermod")]
 pub struct CompletionsArgs {
-    /// Shell that runs the script
+    /// Shell to generate the script for
     shell: Shell,
 }
 
@@ -29,12 +29,12 @@ impl CompletionsArgs {
     }
 }
 
-/// Write the manual pages: hermod.1 and one page for each command
+/// Generate man pages: hermod.1 and one page per command
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   hermod manual /usr/local/share/man/man1")]
 pub struct ManualArgs {
-    /// Directory for the pages, which is created if it is missing
+    /// Output directory, created if missing
     directory: PathBuf,
 }
 

@@ -44,7 +44,7 @@ impl SubscriptionsArgs {
     }
 }
 
-/// List retained messages, or delete them
+/// List or delete retained messages
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod retained 'site/#'
@@ -53,10 +53,10 @@ pub struct RetainedArgs {
     /// Topic or topic filter
     #[arg(default_value = "#")]
     filter: String,
-    /// Delete the matching messages. Subscribers are not informed
+    /// Delete the matching messages. Subscribers are not notified
     #[arg(long)]
     delete: bool,
-    /// Delete the messages without asking for a confirmation
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
     /// Maximum number of rows; 0 shows all

@@ -15,13 +15,13 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// Time without progress after which `hermod drain` gives up.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Check whether the cluster keeps working if a node is stopped
+/// Check whether a node can be stopped safely
 ///
-/// The exit code is 0 if the node can be stopped, 2 if the cluster could no longer store subscriptions, sessions or
-/// retained messages without the node, or would refuse clients, and 1 after an error.
+/// The exit code is 0 if it can, and 1 on error. It is 2 if stopping the node would leave the cluster unable to accept
+/// clients or to store subscriptions, sessions or retained messages.
 #[derive(Args, Debug)]
 pub struct CanStopArgs {
-    /// Name or address of the node, or the first digits of its id
+    /// Node name, address or id prefix
     node: String,
     #[command(flatten)]
     access: Access,
@@ -70,18 +70,18 @@ impl CanStopArgs {
     }
 }
 
-/// Move the clients and Raft leaderships of a node to other nodes, for maintenance
+/// Move clients and Raft leadership off a node for maintenance
 ///
-/// Waits until the node has no clients, is not the Raft leader of any store, and can stop together with all other
-/// drained nodes. The node refuses clients until `hermod drain --undo`, or until it is restarted.
+/// The command waits until the node has no clients, leads no store, and can be stopped together with all other drained
+/// nodes. The node refuses clients until it restarts or you run `hermod drain --undo`.
 ///
-/// The exit code is 0 if the node can be stopped, 2 if it is drained but too few nodes are left to take its votes, and
-/// 1 after an error, for example if no client moves for 30 s.
+/// The exit code is 0 if the node can be stopped, 2 if it is drained but too few nodes remain to replace it as a voter,
+/// and 1 on error, for example if no client moves for 30 s.
 #[derive(Args, Debug)]
 pub struct DrainArgs {
-    /// Name or address of the node, or the first digits of its id
+    /// Node name, address or id prefix
     node: String,
-    /// End the maintenance: the node accepts clients again, and can become Raft leader again
+    /// Return the node to service, so that it accepts clients and can become a Raft leader
     #[arg(long)]
     undo: bool,
     #[command(flatten)]

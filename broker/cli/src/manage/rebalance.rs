@@ -12,18 +12,18 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Time between two lines about the progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Move clients from the nodes with most clients to the others, for example after a rolling restart
+/// Spread clients evenly across nodes, for example after a rolling restart
 ///
-/// Each node with too many clients disconnects some of them every second, at most 100, and waits until most of them are
-/// connected again. Clients with MQTT 5.0 get the reason "Use another server" (0x9C). To clients with MQTT 3.1.1, the
-/// connection only closes; they connect again as after a network failure. Where a client connects then is the choice of
-/// the client or its load balancer. Persistent sessions and their messages are kept.
+/// Each node with too many clients disconnects up to 100 per second and waits for most of them to reconnect. MQTT 5.0
+/// clients get the reason "Use another server" (0x9C). MQTT 3.1.1 clients just see the connection close, and reconnect
+/// as they would after a network failure. The client or its load balancer chooses the new node. Persistent sessions and
+/// their messages are kept.
 ///
-/// The command waits until the nodes are done. They go on if it is interrupted. A node stops if its clients come
-/// back to it, and the command then fails.
+/// The command waits for the nodes to finish, but they continue if you interrupt it. If clients keep reconnecting to
+/// the same node, that node gives up and the command fails.
 #[derive(Args, Debug)]
 pub struct RebalanceArgs {
-    /// Stop a move that is under way
+    /// Cancel a rebalance in progress
     #[arg(long)]
     stop: bool,
     #[command(flatten)]

@@ -16,10 +16,10 @@ const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Time without progress after which a command gives up. The cluster may have to copy a range meanwhile.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(300);
 
-/// Show the regions, or move the service to another one
+/// Show regions, or switch or fail over to another one
 ///
-/// The label `region` in clusterConfig.labels names the region of a node. Only the nodes of the active region vote and
-/// serve clients. The others are standby regions, and copy all data.
+/// A node's region is its `region` label in clusterConfig.labels. Only nodes in the active region vote and serve
+/// clients. All other regions are standbys that replicate the data.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod region switch east       once, before the first node of a second region joins
@@ -35,38 +35,39 @@ pub struct RegionArgs {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Make a region the active one, without a loss
+    /// Switch the active region without losing data
     ///
-    /// Waits until all voters are there. The other nodes then disconnect their clients in steps. The cluster goes on if
-    /// the command is interrupted.
+    /// The command waits until all voters have moved to the new region. Nodes elsewhere then disconnect their clients
+    /// gradually. The switch continues if you interrupt the command.
     Switch {
         /// Name of the region
         name: String,
     },
-    /// Let a standby region take over, because the active one is gone or cut off
+    /// Fail over to a standby region when the active one is down or unreachable
     ///
-    /// The latest acknowledged messages may be missing. A promotion is never undone: the old region archives its data
-    /// when it returns, and becomes a standby. If the command is interrupted, repeat it.
+    /// Recently acknowledged messages may be lost. A promotion cannot be undone: when the old region returns, it
+    /// archives its data and becomes a standby. If the command is interrupted, run it again.
     Promote {
         /// Name of the standby region
         name: String,
-        /// Show what would be missing, and change nothing
+        /// Show what would be lost without changing anything
         #[arg(long, conflicts_with = "yes")]
         dry_run: bool,
-        /// Don't ask for a confirmation
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
-    /// Let the active region stop while a standby is silent or too far behind
+    /// Make the active region stop serving while a standby is unreachable or too far behind
     ///
-    /// Two regions then never serve at the same time, and a promotion loses little more than this time. The price: an
-    /// outage of the standby stops the cluster until you remove the limit. A promotion waits for it, and removes it.
+    /// This keeps two regions from serving at once, and limits data loss in a promotion to little more than the given
+    /// time. In exchange, a standby outage stops the cluster until you remove the limit. A promotion waits for this
+    /// time to pass, then removes the limit.
     MaxLag {
-        /// Time, such as 30s or 5m, or `off`
+        /// Maximum lag, such as 30s or 5m, or `off`
         #[arg(value_parser = limit)]
         limit: Limit,
     },
-    /// Let the nodes of all regions vote and serve clients
+    /// Let nodes in all regions vote and serve clients
     Off,
 }
 

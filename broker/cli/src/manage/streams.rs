@@ -10,7 +10,7 @@ use management::model::{Stream, StreamPage, StreamSettings};
 use management::words::{count, duration, grouped, instant};
 use serde_json::json;
 
-/// Store messages in streams, which groups of workers read
+/// Manage streams, which store messages for consumer groups
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod stream create telemetry 'dev/+/data/#' --keep 7d --max-size 5GB
@@ -27,53 +27,53 @@ pub struct StreamArgs {
 
 #[derive(Debug, Subcommand)]
 enum StreamCommand {
-    /// Create a stream, which stores the messages that are published from now on
+    /// Create a stream, which stores messages published from now on
     Create {
         #[command(flatten)]
         settings: Changeable,
-        /// Number of partitions, and so of the workers in a group that get messages: 8, 16, 32 or 64. Default: 16
+        /// Number of partitions (8, 16, 32 or 64), which limits the active workers per consumer group. Default: 16
         #[arg(long, value_name = "NUMBER")]
         partitions: Option<u8>,
-        /// Part of a message that chooses its partition: `client` for the publisher's client id, or `topic:N` for the
-        /// first N levels of the topic. Messages with the same key stay in order. Default: client
+        /// Partition key: `client` for the publisher's client id, or `topic:N` for the first N topic levels. Messages
+        /// with the same key stay in order. Default: client
         #[arg(long)]
         key: Option<String>,
     },
     /// List the streams
     List,
-    /// Show a stream, and the lag of its groups
+    /// Show a stream and the lag of its consumer groups
     Show {
         /// Name of the stream
         name: String,
     },
-    /// Print stored messages, in the order of their times
+    /// Print stored messages in chronological order
     Read(ReadArgs),
-    /// Move a group to another place in its stream. Its workers continue there at once
+    /// Move a consumer group to another position. Its workers continue from there immediately
     Seek {
         /// Name of the stream
         name: String,
-        /// Name of the group
+        /// Name of the consumer group
         group: String,
-        /// New place: `first`, `now`, a time ago such as -1h, or a time such as 2026-12-01T08:00Z
+        /// New position: `first`, `now`, a relative time such as -1h, or a timestamp such as 2026-12-01T08:00Z
         #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
         to: String,
-        /// Topic filter of the group, if several groups have its name
+        /// The consumer group's topic filter, if several groups share its name
         #[arg(long)]
         filter: Option<String>,
     },
-    /// Change the topics or the retention of a stream. A shorter retention removes messages at once
+    /// Change a stream's topics or retention. Reducing retention deletes messages immediately
     Change(Changeable),
-    /// Delete a stream with its messages and groups, or one group
+    /// Delete a stream with its messages and consumer groups, or a single group
     Delete {
         /// Name of the stream
         name: String,
-        /// Delete only this group, which must have no workers
+        /// Delete only this consumer group, which must have no workers
         #[arg(long, value_name = "NAME")]
         group: Option<String>,
-        /// Topic filter of the group, if several groups have its name
+        /// The consumer group's topic filter, if several groups share its name
         #[arg(long, requires = "group")]
         filter: Option<String>,
-        /// Don't ask for a confirmation
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
@@ -86,7 +86,7 @@ struct Changeable {
     /// Topic filters of the messages to store
     #[arg(value_name = "FILTER")]
     topics: Vec<String>,
-    /// Age at which messages are removed, such as 36h. Default for a new stream: 7d
+    /// Retention period, such as 36h. Default for a new stream: 7d
     #[arg(long, value_name = "TIME")]
     keep: Option<String>,
     /// Size above which the oldest messages are removed, such as 500MB. Default for a new stream: 1GB
@@ -108,10 +108,10 @@ struct ReadArgs {
     /// Topic or topic filter
     #[arg(default_value = "#")]
     filter: String,
-    /// Beginning: `first`, a time ago such as -1h, or a time such as 2026-12-01T08:00Z
+    /// Start position: `first`, a relative time such as -1h, or a timestamp such as 2026-12-01T08:00Z
     #[arg(long, value_name = "TIME", default_value = "first", allow_hyphen_values = true)]
     from: String,
-    /// End, in the same form
+    /// End position, in the same format
     #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true)]
     to: String,
     /// Maximum number of messages; 0 prints all

@@ -20,13 +20,13 @@ const PARTS: [(&str, &str); 10] = [
     ("ready", "/ready"),
 ];
 
-/// Write a report that helps to find the cause of a problem
+/// Write a diagnostic report for troubleshooting
 ///
-/// The report contains the status, events, log, metrics and configuration, but no secrets. It contains client ids, user
-/// names and IP addresses, so read it before you send it to somebody.
+/// The report contains the status, events, logs, metrics and configuration, but no secrets. It does include client ids,
+/// usernames and IP addresses, so review it before sharing it.
 #[derive(Args, Debug)]
 pub struct SupportArgs {
-    /// File for the report, which is JSON
+    /// Output file (JSON)
     #[arg(default_value = "hermod-support.json")]
     file: PathBuf,
     #[command(flatten)]

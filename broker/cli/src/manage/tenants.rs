@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 const TRY_AGAIN: Duration = Duration::from_millis(250);
 
-/// List the tenants with their clients, message rates, storage and fullest quota
+/// List tenants with their clients, message rates, storage and highest quota usage
 #[derive(Args, Debug)]
 pub struct TenantsArgs {
     #[command(flatten)]
@@ -85,38 +85,38 @@ pub struct TenantArgs {
 
 #[derive(Debug, Subcommand)]
 enum TenantCommand {
-    /// Show the usage, quotas and settings of a tenant
+    /// Show a tenant's usage, quotas and settings
     Show {
         /// Name of the tenant
         name: String,
     },
-    /// Change settings or quotas of a tenant on all nodes
+    /// Change a tenant's settings or quotas on all nodes
     ///
-    /// The values win over those in the configuration files. Quotas and `Enabled` apply at once, other settings when a
-    /// client connects the next time.
+    /// These values override the configuration files. Quotas and `Enabled` apply immediately; other settings apply the
+    /// next time a client connects.
     Set {
         /// Name of the tenant
         name: String,
-        /// Key of tenantSettings with its new value
+        /// A tenantSettings key and its new value
         #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
         values: Vec<(String, String)>,
     },
-    /// Return to the configured values of settings
+    /// Reset settings to their configured values
     Unset {
         /// Name of the tenant
         name: String,
-        /// Key that `hermod tenant set` has set
+        /// Key previously set with `hermod tenant set`
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
     },
-    /// Disconnect the clients of a tenant, and delete its sessions, streams, retained messages, users, bans and tokens
+    /// Disconnect a tenant's clients and delete its sessions, streams, retained messages, users, bans and API tokens
     ///
-    /// No will is published. The tenant stays disabled until `hermod tenant unset NAME Enabled`. If the command is
-    /// interrupted, repeat it: it continues.
+    /// No wills are published. The tenant stays disabled until you run `hermod tenant unset NAME Enabled`. If the
+    /// command is interrupted, run it again to resume.
     Delete {
         /// Name of the tenant
         name: String,
-        /// Don't ask for a confirmation
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },

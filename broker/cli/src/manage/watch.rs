@@ -20,7 +20,7 @@ const TOP_EVERY: Duration = Duration::from_secs(5);
 /// List recent events, such as new connections, refused connections and lost messages
 #[derive(Args, Debug)]
 pub struct EventsArgs {
-    /// Show only events of this client id
+    /// Show only events for this client id
     #[arg(long)]
     client: Option<String>,
     /// Show only events whose client id, user or address contains this text
@@ -88,7 +88,7 @@ pub(super) fn events_table(page: EventPage) -> Table {
     table
 }
 
-/// Follow the packets of a client or a topic through all nodes
+/// Trace packets for a client or topic across all nodes
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod trace --client historian-2
@@ -150,13 +150,13 @@ impl TraceArgs {
     }
 }
 
-/// Show the clients with the most messages per second, and those for which the most messages wait
+/// Show the clients with the highest message rates and the longest queues
 ///
-/// In a terminal, the command updates these lists every 5 s until Ctrl-C. In a pipe, it prints them once. Without
-/// --tenant, the lists have the clients of all tenants.
+/// In a terminal, the lists refresh every 5 s until you press Ctrl-C. When piped, they are printed once. They cover all
+/// tenants unless --tenant is given.
 #[derive(Args, Debug)]
 pub struct TopArgs {
-    /// Print the lists of clients once, and don't update them
+    /// Print the lists once and exit
     #[arg(long)]
     once: bool,
     /// Number of clients in each list

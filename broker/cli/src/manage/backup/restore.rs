@@ -27,14 +27,13 @@ const PART_BYTES: usize = 1 << 20;
 const REPEAT_WITHIN: Duration = Duration::from_secs(60);
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
-/// Restore a backup into a new cluster, or a part of it into a running one
+/// Restore a backup into a new cluster, or part of it into an existing one
 ///
-/// The cluster may have another number of nodes than the one of the backup. The file is checked before anything is
-/// stored; a pipe is checked while it is restored. If the command is interrupted, repeat it: it continues.
+/// The cluster does not need the same number of nodes as the original. A file is verified before anything is written;
+/// piped input is verified as it is restored. If the command is interrupted, run it again to resume.
 ///
-/// Users, bans, tokens and retained messages that the cluster has already are not replaced. If a client has a session
-/// already, that one gets the subscriptions and waiting messages of the backup in addition, except for
-/// messages that it has or had.
+/// Existing users, bans, API tokens and retained messages are not replaced. An existing session gains the subscriptions
+/// and queued messages from the backup, except for messages that it has already queued or delivered.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod restore monday.backup
@@ -43,14 +42,14 @@ const REPEAT_AFTER: Duration = Duration::from_secs(1);
   hermod restore monday.backup --only 'sessions:pump-*' --only users
   hermod restore monday.backup --tenant acme")]
 pub struct RestoreArgs {
-    /// File with the backup; `-` reads it from standard input
+    /// Backup file; `-` reads from standard input
     file: PathBuf,
-    /// Add only a part of the backup, also to a cluster with data: `retained:FILTER`, `sessions:PATTERN`,
-    /// `streams:PATTERN`, `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` stands for any text. Can be repeated
+    /// Restore only part of the backup, even into a cluster that has data: `retained:FILTER`, `sessions:PATTERN`,
+    /// `streams:PATTERN`, `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` matches any text. Can be repeated
     #[arg(long, value_name = "PART")]
     only: Vec<Only>,
-    /// Add only the data and the settings of this tenant, also to a cluster with data. Without it, `--only` means the
-    /// default tenant
+    /// Restore only this tenant's data and settings, even into a cluster that has data. Without this option, `--only`
+    /// applies to the default tenant
     #[arg(long, value_name = "NAME", value_parser = super::tenant)]
     tenant: Option<TenantId>,
     #[command(flatten)]
