@@ -7,6 +7,7 @@ saves a picture of each page in that folder.
 """
 
 import os
+import re
 import socket
 import sys
 from pathlib import Path
@@ -70,13 +71,13 @@ def find_out_why_a_device_is_offline(page: Page) -> None:
     """The device was banned before it ever got in. The operator then lets it in again."""
     visit = Visit(page)
     visit.go("Clients")
-    page.get_by_label("Part of the name").fill("METER-3")
+    page.get_by_label("Search by client id").fill("METER-3")
     page.keyboard.press("Enter")
     visit.click(page.get_by_role("link", name="meter-33", exact=True))
     reason = page.get_by_role("region", name="Why it is not connected")
     expect(reason).to_contain_text("an operator has banned this client id")
     expect(reason).to_contain_text("127.0.0.1:")
-    page.get_by_role("button", name="Remove the ban of meter-33").click()
+    page.get_by_role("button", name="Remove the ban on meter-33").click()
     expect(page.get_by_role("status")).to_contain_text("The ban was removed")
     expect(page.locator("#bans")).to_be_hidden()
 
@@ -84,14 +85,14 @@ def find_out_why_a_device_is_offline(page: Page) -> None:
 def find_the_device_that_sends_most(page: Page) -> None:
     visit = Visit(page)
     visit.go("Clients")
-    visit.click(page.get_by_role("link", name="Sends per s"))
+    visit.click(page.get_by_role("link", name="Sent/s"))
     expect(page.locator("#list tbody th").first).to_have_text("press")
 
 
 def find_who_was_refused(page: Page) -> None:
     visit = Visit(page)
     visit.go("Events")
-    visit.click(page.get_by_role("link", name="refused logins of the last hour"))
+    visit.click(page.get_by_role("link", name="refused connections in the last hour"))
     expect(page.locator("#list tbody tr").first).to_contain_text("meter-33")
 
 
@@ -100,7 +101,7 @@ def find_two_devices_with_one_client_id(page: Page) -> None:
     notes = page.locator("#notes")
     expect(notes).to_contain_text("hmi-7 connected")
     visit.click(notes.get_by_role("link", name="Open hmi-7"))
-    expect(page.get_by_role("region", name="Worth a look")).to_contain_text("Give each device a client id of its own")
+    expect(page.get_by_role("region", name="Needs attention")).to_contain_text("Give each device a client id of its own")
 
 
 def publish_to_nobody(page: Page) -> None:
@@ -124,7 +125,7 @@ def subscribe_at_a_silent_port(browser: Browser, page: Page) -> None:
     says = page.locator("#says")
     expect(says).to_contain_text("the node has no wsListener")
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        page.get_by_label("Address of the broker").fill(f"ws://127.0.0.1:{silent.getsockname()[1]}/mqtt")
+        page.get_by_label("Broker URL").fill(f"ws://127.0.0.1:{silent.getsockname()[1]}/mqtt")
         page.get_by_role("button", name="Subscribe").click()
         expect(says).to_have_text("Connecting…")
         page.clock.fast_forward(15_000)
@@ -135,7 +136,7 @@ def subscribe_at_a_silent_port(browser: Browser, page: Page) -> None:
 def disconnect(page: Page) -> None:
     """Finds a client by part of its name and disconnects it, with the keyboard alone."""
     page.goto(f"{URL}/ui/clients")
-    page.get_by_label("Part of the name").fill(CLIENT[1:].upper())
+    page.get_by_label("Search by client id").fill(CLIENT[1:].upper())
     page.keyboard.press("Enter")
     page.get_by_role("link", name=CLIENT, exact=True).press("Enter")
     page.get_by_text("Disconnect…").press("Enter")
@@ -147,21 +148,21 @@ def ban_a_user_and_undo_it(page: Page) -> None:
     visit = Visit(page)
     visit.go("Access")
     page.get_by_label("What to ban").select_option("user")
-    page.get_by_label("Client id, user name or address").fill("<b>ann</b>")
+    page.get_by_label("Client id, username or address").fill("<b>ann</b>")
     page.get_by_role("button", name="Ban", exact=True).click()
     row = page.get_by_role("row").filter(has_text="<b>ann</b>")
     row.get_by_role("button", name="Remove").click()
-    expect(page.locator("h1")).to_have_text("Nobody is banned.")
+    expect(page.locator("h1")).to_have_text("There are no bans.")
 
 
 def take_a_node_out_and_back(page: Page) -> None:
     visit = Visit(page)
     visit.go("Cluster")
-    page.get_by_text("Take a node out for maintenance…").click()
-    page.get_by_role("button", name="Move everything away").click()
-    expect(page.locator("#nodes")).to_contain_text("rained")
-    page.get_by_role("button", name="End the maintenance").click()
-    expect(page.get_by_role("button", name="End the maintenance")).to_have_count(0)
+    page.get_by_text("Drain a node for maintenance…").click()
+    page.get_by_role("button", name="Drain node").click()
+    expect(page.locator("#nodes")).to_contain_text(re.compile("Draining|Drained"))
+    page.get_by_role("button", name="End maintenance").click()
+    expect(page.get_by_role("button", name="End maintenance")).to_have_count(0)
 
 
 def read_topics(page: Page) -> None:
@@ -257,7 +258,7 @@ def look_at_eight_ranges(page: Page) -> None:
     page.set_extra_http_headers({"Authorization": f"Bearer {TOKEN}"})
     page.goto(f"{DIRECT}/ui/overview")
     expect(page.locator("#nodes .card")).to_have_count(4)
-    expect(page.locator('#nodes .card .leader[title*="of the sessions"]')).to_have_count(8)
+    expect(page.locator('#nodes .card .leader[title*="session store range"]')).to_have_count(8)
     look_at_overview(page, "ranges")
     for name in ("cluster", "streams", "backups", "trace"):
         page.goto(DIRECT + PAGES[name])
@@ -306,7 +307,7 @@ def main() -> None:
         print("watching", flush=True)
         # The open page must show the failed node without a reload.
         expect(page.locator("#troubles")).to_be_visible()
-        expect(page.locator("#nodes")).to_contain_text("No answer")
+        expect(page.locator("#nodes")).to_contain_text("Unreachable")
         look_at_overview(page, "outage")
         assert not faults, faults
         browser.close()

@@ -252,9 +252,9 @@ impl IntoResponse for Failure {
         };
         let (status, title) = match &problem {
             Problem::Denied(_) => (StatusCode::FORBIDDEN, "You are not allowed to do this."),
-            Problem::Wrong(_) => (StatusCode::BAD_REQUEST, "The request contains a mistake."),
+            Problem::Wrong(_) => (StatusCode::BAD_REQUEST, "The request is invalid."),
             Problem::Refused(status, _) => (*status, "The request was refused."),
-            Problem::Absent(_) => (StatusCode::NOT_FOUND, "This does not exist."),
+            Problem::Absent(_) => (StatusCode::NOT_FOUND, "Not found."),
             Problem::Conflict(_) => (StatusCode::CONFLICT, "The current state of the cluster doesn't allow this."),
             Problem::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "This can't be done at the moment."),
         };

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 /// Choices for the duration of a ban or a token: hours and name.
 pub(super) const DURATIONS: [(&str, &str); 4] =
-    [("1", "An hour"), ("24", "A day"), ("168", "A week"), ("", "Until it is removed")];
+    [("1", "1 hour"), ("24", "1 day"), ("168", "1 week"), ("", "Until removed")];
 
 /// Returns the end of a ban or token in milliseconds since 1970. `hours` is empty if it never ends.
 pub(super) fn ban_time(hours: &str) -> Result<Option<u64>, Problem> {
@@ -84,7 +84,7 @@ pub(super) async fn bans(
                     1 => format!(" It exists in the tenant {}.", list(&tenants)),
                     _ => format!(" It exists in the tenants {}.", list(&tenants)),
                 };
-                format!("{value} is banned, but the ban has hit no connected client.{there}")
+                format!("{value} is banned, but the ban matches no connected client.{there}")
             }
         }),
         "remove" => Some(format!("{value} is no longer banned.")),
@@ -92,9 +92,9 @@ pub(super) async fn bans(
     };
 
     let says = match bans.len() {
-        0 => "Nobody is banned.".to_owned(),
-        1 => "1 ban is in force.".to_owned(),
-        more => format!("{} are in force.", count(more as u64, "ban")),
+        0 => "There are no bans.".to_owned(),
+        1 => "1 ban is active.".to_owned(),
+        more => format!("{} are active.", count(more as u64, "ban")),
     };
     Ok(page(&BansPage { frame, says, bans }))
 }

@@ -24,7 +24,7 @@ pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Manageme
     let bridges = management.bridges().await;
     let connected = bridges.iter().filter(|bridge| bridge.fault.is_none()).count();
     let says = match bridges.len() {
-        0 => "This cluster has no bridge.".to_owned(),
+        0 => "This cluster has no bridges.".to_owned(),
         all => format!("{connected} of {} connected.", count(all as u64, "bridge")),
     };
     Ok(page(&BridgesPage { frame, says, bridges }))

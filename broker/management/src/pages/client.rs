@@ -89,7 +89,7 @@ pub(super) async fn show(
     frame.missing = view.missing.clone();
     frame.done = match did.as_str() {
         "disconnect" => Some(format!("{client} was disconnected.")),
-        "end" => Some(format!("The session of {client} was ended.")),
+        "end" => Some(format!("The session of {client} was deleted.")),
         "ban" => Some(format!("{client} is banned.")),
         "unban" => Some("The ban was removed.".to_owned()),
         _ => None,

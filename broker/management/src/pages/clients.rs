@@ -132,7 +132,7 @@ pub(super) async fn show(
     frame.missing = found.missing;
     frame.done = match wanted.did.as_str() {
         "disconnect" => Some(format!("{} disconnected.", count(wanted.count, "client"))),
-        "end" => Some(format!("{} ended.", count(wanted.count, "session"))),
+        "end" => Some(format!("{} deleted.", count(wanted.count, "session"))),
         _ => None,
     };
     let next = found.next.map_or_else(String::new, |next| wanted.path(&wanted.order, &next));
@@ -204,7 +204,7 @@ pub(super) async fn act(
         "end" if value("sure") == "yes" => (Change::EndSession, "end"),
         "end" => {
             let why =
-                "Ending a session deletes its waiting messages, which can't be undone. Confirm it with “I am sure”.";
+                "Deleting a session discards its queued messages, which can't be undone. Confirm it with “I am sure”.";
             return Err(Problem::Wrong(why.to_owned()).into());
         }
         _ => (Change::Disconnect, "disconnect"),

@@ -50,14 +50,14 @@ fn cell(range: &crate::model::Range, member: &Member) -> Cell {
     let number = range.range.split('@').next().and_then(|id| id.parse::<u64>().ok()).filter(|id| *id != 0);
     let (name, holds) = match (range.store.as_str(), number) {
         ("dist", _) => ("Routes".to_owned(), "subscription routes".to_owned()),
-        ("inbox", Some(number)) => (number.to_string(), format!("range {number} of the sessions")),
+        ("inbox", Some(number)) => (number.to_string(), format!("session store range {number}")),
         ("inbox", None) => ("Sessions".to_owned(), "sessions".to_owned()),
         _ => ("Retained".to_owned(), "retained messages".to_owned()),
     };
     let (class, role) = match range.copies.iter().find(|copy| copy.node == member.id) {
-        None => ("none", "no copy"),
-        Some(copy) if !copy.is_there => ("gone", "does not answer"),
-        Some(_) if !range.is_available => ("stuck", "no majority"),
+        None => ("none", "no replica"),
+        Some(copy) if !copy.is_there => ("gone", "unreachable"),
+        Some(_) if !range.is_available => ("stuck", "no quorum"),
         Some(copy) => (copy.role.as_str(), copy.role.as_str()),
     };
     Cell { name, class: class.to_owned(), says: format!("{holds}: {role}") }
@@ -87,12 +87,12 @@ fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeR
         address: member.name.clone(),
         state: match member.state.as_str() {
             _ if is_drained && is_empty => ("asleep", "Drained"),
-            _ if is_drained => ("wait", "Is being drained"),
-            "alive" if !serves(health, "dist") => ("warn", "Has no majority"),
-            "alive" => ("ok", "Works"),
-            "suspect" => ("warn", "Does not answer"),
-            "left" => ("asleep", "Stopped normally"),
-            _ => ("away", "No answer"),
+            _ if is_drained => ("wait", "Draining"),
+            "alive" if !serves(health, "dist") => ("warn", "No quorum"),
+            "alive" => ("ok", "Up"),
+            "suspect" => ("warn", "Not responding"),
+            "left" => ("asleep", "Stopped"),
+            _ => ("away", "Unreachable"),
         },
         is_drained,
         since: member.for_seconds.map_or_else(String::new, |seconds| format!("for {}", duration(seconds))),
@@ -112,13 +112,10 @@ fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeR
 /// Describes the consequences of stopping a node: in a few words, and in detail.
 fn cost(member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
     if !member.is_there() {
-        return ("It has already stopped".to_owned(), String::new());
+        return ("Already stopped".to_owned(), String::new());
     }
     if !member.stop_breaks.is_empty() {
-        return (
-            "Data can't be stored".to_owned(),
-            format!("Too few copies would be left: {}.", list(&member.stop_breaks)),
-        );
+        return ("Data can't be stored".to_owned(), format!("Quorum would be lost: {}.", list(&member.stop_breaks)));
     }
     if let Some(why) = &member.stop_refuses {
         return ("Clients can't connect".to_owned(), format!("Without it, {why}."));
@@ -126,8 +123,8 @@ fn cost(member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
     let clients = figures.map_or(0, |figures| figures.clients);
     let move_on = match clients {
         0 => "It has no clients.".to_owned(),
-        1 => "Its client will connect to another node.".to_owned(),
-        clients => format!("Its {} will connect to the other nodes.", count(clients, "client")),
+        1 => "Its client will reconnect to another node.".to_owned(),
+        clients => format!("Its {} will reconnect to other nodes.", count(clients, "client")),
     };
     match member.leads.is_empty() {
         true => ("No interruption".to_owned(), format!("{move_on} Other clients are not affected.")),
@@ -170,9 +167,9 @@ pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Manageme
     let copies = health.ranges.iter().map(|range| range.voters().0).min().unwrap_or(0);
     let explains = match copies {
         0 => "The stores have not been created yet.".to_owned(),
-        1 => "Each store has only one copy. If its node stops, everything stops.".to_owned(),
+        1 => "Each store has only one voter. If its node stops, the cluster is unavailable.".to_owned(),
         copies => format!(
-            "Each store has at least {copies} copies, and {} of them must work. Stop only one node at a time.",
+            "Each store has at least {copies} voters and needs {} for quorum. Stop only one node at a time.",
             copies / 2 + 1
         ),
     };
@@ -186,7 +183,7 @@ pub(super) async fn show(visitor: Visitor, State(management): State<Arc<Manageme
         nodes: node_rows(&health, &figures.nodes),
         movable,
         serving: session_ranges(&health).map_or_else(String::new, |(serving, all)| {
-            format!("{serving} of {all} ranges of the sessions serve. Each has the sessions of some clients.")
+            format!("{serving} of {all} session store ranges are available. Each holds a share of the sessions.")
         }),
         ranges: ranges(&health),
     }))
@@ -204,7 +201,7 @@ fn ranges(health: &Health) -> Vec<RangeRow> {
                 _ => "Learner",
             };
             let remark = match copy.lag {
-                _ if !copy.is_there => "does not answer".to_owned(),
+                _ if !copy.is_there => "unreachable".to_owned(),
                 _ if role == "Leader" => String::new(),
                 None | Some(0) => "up to date".to_owned(),
                 Some(1) => "1 entry behind".to_owned(),
@@ -216,7 +213,7 @@ fn ranges(health: &Health) -> Vec<RangeRow> {
             store: range.store.clone(),
             holds: match range.store.as_str() {
                 "dist" => "Subscriptions",
-                "inbox" => "Sessions and waiting messages",
+                "inbox" => "Sessions and queued messages",
                 _ => "Retained messages",
             },
             range: range.range.clone(),
@@ -263,7 +260,7 @@ pub(super) async fn balancers(
     let is_in_trouble = all.balancers.iter().any(|balancer| balancer.trouble.is_some());
     let is_busy = all.decisions.iter().any(|decision| decision.outcome == "under way");
     let says = match (is_in_trouble, is_busy) {
-        (true, _) => "A balancer does not work.",
+        (true, _) => "A balancer is failing.",
         (false, true) => "The balancers are making changes.",
         (false, false) => "The balancers have nothing to do.",
     };

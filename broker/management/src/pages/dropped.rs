@@ -100,23 +100,23 @@ fn cause(name: String, count: u64, lost: &Combined) -> Cause {
 fn in_words(cause: &str) -> &'static str {
     match cause {
         "queue_full_oldest" | "queue_full_newest" | "queue_full_rejected" | "queue_full" => {
-            "The queue of the session was full"
+            "The session queue was full"
         }
         "offline_qos0" => "The client was not connected",
         "slow_receiver" => "The client reads too slowly",
         "expired" => "The message expired before delivery",
-        "session_ended" => "The session ended while messages were waiting",
+        "session_ended" => "The session ended with messages still queued",
         "packet_too_large" => "The message was larger than the client accepts",
         "topic_invalid" => "The topic contains a control character",
         "node_away" => "Another node did not accept the message in time",
         "unavailable" => "A store could not save the message",
         "persistent_fanout" | "group_fanout" => "The message had too many receivers",
-        "tenant_quota" => "The tenant had no room: delivered, but not stored",
-        "stream_retention" => "A stream removed the message before a group had read it",
+        "tenant_quota" => "The tenant was out of space: delivered, but not stored",
+        "stream_retention" => "A stream removed the message before a consumer group read it",
         "tenant_disabled" => "The will belongs to a disabled tenant",
-        "bridge_left_out" => "A bridge did not pass the message on",
+        "bridge_left_out" => "A bridge did not forward the message",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
-        "not_authorized" | "will_not_authorized" => "Access rules denied the message",
+        "not_authorized" | "will_not_authorized" => "The ACL denied the message",
         _ => "Another cause",
     }
 }

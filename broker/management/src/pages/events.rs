@@ -68,15 +68,15 @@ struct EventsPage {
 fn name(kind: EventKind) -> &'static str {
     match kind {
         EventKind::Connected => "New connections",
-        EventKind::Disconnected => "Ended connections",
-        EventKind::Refused => "Refused logins",
+        EventKind::Disconnected => "Disconnects",
+        EventKind::Refused => "Refused connections",
         EventKind::Denied => "Denied requests",
         EventKind::Dropped => "Lost messages",
         EventKind::LeaderChanged => "New leaders",
         EventKind::RangeRecovered => "Recovered stores",
         EventKind::HistoryGaveWay => "Archived replicas",
         EventKind::AlarmBegan => "New problems",
-        EventKind::AlarmEnded => "Solved problems",
+        EventKind::AlarmEnded => "Resolved problems",
         EventKind::Changed => "Changes by operators",
     }
 }
@@ -115,7 +115,7 @@ pub(super) async fn show(
     let found = events::list(&*management.cluster, search).await?;
     frame.missing = found.missing;
     let span = SPANS.iter().find(|(seconds, _)| !seconds.is_empty() && *seconds == wanted.within);
-    let span = span.map_or_else(String::new, |(_, name)| format!(" of the {}", name.to_lowercase()));
+    let span = span.map_or_else(String::new, |(_, name)| format!(" in the {}", name.to_lowercase()));
     Ok(page(&EventsPage {
         frame,
         says: format!("{}{span}", kind.map_or("Events", name)),

@@ -165,7 +165,7 @@ fn tiles(
         tile("Messages out", grouped(totals.sent_per_second), "per second", "/ui/clients?order=gets"),
         Tile {
             class: if has(QUEUES_ALARM) || has(MEMBERS_ALARM) { "warn" } else { "" },
-            ..tile("Waiting", of_sessions(|it| it.waiting_messages), "in queues", "/ui/clients?order=waiting")
+            ..tile("Queued", of_sessions(|it| it.waiting_messages), "messages", "/ui/clients?order=waiting")
         },
         Tile {
             class: if has(LOSSES_ALARM) {
@@ -179,9 +179,9 @@ fn tiles(
         },
         match stored {
             Some(millis) => {
-                tile("Time to store", format!("{} ms", per_second(millis)), "for 99 % of messages", "/ui/cluster")
+                tile("Write latency", format!("{} ms", per_second(millis)), "99th percentile", "/ui/cluster")
             }
-            None => tile("Time to store", "–".to_owned(), "none stored lately", "/ui/cluster"),
+            None => tile("Write latency", "–".to_owned(), "no recent writes", "/ui/cluster"),
         },
     ]
 }
@@ -194,13 +194,13 @@ fn charts(moments: &[Moment], span: Span) -> Vec<Chart> {
     };
     let chart = |name, unit, series: &[Series]| Chart::new(name, unit, series, span, now_millis());
     let messages = [series("out", |m| Some(m.sent)), series("in", |m| Some(m.received))];
-    let stored = [series("99 % within", |m| m.stored_most_millis), series("half within", |m| m.stored_half_millis)];
+    let stored = [series("p99", |m| m.stored_most_millis), series("median", |m| m.stored_half_millis)];
     let all = [
-        chart(("clients", "Connected clients"), "", &[series("lately", |m| Some(m.clients as f64))]),
+        chart(("clients", "Connected clients"), "", &[series("latest", |m| Some(m.clients as f64))]),
         chart(("messages", "Messages per second"), "", &messages),
-        chart(("waiting", "Waiting messages"), "", &[series("lately", |m| Some(m.waiting as f64))]),
-        chart(("lost", "Lost messages"), "", &[series("lately", |m| Some(m.dropped.values().sum::<u64>() as f64))]),
-        chart(("latency", "Time to store a message"), " ms", &stored),
+        chart(("waiting", "Queued messages"), "", &[series("latest", |m| Some(m.waiting as f64))]),
+        chart(("lost", "Lost messages"), "", &[series("latest", |m| Some(m.dropped.values().sum::<u64>() as f64))]),
+        chart(("latency", "Write latency"), " ms", &stored),
     ];
     all.into_iter().flatten().collect()
 }

@@ -49,7 +49,7 @@ pub(super) async fn show(
     };
     let names: Option<Vec<String>> = management.ask_here(ask::Users).await?;
     let says = match names.as_ref().map(Vec::len) {
-        None => "The nodes check no user names.".to_owned(),
+        None => "No users are configured.".to_owned(),
         Some(all) => format!("{} can log in.", count(all as u64, "user")),
     };
     let part = search.to_lowercase();
