@@ -127,7 +127,7 @@ mod tests {
         let shown = render(&Plan::new(&status("alive"), "0.2.0+bb"));
         for wanted in [
             "This program is Hermod 0.2.0+bb.\n0.1.0+aa            hall-1, hall-2, hall-3\n",
-            "  - Way back to version 0.1.0\n",
+            "  - Rolling back to 0.1.0\n",
             "\nyes: the next node may be upgraded\n",
             "\nnext: upgrade node hall-1\n    1. `hermod drain hall-1`",
         ] {
@@ -136,7 +136,7 @@ mod tests {
         let upgraded = json!({"id": "a", "name": "hall-1", "state": "alive", "version": "0.2.0+bb"});
         let begun = json!({ "env": "Test", "nodes": [upgraded, node("hall-2", "alive")] });
         let shown = render(&Plan::new(&read(begun).unwrap(), "0.2.0+bb"));
-        assert!(!shown.contains("Way back") && shown.contains("next: upgrade node hall-2"), "{shown}");
+        assert!(!shown.contains("Rolling back") && shown.contains("next: upgrade node hall-2"), "{shown}");
         let shown = render(&Plan::new(&status("left"), "0.2.0+bb"));
         assert!(
             shown.contains("\nno: ") && shown.contains("\n! node hall-2 was shut down\n    1. Start it"),

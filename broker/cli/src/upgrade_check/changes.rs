@@ -3,8 +3,8 @@
 /// Changelog of this program. Its newest section is that of this version.
 const CHANGELOG: &str = include_str!("../../../../CHANGELOG.md");
 
-/// Heading of the part of a section that lists what to check.
-const TO_CHECK: &str = "\n### Check before an upgrade\n";
+/// Headings of the subsections that an operator must read before an upgrade.
+const TO_CHECK: [&str; 2] = ["Security", "Upgrading"];
 
 /// Number of a release, such as 0.1.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,14 +43,20 @@ impl Change {
 /// Returns what to check before an upgrade from one release to another, the newest release first.
 pub(super) fn between(from: Release, to: Release) -> impl Iterator<Item = Change> {
     let sections = CHANGELOG.split("\n## ").skip(1);
-    let wanted = sections.filter(move |section| {
-        // The section of a version that is not released yet has no number.
-        let heading = section.lines().next().unwrap_or_default();
-        let release = Release::of(heading).or_else(|| Release::of(env!("CARGO_PKG_VERSION")));
-        release.is_some_and(|release| from < release && release <= to)
-    });
-    let to_check = wanted.filter_map(|section| Some(section.split_once(TO_CHECK)?.1.split("\n### ").next()?.trim()));
-    to_check.flat_map(changes)
+    let wanted = sections.filter(move |section| release_of(section).is_some_and(|it| from < it && it <= to));
+    wanted.flat_map(to_check)
+}
+
+/// Reads the release from a section heading such as `0.3.0 - 2026-12-29` or `0.4.0 - Unreleased`.
+fn release_of(section: &str) -> Option<Release> {
+    Release::of(section.split_whitespace().next()?)
+}
+
+/// Returns the changes that a release lists under the headings in [`TO_CHECK`].
+fn to_check(section: &'static str) -> impl Iterator<Item = Change> {
+    let subsections = section.split("\n### ").filter_map(|subsection| subsection.split_once('\n'));
+    let texts = subsections.filter(|(heading, _)| TO_CHECK.contains(heading)).map(|(_, text)| text.trim());
+    texts.filter(|text| !text.is_empty()).flat_map(changes)
 }
 
 /// Splits a text before each paragraph that begins with bold letters.
@@ -70,14 +76,27 @@ mod tests {
         let [first, second, this] =
             ["0.0.0", "0.1.0+3efabe8", env!("CARGO_PKG_VERSION")].map(|it| Release::of(it).unwrap());
         let titles = |from, to| between(from, to).map(|change| change.title).collect::<Vec<_>>();
-        assert!(titles(second, this).contains(&"Way back to version 0.1.0".to_owned()));
-        assert!(titles(first, second).contains(&"Clients and passwords".to_owned()));
+        assert!(titles(second, this).contains(&"Rolling back to 0.1.0".to_owned()));
+        assert!(titles(first, second).contains(&"Anonymous access is stricter".to_owned()));
         assert_eq!(titles(first, this), [titles(second, this), titles(first, second)].concat());
         assert_eq!(titles(this, this), [""; 0]);
         for change in between(first, this) {
             assert!(change.title.len() > 5 && change.title.len() < 160 && !change.title.contains("**"), "{change:?}");
             assert!(change.text.starts_with("**"), "{change:?}");
         }
+    }
+
+    #[test]
+    fn every_section_of_the_changelog_has_a_release_number() {
+        let releases: Vec<_> = CHANGELOG.split("\n## ").skip(1).map(release_of).collect();
+        assert!(!releases.contains(&None), "{releases:?}");
+        assert!(releases.contains(&Release::of(env!("CARGO_PKG_VERSION"))), "{releases:?}");
+    }
+
+    #[test]
+    fn empty_and_unrelated_subsections_are_skipped() {
+        let section = "1.0.0\n\n### Added\n\n- A\n\n### Security\n\n### Upgrading\n\n**B.** Text.\n\n**C.**\n";
+        assert_eq!(to_check(section).map(|change| change.title).collect::<Vec<_>>(), ["B", "C"]);
     }
 
     #[test]
