@@ -13,7 +13,7 @@
 use base_types::{PacketId, QoS};
 use bytes::BytesMut;
 use criterion::{Bencher, Criterion, Throughput, criterion_group, criterion_main};
-use mqtt_codec::{Ack, Decoder, Packet, PublishParts, PublishTemplate, ReasonCode, Role, Version, encode};
+use mqtt_codec::{Ack, Decoder, Packet, PublishParts, ReasonCode, Role, Version, encode};
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
@@ -116,14 +116,6 @@ fn encode_publish(c: &mut Criterion) {
             b.iter(|| {
                 buf.clear();
                 black_box(&parts).encode(version, &mut buf);
-                black_box(&buf);
-            });
-        });
-        group.bench_function("ours, template", |b| {
-            let template = PublishTemplate::whole(&parts(), version);
-            b.iter(|| {
-                buf.clear();
-                black_box(&template).write(PacketId::new(7), false, &mut buf);
                 black_box(&buf);
             });
         });

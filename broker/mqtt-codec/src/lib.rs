@@ -3,8 +3,8 @@
 //! a packet is encoded for them. The crate has no I/O, no clock and no session state: `mqtt-session` decides how to
 //! react to a packet.
 //!
-//! [`Decoder`] takes packets out of a read buffer, and [`encode`] writes any packet. [`PublishParts`] and
-//! [`PublishTemplate`] write a PUBLISH from borrowed fields, for one receiver or for many.
+//! [`Decoder`] takes packets out of a read buffer, and [`encode`] writes any packet. [`PublishParts`] writes a
+//! PUBLISH from borrowed fields.
 //!
 //! The decoder refuses every fault that it can find in one packet alone, with the reason code of 5.0. It leaves checks
 //! that need the state of the session to `mqtt-session`: limits, topic aliases, the pairing of requests and
@@ -32,7 +32,7 @@ pub use forwarded::{ForwardedBuilder, ForwardedProperties, ForwardedProperty, ha
 pub use packet::*;
 pub use packet_type::PacketType;
 pub use property::{MAX_PROPERTIES, MAX_PROPERTY_BYTES, UserProperty};
-pub use publish_parts::{MAX_PACKET_SIZE, PublishParts, PublishTemplate};
+pub use publish_parts::{MAX_PACKET_SIZE, PublishParts};
 pub use reader::has_discouraged_characters;
 pub use reason_code::{InvalidReasonCode, ReasonCode};
 pub use version::Version;

@@ -1,9 +1,9 @@
-//! Encodes PUBLISH packets from borrowed fields, for one receiver or for many.
+//! Encodes PUBLISH packets from borrowed fields.
 
 use crate::property::id;
 use crate::{EncodeError, PacketType, Publish, Version, varint};
 use base_types::{PacketId, QoS};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use std::num::NonZeroU16;
 
 /// Size of the largest possible packet in bytes: a fixed header of five bytes and a Remaining Length of 268,435,455
@@ -91,12 +91,6 @@ impl PublishParts<'_> {
         let lengths = self.lengths(version);
         out.reserve(lengths.fixed_header() + lengths.remaining - self.payload.len());
         self.put_head(lengths, out);
-    }
-
-    /// Returns the offset of the two-byte packet identifier from the start of the packet, or `None` for QoS 0.
-    #[must_use]
-    pub fn packet_id_offset(&self, version: Version) -> Option<usize> {
-        (self.qos > QoS::AtMostOnce).then(|| self.lengths(version).fixed_header() + 2 + self.topic.len())
     }
 
     /// Checks that the packet is within the limits of the protocol.
@@ -207,69 +201,5 @@ struct Lengths {
 impl Lengths {
     fn fixed_header(self) -> usize {
         1 + varint::len(self.remaining)
-    }
-}
-
-/// PUBLISH that is encoded once for many receivers. Only the packet identifier and the DUP flag differ between them.
-#[derive(Clone, Debug)]
-pub struct PublishTemplate {
-    bytes: Bytes,
-    packet_id_offset: Option<usize>,
-    packet_len: usize,
-}
-
-impl PublishTemplate {
-    /// Encodes the whole packet, for small payloads. Ignores the packet identifier and the DUP flag of `parts`.
-    #[must_use]
-    pub fn whole(parts: &PublishParts<'_>, version: Version) -> Self {
-        Self::new(parts, version, parts.payload)
-    }
-
-    /// Encodes everything except the payload. This is for large payloads, which the caller sends separately to each
-    /// receiver, without copying them.
-    #[must_use]
-    pub fn head(parts: &PublishParts<'_>, version: Version) -> Self {
-        Self::new(parts, version, &[])
-    }
-
-    fn new(parts: &PublishParts<'_>, version: Version, payload: &[u8]) -> Self {
-        let parts = PublishParts { dup: false, packet_id: None, ..*parts };
-        let packet_len = parts.encoded_len(version);
-        let mut bytes = BytesMut::with_capacity(packet_len - parts.payload.len() + payload.len());
-        parts.encode_head(version, &mut bytes);
-        bytes.put_slice(payload);
-        Self { bytes: bytes.freeze(), packet_id_offset: parts.packet_id_offset(version), packet_len }
-    }
-
-    /// Returns the length of the whole packet with its payload, in bytes. Compare it with the receiver's Maximum Packet
-    /// Size.
-    #[must_use]
-    pub fn packet_len(&self) -> usize {
-        self.packet_len
-    }
-
-    /// Returns the encoded bytes with packet identifier 0. For QoS 0 they can be sent unchanged.
-    #[must_use]
-    pub fn bytes(&self) -> &Bytes {
-        &self.bytes
-    }
-
-    /// Returns the offset of the two-byte packet identifier in [`PublishTemplate::bytes`], or `None` for QoS 0.
-    #[must_use]
-    pub fn packet_id_offset(&self) -> Option<usize> {
-        self.packet_id_offset
-    }
-
-    /// Appends the encoded bytes with the packet identifier and the DUP flag for one receiver. Both are ignored for QoS
-    /// 0.
-    #[inline]
-    pub fn write(&self, packet_id: Option<PacketId>, dup: bool, out: &mut BytesMut) {
-        let start = out.len();
-        out.extend_from_slice(&self.bytes);
-        if let Some(at) = self.packet_id_offset {
-            let id = packet_id.map_or(0, PacketId::get).to_be_bytes();
-            out[start] |= u8::from(dup) << 3;
-            out[start + at..start + at + 2].copy_from_slice(&id);
-        }
     }
 }

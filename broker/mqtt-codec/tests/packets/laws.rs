@@ -136,8 +136,6 @@ proptest! {
     #[test]
     fn a_publish_from_parts_is_the_one_from_the_packet(
         (publish, version) in version().prop_flat_map(|v| (publish(Role::Client, v), Just(v))),
-        id in any::<PacketId>(),
-        dup in any::<bool>(),
     ) {
         let want = encoded(&Packet::Publish(publish.clone()), version);
         let parts = PublishParts::from(&publish);
@@ -145,21 +143,7 @@ proptest! {
         parts.encode_head(version, &mut head);
         head.extend_from_slice(&publish.payload);
         prop_assert_eq!(&head, &want);
-
-        let reliable = publish.qos > QoS::AtMostOnce;
-        let other = Publish { dup: dup && reliable, packet_id: reliable.then_some(id), ..publish.clone() };
-        let want = encoded(&Packet::Publish(other), version);
-        let whole = PublishTemplate::whole(&parts, version);
-        let head = PublishTemplate::head(&parts, version);
-        prop_assert_eq!((whole.packet_len(), head.packet_len()), (want.len(), want.len()));
-        prop_assert_eq!(whole.packet_id_offset(), parts.packet_id_offset(version));
-        let mut out = BytesMut::from(&b"before"[..]);
-        whole.write(Some(id), dup, &mut out);
-        prop_assert_eq!(&out[6..], &want);
-        out.truncate(6);
-        head.write(Some(id), dup, &mut out);
-        out.extend_from_slice(&publish.payload);
-        prop_assert_eq!(&out[6..], &want);
+        prop_assert_eq!(parts.encoded_len(version), want.len());
     }
 
     #[test]
