@@ -324,7 +324,9 @@ async fn step(clients: &mut Clients, ways: &mut [Way; 2]) -> Result<(), Lost> {
     let to = 1 - from;
     match incoming.map_err(|error| Lost { broker: from, error })? {
         Incoming::Message(message) => ways[from].add(message, &mut clients[from]).await,
-        Incoming::Acknowledged { packet_id, refusal } => ways[to].finish(packet_id, refusal, &mut clients[to]).await,
+        Incoming::Acknowledged { packet_id, refusal, .. } => {
+            ways[to].finish(packet_id, refusal, &mut clients[to]).await
+        }
         Incoming::SubAck(suback) => ways[from].subscribed(&suback),
         Incoming::UnsubAck | Incoming::Other => Ok(()),
     }

@@ -442,7 +442,7 @@ mod tests {
             let Some(Packet::Publish(passed)) = receiver.next().await else { panic!("the message did not pass") };
             let ack = Ack::new(passed.packet_id.unwrap(), code);
             receiver.say(Packet::PubAck(Ack { properties: reason.map(Box::new), ..ack })).await;
-            let Ok(Incoming::Acknowledged { packet_id, refusal }) = to.step().await else { panic!("no PUBACK") };
+            let Ok(Incoming::Acknowledged { packet_id, refusal, .. }) = to.step().await else { panic!("no PUBACK") };
             let lost = way.finish(packet_id, refusal, &mut from).await.err().map(|lost| lost.broker);
             assert_eq!(lost, is_kept.then_some(REMOTE));
             from.disconnect().await.unwrap();
@@ -489,7 +489,7 @@ mod tests {
             assert_eq!((passed.topic, passed.qos), (Some(topic), wanted));
             let Some(packet_id) = passed.packet_id else { continue };
             receiver.say(Packet::PubAck(Ack::new(packet_id, code))).await;
-            let Ok(Incoming::Acknowledged { packet_id, refusal }) = to.step().await else { panic!("no PUBACK") };
+            let Ok(Incoming::Acknowledged { packet_id, refusal, .. }) = to.step().await else { panic!("no PUBACK") };
             assert!(way.finish(packet_id, refusal, &mut from).await.is_ok());
         }
     }

@@ -2,12 +2,12 @@
 
 use crate::tls::{self, Tls};
 use base_types::{PacketId, QoS};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use mqtt_codec::{
     Ack, ConnAck, Connect, DecodeError, Decoder, Disconnect, EncodeError, Packet, Publish, ReasonCode, Role, SubAck,
     Subscribe, Unsubscribe, Version, encode,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,8 +27,8 @@ const PACKET_SIZE_MAX: u32 = 268_435_460;
 pub enum ClientError {
     /// The TCP connection failed.
     #[error(
-        "cannot connect to {address}: {source}; check that the broker runs (`hermod start`), and that the host (-h) \
-         and the port (-p) are correct"
+        "cannot connect to {address}: {source}; check that the broker runs (`hermod start`), and that the host \
+         and the port are correct"
     )]
     Unreachable {
         /// Host and port of the broker.
@@ -186,12 +186,23 @@ pub struct Client {
     /// Whether the broker accepts retained messages.
     takes_retained: bool,
     last_id: u16,
-    /// Packet ids of QoS 1 and 2 messages that were sent and not completely acknowledged.
-    open: BTreeSet<PacketId>,
+    /// Number of QoS 1 and 2 messages sent so far.
+    published: u64,
+    /// QoS 1 and 2 messages that were sent and not completely acknowledged.
+    open: BTreeMap<PacketId, InFlight>,
     /// Packet ids of QoS 2 messages that were received and not released by PUBREL yet.
     taken: BTreeSet<PacketId>,
     /// Number of messages that the broker refused, and the reason code of the first one.
     refused: Option<(u64, String)>,
+}
+
+/// Message that [`Client::reconnect`] would send again.
+struct InFlight {
+    /// Position among the messages of the client. Packet ids wrap around, so they don't give the order.
+    position: u64,
+    message: Publish,
+    /// Whether PUBREL was sent.
+    is_released: bool,
 }
 
 /// Packet that [`Client::step`] returns to its caller.
@@ -207,6 +218,8 @@ pub enum Incoming {
     Acknowledged {
         /// Packet id of the message.
         packet_id: PacketId,
+        /// Payload of the message.
+        payload: Bytes,
         /// Reason code with which the broker has refused the message, and its text; `None` if it has accepted the
         /// message.
         refusal: Option<(ReasonCode, String)>,
@@ -232,6 +245,31 @@ impl Client {
             Box::new(stream)
         };
         timeout(CONNECT_TIMEOUT, Self::greet(stream, connect, debug)).await.map_err(|_| silent())?
+    }
+
+    /// Replaces a failed connection, and sends the in-flight messages again, in order and with their packet ids (MQTT
+    /// 5.0 §4.4). After an error, the call can be retried.
+    pub async fn reconnect(&mut self, options: Options) -> Result<ConnAck, ClientError> {
+        // Closes the old connection.
+        self.stream = Box::new(tokio::io::empty());
+        let (mut new, connack) = Self::connect(options).await?;
+        let mut in_flight: Vec<_> = self.open.iter_mut().collect();
+        in_flight.sort_by_key(|(_, sent)| sent.position);
+        for (id, sent) in in_flight {
+            sent.message.dup = true;
+            let packet = match sent.is_released {
+                true => Packet::PubRel(Ack::new(*id, ReasonCode::Success)),
+                false => Packet::Publish(sent.message.clone()),
+            };
+            encode(&packet, new.version, &mut new.outgoing)?;
+        }
+        let old = std::mem::replace(self, new);
+        (self.open, self.last_id, self.published, self.refused) = (old.open, old.last_id, old.published, old.refused);
+        // The CONNACK of MQTT 3.1 does not say whether the session was kept.
+        if connack.session_present || self.version == Version::V3 {
+            self.taken = old.taken;
+        }
+        Ok(connack)
     }
 
     /// Sends CONNECT over a stream to a broker in the same process, and waits for CONNACK.
@@ -263,7 +301,8 @@ impl Client {
             qos_max: QoS::ExactlyOnce,
             takes_retained: true,
             last_id: 0,
-            open: BTreeSet::new(),
+            published: 0,
+            open: BTreeMap::new(),
             taken: BTreeSet::new(),
             refused: None,
         };
@@ -291,6 +330,11 @@ impl Client {
         self.open.len() < self.window
     }
 
+    /// Returns the number of unacknowledged messages with QoS 1 or 2.
+    pub fn in_flight(&self) -> usize {
+        self.open.len()
+    }
+
     /// Returns the MQTT version of the connection.
     pub fn version(&self) -> Version {
         self.version
@@ -314,8 +358,9 @@ impl Client {
                 self.step_over_messages().await?;
             }
             let id = self.next_id();
-            self.open.insert(id);
             publish.packet_id = Some(id);
+            self.published += 1;
+            self.open.insert(id, InFlight { position: self.published, message: publish.clone(), is_released: false });
         }
         let packet_id = publish.packet_id;
         let sent = self.send(&Packet::Publish(publish)).await;
@@ -379,19 +424,20 @@ impl Client {
             },
             Packet::SubAck(suback) => Ok(Incoming::SubAck(suback)),
             Packet::PubRec(ack) if !ack.reason_code.is_error() => {
+                self.open.entry(ack.packet_id).and_modify(|sent| sent.is_released = true);
                 self.send(&Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success))).await?;
                 Ok(Incoming::Other)
             }
             Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => {
-                if !self.open.remove(&ack.packet_id) {
-                    return Ok(Incoming::Other);
-                }
+                let Some(sent) = self.open.remove(&ack.packet_id) else { return Ok(Incoming::Other) };
+                // The broker may have completed the exchange before a reconnect, and then doesn't know the packet id.
+                let is_refused = ack.reason_code.is_error() && !(sent.is_released && sent.message.dup);
                 let text = ack.properties.as_ref().and_then(|properties| properties.reason_string.as_deref());
-                let refusal = ack.reason_code.is_error().then(|| (ack.reason_code, explain(ack.reason_code, text)));
+                let refusal = is_refused.then(|| (ack.reason_code, explain(ack.reason_code, text)));
                 if let Some((_, reason)) = &refusal {
                     self.refused.get_or_insert_with(|| (0, reason.clone())).0 += 1;
                 }
-                Ok(Incoming::Acknowledged { packet_id: ack.packet_id, refusal })
+                Ok(Incoming::Acknowledged { packet_id: ack.packet_id, payload: sent.message.payload, refusal })
             }
             Packet::PubRel(ack) => {
                 self.taken.remove(&ack.packet_id);
@@ -432,7 +478,7 @@ impl Client {
         loop {
             self.last_id = self.last_id.wrapping_add(1);
             // The loop ends, because fewer messages are unacknowledged than there are packet ids.
-            if let Some(id) = PacketId::new(self.last_id).filter(|id| !self.open.contains(id)) {
+            if let Some(id) = PacketId::new(self.last_id).filter(|id| !self.open.contains_key(id)) {
                 return id;
             }
         }

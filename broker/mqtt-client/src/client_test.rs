@@ -190,3 +190,36 @@ fn reasons_are_words_and_numbers() {
     assert_eq!(name(&Packet::PingReq), "PINGREQ");
     assert_eq!(name(&Packet::PubAck(Ack::new(PacketId::MIN, ReasonCode::Success))), "PUBACK");
 }
+
+#[tokio::test]
+async fn a_reconnect_continues_each_qos_2_exchange_where_it_stopped() {
+    let (listener, port) = listener().await;
+    let (first, second) = (PacketId::MAX, PacketId::MIN);
+    let inbound = Publish { dup: true, ..message(QoS::ExactlyOnce, Some(second)) };
+    let peer = tokio::spawn(async move {
+        let mut old = Peer::accept(&listener).await;
+        old.greet(ConnAck::default()).await;
+        old.say(Packet::Publish(inbound.clone())).await;
+        old.say(Packet::PubRec(Ack::new(first, ReasonCode::Success))).await;
+        while old.next().await.is_some() {}
+
+        let mut new = Peer::accept(&listener).await;
+        new.greet(ConnAck { session_present: true, ..ConnAck::default() }).await;
+        assert!(matches!(new.next().await, Some(Packet::PubRel(ack)) if ack.packet_id == first));
+        assert!(matches!(new.next().await, Some(Packet::Publish(it)) if it.dup && it.packet_id == Some(second)));
+        new.say(Packet::Publish(inbound)).await;
+        new.say(Packet::PubComp(Ack::new(first, ReasonCode::PacketIdentifierNotFound))).await;
+        assert!(matches!(new.next().await, Some(Packet::PubRec(_))));
+    });
+    let (mut client, _) = Client::connect(options(port, 60)).await.unwrap();
+    client.last_id = u16::MAX - 1;
+    for _ in 0..2 {
+        client.publish(message(QoS::ExactlyOnce, None)).await.unwrap();
+        client.step_over_messages().await.unwrap();
+    }
+    client.reconnect(options(port, 60)).await.unwrap();
+    assert!(matches!(client.step().await, Ok(Incoming::Other)), "the message was delivered before");
+    assert!(matches!(client.step().await, Ok(Incoming::Acknowledged { refusal: None, .. })));
+    assert_eq!(client.in_flight(), 1);
+    peer.await.unwrap();
+}

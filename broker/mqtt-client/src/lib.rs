@@ -1,5 +1,4 @@
-//! MQTT client for `hermod pub`, `hermod sub` and bridges. It has one connection and does not reconnect. Its caller
-//! decides when a message is acknowledged.
+//! MQTT client for commands and bridges. Its caller decides when to reconnect, and when a message is acknowledged.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 

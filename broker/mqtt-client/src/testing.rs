@@ -77,19 +77,7 @@ impl Peer {
 
 /// Returns a small message.
 pub fn message(qos: QoS, packet_id: Option<PacketId>) -> Publish {
-    Publish {
-        dup: false,
-        qos,
-        retain: false,
-        topic: Some(TopicName::new("a").unwrap()),
-        packet_id,
-        payload: Bytes::from_static(b"x"),
-        message_expiry_interval: None,
-        topic_alias: None,
-        subscription_identifiers: Vec::new(),
-        payload_is_utf8: false,
-        forwarded: Bytes::new(),
-    }
+    Publish { packet_id, ..Publish::new(TopicName::new("a").unwrap(), qos, Bytes::from_static(b"x")) }
 }
 
 /// Returns a listener on a free port, and that port.

@@ -182,6 +182,26 @@ pub struct Publish {
     pub forwarded: Bytes,
 }
 
+impl Publish {
+    /// Returns a message without flags or properties. With QoS 1 or 2, it still needs a packet identifier.
+    #[must_use]
+    pub fn new(topic: TopicName, qos: QoS, payload: Bytes) -> Self {
+        Self {
+            dup: false,
+            qos,
+            retain: false,
+            topic: Some(topic),
+            packet_id: None,
+            payload,
+            message_expiry_interval: None,
+            topic_alias: None,
+            subscription_identifiers: Vec::new(),
+            payload_is_utf8: false,
+            forwarded: Bytes::new(),
+        }
+    }
+}
+
 /// PUBACK, PUBREC, PUBREL or PUBCOMP packet (5.0 §3.4 to §3.7).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
