@@ -43,7 +43,7 @@ const LAYERS: &[&[&str]] = &[
         "mqtt-session",
         "retain-store",
     ],
-    &["base-kv", "base-kv-program", "mqtt-bridge"],
+    &["base-kv", "base-kv-program", "mqtt-bench", "mqtt-bridge"],
     &["node-config"],
     &["hermod-cli"],
     &["hermod"],

@@ -5,6 +5,7 @@ mod advice;
 mod backup;
 mod bad_input;
 mod balancers;
+mod bench;
 mod bridge;
 mod bridges;
 mod cluster_certificates;

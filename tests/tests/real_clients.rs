@@ -130,7 +130,7 @@ fn mqtt_js_passes_its_script_over_tcp_and_websocket() -> io::Result<()> {
 }
 
 /// Lets rumqttc wait for five minutes until the broker accepts its connection, instead of five seconds.
-fn wait_for_long(events: &mut rumqttc::Connection) {
+pub(crate) fn wait_for_long(events: &mut rumqttc::Connection) {
     let mut options = rumqttc::NetworkOptions::new();
     options.set_connection_timeout(300);
     events.eventloop.set_network_options(options);

@@ -1,4 +1,4 @@
-//! Arguments of `hermod pub` and `hermod sub` that describe the connection to a broker.
+//! Arguments of `hermod pub`, `sub` and `bench` that describe the connection to a broker.
 
 use super::{CliError, output, password};
 use base_types::{QoS, TopicName};
@@ -21,37 +21,12 @@ pub(crate) struct ConnectionArgs {
     #[arg(short = 'p', long, default_value_t = 1883)]
     pub(crate) port: u16,
 
-    /// Use TLS (usually on port 8883) and trust the CA certificates in this PEM file
-    #[arg(long, value_name = "FILE")]
-    pub(crate) cafile: Option<PathBuf>,
-
-    /// PEM file with a client certificate, for mTLS
-    #[arg(long, value_name = "FILE", requires_all = ["cafile", "key"])]
-    pub(crate) cert: Option<PathBuf>,
-
-    /// PEM file with the client certificate's private key
-    #[arg(long, value_name = "FILE", requires = "cert")]
-    pub(crate) key: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) login: LoginArgs,
 
     /// Client id. Default: the broker assigns one
     #[arg(short = 'i', long, value_name = "ID")]
     pub(crate) id: Option<String>,
-
-    /// Username
-    #[arg(short = 'u', long)]
-    pub(crate) username: Option<String>,
-
-    /// Password. It is visible to other users on this machine, so prefer --password-file
-    #[arg(short = 'P', long, value_name = "PASSWORD", requires = "username")]
-    pub(crate) pw: Option<String>,
-
-    /// Read the password from this file
-    #[arg(long, value_name = "FILE", requires = "username", conflicts_with = "pw")]
-    pub(crate) password_file: Option<PathBuf>,
-
-    /// MQTT version
-    #[arg(short = 'V', long, value_enum, default_value = "5")]
-    pub(crate) protocol_version: ProtocolVersion,
 
     /// Keep-alive interval in seconds. 0 disables pings
     #[arg(short = 'k', long, value_name = "SECONDS", default_value_t = 60)]
@@ -94,6 +69,38 @@ pub(crate) struct ConnectionArgs {
     help: Option<bool>,
 }
 
+/// Options for TLS, the credentials and the protocol version.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct LoginArgs {
+    /// Use TLS (usually on port 8883) and trust the CA certificates in this PEM file
+    #[arg(long, value_name = "FILE")]
+    cafile: Option<PathBuf>,
+
+    /// PEM file with a client certificate, for mTLS
+    #[arg(long, value_name = "FILE", requires_all = ["cafile", "key"])]
+    cert: Option<PathBuf>,
+
+    /// PEM file with the client certificate's private key
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+
+    /// Username
+    #[arg(short = 'u', long)]
+    username: Option<String>,
+
+    /// Password. It is visible to other users on this machine, so prefer --password-file
+    #[arg(short = 'P', long, value_name = "PASSWORD", requires = "username")]
+    pw: Option<String>,
+
+    /// Read the password from this file
+    #[arg(long, value_name = "FILE", requires = "username", conflicts_with = "pw")]
+    password_file: Option<PathBuf>,
+
+    /// MQTT version
+    #[arg(short = 'V', long, value_enum, default_value = "5")]
+    protocol_version: ProtocolVersion,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ProtocolVersion {
     #[value(name = "5", aliases = ["mqttv5", "5.0"])]
@@ -104,7 +111,7 @@ pub(crate) enum ProtocolVersion {
     V3,
 }
 
-impl ConnectionArgs {
+impl LoginArgs {
     pub(crate) fn version(&self) -> Version {
         match self.protocol_version {
             ProtocolVersion::V5 => Version::V5,
@@ -113,25 +120,41 @@ impl ConnectionArgs {
         }
     }
 
-    /// Returns the options of a client with these arguments.
-    pub(crate) fn options(&self) -> Result<Options, CliError> {
-        let tls = self.cafile.is_some().then(|| Tls {
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.cafile.is_some()
+    }
+
+    /// Returns the options of a client with a clean session and without a client id.
+    pub(crate) fn options(&self, host: &str, port: u16, keep_alive: u16) -> Result<Options, CliError> {
+        let tls = self.uses_tls().then(|| Tls {
             trusted: self.cafile.clone(),
             identity: self.cert.clone().zip(self.key.clone()),
             accepts_legacy: false,
         });
-        let debug = self.debug.then_some::<fn(&str)>(|line| output::note(line));
-        Ok(Options { host: self.host.clone(), port: self.port, tls, connect: self.connect()?, debug })
-    }
-
-    /// Returns the CONNECT for these arguments.
-    fn connect(&self) -> Result<Connect, CliError> {
-        let version = self.version();
         let password = match (&self.pw, &self.password_file) {
             (Some(password), _) => Some(Bytes::from(password.clone())),
             (None, Some(path)) => Some(Bytes::from(password::from_file(path)?.expose().to_owned())),
             (None, None) => None,
         };
+        let connect = Connect {
+            version: self.version(),
+            is_bridge: false,
+            clean_start: true,
+            keep_alive,
+            client_id: "".into(),
+            will: None,
+            username: self.username.clone().map(Into::into),
+            password,
+            properties: ConnectProperties::default(),
+        };
+        Ok(Options { host: host.to_owned(), port, tls, connect, debug: None })
+    }
+}
+
+impl ConnectionArgs {
+    /// Returns the options of a client with these arguments.
+    pub(crate) fn options(&self) -> Result<Options, CliError> {
+        let (options, version) = (self.login.options(&self.host, self.port, self.keepalive)?, self.login.version());
         // In MQTT 3.1, the server does not assign client ids.
         let fallback = if version == Version::V3 { format!("hermod-{}", std::process::id()) } else { String::new() };
         let forever = self.disable_clean_session.then_some(u32::MAX);
@@ -139,17 +162,14 @@ impl ConnectionArgs {
             session_expiry_interval: self.session_expiry_interval.or(forever).filter(|_| version == Version::V5),
             ..ConnectProperties::default()
         };
-        Ok(Connect {
-            version,
-            is_bridge: false,
+        let connect = Connect {
             clean_start: !self.disable_clean_session,
-            keep_alive: self.keepalive,
             client_id: self.id.clone().unwrap_or(fallback).into(),
             will: self.will()?,
-            username: self.username.clone().map(Into::into),
-            password,
             properties,
-        })
+            ..options.connect
+        };
+        Ok(Options { connect, debug: self.debug.then_some::<fn(&str)>(|line| output::note(line)), ..options })
     }
 
     fn will(&self) -> Result<Option<Will>, CliError> {

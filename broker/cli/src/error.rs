@@ -88,6 +88,9 @@ pub enum CliError {
     /// The connection to a broker failed.
     #[error("{0}")]
     Client(#[from] ClientError),
+    /// The fleet of `hermod bench` can't run.
+    #[error("{0}")]
+    Bench(#[from] mqtt_bench::Error),
     /// The broker refused messages.
     #[error("the broker refused {count} of {all} messages, the first one with {reason}")]
     NotPublished {

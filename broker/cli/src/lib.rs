@@ -8,6 +8,7 @@
 mod archive;
 mod ask;
 mod balancer;
+mod bench;
 mod bridge;
 mod config_source;
 mod connection;
@@ -30,6 +31,7 @@ mod user;
 
 pub use archive::{ArchiveArgs, run_archive};
 pub use balancer::{BalancerArgs, run_balancer};
+pub use bench::BenchArgs;
 pub use bridge::{BridgeArgs, run_bridge};
 pub use config_source::ConfigSource;
 pub use error::CliError;

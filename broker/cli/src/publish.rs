@@ -138,21 +138,14 @@ impl PubArgs {
             Bytes::new()
         };
         let forwarded = self.forwarded()?;
-        if self.connection.version() < Version::V5 && (self.message_expiry.is_some() || !forwarded.is_empty()) {
+        if self.connection.login.version() < Version::V5 && (self.message_expiry.is_some() || !forwarded.is_empty()) {
             return Err(CliError::Usage("message properties require MQTT 5.0 (-V 5)".into()));
         }
         Ok(Publish {
-            dup: false,
-            qos: qos(self.qos),
             retain: self.retain,
-            topic: Some(topic_name(&self.topic)?),
-            packet_id: None,
-            payload,
             message_expiry_interval: self.message_expiry,
-            topic_alias: None,
-            subscription_identifiers: Vec::new(),
-            payload_is_utf8: false,
             forwarded,
+            ..Publish::new(topic_name(&self.topic)?, qos(self.qos), payload)
         })
     }
 

@@ -58,6 +58,7 @@ enum Command {
     User(cli::UserArgs),
     Pub(cli::PubArgs),
     Sub(cli::SubArgs),
+    Bench(cli::BenchArgs),
     Completions(cli::CompletionsArgs),
     Manual(cli::ManualArgs),
 }
@@ -123,7 +124,7 @@ impl From<login::Registry> for Extensions {
 /// program with parts of its own calls this function from its `main`, with a registry or with [`Extensions`].
 ///
 /// The exit code is 0 after a success, 1 after an error, and 2 for a wrong argument, or if `status`, `recover`,
-/// `can-stop`, `upgrade-check` or `balancer test` has found a problem.
+/// `can-stop`, `upgrade-check`, `bench` or `balancer test` has found a problem.
 ///
 /// ```no_run
 /// use hermod::balancer::Registry;
@@ -197,6 +198,10 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
         Command::User(args) => cli::run_user(&args),
         Command::Pub(args) => cli::run_pub(&args),
         Command::Sub(args) => cli::run_sub(&args),
+        Command::Bench(args) => match args.run() {
+            Ok(false) => return ExitCode::from(2),
+            result => result.map(|_| ()),
+        },
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

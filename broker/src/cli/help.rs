@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Node commands", &["start", "config", "health", "import", "bridge"]),
-    ("Message commands", &["pub", "sub", "retained", "stream", "bridges", "subscriptions", "trace"]),
+    ("Message commands", &["pub", "sub", "bench", "retained", "stream", "bridges", "subscriptions", "trace"]),
     ("Client commands", &["clients", "client", "sessions", "top", "events"]),
     ("Access commands", &["user", "ban", "token", "tenants", "tenant"]),
     ("Cluster commands", &["status", "can-stop", "drain", "rebalance", "evict", "balancer", "upgrade-check"]),

@@ -1,0 +1,111 @@
+//! The phases of a run: connect, publish, wait for outstanding messages, and remove the sessions.
+
+use crate::ledger::{Ledger, Report};
+use crate::member::{Member, Role};
+use crate::{Error, Event, Plan};
+use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+use std::cell::RefCell;
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+
+/// Number of clients that connect at the same time.
+const CONCURRENT_CONNECTS: usize = 32;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// State that all clients of a run share.
+pub(crate) struct Fleet<'a> {
+    pub(crate) plan: &'a Plan,
+    /// Random name in all client ids and topics, which keeps concurrent runs apart.
+    pub(crate) name: String,
+    pub(crate) ledger: RefCell<Ledger>,
+}
+
+/// Runs a fleet. SIGINT and SIGTERM each end the current phase.
+///
+/// # Errors
+/// Fails if a client can't connect or subscribe at the start. After that, clients retry until the run ends.
+pub fn run(plan: &Plan, notify: &mut dyn FnMut(Event)) -> Result<Report, Error> {
+    let name = format!("bench-{:08x}", RandomState::new().hash_one(()) as u32);
+    let fleet = Fleet { plan, name, ledger: RefCell::new(Ledger::new(plan.devices, plan.interval)?) };
+    let roles = (0..plan.subscribers.get()).map(Role::Subscriber).chain((0..plan.devices).map(Role::Device));
+    let mut members: Vec<_> = roles.map(|role| Member::new(&fleet, role)).collect();
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut signals = Signals([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]);
+        let report = fleet.measure(&mut members, &mut signals, notify).await;
+        tokio::select! {
+            () = remove_sessions(&mut members, plan.wait) => {}
+            () = signals.next() => {}
+        }
+        let left = members.iter().filter(|member| member.has_session()).count();
+        if left > 0 {
+            notify(Event::SessionsLeft(left, fleet.name.clone()));
+        }
+        report
+    })
+}
+
+impl Fleet<'_> {
+    async fn measure(
+        &self,
+        members: &mut [Member<'_>],
+        signals: &mut Signals,
+        notify: &mut dyn FnMut(Event),
+    ) -> Result<Report, Error> {
+        let clients = tokio::select! {
+            clients = connect(members) => clients?,
+            () = signals.next() => return Err(Error::Interrupted),
+        };
+        let start = Instant::now();
+        let mut working: FuturesUnordered<_> =
+            members.iter_mut().zip(clients).map(|(member, client)| member.work(client, start)).collect();
+        tokio::select! {
+            biased;
+            () = self.watch(start, signals, notify) => Ok(self.ledger.borrow().report()),
+            Some(error) = working.next() => Err(error),
+        }
+    }
+
+    /// Reports each second and stops the devices in time. Returns when no more messages are expected.
+    async fn watch(&self, start: Instant, signals: &mut Signals, notify: &mut dyn FnMut(Event)) {
+        let mut seconds = interval_at(start + SECOND, SECOND);
+        seconds.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut next_second = async || {
+            tokio::select! {
+                _ = seconds.tick() => {}
+                () = signals.next() => return false,
+            }
+            notify(Event::Progress(start.elapsed(), self.ledger.borrow().counts));
+            true
+        };
+        while next_second().await && self.plan.duration.is_none_or(|duration| start.elapsed() < duration) {}
+        self.ledger.borrow_mut().stop(start.elapsed());
+        while self.ledger.borrow().expects_more(start.elapsed(), self.plan.wait) && next_second().await {}
+    }
+}
+
+/// Connects all members. The first one goes alone, so that a wrong password does not trigger a lockout.
+async fn connect(members: &mut [Member<'_>]) -> Result<Vec<mqtt_client::Client>, Error> {
+    let (first, rest) = members.split_at_mut(1);
+    let rest = stream::iter(rest).map(Member::join).buffered(CONCURRENT_CONNECTS);
+    stream::iter(first).then(Member::join).chain(rest).try_collect().await
+}
+
+/// Removes the sessions of all members. Gives up when none could be removed for `wait`.
+async fn remove_sessions(members: &mut [Member<'_>], wait: Duration) {
+    let mut removed = stream::iter(members).map(Member::leave).buffer_unordered(CONCURRENT_CONNECTS);
+    while let Ok(Some(())) = timeout(wait, removed.next()).await {}
+}
+
+struct Signals([Signal; 2]);
+
+impl Signals {
+    async fn next(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    }
+}
