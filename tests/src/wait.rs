@@ -3,12 +3,17 @@
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// Waits until `condition` returns true.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+
+/// Waits until `condition` returns true. The checks take about a tenth of the time, so that polling does not starve the
+/// nodes it waits for.
 ///
 /// # Errors
 /// [`io::ErrorKind::TimedOut`] with `what` if that takes longer than `limit`, and the errors of `condition`.
 pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let start = Instant::now();
+    let mut check = start;
     while !condition()? {
         if start.elapsed() > limit {
             return Err(io::Error::new(
@@ -16,7 +21,8 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> io
                 format!("timed out after {limit:?}; expected: {what}"),
             ));
         }
-        thread::sleep(Duration::from_millis(5));
+        thread::sleep((check.elapsed() * 9).clamp(PAUSE_MIN, PAUSE_MAX));
+        check = Instant::now();
     }
     Ok(())
 }
