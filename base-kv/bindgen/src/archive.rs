@@ -15,7 +15,7 @@ use std::hash::{Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::{env, fs, process};
 
-use crate::{Error, runtime};
+use crate::{Error, progress, runtime};
 
 /// Optimisation level of RocksDB's own Makefile. One level more takes a tenth longer to compile.
 const OPTIMISATION: u32 = 2;
@@ -95,10 +95,10 @@ const ARCHIVE: &str = "librocksdb.a";
 
 /// Returns the folder with the compiled RocksDB library. If this machine has no such library yet, compiles it first.
 ///
-/// Returns `None` on systems other than 64-bit Linux: there, `librocksdb-sys` compiles RocksDB its own way.
+/// Returns `None` on 32-bit systems: there, `librocksdb-sys` compiles RocksDB its own way.
 pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     let variable = |name: &str| env::var(name).unwrap_or_default();
-    if variable("CARGO_CFG_TARGET_OS") != "linux" || variable("CARGO_CFG_TARGET_POINTER_WIDTH") != "64" {
+    if variable("CARGO_CFG_TARGET_POINTER_WIDTH") != "64" {
         return Ok(None);
     }
     let mut build = cc::Build::new();
@@ -126,7 +126,6 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     let _ = lock.as_ref().map(File::lock);
     if !folder.join(ARCHIVE).exists() {
         let scratch = out.join("joined");
-        create(&scratch)?;
         compile(build, &scratch)?;
         let unfinished = folder.join(format!("{ARCHIVE}.{}", process::id()));
         fs::copy(scratch.join(ARCHIVE), &unfinished)
@@ -175,6 +174,9 @@ fn compile(mut build: cc::Build, scratch: &Path) -> Result<(), Error> {
     let processors = env::var("NUM_JOBS").ok().and_then(|number| number.parse().ok()).unwrap_or(1);
     let mut result = Ok(());
     for &joined in to_try(processors, free_memory().unwrap_or(0)) {
+        // The objects of an earlier attempt would count as progress.
+        let _ = fs::remove_dir_all(scratch);
+        create(scratch)?;
         let mut build = build.clone();
         let mut units: Vec<&[&str]> = sources.chunks(joined).collect();
         // Start with the largest files, so that at the end no processor waits for a long compilation.
@@ -185,7 +187,8 @@ fn compile(mut build: cc::Build, scratch: &Path) -> Result<(), Error> {
             fs::write(&file, text).map_err(|error| Error::Write(file.clone(), error))?;
             build.file(file);
         }
-        result = build.try_compile("rocksdb").map_err(|error| Error::Compile(error.to_string()));
+        result = progress::during(scratch, build.get_files().count(), || build.try_compile("rocksdb"))
+            .map_err(|error| Error::Compile(error.to_string()));
         if result.is_ok() {
             break;
         }

@@ -14,6 +14,7 @@ mod declarations;
 mod declarations_test;
 #[cfg(test)]
 mod lib_test;
+mod progress;
 mod runtime;
 #[cfg(test)]
 mod runtime_test;
@@ -24,6 +25,8 @@ use std::{env, fmt, fs, io};
 /// A reason why RocksDB can't be built.
 #[derive(Debug)]
 pub enum Error {
+    /// The build is for this operating system, and not for Linux.
+    Platform(String),
     /// A file of the package librocksdb-sys can't be read.
     Read(PathBuf, io::Error),
     /// A file can't be written.
@@ -42,6 +45,11 @@ pub enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Platform(system) => write!(
+                f,
+                "Hermod needs Linux, but this build is for {system}. On macOS and Windows, run it in containers with \
+                 conf/docker/compose.yml (see docs/deployment.md)"
+            ),
             Self::Read(file, error) => write!(f, "cannot read {}: {error}", file.display()),
             Self::Write(file, error) => write!(f, "cannot write {}: {error}", file.display()),
             Self::Declaration(header, line, text) => {
@@ -106,14 +114,17 @@ impl Builder {
     /// If that fails, prints a plain message and ends the build script, because the caller would print the error as a
     /// panic.
     pub fn generate(self) -> Result<Bindings, Error> {
-        prepare(&self.header).inspect_err(|error| {
+        prepare(&self.header, &env::var("CARGO_CFG_TARGET_OS").unwrap_or_default()).inspect_err(|error| {
             eprintln!("{error}");
             std::process::exit(1)
         })
     }
 }
 
-fn prepare(header: &Path) -> Result<Bindings, Error> {
+fn prepare(header: &Path, system: &str) -> Result<Bindings, Error> {
+    if system != "linux" {
+        return Err(Error::Platform(system.to_owned()));
+    }
     if env::var_os("ROCKSDB_LIB_DIR").is_none()
         && let Some(folder) = archive::prepare()?
     {

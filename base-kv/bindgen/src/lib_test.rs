@@ -9,6 +9,12 @@ use tempfile::TempDir;
 use crate::{Error, archive};
 
 #[test]
+fn a_build_for_another_system_stops_before_it_compiles_anything() {
+    let error = crate::prepare("c.h".as_ref(), "macos").unwrap_err().to_string();
+    assert!(error.contains("needs Linux") && error.contains("compose.yml"), "{error}");
+}
+
+#[test]
 fn a_missing_compiler_is_named_with_its_package() {
     for (compiler, package) in [("c++", "g++"), ("/usr/bin/x86_64-linux-gnu-g++", "g++-x86-64-linux-gnu")] {
         let error = Error::Compiler(compiler.into(), ErrorKind::NotFound.into()).to_string();
