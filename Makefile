@@ -29,13 +29,12 @@ package: toolchain ## builds a Debian package and an archive for other Linux sys
 # Cargo alone would start RocksDB late. At the end, one processor would wait for the crates that need it.
 quick: toolchain
 	@test -e target/quick/hermod || { \
-	  echo "The first build takes some minutes, most of them for RocksDB (librocksdb-sys)."; \
+	  echo "The first build takes 6 to 25 minutes on two cores. It begins with RocksDB."; \
 	  cargo build --profile quick -p librocksdb-sys; }
 	cargo build --profile quick -p hermod --bin hermod
 
-picture: toolchain ## takes the picture of the dashboard in the README, in the browser test
-	PICTURES=$(CURDIR)/target/pictures $(MAKE) test ARGS=dashboard::
-	cp target/pictures/readme.png docs/dashboard.png
+picture: quick ## takes the README's screenshot of the dashboard while `hermod bench` runs; needs Chromium
+	scripts/picture.sh
 
 test: toolchain ## runs the tests; ARGS="wills::" runs some of them
 	@scripts/setup.sh tests
@@ -136,6 +135,7 @@ fuzz: ## feeds random bytes to the parsers, for FUZZ_SECONDS (600) to each targe
 	  python3 $(CURDIR)/scripts/long_inputs.py fuzz $$target || exit 1; done) || exit 1; done
 
 toolchain:
+	@test "$$(uname -s)" = Linux || { echo "Hermod needs Linux. On macOS and Windows, run it in containers with conf/docker/compose.yml (see docs/deployment.md)." >&2; exit 1; }
 	@command -v cargo >/dev/null || { echo "Rust is missing. Install it with rustup (https://rustup.rs)." >&2; exit 1; }
 
 setup: ## installs all programs that the tests use, such as Mosquitto, nginx and Chromium; needs root and apt

@@ -237,8 +237,6 @@ def look_at_all(browser: Browser, page: Page) -> None:
 def look_at(page: Page, name: str) -> None:
     if PICTURES:
         page.screenshot(path=f"{PICTURES}/{name}.png", full_page=True)
-        if name == "overview-1280-light":
-            page.screenshot(path=f"{PICTURES}/readme.png", clip={"x": 0, "y": 0, "width": 1280, "height": 560})
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     assert not wide, f"{name} is wider than the screen"
     page.add_script_tag(path=AXE)
