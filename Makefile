@@ -5,7 +5,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick picture test check lints clusters deployment streamclients unpatched fix bench tools compare logins tenants streams durability powercut cluster lab weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters deployment streamclients unpatched fix bench tools compare logins tenants streams durability powercut cluster lab soak weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -102,9 +102,11 @@ cluster: quick ## starts three nodes on this machine, with conf/cluster; Ctrl-C 
 lab: tools ## injects faults into a cluster of real nodes; ARGS="run kill-leader --runs 3", ARGS=list, SEED=n; most need root
 	./target/release/hermod-lab $(or $(ARGS),$(if $(SEED),run drawn --runs 1 --seed $(SEED),all))
 
-weeks: quick ## plays random sequences of operators' actions and faults on real nodes; ARGS="--seed 7"; needs root
+soak: quick ## runs soak tests: random sequences of operator actions and faults on real nodes; ARGS="--seed 7"; needs root
 	cargo build --profile quick -p hermod-tests --bin hermod-lab
-	./target/quick/hermod-lab weeks --hermod target/quick/hermod $(or $(ARGS),--seeds 200)
+	./target/quick/hermod-lab soak --hermod target/quick/hermod $(or $(ARGS),--seeds 200)
+
+weeks: soak
 
 # With SEED alone, prints every event of one simulation. Without SEED, simulates 500 scenarios with recoveries
 # from a lost majority, then random faults, then clusters that become one, then clusters that spread their sessions,

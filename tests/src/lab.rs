@@ -3,7 +3,7 @@
 //!
 //! [`Sandbox`] and [`Net`] isolate the nodes, [`Cluster`] starts and stops them, [`Load`] runs the clients, and
 //! [`Checker`] finds violations. A [`Scenario`] combines all of these under a name, and `hermod-lab` runs it.
-//! A [`Week`] draws its actions and faults from a seed instead.
+//! A [`Soak`] draws its actions and faults from a seed instead.
 //!
 //! - **Network.** The TAP device of each node leads to a simulated switch, which cuts, drops and delays frames for each
 //!   direction. All processes, mounts and interfaces belong to namespaces of the run, and disappear at its end.
@@ -43,11 +43,11 @@ mod regions;
 mod returning;
 mod sandbox;
 mod scenario;
+mod soak;
 mod spread;
 mod switch;
 mod table;
 mod throughput;
-mod weeks;
 mod wills;
 
 pub use bridging::{Bridging, bridging};
@@ -61,8 +61,8 @@ pub use regions::{Drill, RegionFate};
 pub use returning::{Returning, returning};
 pub use sandbox::{Sandbox, Scratch};
 pub use scenario::{Plan, Run, SCENARIOS, Scenario, ScenarioRunner, scenario};
+pub use soak::{Soak, SoakPlan, shrink};
 pub use spread::{Queueing, Spread, spread};
 pub use table::{print_header, print_row};
 pub use throughput::{Flow, Throughput, throughput};
-pub use weeks::{Week, WeekPlan, shrink};
 pub use wills::{LeaderFate, Wills, wills};

@@ -3,8 +3,8 @@
 
 #[path = "lab/regions.rs"]
 mod regions;
-#[path = "lab/weeks.rs"]
-mod weeks;
+#[path = "lab/soak.rs"]
+mod soak;
 
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
@@ -42,8 +42,9 @@ enum Command {
         #[command(flatten)]
         options: Options,
     },
-    /// Plays sequences of operators' actions and faults that follow from seeds.
-    Weeks(weeks::Options),
+    /// Runs soak tests: generated or saved sequences of operator actions and faults.
+    #[command(alias = "weeks")]
+    Soak(soak::Options),
     /// Switches between two regions that are 100 ms apart, loses the active one, and promotes the standby.
     Regions(regions::Options),
     /// Queues messages for a bridge to Mosquitto, and kills its node while it passes them on. Fails if one is missing.
@@ -177,7 +178,7 @@ fn main() -> ExitCode {
             return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window }));
         }
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
-        Command::Weeks(options) => return end(options.run()),
+        Command::Soak(options) => return end(options.run()),
         Command::Regions(options) => return end(options.run()),
         Command::Bridge { hermod, messages, protocol } => return end(measure_bridge(hermod, messages, &protocol)),
         Command::List => {

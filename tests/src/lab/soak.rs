@@ -1,7 +1,7 @@
 //! Weeks of operation in minutes: a seed draws a sequence of operators' actions and faults, and real nodes go through
 //! it under load. A fault begins some seconds after its step, so that it falls into the actions that follow.
 //!
-//! `weeks/actions.rs` lists the actions, and `weeks/faults.rs` the faults. A new feature adds its action there.
+//! `soak/actions.rs` lists the actions, and `soak/faults.rs` the faults. A new feature adds its action there.
 
 mod actions;
 mod bridge;
@@ -25,28 +25,28 @@ use site::Site;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Input of one week.
+/// Input of one run.
 #[derive(Clone, Debug)]
-pub struct WeekPlan {
+pub struct SoakPlan {
     /// Seed from which the steps follow.
     pub seed: u64,
-    /// Whether the week has only four steps, and no fault of more than 8 s.
+    /// Whether the run has only four steps, and no fault of more than 8 s.
     pub is_short: bool,
     /// Numbers of the steps to play, from 1; all steps if `None`.
     pub only: Option<Vec<usize>>,
     /// Program under test.
     pub program: PathBuf,
-    /// Program of an older release. Every third week begins with it, and upgrades the nodes first.
+    /// Program of an older release. Every third run begins with it, and upgrades the nodes first.
     pub released: Option<PathBuf>,
     /// Additional arguments for `hermod start`.
     pub arguments: Vec<String>,
-    /// Directory for the logs of weeks that fail.
+    /// Directory for the logs of soak runs that fail.
     pub keep: PathBuf,
 }
 
-/// Result of one week.
+/// Result of one run.
 #[derive(Debug)]
-pub struct Week {
+pub struct Soak {
     /// Actions, faults and answers of the cluster, each with its time.
     pub story: Vec<String>,
     /// Violations that the clients and the operator have seen.
@@ -55,18 +55,18 @@ pub struct Week {
     pub kept: Option<PathBuf>,
 }
 
-/// Step of a week. Each has a seed of its own, so that it stays the same if other steps are left out.
+/// Step of a run. Each has a seed of its own, so that it stays the same if other steps are left out.
 #[derive(Clone, Copy)]
 enum Step {
     Action(&'static Action, u64),
     Fault(Fault, u64),
 }
 
-impl WeekPlan {
-    /// Number of hosts that the network of a week needs.
+impl SoakPlan {
+    /// Number of hosts that the network of a run needs.
     pub const HOSTS: usize = 8;
 
-    /// Returns the numbers of the steps that the week plays.
+    /// Returns the numbers of the steps that the run plays.
     #[must_use]
     pub fn numbers(&self) -> Vec<usize> {
         self.only.clone().unwrap_or_else(|| (1..=self.draw().1.len()).collect())
@@ -91,11 +91,11 @@ impl WeekPlan {
         (nodes, steps)
     }
 
-    /// Plays the week, with the logs of the nodes in `directory`.
+    /// Plays the run, with the logs of the nodes in `directory`.
     ///
     /// # Errors
     /// A tool of the laboratory fails, or the cluster does not start. Later failures of the cluster are in the result.
-    pub fn play(&self, net: &Net, directory: &Path) -> io::Result<Week> {
+    pub fn play(&self, net: &Net, directory: &Path) -> io::Result<Soak> {
         let (nodes, steps) = self.draw();
         let released = self.released.clone().filter(|_| self.seed.is_multiple_of(3));
         let mut site = Site::open(net, directory, self, nodes, released.as_deref())?;
@@ -130,13 +130,13 @@ impl WeekPlan {
         };
         let result = play();
         let (story, findings) = site.close(result)?;
-        let kept = (findings.violations() > 0).then(|| self.keep.join(format!("weeks-{}", self.seed)));
+        let kept = (findings.violations() > 0).then(|| self.keep.join(format!("soak-{}", self.seed)));
         if let Some(kept) = &kept {
             // An earlier run of the same seed may have left its logs.
             let _ = fs::remove_dir_all(kept);
             Cluster::keep_logs(directory, kept)?;
             fs::write(kept.join("findings.txt"), format!("{}\n{findings}", story.join("\n")))?;
         }
-        Ok(Week { story, findings, kept })
+        Ok(Soak { story, findings, kept })
     }
 }

@@ -1,4 +1,4 @@
-//! Tenants in a week. The clients of the week are those of the default tenant, so their checks notice any harm that an
+//! Tenants in a run. The clients of the run are those of the default tenant, so their checks notice any harm that an
 //! action for another tenant does.
 
 use super::site::{Site, TIMEOUT};
@@ -11,9 +11,9 @@ use std::time::Duration;
 
 /// Tenant that is exported, deleted and restored.
 const MOVED: &str = "acme";
-/// Tenant whose clients are only connected, so that the nodes divide their time between tenants all week.
+/// Tenant whose clients are only connected, so that the nodes divide their time between tenants all run.
 const NEIGHBOUR: &str = "neighbour";
-/// A long password can have a hash that is quick to check. The nodes of a week have no processor time to spare.
+/// A long password can have a hash that is quick to check. The nodes of a run have no processor time to spare.
 const PASSWORD: &str = "qT7vK2xW9mB4nR6zL8cH3jF5";
 
 /// Returns the answer of a member to an HTTP request. Asks again until one answers with status 200.

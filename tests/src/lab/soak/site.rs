@@ -1,7 +1,7 @@
-//! Cluster of a week, with its clients and the fault that is due or under way. One thread runs all of them: each wait
+//! Cluster of a run, with its clients and the fault that is due or under way. One thread runs all of them: each wait
 //! of the operator also runs the clients, and begins and ends the fault.
 
-use super::WeekPlan;
+use super::SoakPlan;
 use super::bridge::Remote;
 use super::faults::Fault;
 use crate::lab::cluster::{Cluster, ClusterSetup};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Time after the last fault within which the cluster has to do what the operator waits for.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Clients of a week. They have enough sessions for each of eight ranges to get some.
+/// Clients of a run. They have enough sessions for each of eight ranges to get some.
 pub(super) const CLIENTS: ClientStates =
     ClientStates { sessions: 24, rate: 4.0, churn: 4.0, wills: 4, reads_in_faults: false, ..ClientStates::LIGHT };
 
@@ -26,7 +26,7 @@ pub(super) const RUN: u32 = 1;
 
 const FIRST_REGION: &str = "east";
 
-/// State of a week.
+/// State of a run.
 pub(super) struct Site<'n> {
     pub(super) cluster: Cluster<'n>,
     pub(super) load: Load,
@@ -67,7 +67,7 @@ impl<'n> Site<'n> {
     pub(super) fn open(
         net: &'n Net,
         directory: &Path,
-        plan: &WeekPlan,
+        plan: &SoakPlan,
         nodes: usize,
         released: Option<&Path>,
     ) -> io::Result<Self> {
@@ -219,7 +219,7 @@ impl<'n> Site<'n> {
         self.cluster.ended()?.map_or(Ok(()), |ended| Err(io::Error::other(ended)))
     }
 
-    /// Lets the clients fetch their messages, unless the week has failed already. Returns the story and the findings.
+    /// Lets the clients fetch their messages, unless the run has failed already. Returns the story and the findings.
     pub(super) fn close(mut self, result: io::Result<()>) -> io::Result<(Vec<String>, Findings)> {
         if let Err(error) = result {
             self.note("the week ends early");

@@ -1,11 +1,11 @@
-//! Faults of a week. Each strikes one node, and ends by itself.
+//! Faults of a run. Each strikes one node, and ends by itself.
 
 use super::site::Site;
 use crate::random::Random;
 use std::time::Duration;
 use std::{fmt, io};
 
-/// Fault that a step of a week has drawn.
+/// Fault that a step of a run has drawn.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fault {
     pub(super) kind: FaultKind,

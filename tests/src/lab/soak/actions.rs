@@ -1,4 +1,4 @@
-//! Actions of the operator in a week. Each follows the manual, and fails if the cluster does not keep its word.
+//! Actions of the operator in a run. Each follows the manual, and fails if the cluster does not keep its word.
 
 use super::site::{Site, TIMEOUT};
 use super::{bridge, regions, streams, tenants};
@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Action that a step of a week can draw.
+/// Action that a step of a run can draw.
 pub(super) struct Action {
     pub(super) name: &'static str,
     pub(super) play: fn(&mut Site<'_>) -> io::Result<()>,
@@ -33,7 +33,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action { name: "queue messages for a bridge", play: bridge::queue_messages },
 ];
 
-/// Actions of a short week. The last five take too long for it.
+/// Actions of a short run. The last five take too long for it.
 pub(super) const SHORT_ACTIONS: &[Action] = ACTIONS.split_at(ACTIONS.len() - 5).0;
 
 /// Smallest and largest number of nodes that the operator wants.

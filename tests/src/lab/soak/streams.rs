@@ -1,4 +1,4 @@
-//! A stream in a long week. It stores the messages of all publishers, and workers read it all the time.
+//! A stream in a long run. It stores the messages of all publishers, and workers read it all the time.
 
 use super::site::{CLIENTS, RUN, Site};
 use std::io;

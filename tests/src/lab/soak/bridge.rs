@@ -1,4 +1,4 @@
-//! A bridge to Mosquitto in a long week. Mosquitto hangs while messages are queued for it, and until later steps have
+//! A bridge to Mosquitto in a long run. Mosquitto hangs while messages are queued for it, and until later steps have
 //! moved the queue and the bridge around.
 
 use super::site::{Site, TIMEOUT};

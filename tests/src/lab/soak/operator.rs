@@ -1,4 +1,4 @@
-//! Operator of a week, who is impatient but obedient: he goes on as soon as `/ready`, `can-stop`, `drain` or
+//! Operator of a run, who is impatient but obedient: he goes on as soon as `/ready`, `can-stop`, `drain` or
 //! `hermod status` allow it, and in trouble he does only what the printed advice says.
 
 use super::site::{Site, TIMEOUT};

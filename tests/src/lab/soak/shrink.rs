@@ -1,4 +1,4 @@
-//! Cuts the steps of a failing week down to those that the failure needs.
+//! Cuts the steps of a failing run down to those that the failure needs.
 
 use std::io;
 

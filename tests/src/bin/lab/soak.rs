@@ -1,6 +1,6 @@
-//! `hermod-lab weeks`: plays the weeks of several seeds, each in a process of its own, and shrinks those that fail.
+//! `hermod-lab soak`: plays the soak runs of several seeds, each in a process of its own, and shrinks those that fail.
 
-use hermod_tests::lab::{Net, Sandbox, WeekPlan, shrink};
+use hermod_tests::lab::{Net, Sandbox, SoakPlan, shrink};
 use hermod_tests::raise_file_limit;
 use std::path::{PathBuf, absolute};
 use std::process::{Command, ExitCode};
@@ -40,7 +40,7 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn run(&self) -> io::Result<ExitCode> {
-        let plan = WeekPlan {
+        let plan = SoakPlan {
             seed: self.seed,
             is_short: self.short,
             only: self.only.clone(),
@@ -55,14 +55,14 @@ impl Options {
         }
     }
 
-    fn play_all(&self, plan: &WeekPlan, seeds: u64) -> io::Result<ExitCode> {
+    fn play_all(&self, plan: &SoakPlan, seeds: u64) -> io::Result<ExitCode> {
         let next = AtomicU64::new(0);
         let work = || -> io::Result<Vec<(u64, String)>> {
             let mut failed = Vec::new();
             while let number = next.fetch_add(1, Ordering::Relaxed)
                 && number < seeds
             {
-                let plan = WeekPlan { seed: plan.seed + number, ..plan.clone() };
+                let plan = SoakPlan { seed: plan.seed + number, ..plan.clone() };
                 failed.extend(self.judge(&plan)?.map(|violation| (plan.seed, violation)));
             }
             Ok(failed)
@@ -74,16 +74,16 @@ impl Options {
         let mut failed = failed?.concat();
         failed.sort_unstable();
         if failed.is_empty() {
-            println!("PASSED: {seeds} weeks");
+            println!("PASSED: {seeds} soak runs");
             return Ok(ExitCode::SUCCESS);
         }
-        println!("FAILED: {} of {seeds} weeks", failed.len());
+        println!("FAILED: {} of {seeds} soak runs", failed.len());
         failed.iter().for_each(|(seed, violation)| println!("  seed {seed}: {violation}"));
         Ok(ExitCode::FAILURE)
     }
 
-    /// Plays one week and prints its result. Returns its first violation, if it has failed.
-    fn judge(&self, plan: &WeekPlan) -> io::Result<Option<String>> {
+    /// Plays one run and prints its result. Returns its first violation, if it has failed.
+    fn judge(&self, plan: &SoakPlan) -> io::Result<Option<String>> {
         let (has_passed, mut output) = play_apart(plan)?;
         if has_passed {
             println!("{}", output.lines().last().unwrap_or_default());
@@ -92,7 +92,7 @@ impl Options {
         println!("{output}");
         if !self.no_shrink {
             let steps = shrink(plan.numbers(), |steps| {
-                let (has_passed, shorter) = play_apart(&WeekPlan { only: Some(steps.to_vec()), ..plan.clone() })?;
+                let (has_passed, shorter) = play_apart(&SoakPlan { only: Some(steps.to_vec()), ..plan.clone() })?;
                 if !has_passed {
                     output = shorter;
                 }
@@ -109,10 +109,10 @@ fn joined(steps: &[usize]) -> String {
     steps.iter().map(usize::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Plays a week in another process, which has a network of its own. Returns whether it has passed, and its output.
-fn play_apart(plan: &WeekPlan) -> io::Result<(bool, String)> {
+/// Plays a run in another process, which has a network of its own. Returns whether it has passed, and its output.
+fn play_apart(plan: &SoakPlan) -> io::Result<(bool, String)> {
     let mut command = Command::new(env::current_exe()?);
-    command.args(["weeks", "--seed", &plan.seed.to_string(), "--hermod"]).arg(&plan.program).args(&plan.arguments);
+    command.args(["soak", "--seed", &plan.seed.to_string(), "--hermod"]).arg(&plan.program).args(&plan.arguments);
     command.args(plan.is_short.then_some("--short"));
     if let Some(released) = &plan.released {
         command.arg("--released").arg(released);
@@ -124,11 +124,11 @@ fn play_apart(plan: &WeekPlan) -> io::Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()))
 }
 
-fn play(plan: &WeekPlan, sandbox: &Sandbox) -> io::Result<ExitCode> {
+fn play(plan: &SoakPlan, sandbox: &Sandbox) -> io::Result<ExitCode> {
     let _ = raise_file_limit();
-    let net = Net::new(WeekPlan::HOSTS, sandbox, plan.seed)?;
+    let net = Net::new(SoakPlan::HOSTS, sandbox, plan.seed)?;
     if let Some(why) = net.limits() {
-        return Err(io::Error::other(format!("weeks need root, for links that can be cut and for disks: {why}")));
+        return Err(io::Error::other(format!("soak runs need root, for links that can be cut and for disks: {why}")));
     }
     let week = plan.play(&net, &sandbox.scratch().join("week"))?;
     println!("seed {}\n{}", plan.seed, week.story.join("\n"));

@@ -1,4 +1,4 @@
-//! Regions in a long week. The cluster moves to three new nodes of another region, which stays the active one.
+//! Regions in a long run. The cluster moves to three new nodes of another region, which stays the active one.
 
 use super::actions::end_rollback;
 use super::site::{Site, TIMEOUT};
