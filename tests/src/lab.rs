@@ -3,7 +3,7 @@
 //!
 //! [`Sandbox`] and [`Net`] isolate the nodes, [`Cluster`] starts and stops them, [`Load`] runs the clients, and
 //! [`Checker`] finds violations. A [`Scenario`] combines all of these under a name, and `hermod-lab` runs it.
-//! A [`Soak`] draws its actions and faults from a seed instead.
+//! A [`Soak`] follows a generated or saved [`StepList`] instead.
 //!
 //! - **Network.** The TAP device of each node leads to a simulated switch, which cuts, drops and delays frames for each
 //!   direction. All processes, mounts and interfaces belong to namespaces of the run, and disappear at its end.
@@ -29,6 +29,8 @@
 //! | resurrected | a retained message or subscription is back, although its removal was acknowledged |
 //! | two owners | one client id had two connections for more than 2 s |
 //! | split | a node that can't reach a majority has sent an acknowledgement |
+//! | access | a user, API token, ban or quota at some node differs from the confirmed changes |
+//! | dishonest | `hermod status`, `/ready` or `hermod upgrade-check` contradicts the state of the cluster |
 //! | stuck | the cluster did not recover in time |
 
 mod bridging;
@@ -51,7 +53,7 @@ mod throughput;
 mod wills;
 
 pub use bridging::{Bridging, bridging};
-pub use checker::{Checker, Delivery, Event, Message, Sink, SinkKind, Source};
+pub use checker::{Checker, Delivery, Event, Holder, Loss, Message, Sink, SinkKind, Source};
 pub use cluster::{Cluster, ClusterSetup, Range, STORES};
 pub use findings::Findings;
 pub use growth::{Growth, grow};
@@ -61,7 +63,7 @@ pub use regions::{Drill, RegionFate};
 pub use returning::{Returning, returning};
 pub use sandbox::{Sandbox, Scratch};
 pub use scenario::{Plan, Run, SCENARIOS, Scenario, ScenarioRunner, scenario};
-pub use soak::{Soak, SoakPlan, shrink};
+pub use soak::{Soak, SoakPlan, StepList, Theme, Verdict, shrink};
 pub use spread::{Queueing, Spread, spread};
 pub use table::{print_header, print_row};
 pub use throughput::{Flow, Throughput, throughput};

@@ -2,14 +2,16 @@
 //! messages that its clients received. Each file below `checker/` checks one kind of events.
 
 mod event;
+mod loss;
 mod retained;
 mod streams;
 mod subscriptions;
 mod wills;
 
 pub use event::{Delivery, Event, Message, Sink, SinkKind, Source};
+pub use loss::{Holder, Loss};
 
-use super::findings::Findings;
+use super::findings::{Breach, Findings};
 use retained::Retained;
 use streams::Streams;
 use subscriptions::Subscriptions;
@@ -29,8 +31,15 @@ pub struct Checker {
     isolated: Vec<usize>,
     isolated_at: u64,
     findings: Findings,
-    /// Findings before the rollback that is under way, and the time from which on the cluster may forget.
-    rollback: Option<(Findings, u64)>,
+    rollback: Option<Rollback>,
+}
+
+/// Restore, recovery or promotion that is under way.
+#[derive(Debug, Default)]
+struct Rollback {
+    /// Sessions that their clients did not find.
+    missed: Vec<Holder>,
+    emptied: Vec<Holder>,
 }
 
 /// Nanoseconds after a network cut during which clients may still receive acknowledgements that the cut-off node sent
@@ -65,27 +74,29 @@ impl Checker {
                 self.streams.acked(at, message, findings);
             }
             Event::Refused(_) => findings.refused += 1,
-            Event::Connected { sink, session_present } => self.streams.connected(sink, session_present, findings),
-            Event::Delivered(delivery) => self.streams.delivered(&delivery, findings),
+            Event::Connected { sink, session_present } => {
+                if self.streams.connected(sink, session_present) {
+                    self.session_lost(Holder::Sink(sink));
+                }
+            }
+            Event::Delivered(delivery) => self.streams.delivered(&delivery, self.rollback.is_some(), findings),
             Event::Released { sink, packet_id } => self.streams.released(sink, packet_id),
             Event::Foreign { sink, what } => {
                 findings.phantom += 1;
                 findings
                     .example("phantom", || format!("subscriber {sink} got a message that nobody published: {what}"));
             }
-            Event::SessionLost { publisher } => {
-                findings.sessions_lost += 1;
-                findings.example("sessions lost", || format!("the cluster lost the session of publisher {publisher}"));
-            }
+            Event::SessionLost { publisher } => self.session_lost(Holder::Publisher(publisher)),
             Event::Fault => {
                 self.streams.fault();
                 self.wills.fault(at);
             }
-            Event::RollbackBegins { since } => self.rollback = Some((findings.clone(), since)),
-            Event::RollbackEnds => self.end_rollback(),
+            Event::RollbackBegins => self.rollback = Some(Rollback::default()),
+            Event::Emptied(holder) => self.rollback.iter_mut().for_each(|rollback| rollback.emptied.push(holder)),
+            Event::RollbackEnds(loss) => self.end_rollback(&loss),
             Event::Isolated(nodes) => (self.isolated, self.isolated_at) = (nodes, at),
             Event::Set { slot, version, clear } => self.retained.set(slot, version, clear),
-            Event::SetAcked { slot, version } => self.retained.acked(slot, version),
+            Event::SetAcked { slot, version } => self.retained.acked(at, slot, version),
             Event::LookupBegins { reader } => self.retained.lookup_begins(reader),
             Event::LookupSubscribed { reader } => self.retained.lookup_subscribed(reader),
             Event::LookupHeard { reader, slot, version } => self.retained.lookup_heard(reader, slot, version),
@@ -98,9 +109,9 @@ impl Checker {
             Event::SwitchUnknown { slot } => self.subscriptions.unknown(at, slot),
             Event::Probed { slot, reached } => self.subscriptions.probed(slot, reached, findings),
             Event::WillsDeferred => self.wills.excuse(),
-            Event::WillSet { will } => self.wills.set(will),
+            Event::WillSet { will } => self.wills.set(at, will),
             Event::WillEnds { will, clean } => self.wills.client_ended(at, will, clean),
-            Event::WillSeen { will, repeated } => self.wills.seen(will, repeated),
+            Event::WillSeen { will, repeated } => self.wills.seen(at, will, repeated),
             Event::Owners { client, alive } => {
                 findings.looked_up += 1;
                 findings.takeovers += 1;
@@ -120,15 +131,45 @@ impl Checker {
         self.rollback.is_some()
     }
 
-    /// Discards the violations since the rollback began, and all expectations that it may have made wrong.
-    fn end_rollback(&mut self) {
-        let Some((before, since)) = self.rollback.take() else { return };
-        let Findings { published, acknowledged, delivered, .. } = self.findings;
-        self.findings = Findings { published, acknowledged, delivered, ..before };
-        self.streams.roll_back(since);
-        self.retained.roll_back();
-        self.subscriptions.roll_back();
-        self.wills = Wills::default();
+    fn session_lost(&mut self, holder: Holder) {
+        if let Some(rollback) = &mut self.rollback {
+            return rollback.missed.push(holder);
+        }
+        self.findings.sessions_lost += 1;
+        self.findings.example("sessions lost", || format!("the cluster lost the session of {holder:?}"));
+    }
+
+    /// Stops expecting the writes that the rollback has announced as lost. All other writes are still owed.
+    fn end_rollback(&mut self, loss: &Loss) {
+        let Some(Rollback { missed, emptied }) = self.rollback.take() else { return };
+        // P1: a session may be gone with its range. A client that is back before the restore finds none either, but is
+        // still owed the messages in the backup.
+        for holder in missed.into_iter().filter(|holder| !loss.served_empty && !emptied.contains(holder)) {
+            self.session_lost(holder);
+        }
+        self.streams.roll_back(&loss.sessions, &emptied);
+        self.retained.roll_back(&loss.retained);
+        self.subscriptions.roll_back(if emptied.contains(&Holder::Subscriptions) {
+            &(0..u64::MAX)
+        } else {
+            &loss.sessions
+        });
+        self.wills.roll_back(loss, &emptied);
+    }
+
+    /// Records a violation that a probe has found.
+    pub(super) fn report(&mut self, breach: Breach, what: String) {
+        self.findings.report(breach, what);
+    }
+
+    /// Returns whether a new subscriber still lacks an acknowledged retained message.
+    pub(super) fn owes_retained(&self, reader: usize) -> bool {
+        !self.retained.owed(reader).is_empty()
+    }
+
+    /// Returns the time of the oldest acknowledgement whose message has not reached the consumer group.
+    pub(super) fn group_waits_since(&self) -> Option<u64> {
+        self.streams.group_waits_since().filter(|_| self.rollback.is_none())
     }
 
     /// Records a step of the test that did not complete in time, or a request that the broker refused without reason.

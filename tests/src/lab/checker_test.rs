@@ -103,10 +103,74 @@ fn what_is_acknowledged_and_never_comes_is_lost() {
 #[test]
 fn a_rollback_excuses_only_the_loss_of_messages_that_it_may_have_removed() {
     let lossy = || without(clean(), &Event::Delivered(delivery(1, 0, 3)));
-    let rollback = |since| [Event::RollbackBegins { since }, Event::RollbackEnds];
-    assert_eq!(judge(lossy().into_iter().chain(rollback(0))).violations(), 0);
-    assert_only("lost", lossy().into_iter().chain(rollback(SECOND)));
-    assert_only("lost", rollback(0).into_iter().chain(lossy()));
+    assert_eq!(judge(lossy().into_iter().chain(rollback(0..SECOND, []))).violations(), 0);
+    assert_only("lost", lossy().into_iter().chain(rollback(LATER, [])));
+    assert_only("lost", rollback(0..SECOND, []).into_iter().chain(lossy()));
+    // The message was acknowledged during the rollback, but after the announced period.
+    assert_only("lost", rollback(0..1, lossy()));
+}
+
+/// Period long after the events of a test, whose times are their positions.
+const LATER: std::ops::Range<u64> = 100 * SECOND..101 * SECOND;
+
+fn rollback(period: std::ops::Range<u64>, meanwhile: impl IntoIterator<Item = Event>) -> Vec<Event> {
+    [Event::RollbackBegins].into_iter().chain(meanwhile).chain([Event::RollbackEnds(Loss::of_period(period))]).collect()
+}
+
+#[test]
+fn a_rollback_never_excuses_two_owners_or_invented_messages() {
+    assert_only("two owners", rollback(0..SECOND, [Event::Owners { client: 0, alive: 2 }]));
+    assert_only("phantom", rollback(0..SECOND, [Event::Delivered(delivery(0, 0, 9))]));
+}
+
+#[test]
+fn a_rollback_may_lose_only_the_sessions_that_it_announces() {
+    let gone = || Event::Connected { sink: 1, session_present: false };
+    let emptied = |sink| rollback(LATER, [gone(), Event::Emptied(Holder::Sink(sink))]);
+    let lossy = || without(clean(), &Event::Delivered(delivery(1, 0, 3))).into_iter();
+    assert_only("sessions lost", clean().into_iter().chain(emptied(0)));
+    assert_eq!(judge(lossy().chain(emptied(1))).violations(), 0);
+    let early = Event::RollbackEnds(Loss { served_empty: true, ..Loss::of_period(LATER) });
+    assert_only("lost", lossy().chain([Event::RollbackBegins, gone(), early]));
+}
+
+#[test]
+fn older_retained_messages_subscriptions_and_wills_are_owed_after_a_rollback() {
+    let retained = || set(7, 1, false).into_iter().chain(set(7, 2, false)).chain(rollback(2..SECOND, []));
+    assert_eq!(judge(retained().chain(lookup(Some(1)))).violations(), 0);
+    assert_only("stale retained", retained().chain(lookup(None)));
+    let subscription = [Event::Switching { slot: 3, on: true }, Event::Switched { slot: 3 }];
+    let will = [Event::WillSet { will: 0 }, Event::WillEnds { will: 0, clean: Some(false) }];
+    for (name, before) in [("subscriptions lost", subscription), ("lost", will)] {
+        let events =
+            |period| [&before[..], &rollback(period, []), &[Event::Probed { slot: 3, reached: false }]].concat();
+        assert_only(name, events(LATER));
+        assert_eq!(judge(events(0..SECOND)).violations(), 0);
+    }
+}
+
+#[test]
+fn older_stream_messages_are_owed_unless_their_partition_is_lost() {
+    for (partition, lost) in [(0, 0), (1, 1)] {
+        let mut checker = checker();
+        checker.add(Sink { publishers: vec![0], kind: SinkKind::Reader });
+        let events = clean().into_iter().chain(rollback(LATER, [Event::Emptied(Holder::Partition(partition))]));
+        events.for_each(|event| checker.see(0, event));
+        assert_eq!(checker.finish().lost, 4 * lost);
+    }
+}
+
+#[test]
+fn recovery_reports_limit_the_loss_of_each_store() {
+    let report = |store, range, at_most: Option<u64>| {
+        serde_json::json!({
+            "store": store, "range": range, "atMillis": 60_000, "lastIndex": 900,
+            "lostAtMost": at_most, "lostProbably": 200,
+        })
+    };
+    let reports = [report("retain", "0@a", Some(0)), report("inbox", "8@a", Some(2_200)), report("inbox", "9@a", None)];
+    let loss = Loss::of_reports(&reports, 50 * SECOND, |millis| millis * 1_000_000);
+    assert_eq!(loss, Loss { sessions: 48 * SECOND..60 * SECOND, emptied: vec![9], ..Loss::default() });
 }
 
 #[test]

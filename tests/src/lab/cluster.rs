@@ -81,6 +81,8 @@ pub struct Cluster<'a> {
     nodes: Vec<Member>,
     /// Options of `RecoveryBalancer` in YAML; `None` if the nodes don't use this balancer.
     recovery: Option<String>,
+    /// Additional YAML at the top level of each configuration file.
+    more: String,
 }
 
 #[derive(Debug)]
@@ -99,7 +101,7 @@ struct Ports {
 }
 
 /// Token of the HTTP port of all nodes.
-const TOKEN: &str = "the token of the laboratory";
+pub(super) const TOKEN: &str = "the token of the laboratory";
 
 /// Names of the stores.
 pub const STORES: [&str; 3] = ["dist", "inbox", "retain"];
@@ -153,6 +155,16 @@ impl<'a> Cluster<'a> {
         self.setup.arguments = arguments;
     }
 
+    /// Sets additional top-level YAML for nodes that start from now on.
+    pub(super) fn configure(&mut self, yaml: String) {
+        self.more = yaml;
+    }
+
+    /// Sets the number of initial nodes, for nodes that start from now on. A single one runs without a cluster.
+    pub(super) fn resize(&mut self, nodes: usize) {
+        self.setup.nodes = nodes;
+    }
+
     /// Prepares a cluster without starting its nodes; [`Self::launch`] starts each.
     ///
     /// # Errors
@@ -168,7 +180,7 @@ impl<'a> Cluster<'a> {
             let disk = if setup.disks { Some(Disk::new(1 << 30)?) } else { None };
             nodes.push(Member { daemon: None, stopped: false, ports, disk });
         }
-        Ok(Self { net, setup, directory: directory.to_owned(), nodes, recovery: None })
+        Ok(Self { net, setup, directory: directory.to_owned(), nodes, recovery: None, more: String::new() })
     }
 
     /// Returns the number of nodes with which the cluster starts.
@@ -394,6 +406,11 @@ impl<'a> Cluster<'a> {
     /// The program can't be started.
     pub fn command(&self, node: usize, arguments: &[&str]) -> io::Result<Daemon> {
         let name = arguments.concat().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        self.command_as(&name, node, arguments)
+    }
+
+    /// Like [`Self::command`], with a name for the output file. Concurrent commands need different names.
+    pub(super) fn command_as(&self, name: &str, node: usize, arguments: &[&str]) -> io::Result<Daemon> {
         let log = self.directory.join(format!("node{}.{name}.out", node + 1));
         // The file may exist from an earlier run of the same command.
         let _ = fs::remove_file(&log);
@@ -505,6 +522,6 @@ impl<'a> Cluster<'a> {
                 ));
             }
         }
-        yaml
+        yaml + &self.more
     }
 }

@@ -50,6 +50,10 @@ pub struct Findings {
     pub two_owners: u64,
     /// Acknowledgements by a node without contact to a majority.
     pub split: u64,
+    /// Users, API tokens, bans and quotas that differ from the confirmed changes at some node.
+    pub access: u64,
+    /// Health reports that contradict what the clients see.
+    pub dishonest: u64,
     /// Steps of the test that did not complete in time, and requests that the broker refused without reason.
     pub stuck: u64,
     /// Descriptions of the first violations of each kind.
@@ -58,7 +62,29 @@ pub struct Findings {
     pub(super) seconds: f64,
 }
 
+/// Kind of violation that a probe of the soak tests can find.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Breach {
+    Lost,
+    Silent,
+    TwoOwners,
+    Access,
+    Dishonest,
+}
+
 impl Findings {
+    pub(super) fn report(&mut self, breach: Breach, what: String) {
+        let (name, count) = match breach {
+            Breach::Lost => ("lost", &mut self.lost),
+            Breach::Silent => ("silent drops", &mut self.silent),
+            Breach::TwoOwners => ("two owners", &mut self.two_owners),
+            Breach::Access => ("access", &mut self.access),
+            Breach::Dishonest => ("dishonest", &mut self.dishonest),
+        };
+        *count += 1;
+        self.example(name, || what);
+    }
+
     /// Returns the number of violations.
     #[must_use]
     pub fn violations(&self) -> u64 {
@@ -79,7 +105,7 @@ impl Findings {
 
     /// Returns the number of violations of each kind, by name.
     #[must_use]
-    pub fn wrong(&self) -> [(&'static str, u64); 15] {
+    pub fn wrong(&self) -> [(&'static str, u64); 17] {
         [
             ("lost", self.lost),
             ("silent drops", self.silent),
@@ -95,6 +121,8 @@ impl Findings {
             ("subscriptions lost", self.subscriptions_lost),
             ("two owners", self.two_owners),
             ("split", self.split),
+            ("access", self.access),
+            ("dishonest", self.dishonest),
             ("stuck", self.stuck),
         ]
     }
@@ -133,6 +161,8 @@ impl AddAssign<&Self> for Findings {
         self.subscriptions_lost += other.subscriptions_lost;
         self.two_owners += other.two_owners;
         self.split += other.split;
+        self.access += other.access;
+        self.dishonest += other.dishonest;
         self.stuck += other.stuck;
         for (name, text) in &other.examples {
             if self.examples.iter().filter(|(of, _)| of == name).count() < EXAMPLES {

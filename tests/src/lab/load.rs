@@ -5,6 +5,7 @@
 mod actor;
 mod churn;
 mod duel;
+mod http_publisher;
 mod link;
 mod publisher;
 mod retained;
@@ -12,8 +13,8 @@ mod subscriber;
 mod wills;
 mod worker;
 
-use super::checker::{Checker, Event as Seen, Sink, SinkKind, Source};
-use super::findings::Findings;
+use super::checker::{Checker, Event as Seen, Loss, Sink, SinkKind, Source};
+use super::findings::{Breach, Findings};
 use crate::random::Random;
 use crate::wire::Level;
 use crate::{Histogram, Swarm};
@@ -43,6 +44,12 @@ pub struct ClientStates {
     pub live: usize,
     /// Number of retained messages that are set and cleared.
     pub retained: usize,
+    /// Number of additional retained messages that are set only once, so that no later change hides their loss.
+    pub lasting: usize,
+    /// Whether the last publisher uses the HTTP API. It must have QoS 1, and [`Load::publish_over_http`] starts it.
+    pub http: bool,
+    /// Pause between two turns of the clients. It saves CPU time, but distorts the measured latency.
+    pub pause: Duration,
     /// Number of subscriptions that are added and removed.
     pub subscriptions: usize,
     /// Number of retained messages that change per second. As many subscriptions change, too.
@@ -81,6 +88,9 @@ impl ClientStates {
         members: 3,
         live: 2,
         retained: 40,
+        lasting: 0,
+        http: false,
+        pause: Duration::ZERO,
         subscriptions: 30,
         churn: 40.0,
         wills: 4,
@@ -101,6 +111,9 @@ impl ClientStates {
         members: 3,
         live: 1,
         retained: 10,
+        lasting: 0,
+        http: false,
+        pause: Duration::ZERO,
         subscriptions: 10,
         churn: 10.0,
         wills: 2,
@@ -116,6 +129,9 @@ impl ClientStates {
 pub struct Load {
     swarm: Swarm,
     addresses: Vec<SocketAddr>,
+    /// Nodes to which clients connect, in ascending order.
+    listed: Vec<usize>,
+    pause: Duration,
     links: Vec<Link>,
     actors: Vec<Box<dyn Actor>>,
     checker: Checker,
@@ -153,6 +169,8 @@ impl Load {
         let mut load = Self {
             swarm: Swarm::new(false)?,
             addresses,
+            listed: (0..nodes).collect(),
+            pause: cast.pause,
             links: Vec::new(),
             actors: Vec::new(),
             checker: Checker::new(Vec::new(), Vec::new()),
@@ -171,6 +189,9 @@ impl Load {
         for id in 0..cast.publishers {
             let qos = if id % 10 == 9 { 0 } else { 1 + u8::from(id % 4 == 1) };
             sources.push(Source { qos, topics: cast.topics });
+            if cast.http && id + 1 == cast.publishers {
+                continue;
+            }
             // Some QoS 1 publishers have no session, so the broker takes their repetitions for new messages.
             let persistent = qos == 2 || id % 3 != 2;
             let publisher = publisher::Publisher::new(run, id, qos, persistent, cast, id as u64);
@@ -253,6 +274,19 @@ impl Load {
         self.add(Box::new(worker::Worker::new(run, reader, cast, stream, None)), 0, Level::V5);
     }
 
+    /// Starts the publisher that uses the HTTP API. `apis` has the HTTP address of each node.
+    pub fn publish_over_http(&mut self, apis: Vec<SocketAddr>, cast: ClientStates, run: u32) {
+        let at = self.links.len();
+        self.add(Box::new(http_publisher::HttpPublisher::new(run, cast.publishers - 1, cast, apis)), 0, Level::V5);
+        self.links[at].wanted = false;
+    }
+
+    /// Sends new connections only to these nodes, as a DNS name does.
+    pub(super) fn direct_to(&mut self, nodes: &[usize]) {
+        self.listed = nodes.to_vec();
+        self.listed.sort_unstable();
+    }
+
     /// Runs the clients for a time.
     ///
     /// # Errors
@@ -318,38 +352,49 @@ impl Load {
 
     /// Records that the cluster is healthy again. From now on clients expect normal service.
     pub fn calm(&mut self) {
-        (self.restless, self.last_fault) = (false, Some(Instant::now()));
+        (self.restless, self.last_fault) = (self.checker.is_rolling_back(), Some(Instant::now()));
     }
 
-    /// Returns the time since the start of the run in nanoseconds, which [`Self::begin_rollback`] takes.
+    /// Returns the time since the start of the run in nanoseconds.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.epoch.elapsed().as_nanos() as u64
     }
 
-    /// Records that the cluster may forget all that it has acknowledged from the time `since` on.
-    pub fn begin_rollback(&mut self, since: u64) {
-        self.checker.see(self.now(), Seen::RollbackBegins { since });
+    /// Converts milliseconds since 1970 to the time of [`Self::now`].
+    #[must_use]
+    pub fn time_of(&self, millis: u64) -> u64 {
+        ((millis as f64 / 1e3 - self.began()) * 1e9) as u64
     }
 
-    /// Lets all clients connect, so that those without a session subscribe again. Afterwards, the cluster may forget
-    /// nothing any more.
+    /// Records that nodes are lost, and that a restore, a recovery or a promotion follows.
+    pub fn begin_rollback(&mut self) {
+        self.checker.see(self.now(), Seen::RollbackBegins);
+    }
+
+    /// Records the loss that the rollback has announced. The clients whose sessions it includes subscribe again.
     ///
     /// # Errors
     /// The clients are not all ready within `limit`.
-    pub fn end_rollback(&mut self, limit: Duration) -> io::Result<()> {
+    pub fn end_rollback(&mut self, loss: Loss, limit: Duration) -> io::Result<()> {
         self.phase = Phase::SetUp;
-        self.actors.iter_mut().for_each(|actor| actor.check_session());
+        for at in 0..self.actors.len() {
+            self.act(at, |actor, io| actor.learn_of(&loss, io));
+        }
         let ready = self.until("all clients are connected and subscribed again", limit, Self::all_done);
         self.play(Duration::from_millis(300))?;
-        self.give_up_rollback();
+        self.checker.see(self.now(), Seen::RollbackEnds(loss));
         self.phase = Phase::Play;
         ready
     }
 
-    /// Ends a rollback without waiting for the clients.
-    pub fn give_up_rollback(&mut self) {
-        self.checker.see(self.now(), Seen::RollbackEnds);
+    pub(super) fn checker(&self) -> &Checker {
+        &self.checker
+    }
+
+    /// Records a violation that a probe has found.
+    pub(super) fn report(&mut self, breach: Breach, what: String) {
+        self.checker.report(breach, what);
     }
 
     /// Returns the violations so far. Missing messages don't count yet.
@@ -451,8 +496,8 @@ impl Load {
         self.swarm.add(level);
         let node = node % self.addresses.len();
         let state = State::Down { retry: 0 };
-        let (attempts, heard, pinged, has_missed_connack) = Default::default();
-        self.links.push(Link { level, node, wanted: true, state, attempts, heard, pinged, has_missed_connack });
+        let (attempts, heard, pinged) = Default::default();
+        self.links.push(Link { level, node, wanted: true, state, attempts, heard, pinged });
         self.actors.push(actor);
     }
 

@@ -1,6 +1,7 @@
 //! Drill with two regions under load: a switch there and back, the loss of the active region, the promotion of the
 //! standby, and the way back.
 
+use super::checker::Loss;
 use super::cluster::{Cluster, ClusterSetup};
 use super::findings::Findings;
 use super::load::{ClientStates, Load};
@@ -257,9 +258,9 @@ impl Regions<'_> {
         }
         let (lost_at, began) = (load.now(), Instant::now());
         let stated: Value = serde_json::from_str(&self.insist(load, west, "region promote west --dry-run --json")?)?;
-        let millis = stated["completeBeforeMillis"].as_f64().ok_or_else(|| io::Error::other(stated.to_string()))?;
-        let since = ((millis / 1e3 - load.began()) * 1e9) as u64;
-        load.begin_rollback(since);
+        let millis = stated["completeBeforeMillis"].as_u64().ok_or_else(|| io::Error::other(stated.to_string()))?;
+        let (since, promoted) = (load.time_of(millis), load.now());
+        load.begin_rollback();
         self.insist(load, west, "region promote west --yes")?;
         let (took, before) = (began.elapsed(), Duration::from_nanos(lost_at.saturating_sub(since)));
         (self.say)(format!(
@@ -280,7 +281,9 @@ impl Regions<'_> {
         let archives = self.cluster.json(0, "/recovery/archives")?;
         check(archives["archives"].as_array().is_some_and(|all| !all.is_empty()), "east has no archive")?;
         served(load)?;
-        load.end_rollback(TIMEOUT)?;
+        // P5: a region that is only cut off acknowledges messages until it learns of the promotion.
+        let until = if fate == RegionFate::Cut { load.now() } else { promoted };
+        load.end_rollback(Loss::of_period(since..until), TIMEOUT)?;
         // A will would be between the two messages, or right behind them.
         let mut witness = Client::connect(self.cluster.mqtt(west), &witness)?;
         check(witness.session_present() && witness.publish("drill/end", "", 1, false)? == 0, "a session is lost")?;

@@ -1,6 +1,8 @@
 //! Events that the clients of a test report to the checker, such as sent and received messages, and properties of these
 //! clients, such as the QoS of a publisher.
 
+use super::loss::{Holder, Loss};
+
 /// Event that a client of a test has seen. The checker gets the events in their order. Publishers, subscribers
 /// (*sinks*), retained messages and changing subscriptions (*slots*), and wills are numbered from 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,14 +45,12 @@ pub enum Event {
     },
     /// A fault began or ended. Raft leaders may change, and sessions may move to other nodes.
     Fault,
-    /// An operator begins to restore a backup or to recover from a lost majority. The cluster may forget all that it
-    /// has acknowledged from `since` on, and may repeat messages, until [`Event::RollbackEnds`].
-    RollbackBegins {
-        /// Time in nanoseconds since the start of the run.
-        since: u64,
-    },
-    /// All clients have their sessions and subscriptions again after [`Event::RollbackBegins`].
-    RollbackEnds,
+    /// Nodes are lost, and a restore, a recovery or a promotion follows. Missing sessions are judged when it ends.
+    RollbackBegins,
+    /// The rollback has announced that the range with this state has lost all its data.
+    Emptied(Holder),
+    /// The rollback has announced this loss, and all clients have their sessions and subscriptions again.
+    RollbackEnds(Loss),
     /// These nodes have no contact to a majority, and must not acknowledge anything from 0.5 s later on. An empty list
     /// means that all nodes are connected again.
     Isolated(Vec<usize>),

@@ -2,6 +2,7 @@
 
 use crate::lab::findings::Findings;
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 
 /// Changes of all retained messages, and the new subscribers that are receiving them.
 #[derive(Debug, Default)]
@@ -12,12 +13,13 @@ pub(super) struct Retained {
 
 #[derive(Debug, Default)]
 struct Slot {
-    acked: Option<Setting>,
+    /// Acknowledged changes, each with the time of its acknowledgement.
+    acked: Vec<(u64, Setting)>,
     sent: Vec<Setting>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Setting {
+pub(super) struct Setting {
     version: u64,
     clear: bool,
 }
@@ -37,21 +39,22 @@ impl Retained {
         self.slots.entry(slot).or_default().sent.push(Setting { version, clear });
     }
 
-    pub(super) fn acked(&mut self, slot: usize, version: u64) {
+    pub(super) fn acked(&mut self, at: u64, slot: usize, version: u64) {
         let state = self.slots.entry(slot).or_default();
         if let Some(setting) = state.sent.iter().copied().find(|setting| setting.version == version) {
-            state.acked = state.acked.filter(|acked| acked.version > version).or(Some(setting));
+            state.acked.push((at, setting));
         }
     }
 
-    /// Forgets all acknowledgements, because a rollback may have brought back older versions.
-    pub(super) fn roll_back(&mut self) {
-        self.slots.values_mut().for_each(|slot| slot.acked = None);
+    /// Forgets the acknowledgements in the `period` that P1 lets a rollback lose. The version before it is still owed.
+    pub(super) fn roll_back(&mut self, period: &Range<u64>) {
+        self.slots.values_mut().for_each(|slot| slot.acked.retain(|(at, _)| !period.contains(at)));
         self.lookups.clear();
     }
 
     pub(super) fn lookup_begins(&mut self, reader: usize) {
-        let floors = self.slots.iter().filter_map(|(slot, state)| Some((*slot, state.acked?))).collect();
+        let newest = |state: &Slot| state.acked.iter().map(|(_, setting)| *setting).max_by_key(|it| it.version);
+        let floors = self.slots.iter().filter_map(|(slot, state)| Some((*slot, newest(state)?))).collect();
         self.lookups.insert(reader, Lookup { floors, found: HashSet::new(), subscribed_at: u64::MAX });
     }
 
@@ -95,16 +98,22 @@ impl Retained {
         });
     }
 
-    pub(super) fn lookup_ends(&mut self, reader: usize, findings: &mut Findings) {
-        let Some(lookup) = self.lookups.remove(&reader) else { return };
-        findings.looked_up += lookup.floors.len() as u64;
-        let mut gone: Vec<(usize, Setting)> = lookup.floors.into_iter().collect();
+    /// Returns the retained messages that a reader is still owed.
+    pub(super) fn owed(&self, reader: usize) -> Vec<(usize, Setting)> {
+        let Some(lookup) = self.lookups.get(&reader) else { return Vec::new() };
+        let mut gone: Vec<(usize, Setting)> = lookup.floors.clone().into_iter().collect();
         gone.retain(|(slot, floor)| {
             let cleared_since = |setting: &Setting| setting.clear && setting.version > floor.version;
             let may_be_clear = self.slots.get(slot).is_some_and(|state| state.sent.iter().any(cleared_since));
             !floor.clear && !may_be_clear && !lookup.found.contains(slot)
         });
         gone.sort_unstable_by_key(|(slot, _)| *slot);
+        gone
+    }
+
+    pub(super) fn lookup_ends(&mut self, reader: usize, findings: &mut Findings) {
+        let gone = self.owed(reader);
+        findings.looked_up += self.lookups.remove(&reader).map_or(0, |lookup| lookup.floors.len() as u64);
         for (slot, floor) in gone {
             findings.stale += 1;
             findings.example("stale retained", || {

@@ -2,8 +2,10 @@
 //! nobody published for the subscriber (phantoms), and lost sessions.
 
 use super::event::{Delivery, Message, Sink, SinkKind, Source};
+use super::loss::Holder;
 use crate::lab::findings::Findings;
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 
 /// Messages that each publisher has sent and each subscriber has received so far.
 #[derive(Debug, Default)]
@@ -30,6 +32,8 @@ struct Fate {
     acked: Option<u64>,
     /// Whether a rollback may have removed the message.
     may_be_lost: bool,
+    /// Whether the stream partition with the message was lost.
+    lost_partition: bool,
     repeated: bool,
     /// Number of rollbacks before the message was sent.
     rollbacks: u32,
@@ -39,7 +43,7 @@ struct Fate {
 struct Subscriber {
     sink: Sink,
     known: bool,
-    /// Number of the rollback, from 1, that ends after the session was last lost; 0 if it was never lost.
+    /// Number of the rollback, from 1, that last announced the loss of the session; 0 if none has.
     lost_in: u32,
     /// Number of the first message of each publisher that the subscriber must get, if it came later.
     due_from: Vec<u64>,
@@ -92,15 +96,21 @@ impl Streams {
         self.faults += 1;
     }
 
-    /// Records the end of a rollback, which may have removed the messages that were not acknowledged before `since`.
-    pub(super) fn roll_back(&mut self, since: u64) {
+    /// Records the end of a rollback. P1 lets it lose the messages that were acknowledged in the announced `period`,
+    /// and all earlier ones in the `emptied` sessions and partitions.
+    pub(super) fn roll_back(&mut self, period: &Range<u64>, emptied: &[Holder]) {
         self.rollbacks += 1;
-        for fate in self.publishers.iter_mut().flat_map(|publisher| &mut publisher.fates) {
-            fate.may_be_lost |= fate.acked.is_none_or(|at| at >= since);
+        for (number, publisher) in self.publishers.iter_mut().enumerate() {
+            let is_emptied = emptied.contains(&Holder::Partition(number));
+            for fate in &mut publisher.fates {
+                fate.may_be_lost |= fate.acked.is_some_and(|at| period.contains(&at));
+                fate.lost_partition |= is_emptied && fate.acked.is_some_and(|at| at < period.end);
+            }
         }
-        // Unlike a session, a stream does not show whether a range has lost all its messages.
-        for subscriber in self.subscribers.iter_mut().filter(|subscriber| subscriber.sink.kind.reads_stream()) {
-            subscriber.lost_in = self.rollbacks;
+        for (sink, subscriber) in self.subscribers.iter_mut().enumerate() {
+            if emptied.contains(&Holder::Sink(sink)) {
+                subscriber.lost_in = self.rollbacks;
+            }
         }
         // The broker may have forgotten the open QoS 2 exchanges.
         self.subscribers.iter_mut().for_each(|subscriber| subscriber.unreleased.clear());
@@ -133,7 +143,8 @@ impl Streams {
         }
     }
 
-    pub(super) fn connected(&mut self, sink: usize, session_present: bool, findings: &mut Findings) {
+    /// Records a CONNACK, and returns whether the subscriber has lost a session.
+    pub(super) fn connected(&mut self, sink: usize, session_present: bool) -> bool {
         let subscriber = &mut self.subscribers[sink];
         subscriber.connection += 1;
         if !session_present {
@@ -141,19 +152,14 @@ impl Streams {
             subscriber.unreleased.clear();
         }
         let has_session = subscriber.sink.kind != SinkKind::Live && !subscriber.sink.kind.reads_stream();
-        if subscriber.known && !session_present && has_session {
-            subscriber.lost_in = self.rollbacks + 1;
-            findings.sessions_lost += 1;
-            findings.example("sessions lost", || format!("the cluster lost the session of subscriber {sink}"));
-        }
-        subscriber.known = true;
+        std::mem::replace(&mut subscriber.known, true) && !session_present && has_session
     }
 
     pub(super) fn released(&mut self, sink: usize, packet_id: u16) {
         self.subscribers[sink].unreleased.remove(&packet_id);
     }
 
-    pub(super) fn delivered(&mut self, delivery: &Delivery, findings: &mut Findings) {
+    pub(super) fn delivered(&mut self, delivery: &Delivery, is_rolling_back: bool, findings: &mut Findings) {
         let Delivery { sink, message, qos, dup, packet_id } = *delivery;
         let subscriber = &mut self.subscribers[sink];
         let (publisher, kind) = (&self.publishers[message.publisher], subscriber.sink.kind);
@@ -176,7 +182,9 @@ impl Streams {
         let now = Seen { connection: subscriber.connection, faults: self.faults, packet_id };
         let before = seen[message.number as usize].replace(now);
         let swallowed = qos == 2 && !subscriber.unreleased.insert(packet_id);
-        if fate.rollbacks < self.rollbacks {
+        // P3 lets a rollback deliver messages again, even with QoS 2, and P2 lets restored messages arrive last.
+        if is_rolling_back || fate.rollbacks < self.rollbacks {
+            findings.delivered += u64::from(before.is_none());
             return;
         }
         let Some(before) = before else {
@@ -188,6 +196,7 @@ impl Streams {
             self.first(delivery, fate, findings);
             return;
         };
+        // P3: a stream delivers at least once, without DUP.
         if kind.reads_stream() {
             if kind == SinkKind::Reader && is_once && before.connection == now.connection {
                 findings.qos2_duplicates += 1;
@@ -201,6 +210,7 @@ impl Streams {
             findings.missing_dup += 1;
             findings.example("missing DUP", || format!("message repeated without DUP: {delivery:?} after {before:?}"));
         }
+        // P3 allows a QoS 1 duplicate as a redelivery, or after the publisher has retried.
         let explained = before.connection != now.connection || before.faults != now.faults || fate.repeated;
         if swallowed || (qos == 1 && explained) {
             findings.explained_duplicates += 1;
@@ -225,8 +235,8 @@ impl Streams {
         let highest = subscriber.highest.entry((publisher, topic)).or_insert(number);
         let behind = number < *highest;
         let last = std::mem::replace(highest, number.max(*highest));
-        // A subscriber without a persistent session may have missed the message the first time. The members of a shared
-        // group have no order among each other.
+        // P1 stores nothing for a clean session, which may have missed the message the first time. P2 orders messages
+        // for one subscriber, not among the members of a shared subscription.
         let excused = match subscriber.sink.kind {
             SinkKind::Persistent => false,
             // Messages from before the stream existed may be repeated into it.
@@ -250,13 +260,16 @@ impl Streams {
 
     /// Counts the acknowledged messages that have not arrived as lost.
     pub(super) fn judge(&self, findings: &mut Findings) {
-        let own = (0..self.subscribers.len())
-            .flat_map(|sink| self.missing_at(sink).map(move |message| (format!("subscriber {sink}"), message)));
+        let own = (0..self.subscribers.len()).flat_map(|sink| {
+            self.missing_at(sink)
+                .map(move |message| (format!("subscriber {sink} ({:?})", self.subscribers[sink].sink.kind), message))
+        });
         let shared =
             self.missing_in_groups().into_iter().map(|(group, message)| (format!("shared group {group}"), message));
         for (who, message) in own.chain(shared) {
             findings.lost += 1;
-            findings.example("lost", || format!("{who} never received {message:?}"));
+            let acked = self.fate_of(message).acked.unwrap_or(0) as f64 / 1e9;
+            findings.example("lost", || format!("{who} never received {message:?}, acknowledged at {acked:.3} s"));
         }
     }
 
@@ -284,14 +297,22 @@ impl Streams {
         self.publishers.iter().filter(|publisher| publisher.source.qos > 0).map(|publisher| publisher.acked).collect()
     }
 
+    pub(super) fn group_waits_since(&self) -> Option<u64> {
+        let group = self.subscribers.iter().position(|subscriber| subscriber.sink.kind == SinkKind::Workers)?;
+        self.missing_at(group).filter_map(|message| self.fate_of(message).acked).min()
+    }
+
+    fn fate_of(&self, message: Message) -> &Fate {
+        &self.publishers[message.publisher].fates[message.number as usize]
+    }
+
     fn fate(&mut self, message: Message) -> Option<&mut Fate> {
         self.publishers[message.publisher].fates.get_mut(message.number as usize)
     }
 
     /// Returns the messages of a publisher that a session must get, if it was last lost in the rollback `lost_in`.
     fn due_from(&self, publisher: usize, lost_in: u32) -> impl Iterator<Item = Message> {
-        let since = lost_in.min(self.rollbacks);
-        let is_due = move |fate: &Fate| fate.acked.is_some() && !fate.may_be_lost && fate.rollbacks >= since;
+        let is_due = move |fate: &Fate| fate.acked.is_some() && !fate.may_be_lost && fate.rollbacks >= lost_in;
         let fates = self.publishers[publisher].fates.iter().enumerate().filter(move |(_, fate)| is_due(fate));
         fates.map(move |(number, _)| Message { publisher, number: number as u64 })
     }
@@ -302,6 +323,7 @@ impl Streams {
         let publishers = subscriber.sink.publishers.iter().filter(move |_| gets_all);
         let due = publishers.flat_map(|publisher| self.due_from(*publisher, subscriber.lost_in));
         due.filter(|message| message.number >= subscriber.due_from[message.publisher] && !subscriber.has(*message))
+            .filter(|message| !(subscriber.sink.kind.reads_stream() && self.fate_of(*message).lost_partition))
     }
 
     fn missing_in_groups(&self) -> Vec<(usize, Message)> {

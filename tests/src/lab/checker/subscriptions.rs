@@ -2,6 +2,7 @@
 
 use crate::lab::findings::Findings;
 use std::collections::HashMap;
+use std::ops::Range;
 
 /// State of each subscription that a client changes.
 #[derive(Debug, Default)]
@@ -13,13 +14,15 @@ struct Subscription {
     exists: Option<bool>,
     /// Change that the broker has not acknowledged yet: `true` adds the subscription, `false` removes it.
     changes_to: Option<bool>,
+    /// Time of the last acknowledged change.
+    changed_at: u64,
     /// All changes of the subscription so far, for the description of a violation.
     story: String,
 }
 
 impl Default for Subscription {
     fn default() -> Self {
-        Self { exists: Some(false), changes_to: None, story: String::new() }
+        Self { exists: Some(false), changes_to: None, changed_at: 0, story: String::new() }
     }
 }
 
@@ -35,6 +38,7 @@ impl Subscriptions {
     pub(super) fn changed(&mut self, at: u64, slot: usize) {
         let subscription = self.0.entry(slot).or_default();
         subscription.exists = subscription.changes_to.take();
+        subscription.changed_at = at;
         subscription.story.push_str(&format!(", acknowledged {:.3} s", at as f64 / 1e9));
     }
 
@@ -47,13 +51,15 @@ impl Subscriptions {
         subscription.story.push_str(&format!(", unknown {:.3} s", at as f64 / 1e9));
     }
 
-    /// Forgets which subscriptions exist, because a rollback may have undone their changes.
-    pub(super) fn roll_back(&mut self) {
-        self.0.values_mut().for_each(|subscription| subscription.exists = None);
+    /// Forgets the state of the subscriptions that last changed in the `period` that P1 lets a rollback lose.
+    pub(super) fn roll_back(&mut self, period: &Range<u64>) {
+        self.0.values_mut().filter(|it| period.contains(&it.changed_at)).for_each(|it| it.exists = None);
     }
 
     pub(super) fn probed(&mut self, slot: usize, reached: bool, findings: &mut Findings) {
-        let Some(Subscription { exists: Some(exists), changes_to: None, story }) = self.0.get(&slot) else { return };
+        let Some(Subscription { exists: Some(exists), changes_to: None, story, .. }) = self.0.get(&slot) else {
+            return;
+        };
         findings.looked_up += 1;
         if *exists && !reached {
             findings.subscriptions_lost += 1;

@@ -1,11 +1,15 @@
 //! Checks wills: finds those that were not published, published twice, or published without reason.
 
+use super::loss::{Holder, Loss};
 use crate::lab::findings::Findings;
 use std::collections::BTreeMap;
 
 /// Nanoseconds before a fault within which a DISCONNECT may be lost. The node closes the connection at once, but needs
-/// some time to delete the will on its disk.
+/// some time to delete the will on its disk, and P1 covers only acknowledged requests.
 const UNSETTLED: u64 = 3_000_000_000;
+
+/// Nanoseconds for which a will may be pending after its connection has ended, for example with its node.
+const PENDING: u64 = 30_000_000_000;
 
 /// State of each will, by its number.
 #[derive(Debug, Default)]
@@ -14,25 +18,50 @@ pub(super) struct Wills(BTreeMap<usize, Will>);
 #[derive(Clone, Copy, Debug, Default)]
 struct Will {
     set: bool,
+    set_at: u64,
     /// Whether the connection of the will's client ended with DISCONNECT; the inner `None` means unknown. The outer
     /// `None` means that the connection is open.
     ended: Option<Option<bool>>,
     /// Time at which the connection ended.
     ended_at: u64,
     seen: u32,
+    seen_at: u64,
+    /// Number of rollbacks that may have undone the publication.
+    repeats: u32,
+    may_be_lost: bool,
 }
 
 impl Will {
     /// Returns whether the will must still be published: the connection of its client ended without DISCONNECT, and no
     /// subscriber has received the will.
     fn is_due(&self) -> bool {
-        self.set && self.seen == 0 && self.ended == Some(Some(false))
+        self.set && !self.may_be_lost && self.seen == 0 && self.ended == Some(Some(false))
     }
 }
 
 impl Wills {
-    pub(super) fn set(&mut self, will: usize) {
-        self.0.entry(will).or_default().set = true;
+    pub(super) fn set(&mut self, at: u64, will: usize) {
+        let will = self.0.entry(will).or_default();
+        (will.set, will.set_at) = (true, at);
+    }
+
+    pub(super) fn roll_back(&mut self, loss: &Loss, emptied: &[Holder]) {
+        let period = &loss.sessions;
+        for (number, will) in &mut self.0 {
+            // P1: a will is lost with its range or that of its subscriber, or if it was set in the announced period.
+            let is_emptied = emptied.contains(&Holder::Will(*number)) || emptied.contains(&Holder::Watcher);
+            will.may_be_lost |= is_emptied || period.contains(&will.set_at);
+            if will.set_at >= period.end {
+                continue;
+            }
+            // P1 keeps a pending will, but a restore or a promotion publishes it only after the run has ended.
+            will.may_be_lost |= loss.defers_wills && (will.ended.is_none() || will.ended_at + PENDING > period.start);
+            // P1 lets the period lose a DISCONNECT, and P3 lets its messages come again.
+            if will.ended == Some(Some(true)) && will.ended_at + UNSETTLED > period.start {
+                will.ended = Some(None);
+            }
+            will.repeats += u32::from(will.seen > 0 && will.seen_at + UNSETTLED > period.start);
+        }
     }
 
     pub(super) fn client_ended(&mut self, at: u64, will: usize, clean: Option<bool>) {
@@ -46,13 +75,14 @@ impl Wills {
         left.filter(|will| will.ended_at + UNSETTLED > at).for_each(|will| will.ended = Some(None));
     }
 
-    /// Stops waiting for the wills that are due.
+    /// Stops waiting for the wills that are due. P1 keeps them, but they wait for ten minutes after a region switch.
     pub(super) fn excuse(&mut self) {
         self.0.values_mut().filter(|will| will.is_due()).for_each(|will| will.ended = Some(None));
     }
 
-    pub(super) fn seen(&mut self, will: usize, repeated: bool) {
+    pub(super) fn seen(&mut self, at: u64, will: usize, repeated: bool) {
         let will = self.0.entry(will).or_default();
+        will.seen_at = at;
         will.seen += u32::from(!repeated || will.seen == 0);
     }
 
@@ -64,14 +94,15 @@ impl Wills {
     pub(super) fn judge(&self, findings: &mut Findings) {
         for (number, will) in &self.0 {
             findings.looked_up += 1;
-            if will.seen > 1 {
+            if will.seen > 1 + will.repeats {
                 findings.qos2_duplicates += 1;
                 findings.example("QoS 2 duplicates", || format!("will {number} was published {} times", will.seen));
             }
             match will.ended {
                 _ if will.is_due() => {
                     findings.lost += 1;
-                    findings.example("lost", || format!("will {number} was never published"));
+                    let [from, to] = [will.set_at, will.ended_at].map(|at| at as f64 / 1e9);
+                    findings.example("lost", || format!("will {number} was never published ({from:.3} to {to:.3} s)"));
                 }
                 Some(Some(true)) | None if will.set && will.seen > 0 => {
                     findings.phantom += 1;

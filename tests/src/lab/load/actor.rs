@@ -2,7 +2,7 @@
 //! and its output buffer.
 
 use crate::Histogram;
-use crate::lab::checker::{Checker, Event};
+use crate::lab::checker::{Checker, Event, Loss};
 use crate::random::Random;
 use crate::wire::{Incoming, Level};
 
@@ -25,18 +25,16 @@ pub(super) trait Actor {
     /// Writes the packets that the client sends right behind CONNECT.
     fn dialed(&mut self, _out: &mut Vec<u8>) {}
     fn connected(&mut self, session_present: bool, receive_maximum: u16, io: &mut Io<'_>);
-    /// Returns whether the client treats its session as new if it can't know whether it is the old one.
-    fn begins_anew_in_doubt(&self) -> bool {
-        true
-    }
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>);
     fn disconnected(&mut self, io: &mut Io<'_>);
     /// Sends the packets that are due at this time. Only a client that is online may write to `io.out`.
     fn tick(&mut self, io: &mut Io<'_>);
     /// Returns whether the client has completed the given phase.
     fn is_done(&self, phase: Phase) -> bool;
-    /// Makes a client that is offline connect once, to find out whether it still has its session.
-    fn check_session(&mut self) {}
+    /// Tells the checker which state of the client an announced loss includes. A client that has lost its session
+    /// subscribes again even after Session Present: as P1 warns, a CONNECT that it gave up may have created an empty
+    /// one.
+    fn learn_of(&mut self, _loss: &Loss, _io: &mut Io<'_>) {}
     /// Reports the last results to the checker at the end of the run.
     fn finish(&mut self, _io: &mut Io<'_>) {}
 }
@@ -60,6 +58,8 @@ pub(super) struct Io<'a> {
     pub(super) level: Level,
     pub(super) node: usize,
     pub(super) nodes: usize,
+    /// Nodes to which clients connect.
+    pub(super) listed: &'a [usize],
     /// Whether the client's node has no contact to a majority.
     pub(super) isolated: bool,
     /// Whether the cluster is healthy and had no fault in the last 3 s.

@@ -2,7 +2,7 @@
 
 use super::{Actor, ClientStates, Identity, Io, LinkRequest, Phase, millis};
 use crate::answer;
-use crate::lab::checker::Event;
+use crate::lab::checker::{Event, Holder, Loss};
 use crate::wire::{self, AckKind, Incoming};
 use std::collections::{HashMap, HashSet};
 
@@ -66,6 +66,12 @@ impl Actor for SubscriptionChanger {
                 self.reached.extend(slot);
             }
             _ => {}
+        }
+    }
+
+    fn learn_of(&mut self, loss: &Loss, io: &mut Io<'_>) {
+        if loss.empties(&self.identity().client_id) {
+            io.see(Event::Emptied(Holder::Subscriptions));
         }
     }
 

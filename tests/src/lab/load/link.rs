@@ -17,9 +17,6 @@ pub(super) struct Link {
     /// Time of the last packet from the node, and of the last PINGREQ to it.
     pub(super) heard: u64,
     pub(super) pinged: u64,
-    /// Whether the client has given up a CONNECT during a rollback. If its session was lost, that CONNECT may have
-    /// created an empty one, which the next CONNACK reports as present.
-    pub(super) has_missed_connack: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +46,7 @@ const CALM: Duration = Duration::from_secs(3);
 impl Load {
     /// Runs all clients for one step: opens and closes connections, and handles the packets that have arrived.
     pub(super) fn turn(&mut self) -> io::Result<()> {
+        std::thread::sleep(self.pause);
         for at in 0..self.links.len() {
             self.tend(at);
         }
@@ -67,6 +65,7 @@ impl Load {
             leaving,
             last_fault,
             addresses,
+            listed,
             is_hurried,
             ..
         } = self;
@@ -80,6 +79,7 @@ impl Load {
                 level: link.level,
                 node: link.node,
                 nodes: addresses.len(),
+                listed,
                 isolated: isolated.contains(&link.node),
                 calm,
                 leaving: *leaving == Some(link.node),
@@ -96,8 +96,7 @@ impl Load {
             match event {
                 Event::Packet(Incoming::ConnAck { session_present, code: 0, receive_maximum }) => {
                     (link.state, link.attempts, io.online) = (State::Up, 0, true);
-                    let is_in_doubt = std::mem::take(&mut link.has_missed_connack) && actor.begins_anew_in_doubt();
-                    actor.connected(session_present && !is_in_doubt, receive_maximum, &mut io);
+                    actor.connected(session_present, receive_maximum, &mut io);
                 }
                 Event::Packet(Incoming::ConnAck { .. }) => {}
                 Event::Packet(incoming) => actor.packet(&incoming, &mut io),
@@ -125,10 +124,7 @@ impl Load {
         let link = &mut self.links[at];
         match link.state {
             State::Down { retry } if link.wanted && now >= retry => self.dial(at, now),
-            State::Connecting { since } if now > since + 2 * self.timeout || !link.wanted => {
-                link.has_missed_connack |= self.checker.is_rolling_back();
-                self.cut(at, now);
-            }
+            State::Connecting { since } if now > since + 2 * self.timeout || !link.wanted => self.cut(at, now),
             State::Leaving { since } if now > since + 2 * self.timeout => self.cut(at, now),
             State::Up if !link.wanted => {
                 link.state = State::Leaving { since: now };
@@ -167,6 +163,7 @@ impl Load {
             level: link.level,
             node: link.node,
             nodes,
+            listed: &self.listed,
             isolated: self.isolated.contains(&link.node),
             leaving: self.leaving == Some(link.node),
             calm: !self.restless && self.last_fault.is_none_or(|at| at.elapsed() > CALM),
@@ -185,6 +182,7 @@ impl Load {
     fn dial(&mut self, at: usize, now: u64) {
         let identity = self.actors[at].identity();
         let link = &mut self.links[at];
+        link.node = next_listed(&self.listed, link.node);
         let will = identity.will.as_ref().map(|(topic, payload)| Will { topic, payload, delay: 0 });
         let connect = Connect {
             clean: !identity.persistent || identity.starts_clean,
@@ -213,6 +211,11 @@ impl Load {
             self.links[at].wish(wish);
         }
     }
+}
+
+/// Returns the first of the `listed` nodes from `node` on, wrapping around.
+pub(super) fn next_listed(listed: &[usize], node: usize) -> usize {
+    listed.iter().find(|listed| **listed >= node).or(listed.first()).copied().unwrap_or(0)
 }
 
 impl Link {

@@ -1,7 +1,7 @@
 //! Clients of the fault laboratory that publish numbered messages.
 
 use super::{Actor, ClientStates, Identity, Io, LinkRequest, Phase, millis};
-use crate::lab::checker::{Event, Message};
+use crate::lab::checker::{Event, Holder, Loss, Message};
 use crate::lab::payload::{payload, topic_of};
 use crate::wire::{self, AckKind, Incoming};
 use std::collections::VecDeque;
@@ -89,9 +89,10 @@ impl Actor for Publisher {
         Identity { client_id, persistent: self.persistent, ..Identity::default() }
     }
 
-    /// The old session would take a new QoS 2 message with the packet id of an open exchange for a repetition.
-    fn begins_anew_in_doubt(&self) -> bool {
-        false
+    fn learn_of(&mut self, loss: &Loss, io: &mut Io<'_>) {
+        if loss.empties(&self.identity().client_id) {
+            io.see(Event::Emptied(Holder::Publisher(self.id)));
+        }
     }
 
     fn connected(&mut self, session_present: bool, receive_maximum: u16, io: &mut Io<'_>) {

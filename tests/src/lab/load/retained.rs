@@ -78,13 +78,15 @@ impl Actor for Setter {
             return;
         }
         self.due = io.at + (1e9 / self.cast.churn) as u64;
-        let slot = io.random.below(self.cast.retained as u64) as usize;
+        let is_lasting = self.version < self.cast.lasting as u64;
+        let changing = self.cast.retained as u64;
+        let slot = if is_lasting { changing + self.version } else { io.random.below(changing) } as usize;
         if self.in_flight.iter().any(|one| one.slot == slot) {
             return;
         }
         self.version += 1;
         self.last_packet_id = if self.last_packet_id == u16::MAX { 1 } else { self.last_packet_id + 1 };
-        let clear = io.random.below(4) == 0;
+        let clear = !is_lasting && io.random.below(4) == 0;
         let operation = Operation { packet_id: self.last_packet_id, slot, version: self.version, clear };
         io.see(Event::Set { slot, version: self.version, clear });
         if self.in_flight.is_empty() {
@@ -127,9 +129,9 @@ pub(super) struct Reader {
 /// Nanoseconds after the SUBACK until a brief reader closes its connection.
 const BRIEF: u64 = millis(30);
 
-/// Nanoseconds after the latest retained message until the client assumes that it has received all.
+/// Nanoseconds after the latest retained message until the client leaves, if it has received all that it is owed.
 const QUIET: u64 = millis(1_500);
-/// Nanoseconds after the SUBACK until the client assumes that there are no retained messages. A node that was cut off
+/// Nanoseconds of silence until the client stops waiting for retained messages. A node that was cut off
 /// may need five seconds to find out what it missed.
 const NOTHING: u64 = millis(7_000);
 
@@ -197,9 +199,13 @@ impl Actor for Reader {
     }
 
     fn tick(&mut self, io: &mut Io<'_>) {
-        // On a busy machine, a range can lose its leader without a fault. Then silence proves nothing.
+        // On a busy machine, a range can lose its leader without a fault. The messages are still owed afterwards.
         let is_stalled = io.phase == Phase::Play && io.checker.present_gap(io.at) > STALLED;
-        self.is_disturbed |= (!io.calm || is_stalled) && !self.reads_in_faults;
+        let is_owed = self.subscribed && io.at > self.quiet + QUIET && io.checker.owes_retained(self.id);
+        if is_stalled && is_owed {
+            self.quiet = io.at - QUIET;
+        }
+        self.is_disturbed |= !io.calm && !self.reads_in_faults;
         if !io.online {
             let last = io.phase == Phase::Drain;
             if io.at > self.next && (io.phase == Phase::Play || (last && !self.done)) {
@@ -212,7 +218,7 @@ impl Actor for Reader {
             (self.is_returning, io.wish) = (true, LinkRequest::Hop);
             return;
         }
-        let over = io.at > self.quiet + if self.found { QUIET } else { NOTHING };
+        let over = io.at > self.quiet + if self.found && !is_owed { QUIET } else { NOTHING };
         if over && self.subscribed && !self.is_disturbed {
             io.see(Event::LookupEnds { reader: self.id });
             self.done |= self.last;

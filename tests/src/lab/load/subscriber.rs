@@ -2,7 +2,7 @@
 
 use super::{Actor, ClientStates, Identity, Io, LinkRequest, Phase, millis};
 use crate::answer;
-use crate::lab::checker::{Delivery, Event};
+use crate::lab::checker::{Delivery, Event, Holder, Loss};
 use crate::lab::payload::message_of;
 use crate::wire::{self, AckKind, Incoming};
 
@@ -108,8 +108,11 @@ impl Actor for Subscriber {
         answer(incoming, io.out);
     }
 
-    fn check_session(&mut self) {
-        self.subscribed &= self.habit != Habit::Away;
+    fn learn_of(&mut self, loss: &Loss, io: &mut Io<'_>) {
+        if loss.empties(&self.identity().client_id) {
+            io.see(Event::Emptied(Holder::Sink(self.sink)));
+            (self.subscribed, self.subscribes) = (false, io.at);
+        }
     }
 
     fn disconnected(&mut self, io: &mut Io<'_>) {

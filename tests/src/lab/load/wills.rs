@@ -2,7 +2,7 @@
 
 use super::{Actor, Identity, Io, LinkRequest, Phase, millis};
 use crate::answer;
-use crate::lab::checker::Event;
+use crate::lab::checker::{Event, Holder, Loss};
 use crate::wire::{self, Incoming};
 use std::collections::HashMap;
 
@@ -20,6 +20,8 @@ pub(super) struct ClientWithWill {
     reborn: u64,
     /// Number in the client id.
     name: usize,
+    /// Number and client id of each will that the broker has accepted.
+    accepted: Vec<(usize, String)>,
     /// Whether a node has sent the client away. It then keeps its id, so that its will must not be published.
     is_sent_away: bool,
 }
@@ -29,6 +31,10 @@ impl ClientWithWill {
     /// differ.
     pub(super) fn new(run: u32, id: usize, step: usize) -> Self {
         Self { run, will: id, step, ..Self::default() }
+    }
+
+    fn client_id(&self) -> String {
+        format!("lab-{}-mortal-{}", self.run, self.name)
     }
 }
 
@@ -40,13 +46,20 @@ impl Actor for ClientWithWill {
             self.name = self.will;
         }
         let will = Some((format!("will/{}", self.run), self.will.to_string()));
-        Identity { client_id: format!("lab-{}-mortal-{}", self.run, self.name), will, ..Identity::default() }
+        Identity { client_id: self.client_id(), will, ..Identity::default() }
     }
 
     fn connected(&mut self, _: bool, _: u16, io: &mut Io<'_>) {
         (self.alive, self.leaving, self.is_sent_away) = (true, false, false);
         self.ends = (io.at + millis(1_000 + io.random.below(4_000)), io.random.below(2) == 0);
+        self.accepted.push((self.will, self.client_id()));
         io.see(Event::WillSet { will: self.will });
+    }
+
+    fn learn_of(&mut self, loss: &Loss, io: &mut Io<'_>) {
+        for (will, _) in self.accepted.iter().filter(|(_, client_id)| loss.empties(client_id)) {
+            io.see(Event::Emptied(Holder::Will(*will)));
+        }
     }
 
     fn packet(&mut self, incoming: &Incoming<'_>, io: &mut Io<'_>) {
@@ -137,6 +150,14 @@ impl Actor for Watcher {
                 }
             }
             _ => {}
+        }
+    }
+
+    fn learn_of(&mut self, loss: &Loss, io: &mut Io<'_>) {
+        if loss.empties(&self.identity().client_id) {
+            io.see(Event::Emptied(Holder::Watcher));
+            self.subscribed = false;
+            self.subscribe(io);
         }
     }
 

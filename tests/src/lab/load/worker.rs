@@ -3,7 +3,7 @@
 use super::subscriber::deliver;
 use super::{Actor, ClientStates, Identity, Io, LinkRequest, Phase, millis};
 use crate::answer;
-use crate::lab::checker::Event;
+use crate::lab::checker::{Event, Holder, Loss};
 use crate::wire::{self, Incoming};
 
 /// Worker of a group, or a client that reads the whole stream at the end of a run.
@@ -13,6 +13,7 @@ pub(super) struct Worker {
     cast: ClientStates,
     /// Number of the worker; `None` without a group. Worker 0 has a persistent session, and worker 1 changes its node.
     number: Option<usize>,
+    stream: String,
     filter: String,
     is_subscribed: bool,
     subscribes: u64,
@@ -22,8 +23,24 @@ pub(super) struct Worker {
 impl Worker {
     pub(super) fn new(run: u32, sink: usize, cast: ClientStates, stream: &str, number: Option<usize>) -> Self {
         let filter = format!("$share/stream:{stream}{}/lab/{run}/#", if number.is_some() { ":workers" } else { "" });
-        Self { run, sink, cast, number, filter, is_subscribed: false, subscribes: u64::MAX, moves: u64::MAX }
+        Self {
+            run,
+            sink,
+            cast,
+            number,
+            stream: stream.to_owned(),
+            filter,
+            is_subscribed: false,
+            subscribes: u64::MAX,
+            moves: u64::MAX,
+        }
     }
+}
+
+/// Returns which of 16 partitions has the messages of a client. The hash is part of the stored format.
+fn partition_of(client_id: &str) -> u64 {
+    let fnv = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    client_id.bytes().fold(0xcbf2_9ce4_8422_2325, fnv).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60
 }
 
 impl Actor for Worker {
@@ -51,6 +68,19 @@ impl Actor for Worker {
             _ => {}
         }
         answer(incoming, io.out);
+    }
+
+    fn learn_of(&mut self, loss: &Loss, io: &mut Io<'_>) {
+        if loss.empties(&self.identity().client_id) {
+            (self.is_subscribed, self.subscribes) = (false, io.at);
+        }
+        for publisher in 0..self.cast.publishers {
+            let uses_http = self.cast.http && publisher + 1 == self.cast.publishers;
+            let key = if uses_http { String::new() } else { format!("lab-{}-publisher-{publisher}", self.run) };
+            if loss.empties(&format!("$stream/{}/{:02o}", self.stream, partition_of(&key))) {
+                io.see(Event::Emptied(Holder::Partition(publisher)));
+            }
+        }
     }
 
     fn disconnected(&mut self, _: &mut Io<'_>) {}

@@ -2,11 +2,19 @@
 //! `hermod status` allow it, and in trouble he does only what the printed advice says.
 
 use super::site::{Site, TIMEOUT};
+use crate::Client;
+use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level};
 use std::io;
 use std::time::Duration;
 
 /// Time after the last fault within which all publishers have to get acknowledgements.
 const SERVED: Duration = Duration::from_secs(40);
+
+/// Returns whether the output of `hermod status` says that a node may fail.
+pub(super) fn tolerates_a_loss(status: &str) -> bool {
+    status.lines().next().is_some_and(|verdict| verdict.contains("tolerates the loss"))
+}
 
 impl Site<'_> {
     /// Draws up to `count` different members.
@@ -15,41 +23,58 @@ impl Site<'_> {
         (0..count.min(left.len())).map(|_| left.remove(self.random.below(left.len() as u64) as usize)).collect()
     }
 
-    /// Runs `hermod ARGUMENTS` at a running member without a fault. Returns whether it has succeeded, and its output.
-    pub(super) fn run(&mut self, arguments: &[&str]) -> io::Result<(bool, String)> {
-        let works = |node: &usize| self.cluster.runs(*node) && self.victim() != Some(*node);
-        let working: Vec<usize> = self.members.iter().copied().filter(works).collect();
-        if working.is_empty() {
-            return Ok((false, "no node runs".to_owned()));
-        }
-        let node = *self.random.pick(&working);
-        let (mut command, mut is_success) = (self.cluster.command(node, arguments)?, false);
-        self.until(2 * TIMEOUT, |_| {
-            let status = command.exited()?;
-            is_success = status.is_some_and(|status| status.success());
-            Ok(status.is_none().then(|| format!("`hermod {}` still runs: {}", arguments.join(" "), command.log())))
-        })?;
-        Ok((is_success, command.log()))
+    /// Returns the running members without a fault.
+    pub(super) fn working(&self) -> Vec<usize> {
+        self.members.iter().copied().filter(|node| self.cluster.runs(*node) && self.victim() != Some(*node)).collect()
     }
 
-    /// Repeats `hermod ARGUMENTS` until it succeeds.
-    pub(super) fn insist(&mut self, arguments: &[&str]) -> io::Result<()> {
+    pub(super) fn draw_working(&mut self) -> io::Result<usize> {
+        self.until(TIMEOUT, |site| Ok(site.working().is_empty().then(|| "no node runs".to_owned())))?;
+        let working = self.working();
+        Ok(*self.random.pick(&working))
+    }
+
+    /// Runs `work` in a healthy cluster. A fault that is due waits until afterwards.
+    pub(super) fn without_fault<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
+        let held = std::mem::replace(&mut self.holds_fault, true);
+        self.outlast_fault()?;
+        self.until_healthy()?;
+        let result = work(self);
+        self.holds_fault = held;
+        result
+    }
+
+    /// Connects one client id at two nodes. The older connection must end (P4).
+    pub(super) fn check_takeover(&mut self) -> io::Result<()> {
+        let connect = |mqtt, _| Client::connect(mqtt, &Connect::persistent(Level::V5, "twin"));
+        let (mut older, _newer) = (self.retry(connect)?, self.retry(connect)?);
+        let closed = std::thread::spawn(move || older.closed());
+        self.require(Breach::TwoOwners, Duration::from_secs(10), |_| {
+            Ok((!closed.is_finished()).then(|| "a connection stays open after its takeover".to_owned()))
+        })
+    }
+
+    /// Waits until `hermod status` shows `count` dead nodes, and a moment longer, as a person would.
+    pub(super) fn until_dead(&mut self, count: usize) -> io::Result<()> {
         self.until(TIMEOUT, |site| {
-            let (is_success, output) = site.run(arguments)?;
-            Ok((!is_success).then(|| format!("`hermod {}` fails: {output}", arguments.join(" "))))
+            let (_, output) = site.run(&["status"])?;
+            let dead = output.lines().filter(|line| line.contains(" dead ") && line.starts_with("  ")).count();
+            Ok((dead < count).then(|| format!("`hermod status` does not show the lost nodes as dead: {output}")))
         })?;
-        self.note(format!("  `hermod {}` has succeeded", arguments.join(" ")));
-        Ok(())
+        self.pass(Duration::from_secs(3))
+    }
+
+    /// Returns why a member is not ready, or `None` if all are.
+    pub(super) fn unready(&mut self) -> io::Result<Option<String>> {
+        self.check_nodes()?;
+        let stopped = self.members.iter().find(|node| !self.cluster.runs(**node));
+        let stopped = stopped.map(|node| format!("host {} does not run", node + 1));
+        Ok(stopped.or_else(|| self.members.iter().find_map(|node| self.cluster.unready(*node))))
     }
 
     /// Waits until `/ready` of all members answers with 200, as Kubernetes does.
     pub(super) fn until_ready(&mut self) -> io::Result<()> {
-        self.until(TIMEOUT, |site| {
-            site.check_nodes()?;
-            let stopped = site.members.iter().find(|node| !site.cluster.runs(**node));
-            let stopped = stopped.map(|node| format!("host {} does not run", node + 1));
-            Ok(stopped.or_else(|| site.members.iter().find_map(|node| site.cluster.unready(*node))))
-        })?;
+        self.until(TIMEOUT, Self::unready)?;
         self.note("  all nodes are ready");
         Ok(())
     }
@@ -60,6 +85,13 @@ impl Site<'_> {
         self.until(TIMEOUT, |site| {
             site.check_nodes()?;
             let (is_healthy, output) = site.run(&["status"])?;
+            if output.contains("! bridge") {
+                super::bridge::resume(site)?;
+            }
+            // The alarm for a queue that the run has overfilled stays for five minutes.
+            let mut problems = output.lines().filter(|line| line.starts_with("! "));
+            let is_expected = site.has_full_queue && problems.all(|line| line.starts_with("! lost messages"));
+            let is_healthy = (is_healthy || is_expected) && tolerates_a_loss(&output);
             let advised = output.split("`hermod evict ").skip(1).filter_map(|rest| rest.split('`').next());
             for name in advised {
                 // The advice for a node with a fault begins with "Check that the machine runs".
@@ -116,14 +148,32 @@ impl Site<'_> {
         let unused = self.unused_hosts();
         let new = &unused[..count.min(unused.len())];
         self.members.extend(new);
-        for &node in new {
-            self.names[node] = format!("node{}-{}", node + 1, self.random.below(1_000));
-            self.regions[node] = self.region;
-            self.note(format!("  starting {} on host {}", self.names[node], node + 1));
-            self.cluster.wipe(node)?;
-            self.launch(node)?;
-        }
-        Ok(())
+        new.iter().try_for_each(|node| self.start_empty(*node, None))
+    }
+
+    /// Starts a member with an empty disk, under the given name or a new one.
+    pub(super) fn start_empty(&mut self, node: usize, name: Option<String>) -> io::Result<()> {
+        self.names[node] = name.unwrap_or_else(|| format!("node{}-{}", node + 1, self.load.now() / 1_000_000));
+        self.regions[node] = self.region;
+        self.note(format!("  starting {} with an empty disk on host {}", self.names[node], node + 1));
+        self.cluster.wipe(node)?;
+        self.launch(node)
+    }
+
+    /// Kills nodes and gives them up.
+    pub(super) fn kill(&mut self, nodes: &[usize]) -> io::Result<()> {
+        self.note(format!("  hosts {:?} are lost", nodes.iter().map(|node| node + 1).collect::<Vec<_>>()));
+        self.load.fault();
+        self.give_up(nodes);
+        nodes.iter().try_for_each(|node| self.cluster.kill(*node))
+    }
+
+    /// Counts nodes that were given up as members again, and starts those that don't run.
+    pub(super) fn take_back(&mut self, nodes: &[usize]) -> io::Result<()> {
+        self.note("  the lost nodes return");
+        self.load.fault();
+        self.members.extend(nodes);
+        nodes.iter().try_for_each(|node| if self.cluster.runs(*node) { Ok(()) } else { self.launch(*node) })
     }
 
     pub(super) fn unused_hosts(&self) -> Vec<usize> {

@@ -1,12 +1,16 @@
-//! Regions in a long run. The cluster moves to three new nodes of another region, which stays the active one.
+//! Regions in a run. The cluster moves to three new nodes of another region, which stays the active one.
 
-use super::actions::end_rollback;
+use super::disasters::end_rollback;
 use super::site::{Site, TIMEOUT};
-use serde_json::Value;
+use super::tenants::ask;
+use crate::lab::checker::Loss;
+use crate::lab::findings::Breach;
+use serde_json::{Value, json};
 use std::io;
 use std::time::Duration;
 
 const NODES: usize = 3;
+const IS_ACTIVE: &str = "is the active region already";
 
 /// Starts a standby region, and waits until it has caught up. Returns the old nodes, or `None` if hosts are lacking.
 fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
@@ -23,6 +27,9 @@ fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
         let has_caught_up = output.contains(&format!("standby, {NODES} nodes, 0."));
         Ok((!has_caught_up).then(|| format!("the standby region does not catch up: {output}")))
     })?;
+    if !site.step.is("max-lag", "off") {
+        site.insist(&["region", "max-lag", site.step.get("max-lag")])?;
+    }
     Ok(Some(old))
 }
 
@@ -30,35 +37,91 @@ fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
 pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     let Some(old) = add_standby(site)? else { return Ok(()) };
     site.load.fault();
-    site.insist(&["region", "switch", site.region])?;
+    site.carry_out(&["region", "switch", site.region], &[])?;
+    if !site.step.is("max-lag", "off") {
+        site.insist(&["region", "max-lag", "off"])?;
+    }
     remove(site, &old)
 }
 
-/// Loses the active region, and promotes the standby. In every second case, the old nodes return as a standby.
+/// Loses the active region or the link to it, and promotes the standby. The old nodes may return as a standby.
 pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
     let Some(old) = add_standby(site)? else { return Ok(()) };
-    site.holds_fault = true;
-    site.end_fault()?;
-    site.until_healthy()?;
-    site.pass(Duration::from_secs(3))?;
-    site.note(format!("  the region of hosts {:?} is lost", old.iter().map(|node| node + 1).collect::<Vec<_>>()));
-    site.load.fault();
-    old.iter().try_for_each(|node| site.cluster.kill(*node))?;
-    let mut stated = None;
-    site.until(TIMEOUT, |site| {
-        let (_, output) = site.run(&["region", "promote", site.region, "--dry-run", "--json"])?;
-        stated = serde_json::from_str::<Value>(&output).ok().and_then(|it| it["completeBeforeMillis"].as_f64());
-        Ok(stated.is_none().then(|| format!("`hermod region promote` states no moment: {output}")))
+    site.without_fault(|site| {
+        site.pass(Duration::from_secs(3))?;
+        lose(site, &old)?;
+        let loss = take_over(site, &old)?;
+        site.access.roll_back(&loss.sessions);
+        end_rollback(site, loss, "the standby region is promoted")?;
+        let marker = format!("promoted/{}", site.fresh_name());
+        ask(
+            site,
+            "POST /api/v1/publish".to_owned(),
+            json!({"topic": marker, "payload": "x", "qos": 1, "retain": true}),
+        )?;
+        site.load.isolate(&[]);
+        if site.step.is("old", "gone") {
+            site.kill(&old)?;
+        }
+        old.iter().for_each(|one| site.members.iter().for_each(|other| site.cluster.net().mend(*one, *other)));
+        if site.step.is("old", "returns") {
+            site.take_back(&old)?;
+        }
+        site.until_healthy()?;
+        site.require(Breach::Lost, Duration::from_secs(2), |site| {
+            let page = ask(site, format!("GET /api/v1/retained?filter={marker}"), Value::Null)?;
+            Ok(page["messages"][0]
+                .is_null()
+                .then(|| "the promotion is undone: a later retained message is gone".to_owned()))
+        })
     })?;
-    site.load.begin_rollback(((stated.unwrap_or(0.0) / 1e3 - site.load.began()) * 1e9) as u64);
-    site.insist(&["region", "promote", site.region, "--yes"])?;
-    let returns = site.random.below(2) == 0;
-    if returns {
-        old.iter().try_for_each(|node| site.launch(*node))?;
-        site.insist(&["status"])?;
-    }
-    end_rollback(site, "the standby region is promoted")?;
     remove(site, &old)
+}
+
+fn lose(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
+    site.load.fault();
+    site.load.begin_rollback();
+    if site.step.is("loss", "killed") {
+        return site.kill(old);
+    }
+    if site.step.is("loss", "cut-in-switch") {
+        ask(site, format!("POST /api/v1/regions/{}/switch", site.region), Value::Null)?;
+    }
+    site.note("  the link between the regions is cut");
+    site.give_up(old);
+    site.cluster.net().cut(old, &site.members);
+    Ok(())
+}
+
+/// Promotes the standby, and returns the loss that the command has announced.
+fn take_over(site: &mut Site<'_>, old: &[usize]) -> io::Result<Loss> {
+    site.until_dead(old.len())?;
+    let (mut stated, mut has_switched) = (None, false);
+    site.until(Duration::from_secs(30), |site| {
+        let (_, output) = site.run(&["region", "promote", site.region, "--dry-run", "--json"])?;
+        stated = serde_json::from_str::<Value>(&output).ok().and_then(|it| it["completeBeforeMillis"].as_u64());
+        has_switched = site.step.is("loss", "cut-in-switch") && output.contains(IS_ACTIVE);
+        Ok((stated.is_none() && !has_switched)
+            .then(|| format!("`hermod region promote` states no recovery point: {output}")))
+    })?;
+    if has_switched {
+        // The votes had moved before the cut, so nothing may be lost.
+        site.insist(&["region", "max-lag", "off"])?;
+        return Ok(Loss::default());
+    }
+    let (is_cut, is_limited) = (!site.step.is("loss", "killed"), !site.step.is("max-lag", "off"));
+    if is_cut && !is_limited {
+        // P5 lets both regions serve, so the operator moves the clients first.
+        site.load.direct_to(&site.members);
+        site.pass(Duration::from_secs(3))?;
+        site.load.break_connections();
+    }
+    let before = site.load.now();
+    site.carry_out(&["region", "promote", site.region, "--yes"], &[IS_ACTIVE])?;
+    // With `max-lag`, the old region may serve while the command waits, but not afterwards.
+    site.load.isolate(old);
+    let until = if is_cut && is_limited { site.load.now() } else { before };
+    Ok(Loss::of_period(site.load.time_of(stated.unwrap_or(0))..until))
 }
 
 /// Stops and evicts the nodes of a standby region.
@@ -74,5 +137,6 @@ fn remove(site: &mut Site<'_>, nodes: &[usize]) -> io::Result<()> {
     site.until_served("only a standby region was stopped")?;
     site.load.excuse_wills();
     let names: Vec<String> = nodes.iter().map(|node| site.names[*node].clone()).collect();
-    names.iter().try_for_each(|name| site.insist(&["evict", name]))
+    site.load.direct_to(&site.members);
+    names.iter().try_for_each(|name| site.insist_unless(&["evict", name], &["no node has the name"]))
 }

@@ -1,30 +1,42 @@
 //! Cluster of a run, with its clients and the fault that is due or under way. One thread runs all of them: each wait
 //! of the operator also runs the clients, and begins and ends the fault.
 
-use super::SoakPlan;
+use super::access::Model;
 use super::bridge::Remote;
-use super::faults::Fault;
-use crate::lab::cluster::{Cluster, ClusterSetup};
-use crate::lab::findings::Findings;
+use super::faults::FaultKind;
+use super::honesty::{self, Watch};
+use super::steps::Step;
+use super::{Soak, SoakPlan, accounting, setup};
+use crate::lab::cluster::Cluster;
+use crate::lab::findings::Breach;
 use crate::lab::load::{ClientStates, Load};
 use crate::lab::net::Net;
 use crate::random::Random;
-use std::io;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{io, thread};
 
 /// Time after the last fault within which the cluster has to do what the operator waits for.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Clients of a run. They have enough sessions for each of eight ranges to get some.
-pub(super) const CLIENTS: ClientStates =
-    ClientStates { sessions: 24, rate: 4.0, churn: 4.0, wills: 4, reads_in_faults: false, ..ClientStates::LIGHT };
+pub(super) const CLIENTS: ClientStates = ClientStates {
+    publishers: 7,
+    sessions: 21,
+    rate: 4.0,
+    churn: 4.0,
+    wills: 4,
+    lasting: 8,
+    pause: Duration::from_millis(15),
+    reads_in_faults: false,
+    ..ClientStates::LIGHT
+};
 
 /// Number that is part of the names and topics of the clients.
 pub(super) const RUN: u32 = 1;
 
-const FIRST_REGION: &str = "east";
+pub(super) const FIRST_REGION: &str = "east";
 
 /// State of a run.
 pub(super) struct Site<'n> {
@@ -38,74 +50,87 @@ pub(super) struct Site<'n> {
     /// Names of the nodes whose disks are gone for good.
     pub(super) gone: Vec<String>,
     /// Latest backup, and the time of the clients at which it began.
-    pub(super) backup: Option<(PathBuf, u64)>,
+    pub(super) backup: Option<(String, u64)>,
     /// Whether a fault that is due has to wait, because the manual demands that the nodes run.
     pub(super) holds_fault: bool,
     /// Connections of another tenant, which stay open during a step.
     pub(super) neighbours: Vec<TcpStream>,
-    pub(super) has_stream: bool,
+    /// Line `cluster` of the step list.
+    pub(super) setup: Step,
+    /// Step that is under way, and its number.
+    pub(super) step: Step,
+    number: usize,
+    pub(super) clients: ClientStates,
+    pub(super) access: Model,
+    pub(super) watch: Watch,
+    /// Whether a step has overfilled a queue on purpose.
+    pub(super) has_full_queue: bool,
+    pub(super) program: PathBuf,
     /// Region of the nodes that are added from now on.
     pub(super) region: &'static str,
     /// Region of the node on each host.
     pub(super) regions: Vec<&'static str>,
     pub(super) remote: Option<Remote>,
-    arguments: Vec<String>,
-    fault: Option<Timed>,
+    pub(super) arguments: Vec<String>,
+    due: Option<Due>,
+    fault: Option<Lasting>,
     /// Last moment at which a fault lasted.
     disturbed: Option<Instant>,
     story: Vec<String>,
 }
 
+/// Fault that has not begun yet.
+struct Due {
+    kind: FaultKind,
+    at: Instant,
+    step: Step,
+}
+
 #[derive(Clone, Copy)]
-enum Timed {
-    Due { fault: Fault, at: Instant },
-    Lasting { fault: Fault, node: usize, until: Instant },
+struct Lasting {
+    kind: FaultKind,
+    node: usize,
+    until: Instant,
 }
 
 impl<'n> Site<'n> {
-    /// Starts a cluster with the default balancers, and its clients.
-    pub(super) fn open(
-        net: &'n Net,
-        directory: &Path,
-        plan: &SoakPlan,
-        nodes: usize,
-        released: Option<&Path>,
-    ) -> io::Result<Self> {
-        let program = released.unwrap_or(&plan.program).to_owned();
-        let setup =
-            ClusterSetup { voters: 3, disks: true, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
-        let mut cluster = Cluster::prepare(net, setup, directory)?;
-        let names: Vec<String> = (1..=net.hosts()).map(|host| format!("node{host}")).collect();
-        for (node, name) in names.iter().enumerate().take(nodes) {
-            cluster.change_arguments(named(&plan.arguments, name, FIRST_REGION));
-            cluster.launch(node)?;
+    /// Starts the cluster and its clients.
+    pub(super) fn open(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::Result<Self> {
+        let ((cluster, access), line) = (setup::start(net, directory, plan)?, &plan.list.cluster);
+        let clients = ClientStates { http: line.is("http", "yes"), ..CLIENTS };
+        let members: Vec<_> = (0..cluster.len()).collect();
+        let mut load = Load::start(cluster.addresses(), clients, RUN, line.seed, TIMEOUT)?;
+        load.direct_to(&members);
+        if clients.http {
+            load.publish_over_http((0..net.hosts()).map(|node| cluster.api(node)).collect(), clients, RUN);
         }
-        cluster.wait_whole(TIMEOUT)?;
-        let mut load = Load::start(cluster.addresses(), CLIENTS, RUN, plan.seed, TIMEOUT)?;
-        if released.is_none() {
-            load.hurry();
-        }
-        let mut site = Self {
+        Ok(Self {
             cluster,
             load,
-            random: Random::new(plan.seed),
-            members: (0..nodes).collect(),
-            names,
+            random: Random::new(line.seed),
+            members,
+            names: (1..=net.hosts()).map(|host| format!("node{host}")).collect(),
             gone: Vec::new(),
             backup: None,
             holds_fault: false,
             neighbours: Vec::new(),
-            has_stream: false,
+            setup: line.clone(),
+            step: line.clone(),
+            number: 0,
+            clients,
+            access,
+            watch: Watch::default(),
+            has_full_queue: false,
+            program: plan.program.clone(),
             region: FIRST_REGION,
             regions: vec![FIRST_REGION; net.hosts()],
             remote: None,
             arguments: plan.arguments.clone(),
+            due: None,
             fault: None,
             disturbed: None,
             story: Vec::new(),
-        };
-        site.note(format!("{nodes} nodes run"));
-        Ok(site)
+        })
     }
 
     /// Adds a line to the story, with the time of the findings and the time of the nodes' logs.
@@ -115,75 +140,106 @@ impl<'n> Site<'n> {
         self.story.push(format!("{seconds:6.1} s  :{:02}:{:02}  {}", clock / 60 % 60, clock % 60, text.as_ref()));
     }
 
-    pub(super) fn begin_step(&mut self, seed: u64, title: String) {
-        self.random = Random::new(seed);
-        self.note(title);
+    pub(super) fn begin_step(&mut self, number: usize, step: &Step) {
+        (self.number, self.step, self.random) = (number, step.clone(), Random::new(step.seed));
+        self.note(format!("step {number}: {step}"));
+    }
+
+    /// Returns a name that no other step uses.
+    pub(super) fn fresh_name(&self) -> String {
+        format!("step{}", self.number)
+    }
+
+    /// Returns the path for a backup that no other step uses.
+    pub(super) fn fresh_file(&self) -> String {
+        self.cluster.directory().join(self.fresh_name() + ".backup").display().to_string()
+    }
+
+    /// Returns the HTTP addresses of the working members.
+    pub(super) fn apis(&self) -> Vec<SocketAddr> {
+        self.working().into_iter().map(|node| self.cluster.api(node)).collect()
     }
 
     /// Starts the node on a host, with the other members as seeds.
     pub(super) fn launch(&mut self, node: usize) -> io::Result<()> {
-        self.cluster.change_arguments(named(&self.arguments, &self.names[node], self.regions[node]));
+        self.load.direct_to(&self.members);
+        self.cluster.change_arguments(setup::arguments(&self.arguments, &self.names[node], self.regions[node]));
         self.cluster.launch_with_seeds(node, &self.members)
     }
 
-    /// Lets a fault begin when its time has come.
-    pub(super) fn expect(&mut self, fault: Fault) {
-        self.fault = Some(Timed::Due { fault, at: Instant::now() + fault.after });
+    /// Lets the fault of the current step begin when its time has come, after the previous fault.
+    pub(super) fn schedule(&mut self, kind: FaultKind) -> io::Result<()> {
+        self.outlast_fault()?;
+        self.due = Some(Due { kind, at: Instant::now() + self.step.seconds("after"), step: self.step.clone() });
+        self.turn()
+    }
+
+    /// Returns whether a fault is under way, or is due and not on hold.
+    pub(super) fn expects_fault(&self) -> bool {
+        self.fault.is_some() || (self.due.is_some() && !self.holds_fault)
     }
 
     /// Returns the node that a fault strikes now.
     pub(super) fn victim(&self) -> Option<usize> {
-        match self.fault {
-            Some(Timed::Lasting { node, .. }) => Some(node),
-            _ => None,
-        }
+        self.fault.map(|fault| fault.node)
     }
 
-    /// Returns whether a fault has lasted at any time since `moment`, or shortly before.
-    pub(super) fn was_disturbed_since(&self, moment: Instant) -> bool {
-        self.disturbed.is_some_and(|at| at + Duration::from_secs(15) > moment)
+    pub(super) fn was_disturbed_lately(&self) -> bool {
+        self.disturbed.is_some_and(|at| at.elapsed() < Duration::from_secs(25))
     }
 
-    /// Runs the clients for a moment, and begins or ends the fault.
+    /// Shortens a fault so that it does not trigger `RecoveryBalancer`, which P5 allows to fork the history.
+    pub(super) fn tolerable(&self, time: Duration) -> Duration {
+        if self.setup.is("balancers", "bifromq") { time.min(Duration::from_secs(5)) } else { time }
+    }
+
+    /// Runs the clients for a moment, and begins or ends the fault. Fails as soon as there is a violation.
     pub(super) fn turn(&mut self) -> io::Result<()> {
         match self.fault {
-            Some(Timed::Due { fault, at }) if at <= Instant::now() && !self.holds_fault => self.begin_fault(fault)?,
-            Some(Timed::Lasting { until, .. }) if until <= Instant::now() => self.end_fault()?,
-            Some(Timed::Lasting { fault, node, .. }) => {
+            Some(Lasting { until, .. }) if until <= Instant::now() => self.end_fault()?,
+            Some(Lasting { kind, node, .. }) => {
                 self.disturbed = Some(Instant::now());
-                fault.kind.go_on(self, node)?;
+                kind.go_on(self, node)?;
             }
-            _ => {}
+            None => self.begin_fault()?,
         }
-        self.load.play(Duration::from_millis(50))
+        honesty::watch(self)?;
+        self.load.play(Duration::from_millis(50))?;
+        if self.load.findings().violations() > 0 { Err(io::Error::other("there is a violation")) } else { Ok(()) }
     }
 
-    fn begin_fault(&mut self, fault: Fault) -> io::Result<()> {
-        let running: Vec<usize> = self.members.iter().copied().filter(|node| self.cluster.runs(*node)).collect();
-        if running.is_empty() {
+    fn begin_fault(&mut self) -> io::Result<()> {
+        let running = self.working();
+        let may_begin = !self.holds_fault && !running.is_empty();
+        let Some(Due { kind, step, .. }) = self.due.take_if(|due| may_begin && due.at <= Instant::now()) else {
             return Ok(());
-        }
-        let leader = running.iter().find(|node| fault.strikes_leader && self.cluster.leads(**node, "inbox"));
-        let node = *leader.unwrap_or_else(|| self.random.pick(&running));
-        self.note(format!("  {:?} of host {} begins", fault.kind, node + 1));
-        self.fault = Some(Timed::Lasting { fault, node, until: Instant::now() + fault.lasts });
+        };
+        let leader = running.iter().find(|node| step.is("victim", "leader") && self.cluster.leads(**node, "inbox"));
+        let node = *leader.unwrap_or_else(|| Random::new(step.seed).pick(&running));
+        self.strike(kind, node, self.tolerable(step.seconds("lasts")))
+    }
+
+    /// Begins a fault now. No other one may be under way.
+    pub(super) fn strike(&mut self, kind: FaultKind, node: usize, lasts: Duration) -> io::Result<()> {
+        self.note(format!("  {kind:?} of host {} begins", node + 1));
+        self.fault = Some(Lasting { kind, node, until: Instant::now() + lasts });
         self.disturbed = Some(Instant::now());
         self.load.fault();
-        fault.kind.begin(self, node)
+        kind.begin(self, node)
     }
 
     /// Ends the fault that is under way, if there is one.
     pub(super) fn end_fault(&mut self) -> io::Result<()> {
-        let Some(Timed::Lasting { fault, node, .. }) = self.fault else { return Ok(()) };
-        self.note(format!("  {:?} of host {} ends", fault.kind, node + 1));
-        (self.fault, self.disturbed) = (None, Some(Instant::now()));
+        let Some(Lasting { kind, node, .. }) = self.fault.take() else { return Ok(()) };
+        self.note(format!("  {kind:?} of host {} ends", node + 1));
+        self.disturbed = Some(Instant::now());
         self.load.fault();
-        fault.kind.end(self, node)
+        kind.end(self, node)
     }
 
-    /// Waits until the last fault that was drawn has ended.
+    /// Waits until the expected fault has ended.
     pub(super) fn outlast_fault(&mut self) -> io::Result<()> {
-        while self.fault.is_some() {
+        while self.expects_fault() {
             self.turn()?;
         }
         Ok(())
@@ -202,16 +258,66 @@ impl<'n> Site<'n> {
     pub(super) fn until(
         &mut self,
         limit: Duration,
-        mut obstacle: impl FnMut(&mut Self) -> io::Result<Option<String>>,
+        obstacle: impl FnMut(&mut Self) -> io::Result<Option<String>>,
     ) -> io::Result<()> {
-        let start = Instant::now();
-        while let Some(why) = obstacle(self)? {
-            if self.disturbed.map_or(start, |at| at.max(start)).elapsed() > limit {
-                return Err(io::Error::other(format!("after {limit:?} without a fault: {why}")));
-            }
-            self.pass(Duration::from_millis(200))?;
+        let why = self.last_obstacle(limit, obstacle)?;
+        why.map_or(Ok(()), |why| Err(io::Error::other(format!("after {limit:?} without a fault: {why}"))))
+    }
+
+    /// Like [`Self::until`], but a lasting obstacle is a violation of the given kind.
+    pub(super) fn require(
+        &mut self,
+        breach: Breach,
+        limit: Duration,
+        obstacle: impl FnMut(&mut Self) -> io::Result<Option<String>>,
+    ) -> io::Result<()> {
+        if let Some(why) = self.last_obstacle(limit, obstacle)? {
+            self.load.report(breach, why);
         }
-        Ok(())
+        self.turn()
+    }
+
+    fn last_obstacle(
+        &mut self,
+        limit: Duration,
+        mut obstacle: impl FnMut(&mut Self) -> io::Result<Option<String>>,
+    ) -> io::Result<Option<String>> {
+        let start = Instant::now();
+        loop {
+            let is_last = self.disturbed.map_or(start, |at| at.max(start)).elapsed() > limit;
+            match obstacle(self)? {
+                Some(_) if !is_last => {
+                    self.pass((start.elapsed() / 4).clamp(Duration::from_millis(1), Duration::from_millis(500)))?
+                }
+                why => return Ok(why),
+            }
+        }
+    }
+
+    /// Runs blocking `work` on another thread, so that the clients and the fault go on.
+    pub(super) fn beside_clients<T: Send + 'static>(
+        &mut self,
+        limit: Duration,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let work = thread::spawn(work);
+        self.until(limit, |_| Ok((!work.is_finished()).then(|| "a request gets no response".to_owned())))?;
+        work.join().map_err(|_| io::Error::other("a probe has panicked"))
+    }
+
+    /// Calls `work` with the MQTT and HTTP address of any working member until it succeeds.
+    pub(super) fn retry<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(SocketAddr, SocketAddr) -> io::Result<T> + Clone + Send + 'static,
+    ) -> io::Result<T> {
+        let mut result = Err(io::Error::other("no attempt"));
+        self.until(TIMEOUT, |site| {
+            let (node, work) = (site.draw_working()?, work.clone());
+            let (mqtt, api) = (site.cluster.mqtt(node), site.cluster.api(node));
+            result = site.beside_clients(TIMEOUT, move || work(mqtt, api))?;
+            Ok(result.as_ref().err().map(ToString::to_string))
+        })?;
+        result
     }
 
     /// Fails if a node has ended by itself.
@@ -220,19 +326,24 @@ impl<'n> Site<'n> {
     }
 
     /// Lets the clients fetch their messages, unless the run has failed already. Returns the story and the findings.
-    pub(super) fn close(mut self, result: io::Result<()>) -> io::Result<(Vec<String>, Findings)> {
+    pub(super) fn close(mut self, result: io::Result<()>) -> io::Result<Soak> {
         if let Err(error) = result {
-            self.note("the week ends early");
-            self.load.give_up_rollback();
-            self.load.stuck(error.to_string());
-            return Ok((self.story, self.load.findings().clone()));
+            self.note("the run ends early");
+            if self.load.findings().violations() == 0 {
+                self.load.stuck(error.to_string());
+            }
+            return Ok(Soak { story: self.story, findings: self.load.findings().clone() });
         }
         self.note("the clients fetch their messages");
-        Ok((self.story, self.load.finish(TIMEOUT)?))
+        let apis = self.apis();
+        let mut findings = self.load.finish(TIMEOUT)?;
+        findings.silent += findings.lost.saturating_sub(accounting::dropped(&apis));
+        // The list shows whether missing messages are still queued, or were never stored.
+        if findings.lost > 0
+            && let Ok(clients) = self.cluster.json(self.members[0], "/api/v1/clients?limit=200")
+        {
+            std::fs::write(self.cluster.directory().join("clients.json"), format!("{clients:#}"))?;
+        }
+        Ok(Soak { story: self.story, findings })
     }
-}
-
-fn named(arguments: &[String], name: &str, region: &str) -> Vec<String> {
-    let own = [format!("-DclusterConfig.name={name}"), format!("-DclusterConfig.labels=region={region}")];
-    [arguments, &own, &["-Dauth.providers=[clusterUsers]".to_owned()]].concat()
 }

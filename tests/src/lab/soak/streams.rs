@@ -1,25 +1,123 @@
-//! A stream in a long run. It stores the messages of all publishers, and workers read it all the time.
+//! Streams in a run. The main one stores the messages of all publishers, and a consumer group reads it all the time.
 
+use super::accounting::Ledger;
+use super::honesty::is_all_well;
 use super::site::{CLIENTS, RUN, Site};
-use std::io;
+use crate::Daemon;
+use crate::lab::findings::Breach;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
 
-const NAME: &str = "week";
+pub(super) const NAME: &str = "main";
+pub(super) const SIZE: &str = "100MB";
+/// Subscription to the stream that an action creates for its own tenant.
+const GROUP: &str = "$share/stream:side:db/#";
 
-/// Creates the stream, unless it exists.
-pub(super) fn create(site: &mut Site<'_>) -> io::Result<()> {
-    let filters: Vec<_> = (0..CLIENTS.publishers).map(|publisher| format!("lab/{RUN}/{publisher}/#")).collect();
-    let filters = filters.iter().map(String::as_str);
-    site.insist(&["stream", "create", NAME, "--max-size", "100MB"].into_iter().chain(filters).collect::<Vec<_>>())
+pub(super) fn filters() -> Vec<String> {
+    (0..CLIENTS.publishers).map(|publisher| format!("lab/{RUN}/{publisher}/#")).collect()
 }
 
+/// Creates the main stream unless the configuration declares it, and runs the clients until there is data to lose.
 pub(super) fn begin(site: &mut Site<'_>) -> io::Result<()> {
-    site.has_stream = true;
-    create(site)?;
-    site.load.read_stream(NAME, CLIENTS, RUN);
-    Ok(())
+    let filters = filters();
+    let create: Vec<_> =
+        ["stream", "create", NAME, "--max-size", SIZE].into_iter().chain(filters.iter().map(String::as_str)).collect();
+    if !site.setup.is("stream", "created") {
+        site.require(Breach::Dishonest, Duration::from_secs(10), |site| {
+            let is_hidden = !site.run(&["stream", "show", NAME])?.0 && is_all_well(&site.run(&["status"])?.1);
+            Ok(is_hidden.then(|| "\"All well\" while a declared stream does not exist".to_owned()))
+        })?;
+    }
+    site.insist(if site.setup.is("stream", "declared") { &["stream", "show", NAME] } else { &create })?;
+    site.load.read_stream(NAME, site.clients, RUN);
+    site.until_served("the cluster has started")?;
+    site.pass(Duration::from_secs(3))
 }
 
-/// Moves the group back to the beginning. The workers must still get each new message, in order.
+fn create<'a>(tenant: &'a str, size: &'a str) -> [&'a str; 8] {
+    ["stream", "create", "side", "data", "--max-size", size, "--tenant", tenant]
+}
+
+/// Moves the main group back to the beginning, or another group past its backlog.
 pub(super) fn seek(site: &mut Site<'_>) -> io::Result<()> {
-    site.insist(&["stream", "seek", NAME, "workers", "--to", "first"])
+    if site.step.is("to", "first") {
+        return site.carry_out(&["stream", "seek", NAME, "workers", "--to", "first"], &[]);
+    }
+    site.without_fault(|site| {
+        let mut ledger = Ledger::open(site)?;
+        site.insist(&create(&ledger.tenant, "1MB"))?;
+        ledger.fetch(site, GROUP)?;
+        ledger.publish(site, "data", 50, 16)?;
+        site.attempt(&["stream", "seek", "side", "db", "--to", "now", "--tenant", &ledger.tenant])?;
+        ledger.balance(site, GROUP, "a forward seek")?;
+        ledger.close(site)
+    })
+}
+
+/// Overfills a stream whose tenant has a storage quota and an offline client. Retention must make room, and count the
+/// unread messages that it removes.
+pub(super) fn fill(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let mut ledger = Ledger::open(site)?;
+        let is_tight = site.step.is("quota", "tight");
+        let quota = format!("TotalPersistentSessionSpaceBytes={}", if is_tight { 1_000_000 } else { 9_000_000 });
+        site.insist(&["tenant", "set", &ledger.tenant, &quota])?;
+        ledger.fetch(site, "commands")?;
+        ledger.publish(site, "commands", 20, 20_000)?;
+        // The broker may refuse a stream that leaves no margin.
+        if !site.run(&create(&ledger.tenant, "1MB"))?.0 {
+            site.insist(&create(&ledger.tenant, if is_tight { "500kB" } else { "1MB" }))?;
+        }
+        ledger.fetch(site, GROUP)?;
+        for count in [40, 70] {
+            ledger.publish(site, "data", count, 20_000)?;
+            // Nodes exchange their usage once a second.
+            site.pass(Duration::from_secs(3))?;
+            ledger.balance(site, GROUP, "a stream overflowed")?;
+        }
+        site.require(Breach::Dishonest, Duration::from_secs(10), |site| {
+            let is_hidden = ledger.publish(site, "data", 1, 20_000)? == 0 && is_all_well(&site.run(&["status"])?.1);
+            Ok(is_hidden.then(|| "\"All well\" while a fully read stream blocks its tenant".to_owned()))
+        })?;
+        ledger.close(site)
+    })
+}
+
+/// Deletes a stream, and restores it from a pipe. If the pipe breaks, the operator gives up the old messages and
+/// creates the stream again.
+pub(super) fn restore(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let mut ledger = Ledger::open(site)?;
+        let (tenant, breaks) = (ledger.tenant.clone(), site.step.is("pipe", "broken"));
+        site.insist(&create(&tenant, "50MB"))?;
+        // The command sends the backup in large parts, and one of them has to arrive before the pipe breaks.
+        ledger.publish(site, "data", if breaks { 150 } else { 10 }, 60_000)?;
+        let file = site.fresh_file();
+        site.insist(&["backup", "create", &file, "--tenant", &tenant])?;
+        site.insist_unless(&["stream", "delete", "side", "--yes", "--tenant", &tenant], &["no stream"])?;
+        let (bytes, node) = (fs::metadata(&file)?.len() * if breaks { 3 } else { 4 } / 4, site.draw_working()?);
+        let mut pipe = site.cluster.net().command(node, Path::new("sh"));
+        let restore = format!("restore - --only streams:side --tenant {tenant} --config node{}.yml", node + 1);
+        pipe.args(["-c", &format!("head -c {bytes} \"$0\" | \"$1\" {restore}"), &file]).arg(&site.program);
+        let directory = site.cluster.directory();
+        let command = Daemon::spawn(pipe.current_dir(directory), &directory.join(format!("{tenant}.out")))?;
+        let (mut works, output) = site.outcome(command)?;
+        site.note(format!("  the restore says: {}", output.trim()));
+        if breaks && site.run(&create(&tenant, "50MB"))?.0 {
+            ledger.owed().clear();
+            works = true;
+        }
+        let again = ["restore", &file, "--only", "streams:side", "--tenant", &tenant];
+        if !works {
+            site.insist(&again)?;
+        }
+        ledger.publish(site, "data", 20, 16)?;
+        if breaks && works {
+            // A stream that still counts as being restored can't be read.
+            site.run(&again)?;
+        }
+        ledger.collect(site, GROUP, "the restore of a stream")?;
+        ledger.close(site)
+    })
 }

@@ -1,0 +1,222 @@
+//! Model of users, API tokens, bans and quotas. Each confirmed change must hold at every node (P14).
+
+use super::site::{Site, TIMEOUT};
+use super::tenants::{NEIGHBOUR, PASSWORD, add_user, request};
+use crate::lab::cluster::Cluster;
+use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level};
+use crate::{Client, http};
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+/// Time within which a node that accepts clients must know all changes.
+const SPREADS: Duration = Duration::from_secs(10);
+const QUOTA: &str = "TotalConnections";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Subject {
+    User,
+    Token,
+    Ban,
+    Quota,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    subject: Subject,
+    /// Login, token name, client id or tenant.
+    name: String,
+    secret: String,
+    /// `None` after an unconfirmed change. Then the nodes only have to agree.
+    exists: Option<bool>,
+    changed_at: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Model(Vec<Entry>);
+
+impl Model {
+    /// Creates one entry of each kind in the cluster, and the user of the neighboring tenant.
+    pub(super) fn create(cluster: &Cluster<'_>) -> io::Result<Self> {
+        let ask = |line: &str, body: Value| {
+            let start = Instant::now();
+            loop {
+                match request(cluster.api(0), line, &body) {
+                    // An unconfirmed token may exist, but its secret is unknown.
+                    Err(_) if start.elapsed() < TIMEOUT => {
+                        _ = request(cluster.api(0), "DELETE /api/v1/tokens/initial", &Value::Null)
+                    }
+                    result => return result,
+                }
+                thread::sleep(Duration::from_millis(200));
+            }
+        };
+        let user = |name| json!([{"name": name, "password": PASSWORD, "isRandom": true}]);
+        ask(&format!("POST /api/v1/users/import?tenant={NEIGHBOUR}"), user("device"))?;
+        ask("POST /api/v1/users/import", user("initial"))?;
+        ask("POST /api/v1/bans", json!({"kind": "client", "value": "initial"}))?;
+        ask("PUT /api/v1/tenants", json!({"name": "initial", "settings": {QUOTA: 50}}))?;
+        let token = ask("POST /api/v1/tokens", json!({"name": "initial", "role": "view"}))?;
+        let token = token["token"].as_str().unwrap_or_default();
+        let all = [(Subject::User, PASSWORD), (Subject::Token, token), (Subject::Ban, ""), (Subject::Quota, "")];
+        Ok(Self(all.map(|(subject, secret)| Entry::new(subject, "initial", secret, Some(true), 0)).into()))
+    }
+
+    /// P14 lets a restore or a promotion undo the changes in its announced period.
+    pub(super) fn roll_back(&mut self, period: &Range<u64>) {
+        self.0.iter_mut().filter(|entry| period.contains(&entry.changed_at)).for_each(|entry| entry.exists = None);
+    }
+
+    /// Describes the first entry that is wrong at one of the nodes, given by their MQTT and HTTP addresses.
+    fn deviation(&self, nodes: &[(SocketAddr, SocketAddr)]) -> io::Result<Option<String>> {
+        for entry in &self.0 {
+            let mut expected = entry.exists;
+            for (mqtt, api) in nodes {
+                let exists = entry.probe(*mqtt, *api)?;
+                if exists != *expected.get_or_insert(exists) {
+                    let wrong = match entry.exists {
+                        Some(true) => "was confirmed, but is missing",
+                        Some(false) => "was removed, but is in effect",
+                        None => "differs from other nodes",
+                    };
+                    return Ok(Some(format!("{:?} {} {wrong} at {}", entry.subject, entry.name, api.ip())));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Entry {
+    fn new(subject: Subject, name: &str, secret: &str, exists: Option<bool>, changed_at: u64) -> Self {
+        Self { subject, name: name.to_owned(), secret: secret.to_owned(), exists, changed_at }
+    }
+
+    /// Returns whether the entry is in effect at a node. Fails if the node gives no clear response.
+    fn probe(&self, mqtt: SocketAddr, api: SocketAddr) -> io::Result<bool> {
+        let unclear = |code: u16| io::Error::other(format!("{} answers a probe of {self:?} with {code}", api.ip()));
+        let admits = |connect: Connect<'_>| match Client::refused(mqtt, &connect)? {
+            0 => Ok(true),
+            0x86 | 0x87 | 0x8a => Ok(false),
+            code => Err(unclear(code.into())),
+        };
+        match self.subject {
+            Subject::User => {
+                let id = format!("probe-{}-{}", self.name, api.ip());
+                admits(Connect { login: Some((&self.name, &self.secret)), ..Connect::clean(Level::V5, &id) })
+            }
+            Subject::Ban => admits(Connect::clean(Level::V5, &self.name)).map(|admits| !admits),
+            Subject::Token => {
+                let bearer = format!("Bearer {}", self.secret);
+                match http(api, "GET /api/v1/bans", &[("Authorization", &bearer)], "", SPREADS)?.0 {
+                    200 => Ok(true),
+                    401 | 403 => Ok(false),
+                    status => Err(unclear(status)),
+                }
+            }
+            Subject::Quota => match request(api, &format!("GET /api/v1/tenants/{}", self.name), &Value::Null) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+                tenant => Ok(tenant?["quotas"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .any(|it| it["name"] == QUOTA && it["limit"] == 50)),
+            },
+        }
+    }
+}
+
+/// Probes every entry at every member.
+pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
+    let nodes: Vec<_> = site.members.iter().map(|node| (site.cluster.mqtt(*node), site.cluster.api(*node))).collect();
+    site.require(Breach::Access, SPREADS, |site| {
+        let (model, nodes) = (site.access.clone(), nodes.clone());
+        site.retry(move |_, _| model.deviation(&nodes))
+    })
+}
+
+fn subject(site: &Site<'_>) -> Subject {
+    match site.step.get("what") {
+        "user" => Subject::User,
+        "token" => Subject::Token,
+        "ban" => Subject::Ban,
+        _ => Subject::Quota,
+    }
+}
+
+/// Runs a command, and returns the outputs that confirm it. P14 lets a command report its change as pending.
+fn confirmations(site: &mut Site<'_>, command: &str) -> io::Result<Vec<String>> {
+    let outputs = site.attempt(&command.split(' ').collect::<Vec<_>>())?;
+    if outputs.is_empty() && site.step.is("how", "once") && !site.was_disturbed_lately() {
+        return Err(io::Error::other(format!("`hermod {command}` fails without a fault")));
+    }
+    Ok(outputs.into_iter().filter(|output| !output.contains("not committed")).collect())
+}
+
+pub(super) fn add(site: &mut Site<'_>) -> io::Result<()> {
+    let (subject, name) = (subject(site), site.fresh_name());
+    let command = match subject {
+        Subject::User => format!("user add --generate {name}"),
+        Subject::Token => format!("token add {name} --role view"),
+        Subject::Ban => format!("ban add client {name}"),
+        Subject::Quota => format!("tenant set {name} {QUOTA}=50"),
+    };
+    let outputs = confirmations(site, &command)?;
+    if outputs.is_empty() && matches!(subject, Subject::Ban | Subject::Quota) {
+        site.access.0.push(Entry::new(subject, &name, "", None, site.load.now()));
+    }
+    for output in outputs {
+        let secret = output.split_whitespace().max_by_key(|word| word.len()).unwrap_or_default();
+        site.access.0.push(Entry::new(subject, &name, secret, Some(true), site.load.now()));
+    }
+    Ok(())
+}
+
+/// Removes the newest entry of a kind, or adds one if none is left.
+pub(super) fn remove(site: &mut Site<'_>) -> io::Result<()> {
+    let subject = subject(site);
+    let is_removable = |it: &&Entry| it.subject == subject && it.exists == Some(true) && !it.name.contains('/');
+    let Some(Entry { name, .. }) = site.access.0.iter().rfind(is_removable).cloned() else { return add(site) };
+    let command = match subject {
+        Subject::User => format!("user remove {name}"),
+        Subject::Token => format!("token remove {name}"),
+        Subject::Ban => format!("ban remove client {name}"),
+        Subject::Quota => format!("tenant unset {name} {QUOTA}"),
+    };
+    let exists = confirmations(site, &command)?.first().map(|_| false);
+    for entry in site.access.0.iter_mut().filter(|entry| entry.subject == subject && entry.name == name) {
+        (entry.exists, entry.changed_at) = (exists, site.load.now());
+    }
+    Ok(())
+}
+
+/// Changes the passwords of new users, whom a second administrator may remove at the same time.
+pub(super) fn change_password(site: &mut Site<'_>) -> io::Result<()> {
+    let delays: &[u64] = if site.step.is("meanwhile", "remove") { &[2, 5, 10, 20, 40] } else { &[0] };
+    delays.iter().try_for_each(|millis| change_one_password(site, *millis))
+}
+
+fn change_one_password(site: &mut Site<'_>, removal_millis: u64) -> io::Result<()> {
+    const NEW: &str = "a new password";
+    let (tenant, removes) = (format!("{}-{removal_millis}", site.fresh_name()), site.step.is("meanwhile", "remove"));
+    add_user(site, &tenant)?;
+    let (login, node) = (format!("{tenant}/device"), site.draw_working()?);
+    let api = site.cluster.api(node);
+    let (is_changed, is_removed) = site.beside_clients(TIMEOUT, move || {
+        let line = format!("PUT /api/v1/users?tenant={tenant}");
+        let change = thread::spawn(move || request(api, &line, &json!({"name": "device", "password": NEW})).is_ok());
+        // The removal is to arrive while the node hashes the password.
+        thread::sleep(Duration::from_millis(removal_millis));
+        let line = format!("DELETE /api/v1/users/device?tenant={tenant}");
+        let is_removed = removes && request(api, &line, &Value::Null).is_ok();
+        (change.join().unwrap_or(false), is_removed)
+    })?;
+    let new = if removes { is_removed.then_some(false) } else { is_changed.then_some(true) };
+    for (secret, exists) in [(PASSWORD, (is_changed || is_removed).then_some(false)), (NEW, new)] {
+        site.access.0.push(Entry::new(Subject::User, &login, secret, exists, site.load.now()));
+    }
+    Ok(())
+}

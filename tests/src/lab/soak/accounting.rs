@@ -1,0 +1,166 @@
+//! Checks that each acknowledged message arrives or is counted as dropped (P7). Actions that cause drops on purpose use
+//! a tenant of their own, so that the main clients are still owed every message.
+
+use super::honesty::is_all_well;
+use super::site::Site;
+use super::tenants::{add_user, login};
+use crate::http_get;
+use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{io, thread};
+
+/// Time within which messages must arrive, and counters and alarms must show a drop.
+const SETTLES: Duration = Duration::from_secs(15);
+
+/// Messages of one tenant on the topic `data`.
+#[derive(Clone)]
+pub(super) struct Ledger {
+    pub(super) tenant: String,
+    next: u64,
+    /// Numbers of the acknowledged messages that have not arrived.
+    owed: Arc<Mutex<BTreeSet<u64>>>,
+    dropped_before: u64,
+}
+
+/// Returns the number of messages that these nodes have counted as dropped. A node that does not answer adds none.
+pub(super) fn dropped(apis: &[SocketAddr]) -> u64 {
+    let metrics: String =
+        apis.iter().filter_map(|api| http_get(*api, "/metrics", SETTLES).ok()).map(|it| it.1).collect();
+    let counters = metrics.lines().filter(|line| line.starts_with("hermod_messages_dropped_total{"));
+    // These causes count messages that nobody is owed, and would hide a real loss.
+    let unrelated = ["node_away", "session_ended", "offline_qos0", "unavailable"];
+    counters
+        .filter(|line| !unrelated.iter().any(|cause| line.contains(cause)))
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+        .sum()
+}
+
+fn dropped_now(site: &mut Site<'_>) -> io::Result<u64> {
+    let apis = site.apis();
+    site.retry(move |_, _| Ok(dropped(&apis)))
+}
+
+impl Ledger {
+    pub(super) fn open(site: &mut Site<'_>) -> io::Result<Self> {
+        let tenant = site.fresh_name();
+        add_user(site, &tenant)?;
+        Ok(Self { tenant, next: 0, owed: Arc::default(), dropped_before: dropped_now(site)? })
+    }
+
+    pub(super) fn owed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.owed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Publishes `count` messages of `bytes` each, and returns how many were acknowledged.
+    pub(super) fn publish(
+        &mut self,
+        site: &mut Site<'_>,
+        topic: &'static str,
+        count: u64,
+        bytes: usize,
+    ) -> io::Result<usize> {
+        let (tenant, numbers) = (self.tenant.clone(), self.next..self.next + count);
+        self.next += count;
+        let acknowledged = site.retry(move |mqtt, _| {
+            let (mut client, mut acknowledged) =
+                (login(mqtt, &tenant, Connect::clean(Level::V5, "sensor"))?, Vec::new());
+            for number in numbers.clone() {
+                if client.publish(topic, &format!("{number:<bytes$}"), 1, false)? < 0x80 {
+                    acknowledged.push(number);
+                }
+            }
+            Ok(acknowledged)
+        })?;
+        self.owed().extend(acknowledged.iter().filter(|_| topic == "data"));
+        Ok(acknowledged.len())
+    }
+
+    /// Subscribes, receives the waiting messages, and disconnects. The session is persistent, except for a stream.
+    pub(super) fn fetch(&self, site: &mut Site<'_>, filter: &'static str) -> io::Result<()> {
+        let ledger = self.clone();
+        site.retry(move |mqtt, _| {
+            let connect = if filter.starts_with('$') {
+                Connect::clean(Level::V5, "worker")
+            } else {
+                Connect::persistent(Level::V5, "sleeper")
+            };
+            let mut client = login(mqtt, &ledger.tenant, connect)?;
+            // Acknowledging a message only after it is recorded keeps the ledger right if the connection breaks.
+            client.be_silent();
+            if let code @ 0x80.. = client.subscribe(filter, 1)? {
+                return Err(io::Error::other(format!("the subscription to {filter} is refused with {code:#x}")));
+            }
+            loop {
+                thread::sleep(Duration::from_millis(400));
+                let messages = client.drain()?;
+                if messages.is_empty() {
+                    return client.disconnect();
+                }
+                for message in messages {
+                    ledger.owed().remove(&message.payload.trim().parse().map_err(io::Error::other)?);
+                    client.send(&[[0x40, 2], message.packet_id.to_be_bytes()].concat())?;
+                }
+            }
+        })
+    }
+
+    /// Fetches messages until the counters explain all that are missing.
+    pub(super) fn balance(&self, site: &mut Site<'_>, filter: &'static str, after: &str) -> io::Result<()> {
+        site.require(Breach::Silent, SETTLES, |site| {
+            self.fetch(site, filter)?;
+            let counted = dropped_now(site)?.saturating_sub(self.dropped_before);
+            let missing = self.owed().len() as u64;
+            Ok((missing > counted).then(|| {
+                format!("after {after}, {missing} acknowledged messages are missing, and {counted} are counted")
+            }))
+        })
+    }
+
+    /// Fetches messages until none is missing.
+    pub(super) fn collect(&self, site: &mut Site<'_>, filter: &'static str, after: &str) -> io::Result<()> {
+        site.require(Breach::Lost, SETTLES, |site| {
+            self.fetch(site, filter)?;
+            let missing = self.owed().len();
+            Ok((missing > 0).then(|| format!("after {after}, {missing} acknowledged messages are missing")))
+        })
+    }
+
+    pub(super) fn close(self, site: &mut Site<'_>) -> io::Result<()> {
+        site.insist(&["tenant", "delete", &self.tenant, "--yes"])
+    }
+}
+
+/// Sends an offline client more messages than its queue holds, unless the operator raises the limit in time.
+pub(super) fn fill_queue(site: &mut Site<'_>) -> io::Result<()> {
+    // A restart would reset the counters.
+    site.without_fault(|site| {
+        let mut ledger = Ledger::open(site)?;
+        site.insist(&["tenant", "set", &ledger.tenant, "SessionInboxSize=20"])?;
+        ledger.fetch(site, "data")?;
+        site.has_full_queue = true;
+        ledger.publish(site, "data", 15, 16)?;
+        if site.step.is("limit", "raised") {
+            site.insist(&["tenant", "set", &ledger.tenant, "SessionInboxSize=1000"])?;
+            ledger.publish(site, "data", 35, 16)?;
+            ledger.collect(site, "data", "the queue limit was raised")?;
+            return ledger.close(site);
+        }
+        ledger.publish(site, "data", 35, 16)?;
+        site.require(Breach::Dishonest, SETTLES, |site| {
+            Ok(is_all_well(&site.run(&["status"])?.1)
+                .then(|| "\"All well\" while a full queue drops messages".to_owned()))
+        })?;
+        if site.step.is("then", "upgrade-check") {
+            site.require(Breach::Dishonest, SETTLES, |site| {
+                let (agrees, output) = site.run(&["upgrade-check"])?;
+                Ok((!agrees).then(|| format!("`hermod upgrade-check` rejects a healthy cluster: {output}")))
+            })?;
+        }
+        ledger.balance(site, "data", "a queue overflowed")?;
+        ledger.close(site)
+    })
+}

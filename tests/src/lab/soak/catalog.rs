@@ -1,0 +1,154 @@
+//! All kinds of steps, with their options.
+
+use super::faults::FaultKind;
+use super::site::Site;
+use super::{access, accounting, bridge, disasters, maintenance, regions, streams, tenants};
+use Theme::{Access, Disasters, Maintenance, Queues, Regions, Streams};
+use std::io;
+
+/// Group of actions on which the generator can focus.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Theme {
+    /// Adding, removing, replacing and restarting nodes.
+    Maintenance,
+    /// Backups, restores and recoveries.
+    Disasters,
+    /// Users, API tokens, bans, quotas and tenants.
+    Access,
+    /// Seeks, retention and restores of streams.
+    Streams,
+    /// Queues of offline clients and bridges.
+    Queues,
+    /// Region switches and promotions.
+    Regions,
+}
+
+/// Name of an option, and its values. The first value is the default.
+pub(super) type Choice = (&'static str, &'static [&'static str]);
+type Action = fn(&mut Site<'_>) -> io::Result<()>;
+
+#[derive(Debug)]
+pub(super) struct Kind {
+    pub(super) name: &'static str,
+    pub(super) options: &'static [Choice],
+    pub(super) effect: Effect,
+}
+
+#[derive(Debug)]
+pub(super) enum Effect {
+    Start,
+    Action(Theme, Action),
+    Fault(FaultKind),
+}
+
+impl Kind {
+    pub(super) fn play(&self, site: &mut Site<'_>) -> io::Result<()> {
+        match self.effect {
+            Effect::Start => streams::begin(site),
+            Effect::Action(_, action) => action(site),
+            Effect::Fault(kind) => site.schedule(kind),
+        }
+    }
+
+    pub(super) fn fault(&self) -> Option<FaultKind> {
+        if let Effect::Fault(kind) = self.effect { Some(kind) } else { None }
+    }
+}
+
+/// Ways to run the main command of an action; see `commands.rs`.
+pub(super) const HOW: Choice = ("how", &["once", "interrupted", "repeated", "twice", "cut-off", "cut-off-and-lost"]);
+/// The same for a command that runs while the cluster has no node to spare.
+const HOW_IN_OUTAGE: Choice = ("how", HOW.1.split_at(4).0);
+/// Sabotage that the checker must notice. The generator never draws it.
+pub(super) const PLANT: Choice = ("plant", &["none", "empty-restore", "dropped-retained", "minority-acks"]);
+const SUBJECT: Choice = ("what", &["user", "token", "ban", "quota"]);
+const MAX_LAG: Choice = ("max-lag", &["off", "15s"]);
+const FAULT: &[Choice] =
+    &[("after", &["0", "1", "2", "5", "10"]), ("lasts", &["5", "1", "3", "25", "60"]), ("victim", &["any", "leader"])];
+
+/// First line of each step list.
+pub(super) static CLUSTER: Kind = Kind {
+    name: "cluster",
+    options: &[
+        ("nodes", &["3", "4", "5"]),
+        ("start", &["together", "staggered", "single-first", "single-last"]),
+        ("balancers", &["default", "bifromq"]),
+        ("stream", &["created", "declared", "oversized"]),
+        ("quotas", &["no", "yes"]),
+        ("link", &["fast", "slow"]),
+        ("http", &["no", "yes"]),
+        PLANT,
+    ],
+    effect: Effect::Start,
+};
+
+pub(super) static KINDS: &[Kind] = &[
+    action("wait", Maintenance, maintenance::wait, &[("seconds", &["5", "1", "15"])]),
+    action("add-nodes", Maintenance, maintenance::add_nodes, &[("count", &["1", "2"]), ("wait", &["0", "12"])]),
+    action("remove-nodes", Maintenance, maintenance::remove_nodes, &[("count", &["1", "2"]), HOW]),
+    action(
+        "replace-disks",
+        Maintenance,
+        maintenance::replace_disks,
+        &[
+            ("count", &["1", "2", "3"]),
+            ("old", &["stopped", "killed"]),
+            ("name", &["same", "new"]),
+            ("address", &["same", "new"]),
+        ],
+    ),
+    action("rolling-restart", Maintenance, maintenance::rolling_restart, &[("drain", &["no", "yes"])]),
+    action("restart-all", Maintenance, maintenance::restart_all, &[("gap", &["0", "2", "10"])]),
+    action("rebalance", Maintenance, maintenance::rebalance, &[HOW]),
+    action("backup", Disasters, disasters::back_up, &[HOW]),
+    action("restore-sessions", Disasters, disasters::restore_sessions, &[HOW]),
+    action(
+        "restore-cluster",
+        Disasters,
+        disasters::restore_cluster,
+        &[("nodes", &["3", "4", "5"]), ("await", &["yes", "no"]), HOW_IN_OUTAGE],
+    ),
+    action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone"]), HOW_IN_OUTAGE]),
+    action("add-access", Access, access::add, &[SUBJECT, HOW]),
+    action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
+    action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
+    action("move-tenant", Access, tenants::export_delete_restore, &[HOW]),
+    action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
+    action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),
+    action("restore-stream", Streams, streams::restore, &[("pipe", &["whole", "broken"])]),
+    action(
+        "fill-queue",
+        Queues,
+        accounting::fill_queue,
+        &[("limit", &["kept", "raised"]), ("then", &["nothing", "upgrade-check"])],
+    ),
+    action(
+        "bridge",
+        Queues,
+        bridge::queue_messages,
+        &[("mqtt", &["5.0", "3.1.1"]), ("message", &["fits", "oversized"]), HOW],
+    ),
+    action("switch-region", Regions, regions::switch, &[MAX_LAG, HOW]),
+    action(
+        "promote-region",
+        Regions,
+        regions::promote,
+        &[("loss", &["killed", "cut", "cut-in-switch"]), ("old", &["returns", "gone"]), MAX_LAG, HOW_IN_OUTAGE],
+    ),
+    fault("kill", FaultKind::Kill),
+    fault("power-cut", FaultKind::PowerCut),
+    fault("hang", FaultKind::Hang),
+    fault("isolate", FaultKind::Isolation),
+    fault("cut-link", FaultKind::CutLink),
+    fault("full-disk", FaultKind::FullDisk),
+    fault("nearly-full-disk", FaultKind::NearlyFullDisk),
+    fault("slow-disk", FaultKind::SlowDisk),
+];
+
+const fn action(name: &'static str, theme: Theme, action: Action, options: &'static [Choice]) -> Kind {
+    Kind { name, options, effect: Effect::Action(theme, action) }
+}
+
+const fn fault(name: &'static str, kind: FaultKind) -> Kind {
+    Kind { name, options: FAULT, effect: Effect::Fault(kind) }
+}

@@ -1,0 +1,110 @@
+//! Runs `hermod` commands as operators do: once, interrupted, repeated, twice at once, or at a node that is cut off.
+
+use super::faults::FaultKind;
+use super::site::{Site, TIMEOUT};
+use crate::Daemon;
+use std::io;
+use std::time::{Duration, Instant};
+
+/// Time after which the operator interrupts a command at a cut-off node.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Whether a command has succeeded, and its output.
+pub(super) type Outcome = (bool, String);
+
+impl Site<'_> {
+    /// Starts a command at a running member without a fault.
+    pub(super) fn spawn(&mut self, name: &str, arguments: &[&str]) -> io::Result<Daemon> {
+        let node = self.draw_working()?;
+        self.cluster.command_as(name, node, arguments)
+    }
+
+    /// Waits for the end of a command.
+    pub(super) fn outcome(&mut self, mut command: Daemon) -> io::Result<Outcome> {
+        self.turn()?;
+        self.until(2 * TIMEOUT, |_| {
+            Ok(command.exited()?.is_none().then(|| format!("a command still runs: {}", command.log())))
+        })?;
+        Ok((command.exited()?.is_some_and(|status| status.success()), command.log()))
+    }
+
+    fn interrupt(&mut self, mut command: Daemon, after: Duration) -> io::Result<Outcome> {
+        let start = Instant::now();
+        while start.elapsed() < after && command.exited()?.is_none() {
+            self.load.play(Duration::from_millis(1))?;
+        }
+        command.kill()?;
+        self.outcome(command)
+    }
+
+    /// Runs `hermod ARGUMENTS` once.
+    pub(super) fn run(&mut self, arguments: &[&str]) -> io::Result<Outcome> {
+        let command = self.spawn(arguments[0], arguments)?;
+        self.outcome(command)
+    }
+
+    /// Repeats `hermod ARGUMENTS` until it succeeds.
+    pub(super) fn insist(&mut self, arguments: &[&str]) -> io::Result<()> {
+        self.insist_unless(arguments, &[])
+    }
+
+    /// Like [`Self::insist`], but also accepts a refusal with one of the texts in `done`.
+    pub(super) fn insist_unless(&mut self, arguments: &[&str], done: &[&str]) -> io::Result<()> {
+        self.until(TIMEOUT, |site| {
+            let (is_success, output) = site.run(arguments)?;
+            let is_done = is_success || done.iter().any(|text| output.contains(text));
+            Ok((!is_done).then(|| format!("`hermod {}` fails: {output}", arguments.join(" "))))
+        })?;
+        self.note(format!("  `hermod {}` is done", arguments.join(" ")));
+        Ok(())
+    }
+
+    /// Runs the main command of a step as its option `how` says. Returns the output of each successful attempt.
+    pub(super) fn attempt(&mut self, arguments: &[&str]) -> io::Result<Vec<String>> {
+        let outcomes = match self.step.get("how") {
+            "interrupted" => {
+                let longest = *self.random.pick(&[30, 100, 1_000]);
+                let (after, command) = (self.random.below(longest), self.spawn("first", arguments)?);
+                vec![self.interrupt(command, Duration::from_millis(after))?]
+            }
+            "repeated" => vec![self.run(arguments)?, self.run(arguments)?],
+            "twice" => {
+                let (first, second) = (self.spawn("first", arguments)?, self.spawn("second", arguments)?);
+                vec![self.outcome(first)?, self.outcome(second)?]
+            }
+            "cut-off" | "cut-off-and-lost" => vec![self.without_fault(|site| site.run_cut_off(arguments))?],
+            _ => vec![self.run(arguments)?],
+        };
+        for (is_success, output) in &outcomes {
+            let (end, said) =
+                (if *is_success { "succeeds" } else { "fails" }, output.lines().last().unwrap_or_default());
+            self.note(format!("  `hermod {}` {end}: {said}", arguments.join(" ")));
+        }
+        Ok(outcomes.into_iter().filter_map(|(is_success, output)| is_success.then_some(output)).collect())
+    }
+
+    /// Like [`Self::attempt`], followed by [`Self::insist_unless`] if no attempt has succeeded.
+    pub(super) fn carry_out(&mut self, arguments: &[&str], done: &[&str]) -> io::Result<()> {
+        if self.attempt(arguments)?.is_empty() { self.insist_unless(arguments, done) } else { Ok(()) }
+    }
+
+    fn run_cut_off(&mut self, arguments: &[&str]) -> io::Result<Outcome> {
+        let node = self.draw_working()?;
+        self.strike(FaultKind::Isolation, node, TIMEOUT)?;
+        self.pass(self.tolerable(Duration::from_secs(8)))?;
+        let command = self.cluster.command_as("cut-off", node, arguments)?;
+        let outcome = self.interrupt(command, PATIENCE)?;
+        let is_lost = self.step.is("how", "cut-off-and-lost");
+        if is_lost {
+            self.note(format!("  host {} loses its disk", node + 1));
+            self.cluster.kill(node)?;
+            self.cluster.wipe(node)?;
+        }
+        self.end_fault()?;
+        if is_lost {
+            self.launch(node)?;
+        }
+        self.until_healthy()?;
+        Ok(outcome)
+    }
+}

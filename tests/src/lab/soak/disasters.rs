@@ -1,0 +1,139 @@
+//! Backups, restores and recoveries. Each tells the checker the loss that the product has announced, and no more.
+
+use super::site::{CLIENTS, RUN, Site, TIMEOUT};
+use super::{bridge, setup, tenants};
+use crate::lab::checker::Loss;
+use serde_json::Value;
+use std::io;
+use std::time::Duration;
+
+/// Makes a backup. An ordinary attempt may fail only during a fault, or while sessions move.
+pub(super) fn back_up(site: &mut Site<'_>) -> io::Result<()> {
+    let (file, since) = (site.fresh_file(), site.load.now());
+    let command = ["backup", "create", &file];
+    if site.step.is("how", "once") {
+        let (is_success, output) = site.run(&command)?;
+        if !is_success && !site.was_disturbed_lately() && !output.contains("again") {
+            return Err(io::Error::other(format!("a backup fails without a fault: {output}")));
+        }
+    } else {
+        site.attempt(&command)?;
+    }
+    // The manual says that the file exists only if it is complete.
+    if !std::fs::exists(&file)? {
+        site.insist(&command)?;
+    }
+    if let (false, output) = site.run(&["backup", "check", &file])? {
+        return Err(io::Error::other(format!("the backup is damaged: {output}")));
+    }
+    site.backup = Some((file, since));
+    Ok(())
+}
+
+/// Returns the file of the latest backup and the time at which it began. Makes a backup if there is none.
+fn latest_backup(site: &mut Site<'_>) -> io::Result<(String, u64)> {
+    if let Some(backup) = &site.backup {
+        return Ok(backup.clone());
+    }
+    let (file, since) = (site.fresh_file(), site.load.now());
+    site.insist(&["backup", "create", &file])?;
+    site.pass(Duration::from_secs(2))?;
+    Ok(site.backup.insert((file, since)).clone())
+}
+
+/// Restores sessions that still exist. Their clients must not notice it.
+pub(super) fn restore_sessions(site: &mut Site<'_>) -> io::Result<()> {
+    let (file, _) = latest_backup(site)?;
+    site.carry_out(&["restore", &file, "--only", "sessions:lab-*-away-*", "--only", "sessions:lab-*-stay-*"], &[])
+}
+
+/// Loses all nodes, and restores the latest backup into new ones. The clients are back before the operator.
+pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
+    let (mut file, since) = latest_backup(site)?;
+    if site.setup.is("plant", "empty-restore") {
+        file = site.cluster.directory().join(setup::EMPTY_BACKUP).display().to_string();
+    }
+    // A declared stream that has new messages is not replaced by the one in the backup.
+    let awaits = site.step.is("await", "yes") || !site.setup.is("stream", "created");
+    lose(site, &site.members.clone())?;
+    site.pass(Duration::from_millis(500))?;
+    let (lost, arguments) = (site.load.now(), site.arguments.clone());
+    site.arguments.extend(awaits.then(|| "-DstateStoreConfig.awaitRestore=true".to_owned()));
+    site.add(site.step.number("nodes"))?;
+    site.until(TIMEOUT, |site| {
+        let (_, status) = site.run(&["status"])?;
+        Ok((!super::operator::tolerates_a_loss(&status)).then(|| format!("the new nodes form no cluster: {status}")))
+    })?;
+    site.pass(Duration::from_secs(2))?;
+    site.holds_fault = false;
+    site.carry_out(&["restore", &file], &["the cluster is not empty"])?;
+    site.arguments = arguments;
+    // Without `awaitRestore`, the new nodes acknowledge messages for subscribers of which they don't know yet.
+    let period = since..if awaits { lost } else { site.load.now() };
+    site.access.roll_back(&period);
+    end_rollback(site, Loss { served_empty: !awaits, ..Loss::of_period(period) }, "the backup is restored")?;
+    site.holds_fault = false;
+    Ok(())
+}
+
+/// Loses most nodes, and recovers with one command on any survivor, or with `RecoveryBalancer`. Then the lost nodes
+/// return, or new ones replace them.
+pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
+    let is_planted = site.setup.is("plant", "dropped-retained");
+    let lost = site.draw_members(site.members.len() / 2 + 1);
+    let failed = lose(site, &lost)?;
+    site.until_dead(lost.len())?;
+    let is_automatic = site.setup.is("balancers", "bifromq");
+    if !is_automatic && site.attempt(&["recover", "--yes"])?.is_empty() && !site.step.is("how", "once") {
+        site.run(&["recover", "--yes"])?;
+    }
+    site.until(if is_automatic { TIMEOUT } else { Duration::from_secs(15) }, |site| {
+        let survey: Value = serde_json::from_str(&site.run(&["recover", "--dry-run", "--json"])?.1).unwrap_or_default();
+        let is_done = |range: &Value| range["works"] == true || range["hasNoReplica"] == true;
+        let is_done = survey["ranges"].as_array().is_some_and(|ranges| ranges.iter().all(is_done));
+        Ok((!is_done).then(|| format!("ranges with a replica are left unrecovered: {survey}")))
+    })?;
+    site.insist(&["recover", "--force"])?;
+    site.until_served("`hermod recover` has succeeded")?;
+    let mut reports: Vec<_> =
+        site.members.iter().flat_map(|node| site.cluster.events(*node, "rangeRecovered")).collect();
+    reports.retain(|report| report["atMillis"].as_u64().is_some_and(|at| site.load.time_of(at) > failed));
+    if is_planted {
+        let oldest = format!("DELETE /api/v1/retained?filter=retained/{RUN}/{}", CLIENTS.retained);
+        tenants::ask(site, oldest, Value::Null)?;
+    }
+    let loss = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis));
+    end_rollback(site, loss, "`hermod recover` has succeeded")?;
+    if site.step.is("old", "returns") {
+        site.take_back(&lost)?;
+    } else {
+        site.add(lost.len())?;
+    }
+    site.until_healthy()?;
+    site.until_ready()?;
+    site.holds_fault = false;
+    Ok(())
+}
+
+/// Kills nodes, gives them up, and returns the time of their loss.
+fn lose(site: &mut Site<'_>, nodes: &[usize]) -> io::Result<u64> {
+    site.holds_fault = true;
+    site.end_fault()?;
+    // Bridges are not in backups, and the survivors may lack the queue.
+    bridge::check(site)?;
+    let now = site.load.now();
+    site.load.begin_rollback();
+    site.kill(nodes).map(|()| now)
+}
+
+/// Waits until the clients are served again, and tells the checker the announced loss. Leaves faults on hold.
+pub(super) fn end_rollback(site: &mut Site<'_>, loss: Loss, promise: &str) -> io::Result<()> {
+    site.holds_fault = true;
+    site.end_fault()?;
+    site.note(format!("  announced: {loss:?}"));
+    site.until_served(promise)?;
+    site.check_takeover()?;
+    site.load.end_rollback(loss, TIMEOUT)?;
+    site.note("  all clients have their sessions again");
+    site.until_served(promise)
+}

@@ -1,0 +1,100 @@
+//! Configures and starts the first nodes of a run, as the line `cluster` of its step list says.
+
+use super::SoakPlan;
+use super::access::Model;
+use super::faults::FaultKind;
+use super::site::{FIRST_REGION, TIMEOUT};
+use super::steps::Step;
+use super::streams;
+use crate::lab::cluster::{Cluster, ClusterSetup};
+use crate::lab::net::Net;
+use crate::random::Random;
+use crate::wire::{Connect, Level};
+use crate::{Client, wait_until};
+use serde_json::json;
+use std::path::Path;
+use std::time::Duration;
+use std::{io, thread};
+
+/// Backup from before the first client, for `plant=empty-restore`.
+pub(super) const EMPTY_BACKUP: &str = "empty.backup";
+
+/// Returns a healthy cluster that has a user, an API token, a ban and a quota, and the model of these.
+pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::Result<(Cluster<'n>, Model)> {
+    let line = &plan.list.cluster;
+    let (nodes, program) = (line.number("nodes"), plan.older_release().unwrap_or(&plan.program).clone());
+    let disks = plan.list.steps.iter().filter_map(|step| step.kind.fault()).any(FaultKind::needs_disk);
+    let setup = ClusterSetup { voters: 3, disks, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
+    let mut cluster = Cluster::prepare(net, setup, directory)?;
+    cluster.configure(yaml(line));
+    if line.is("link", "slow") {
+        net.delay(Duration::from_millis(10), Duration::from_millis(3));
+    }
+    let launch = |cluster: &mut Cluster<'_>, node: usize| {
+        cluster.change_arguments(arguments(&plan.arguments, &format!("node{}", node + 1), FIRST_REGION));
+        cluster.launch(node)
+    };
+    let (mut model, mut order) = (None, (0..nodes).collect::<Vec<_>>());
+    if line.get("start").starts_with("single") {
+        cluster.resize(1);
+        launch(&mut cluster, 0)?;
+        wait_until("the single node is ready", TIMEOUT, || Ok(cluster.unready(0).is_none()))?;
+        model = Some(Model::create(&cluster)?);
+        let mut client = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "first"))?;
+        client.publish("first", "data", 1, true)?;
+        client.disconnect()?;
+        cluster.ask_to_leave(0)?;
+        wait_until("the single node stops", TIMEOUT, || Ok(cluster.left(0)?.is_some()))?;
+        cluster.resize(nodes);
+        order.rotate_left(usize::from(line.is("start", "single-last")));
+    } else {
+        order.rotate_left(Random::new(line.seed).below(nodes as u64) as usize);
+    }
+    for (turn, node) in order.into_iter().enumerate() {
+        thread::sleep(Duration::from_secs(match line.get("start") {
+            "staggered" if turn > 0 => 3,
+            "single-last" if node == 0 => 10,
+            _ => 0,
+        }));
+        launch(&mut cluster, node)?;
+    }
+    cluster.wait_whole(TIMEOUT)?;
+    let model = model.map_or_else(|| Model::create(&cluster), Ok)?;
+    if line.is("plant", "empty-restore") {
+        let file = directory.join(EMPTY_BACKUP).display().to_string();
+        wait_until("a backup succeeds", TIMEOUT, || Ok(cluster.run(0, &["backup", "create", &file])?.0 == Some(0)))?;
+    }
+    Ok((cluster, model))
+}
+
+pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<String> {
+    let own = [format!("-DclusterConfig.name={name}"), format!("-DclusterConfig.labels=region={region}")];
+    [common, &own].concat()
+}
+
+fn yaml(line: &Step) -> String {
+    let mut yaml = "auth: {providers: [clusterUsers]}\n".to_owned();
+    // The planted bug is a `RecoveryBalancer` of which the checker does not know.
+    if line.is("balancers", "bifromq") || line.is("plant", "minority-acks") {
+        let store = |package: &str, names: &[&str]| {
+            let class = |name| format!("com.baidu.bifromq.{package}.balance.{name}BalancerFactory");
+            json!({"balanceConfig": {"balancers": names.iter().map(class).collect::<Vec<_>>()}})
+        };
+        let stores = json!({
+            "inboxStoreConfig": store("inbox.store", &["ReplicaCnt", "RangeSplit", "RangeLeader", "Recovery"]),
+            "distWorkerConfig": store("dist.worker", &["ReplicaCnt", "Recovery"]),
+            "retainStoreConfig": store("retain.store", &["ReplicaCnt", "Recovery"]),
+        });
+        yaml += &format!("stateStoreConfig: {stores}\n");
+    }
+    if !line.is("stream", "created") {
+        let size = if line.is("stream", "oversized") { "100000GB" } else { streams::SIZE };
+        yaml += &format!("streams: {}\n", json!({streams::NAME: {"topics": streams::filters(), "maxSize": size}}));
+    }
+    if line.is("quotas", "yes") {
+        // The clients stay within these, so none may be refused.
+        yaml += "tenants: {default: {TotalConnections: 100, TotalRetainTopics: 30, \
+                 TotalPersistentSessionSpaceBytes: 200000000}}\n";
+    }
+    yaml
+}
