@@ -1,6 +1,10 @@
 //! Compares the CPU time per message of Hermod (default settings) with that of another broker: Mosquitto or FlashMQ
 //! (without persistence), or another version of Hermod. Both brokers run the same load on this machine, in turns.
 
+#[path = "compare/chart.rs"]
+mod chart;
+
+use chart::Chart;
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;
 use hermod_tests::load::{DurableBroker, Figures, LOGIN, RuleKind, SCENARIOS, Scenario, Target};
@@ -55,6 +59,9 @@ struct Arguments {
     /// Writes all measured values to this file, one JSON object per line.
     #[arg(long)]
     json: Option<PathBuf>,
+    /// Writes an SVG bar chart of the ratios to this file. A scenario with a failed or faulty round gets no bar.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["alone", "nats"])]
+    chart: Option<PathBuf>,
     /// Scenarios to run. Without a name, all of them run, except for those with 10 million messages.
     scenarios: Vec<String>,
 }
@@ -174,6 +181,8 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         let known: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
         return Err(io::Error::other(format!("unknown scenario {unknown:?}; known scenarios: {}", known.join(", "))));
     }
+    let cpu = format!("CPU: {}, {} cores", cpu_model(), thread::available_parallelism()?);
+    println!("{cpu}");
     if let Some(nats) = &arguments.nats {
         return compare_with_nats(nats, arguments.rounds);
     }
@@ -182,18 +191,24 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         empty_node()?;
     }
     let rival = Rival::new(arguments);
-    if let Rival::Mosquitto(program) | Rival::FlashMq(program) = &rival {
+    let peer = if let Rival::Mosquitto(program) | Rival::FlashMq(program) = &rival {
         let version = Peer::version(program)?;
         println!(
             "Peer: {version}. Bar: highest allowed ratio. Next to Mosquitto, it is set for version 2.1; Debian's 2.0.11 needs about 1.35 times as much CPU time."
         );
-    }
-    println!(
-        "CPU seconds per million messages; median of {} rounds of {} s; MQTT {}",
+        version
+    } else {
+        rival.name().to_owned()
+    };
+    let method = format!(
+        "median of {} rounds of {} s; MQTT {}",
         arguments.rounds,
         arguments.seconds,
         if arguments.protocol == 5 { "5.0" } else { "3.1.1" }
     );
+    println!("CPU seconds per million messages; {method}");
+    let legend = "10 × 100 → 2 means 10 publishers with a window of 100 in-flight messages each, and 2 subscribers";
+    let mut chart = Chart::new(peer, vec![format!("{cpu}; {method}"), legend.to_owned()]);
     println!(
         "{:<42} {:>8} {:>8} {:>7} {:>6} {:>6}  {:>9} {:>13} {:>13}  faults",
         "scenario", "hermod", "peer", "ratio", "bar", "best", "msg/s", "p50/p99 us", "of the peer"
@@ -209,10 +224,21 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         }
         let rules = if arguments.rules { RuleKind::ALL.map(Some).to_vec() } else { vec![None] };
         for rules in rules {
-            fine &= compare(arguments, &rival, scenario, rules, json.as_mut())?;
+            fine &= compare(arguments, &rival, scenario, rules, json.as_mut(), &mut chart)?;
         }
     }
+    if let Some(path) = &arguments.chart {
+        std::fs::write(path, chart.to_string())
+            .map_err(|error| io::Error::other(format!("can't write {}: {error}", path.display())))?;
+    }
     Ok(fine)
+}
+
+/// Returns the model name of the CPU. Linux reports none on most arm64 machines.
+fn cpu_model() -> String {
+    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+    model.map_or("unknown model", |(_, name)| name.trim()).to_owned()
 }
 
 fn compare(
@@ -221,6 +247,7 @@ fn compare(
     scenario: &Scenario,
     rules: Option<RuleKind>,
     mut json: Option<&mut std::fs::File>,
+    chart: &mut Chart,
 ) -> io::Result<bool> {
     let (mut ours, mut theirs, folder) = (Vec::new(), Vec::new(), tempfile::tempdir()?);
     let mut failed = None;
@@ -249,7 +276,8 @@ fn compare(
         }
     }
     let with_rules = rules.map_or_else(String::new, |rules| format!(", {}", rules.name()));
-    print!("{:<42} ", format!("{}{with_rules}", scenario.title));
+    let label = format!("{}{with_rules}", scenario.title);
+    print!("{label:<42} ");
     let faulty = ours.iter().find(|figures| figures.is_faulty()).map(|figures| figures.found);
     let Some(median) = median(&mut ours) else {
         println!("failed: {}", failed.map_or_else(String::new, |error| error.to_string()));
@@ -285,6 +313,9 @@ fn compare(
     if let Some(error) = failed {
         println!("    a round failed: {error}");
         return Ok(false);
+    }
+    if let (Some(ratio), None) = (ratio, faulty) {
+        chart.add(label, ratio);
     }
     Ok(met && faulty.is_none())
 }
