@@ -1,59 +1,59 @@
-# All configuration keys of a node with their defaults. A node behaves the same with this file and without any file.
+# Every configuration key with its default value. Using this file is the same as using no configuration file.
 #
 #   hermod start --config conf/node.yml
-#   hermod config check --config conf/node.yml        reports all mistakes in a file at once
+#   hermod config check --config conf/node.yml        reports all errors in a file at once
 #   hermod config print --config conf/node.yml        prints the effective values and the source of each
 #
 # You can also set a key on the command line (-D mqttServiceConfig.server.tcpListener.port=1884) or in the environment
 # (HERMOD_mqttServiceConfig__server__tcpListener__port=1884, with `__` for each dot, in upper or lower case). The
-# command line wins over the environment, and the environment over the file. Relative paths start at the working
+# command line overrides the environment, which overrides the file. Relative paths are resolved from the working
 # directory.
 #
-# A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts configuration files of
-# BifroMQ, including `mqttServerConfig` of versions 2 and 3, and warns about each key that has no effect in Hermod.
+# A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts BifroMQ configuration
+# files, including `mqttServerConfig` from versions 2 and 3, and warns about each key that has no effect in Hermod.
 
-# Directory of all durable data. The node creates it if it is missing. Only one process at a time can use it.
+# Directory for all persistent data. It is created if missing. Only one process can use it at a time.
 dataDir: ./data
 
-# MQTT server: listeners, and limits for connections.
+# MQTT listeners and connection limits.
 mqttServiceConfig:
-  # All keys are in this section, as in BifroMQ.
+  # As in BifroMQ, all keys are nested under `server`.
   server:
     # MQTT over TCP.
     tcpListener:
-      # Turns the listener on. (true or false)
+      # Enables the listener. (true or false)
       enable: true
-      # Addresses to bind: an IP address, `localhost` (127.0.0.1 and ::1), `*` (all), or a list of them.
-      # If other machines can reach an address, clients need passwords, see allowAnonymous.
+      # Addresses to bind: an IP address, `localhost` (127.0.0.1 and ::1), `*` (all), or a list of these.
+      # If other machines can reach an address, clients must authenticate (see allowAnonymous).
       host: [127.0.0.1, "::1"]
       # TCP port. (1 to 65535)
       port: 1883
-      # PROXY protocol, versions 1 and 2: a proxy such as HAProxy sends the address of the client in a header.
+      # PROXY protocol (versions 1 and 2), which lets a proxy such as HAProxy pass on the client's address.
       proxyProtocol:
         # Whether connections begin with a PROXY header.
         # - `off`: no headers. A connection that begins with one is closed.
         # - `optional`: connections from trustedAddresses may begin with a header.
         # - `required`: accepts only connections from trustedAddresses, and only with a header. All others are closed.
         mode: "off"
-        # Proxies whose headers are accepted, as addresses and networks: `[10.0.0.0/8, 192.0.2.7]`. A connection from
-        # elsewhere that begins with a header is closed.
+        # Addresses and networks of trusted proxies, such as `[10.0.0.0/8, 192.0.2.7]`. Connections from anywhere else
+        # are closed if they send a header.
         trustedAddresses: []
-      # Concurrent connections to this listener. Further ones are closed at once. 0: only the limit of the node applies.
-      # (0 to 10000000)
+      # Maximum concurrent connections to this listener. Additional connections are closed immediately. 0: only the
+      # node's limit applies. (0 to 10000000)
       maxConnections: 0
-      # Whether clients of this listener may connect without a user name, with the values of the key allowAnonymous of
-      # the node. Empty: `false` if this listener has users of its own, otherwise as for the node.
+      # Overrides the top-level allowAnonymous for this listener. Empty: `false` if the listener has its own users,
+      # otherwise the top-level value.
       allowAnonymous:
-      # Users and access rules for the clients of this listener. Empty keys: as in the section auth of the node. See
-      # docs/access.md.
+      # Authentication and authorization for this listener. Empty keys are inherited from the top-level auth section.
+      # See docs/access.md.
       auth:
-        # File with users, instead of auth.usersFile and auth.providers of the node.
+        # Users file. Replaces the top-level auth.usersFile and auth.providers.
         usersFile:
-        # Providers of authentication, instead of auth.usersFile and auth.providers of the node.
+        # Authentication providers. These replace the top-level auth.usersFile and auth.providers.
         providers: []
-        # Whether the user name replaces the client id.
+        # Whether to use the username as the client id.
         userIsClientId:
-        # File with access rules, instead of auth.aclFile of the node.
+        # ACL file. Replaces the top-level auth.aclFile.
         aclFile:
 
     # MQTT over TLS 1.2 and 1.3. Keys without a comment have the same meaning as for tcpListener.
@@ -61,26 +61,25 @@ mqttServiceConfig:
       enable: false
       host: [127.0.0.1, "::1"]
       port: 8883
-      # Certificates. The node reads these files again when they have changed, at the interval auth.reloadIntervalSec.
-      # If a file has an error, the old certificates stay in use. Open connections are not affected. Keys can be RSA
-      # with at least 2048 bits, P-256, P-384 or Ed25519, but not P-521. This also applies to the certificates of
-      # clients.
+      # TLS certificates. Changed files are reloaded every auth.reloadIntervalSec without affecting open connections. If
+      # a file is invalid, the previous certificates stay in use. Server and client keys can be RSA (at least 2048
+      # bits), P-256, P-384 or Ed25519, but not P-521.
       sslConfig:
-        # PEM file with the certificate chain of the server, its own certificate first. Required if the listener is on.
+        # PEM file with the server's certificate chain, leaf certificate first. Required if the listener is enabled.
         certFile:
-        # PEM file with the private key of the certificate, not encrypted. Required if the listener is on.
+        # PEM file with the certificate's unencrypted private key. Required if the listener is enabled.
         keyFile:
-        # PEM file with the authorities that sign client certificates. Required unless clientAuth is NONE.
+        # PEM file with the CA certificates used to verify clients. Required unless clientAuth is NONE.
         trustCertsFile:
-        # PEM file with revocation lists (CRL) for client certificates. Empty: revocation is not checked.
-        # The file needs a list of every authority up to the root, because each certificate of the chain is checked. If
-        # the list of an authority is missing, all clients with its certificates are refused.
+        # PEM file with revocation lists (CRLs) for client certificates. Empty: revocation is not checked.
+        # The whole chain is checked, so the file needs a CRL from every CA up to the root. If one is missing, all
+        # clients with certificates from that CA are refused.
         crlFile:
-        # `NONE`: clients need no certificate. `OPTIONAL`: a client's certificate is checked if it sends one.
-        # `REQUIRED`: the handshake fails without a valid certificate.
+        # Client certificate authentication (mTLS). `NONE`: no certificate is needed. `OPTIONAL`: a certificate is
+        # verified if the client sends one. `REQUIRED`: the handshake fails without a valid certificate.
         clientAuth: NONE
-        # Whether client certificates of X.509 version 1 are accepted, as Mosquitto accepts them. An authority in
-        # trustCertsFile must have signed them directly. (true or false)
+        # Whether to accept X.509 version 1 client certificates, as Mosquitto does. They must be signed directly by a CA
+        # in trustCertsFile. (true or false)
         legacyCertificates: false
       proxyProtocol:
         mode: "off"
@@ -98,14 +97,14 @@ mqttServiceConfig:
       enable: true
       host: [127.0.0.1, "::1"]
       port: 8080
-      # Path of the WebSocket. Clients can also connect without a path. Requests for other paths get 404.
+      # URL path of the WebSocket endpoint. Clients can also connect without a path. Other paths return 404.
       wsPath: /mqtt
-      # Origins of the web pages that may connect: `[https://app.example.org, "http://localhost:3000"]`. Others get 403.
-      # Empty: all pages may connect, but pages from other hosts need a password, see allowAnonymous.
-      # Clients other than browsers send no origin and may always connect.
+      # Origins allowed to connect, such as `[https://app.example.org, "http://localhost:3000"]`. Others get 403.
+      # Empty: any web page may connect, but pages from other hosts need a password (see allowAnonymous).
+      # Non-browser clients send no origin and are not affected.
       allowedOrigins: []
-      # Time between WebSocket pings to a client. 0: no pings. (0 to 3600 s)
-      # Pings keep proxies from closing quiet connections; nginx does that after 60 s.
+      # Interval between WebSocket pings. 0: no pings. (0 to 3600 s)
+      # Pings keep proxies from closing idle connections, which nginx does after 60 s.
       pingIntervalSec: 30
       proxyProtocol:
         mode: "off"
@@ -144,52 +143,52 @@ mqttServiceConfig:
         userIsClientId:
         aclFile:
 
-    # Further listeners, as many as you need, each with a name. They have the keys of the listeners above, and
-    # `protocol`: `tcp` (default), `tls`, `ws` or `wss`. Each needs a port of its own:
+    # Any number of additional named listeners, each on its own port. They take the same keys as the listeners above,
+    # plus `protocol`, which is `tcp` (default), `tls`, `ws` or `wss`:
     #   listeners:
     #     cameras: {port: 1884, host: 192.0.2.1, auth: {usersFile: cameras.txt}}
     #     partners: {protocol: tls, port: 8884, host: "*", sslConfig: {certFile: a.pem, keyFile: a.key}}
     listeners:
-    # Time limit from the TCP connection to a complete CONNECT. Then the connection is closed. The time includes the TLS
-    # handshake, the PROXY header and the HTTP upgrade, but not the check of the password. (1 to 300 s)
-    # 20 s allow a TLS handshake over a radio link with a round trip of 5 s.
+    # Time that a new connection has to send a complete CONNECT before it is closed. This includes the TLS handshake,
+    # PROXY header and HTTP upgrade, but not password verification. (1 to 300 s)
+    # The default allows for a TLS handshake over a radio link with a 5 s round-trip time.
     connTimeoutSec: 20
-    # Time limit for the next byte of a packet that has begun. Then the connection is closed, for MQTT 5.0 with reason
-    # code 0x83. The whole packet may take longer: 100 kB over a slow modem take minutes. (1 to 3600 s)
-    # Time in which the broker itself does not read, because of InBoundBandWidth or too many open messages, is not
-    # counted.
+    # Time to wait for the next byte of a partially received packet before closing the connection (reason code 0x83 in
+    # MQTT 5.0). The whole packet may take longer: 100 kB takes minutes over a slow modem. (1 to 3600 s)
+    # The timer stops while the broker pauses reading because of InBoundBandWidth or too many in-flight messages.
     packetTimeoutSec: 20
-    # New connections per second on all listeners together. Further ones wait in the kernel's queue. (1 to 1000000)
+    # Maximum new connections per second across all listeners. The rest wait in the kernel's backlog. (1 to 1000000)
     maxConnPerSec: 10000
-    # Concurrent TLS handshakes on all listeners together. Further connections are closed at once. Connections that have
-    # not sent anything yet are not counted. (1 to 1000000)
+    # Maximum concurrent TLS handshakes across all listeners. Additional connections are closed immediately. Connections
+    # that have not sent anything yet are not counted. (1 to 1000000)
     maxTlsHandshakes: 1000
-    # Concurrent connections. Further ones are closed at once. 0: as many as the limit of open files allows.
-    # (0 to 10000000)
+    # Maximum concurrent connections to the node. Additional connections are closed immediately. 0: as many as the open
+    # file limit allows. (0 to 10000000)
     maxConnections: 0
-    # Largest CONNECT packet, but at most MaxUserPayloadBytes. It limits the memory that clients can use before they
-    # have logged in. The default allows the largest will (64 KiB) and 32 KiB for everything else. (1024 to 1048576 B)
+    # Maximum size of a CONNECT packet, capped at MaxUserPayloadBytes. This limits the memory that unauthenticated
+    # clients can use. The default fits the largest will (64 KiB) plus 32 KiB for everything else. (1024 to 1048576 B)
     maxConnectByteSize: 98304
-    # Outgoing data that may wait for all clients together. 0: a quarter of the memory of the machine or the container.
-    # One client may use as much as is still free, so a single slow one gets half of the total. Beyond that, its QoS 0
-    # messages are dropped and counted (hermod_messages_dropped_total, slow_receiver). (0 to 2⁶⁴-1 B)
+    # Maximum outgoing data buffered across all clients. 0: a quarter of the machine's or container's memory. A client's
+    # buffer may grow until it equals the remaining free space, so a single slow client can use half of the total. After
+    # that, its QoS 0 messages are dropped and counted as slow_receiver in hermod_messages_dropped_total. (0 to 2⁶⁴-1 B)
     maxOutBoundBufferBytes: 0
-    # Threads that serve connections. 0: half of the number of cores, because the replicated stores need the other half.
-    # (0 to 1024)
+    # Number of threads that serve connections. 0: half the CPU cores, which leaves the other half for the replicated
+    # stores. (0 to 1024)
     workerThreads: 0
-    # Time that connections have to end when the node stops. Then the remaining ones are cut. (1 to 300 s)
+    # Grace period for connections to close at shutdown. Any that remain are closed forcibly. (1 to 300 s)
     shutdownGraceSec: 5
 
-# HTTP port: dashboard at /, API below /api/v1, /health, /ready and /metrics. docs/management.md describes permissions.
+# HTTP server for the dashboard (/), the API (/api/v1), /health, /ready and /metrics. See docs/management.md for
+# permissions.
 apiServerConfig:
-  # Turns the HTTP port on. (true or false)
+  # Enables the HTTP server. (true or false)
   enable: true
-  # Addresses to bind, as for tcpListener. Without a token, other machines can read health, metrics and the state of the
-  # cluster, but no messages, and change nothing. See docs/management.md.
+  # Addresses to bind, as for tcpListener. Without an API token, other machines can read health, metrics and cluster
+  # state, but cannot read messages or change anything. See docs/management.md.
   host: 127.0.0.1
   # TCP port for HTTP. (1 to 65535)
   httpPort: 8091
-  # Accepts only TLS on this port. (true or false)
+  # Requires TLS on this port. (true or false)
   enableSSL: false
   # Certificates, as for mqttServiceConfig.server.tlsListener.
   sslConfig:
@@ -199,52 +198,52 @@ apiServerConfig:
     crlFile:
     clientAuth: NONE
     legacyCertificates: false
-  # Token that permits everything to requests with `Authorization: Bearer …`. At least 16 characters, or `file:PATH`, or
-  # `env:NAME`. `hermod token` creates further tokens with fewer permissions. Empty: programs of the user who runs the
-  # node may do everything without a token, on the same machine and if they are no proxies.
+  # API token with full access, sent as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or
+  # `env:NAME`. Use `hermod token` to create tokens with fewer permissions. Empty: local processes that run as the
+  # node's user, except proxies, have full access without a token.
   token:
 
-# Whether clients may connect without a user name.
-# - `only-loopback`: only programs on this machine, and clients for which a trusted proxy on this machine sends a
-#   loopback address in the PROXY header. Clients of other proxies and web pages of other hosts don't count. See
-#   docs/access.md.
-# - `true`: all clients.
-# - `false`: no clients. Requires auth.usersFile or auth.providers.
-# - Empty: like `false` if one of these two is set. Otherwise like `only-loopback`, and the node refuses to start with a
-#   listener that other machines can reach.
+# Whether clients may connect without a username.
+# - `only-loopback`: only local clients may. This includes clients for which a trusted local proxy sends a loopback
+#   address in the PROXY header, but not clients behind other proxies or web pages from other hosts. See docs/access.md.
+# - `true`: any client may.
+# - `false`: no client may. Requires auth.usersFile or auth.providers.
+# - Empty: `false` if either of those keys is set. Otherwise `only-loopback`, and the node refuses to start if other
+#   machines can reach a listener.
 allowAnonymous:
 
-# Users and access rules.
+# Authentication and authorization.
 auth:
-  # File with user names and password hashes (argon2id), maintained by `hermod user add --file`. Empty: there are no
-  # passwords.
-  # After ten different wrong passwords for one user from one address within a minute, this user is refused at this
-  # address for five minutes, and a log message says so. Other users at the address are not affected. Behind a proxy all
-  # clients have its address, unless proxyProtocol is on.
-  # Each password is checked once after a start, and logins wait for their turn. If each device has its own account,
-  # long random passwords (`hermod user add --generate`) make this much faster, see docs/access.md.
+  # File of usernames and password hashes (argon2id), managed with `hermod user add --file`. Empty: only auth.providers,
+  # if any, authenticate clients.
+  # Ten different wrong passwords for one user from one address within a minute lock that user out from that address for
+  # five minutes. The lockout is logged and does not affect other users. Clients behind a proxy all share its address
+  # unless proxyProtocol is enabled.
+  # Each password is verified once after startup, and connecting clients queue for this check. If every device has its
+  # own account, long random passwords (`hermod user add --generate`) are much faster to verify. See docs/access.md.
   usersFile:
-  # Providers of authentication, which are asked in this order, before usersFile. `[clusterUsers]` accepts the users
-  # that `hermod user add` has added to all nodes. Other providers check certificates, tokens (JWT) and further files
-  # with users, see docs/access.md: `[{certificate: {name: commonName}}, {jwt: {…}}]`
+  # Authentication providers, tried in order before usersFile. `[clusterUsers]` accepts the cluster-wide users created
+  # with `hermod user add`. Other providers check client certificates, JWTs or additional users files (docs/access.md):
+  # `[{certificate: {name: commonName}}, {jwt: {…}}]`
   providers: []
-  # Whether the user name replaces the client id. Then each user has one connection and one session. (true or false)
+  # Whether to use the username as the client id, which limits each user to one connection and one session.
+  # (true or false)
   userIsClientId: false
-  # File with an ordered list of rules for connecting, publishing, subscribing and retaining, see conf/acl.yml. Empty:
-  # clients may do everything, except publish to topics that start with `$`.
+  # File of ordered ACL rules for connecting, publishing, subscribing and retaining (see conf/acl.yml). Empty: clients
+  # may do anything except publish to topics that start with `$`.
   aclFile:
-  # Renamed users, as a list of `old=new`. Sessions belong to a user: with this entry, a device finds its session under
-  # the new name. Without it, the device is refused until the session has expired. See docs/access.md.
+  # Renamed users, as a list of `old=new`. Each session belongs to a user, so a device needs an entry here to resume its
+  # session under a new username. Otherwise it is refused until the session expires. See docs/access.md.
   renamedUsers: []
-  # Time between checks whether the files of users, rules and certificates have changed. If a changed file has an error,
-  # its old content stays in force, and `hermod status` says so. 0: only when the process gets SIGHUP, which always
-  # works. (0 to 86400 s)
+  # How often to reload users, ACL and certificate files that have changed. If a file is invalid, the previous version
+  # stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload. 0: reload only on SIGHUP.
+  # (0 to 86400 s)
   reloadIntervalSec: 5
-  # Reason code that an MQTT 5.0 client gets for a filter that it may not subscribe to: `not-authorized` (0x87) or
-  # `generic` (0x80). Clients with 3.1 and 3.1.1 always get 0x80.
+  # Reason code for a denied subscription in MQTT 5.0: `not-authorized` (0x87) or `generic` (0x80). MQTT 3.1 and 3.1.1
+  # clients always get 0x80.
   subAckDeniedCode: not-authorized
 
-# Features and limits for clients, with the names of BifroMQ. You can also set each by its name alone:
+# Client features and limits, named as in BifroMQ. You can also set them without the section name:
 # `-D MaxTopicLevels=16`
 tenantSettings:
   # Whether clients may connect with MQTT 3.1. (true or false)
@@ -253,68 +252,64 @@ tenantSettings:
   MQTT4Enabled: true
   # Whether clients may connect with MQTT 5.0. (true or false)
   MQTT5Enabled: true
-  # Longest keep-alive of a 5.0 client. 0: no limit. A client that requests a longer one, or none, gets this value as
-  # Server Keep Alive in CONNACK. Clients of 3.1 and 3.1.1 always get the keep-alive that they request, because their
-  # CONNACK has no such field. A smaller value detects lost clients earlier, but disconnects clients that ignore Server
-  # Keep Alive. (0 to 65535 s)
-  # There is no limit by default, because many clients ignore Server Keep Alive (paho-mqtt, MQTT.js) and would be
-  # disconnected. Dead connections end anyway: the system probes them after 120 s of silence (TCP keepalive).
+  # Maximum keep-alive for MQTT 5.0 clients. 0: no limit. A client that requests a longer one, or none, gets this value
+  # as Server Keep Alive in CONNACK. MQTT 3.1 and 3.1.1 have no such field, so those clients are not affected.
+  # (0 to 65535 s)
+  # A lower value detects dead clients sooner, but disconnects clients that ignore Server Keep Alive, such as paho-mqtt.
+  # Even without a limit, TCP keepalive detects dead connections: it starts probing after 120 s of inactivity.
   MaxKeepAliveSeconds: 0
-  # Shortest keep-alive of a client. A shorter one is raised to this value, and a 5.0 client gets the value as Server
-  # Keep Alive in CONNACK. With a larger value, lost clients are detected later. Clients without a keep-alive are not
-  # affected. (0 to 65534 s)
+  # Minimum keep-alive. A shorter one is raised to this value, which MQTT 5.0 clients get as Server Keep Alive in
+  # CONNACK. A higher value delays the detection of dead clients. Clients that disable keep-alive are not affected.
+  # (0 to 65534 s)
   MinKeepAliveSeconds: 0
-  # Time without any packet after which a client of 3.1 or 3.1.1 is disconnected, even if its keep-alive is longer or
-  # off. These versions cannot inform a client of this limit, so a small value also disconnects healthy clients that are
-  # only idle. A value above 98302 affects only clients without a keep-alive. 0: only the keep-alive counts.
-  # (0 to 4294967295 s)
+  # Idle timeout for MQTT 3.1 and 3.1.1 clients. A client that sends nothing for this long is disconnected, even if its
+  # keep-alive is longer or disabled. These clients cannot be told about the limit, so a low value also disconnects
+  # healthy, idle clients. Values above 98302 affect only clients that disable keep-alive. 0: only the keep-alive
+  # applies. (0 to 4294967295 s)
   MaxSilenceSeconds: 0
-  # Longest time for which the broker keeps the session of a disconnected client. A longer session expiry interval is
-  # lowered to this value. Sessions of 3.1 and 3.1.1 without Clean Session always get this value. With a larger value,
-  # abandoned sessions and their messages take up space for longer. 4294967295: sessions may be kept forever.
-  # (1 to 4294967295 s)
-  # The default is 30 days: a device may be off during a holiday, and abandoned sessions are deleted at last.
+  # Maximum time to keep a disconnected client's session. Longer session expiry intervals are capped at this value, and
+  # persistent MQTT 3.1 and 3.1.1 sessions always use it. With a higher value, abandoned sessions and their messages
+  # take up space for longer. 4294967295: sessions may be kept forever. (1 to 4294967295 s)
+  # The default of 30 days lets a device stay off during a vacation, but still cleans up abandoned sessions.
   MaxSessionExpirySeconds: 2592000
-  # Shortest time for which the broker keeps the session of a disconnected client. A shorter session expiry interval is
-  # raised to this value. An interval of 0 is not changed: the session then ends with its connection.
-  # (0 to 4294967295 s)
+  # Minimum time to keep a disconnected client's session. Shorter session expiry intervals are raised to this value,
+  # except for 0, which still ends the session on disconnect. (0 to 4294967295 s)
   MinSessionExpirySeconds: 0
-  # Whether every session ends with its connection. If true, the broker keeps no subscriptions and no messages for
-  # disconnected clients, whatever they request. (true or false)
+  # Whether to treat every session as a clean session. If true, the broker keeps no subscriptions or messages for
+  # disconnected clients, regardless of what they request. (true or false)
   ForceTransient: false
-  # Maximum size of a packet from a client, including topic and properties. CONNACK announces it to 5.0 clients as
-  # Maximum Packet Size. A client that sends a larger packet is disconnected. A larger value allows larger messages, but
-  # a single client can then use more memory. In a cluster, the limit is at most 12 MiB, because the nodes can't send
-  # each other larger messages. (1 to 268435455 B)
-  # The default is 8 MiB, because the device list of a zigbee2mqtt with some hundred devices has several MiB.
+  # Maximum size of an incoming packet, including the topic and properties. MQTT 5.0 clients get it as Maximum Packet
+  # Size in CONNACK. A client that sends a larger packet is disconnected. A higher value lets a single client use more
+  # memory. In a cluster, the limit is capped at 12 MiB, the largest message that nodes can exchange. (1 to 268435455 B)
+  # The default of 8 MiB fits the device list that zigbee2mqtt publishes for several hundred devices.
   MaxUserPayloadBytes: 8388608
-  # Maximum size of the payload of a will. A client whose will is larger is refused. (1 to 262144000 B)
+  # Maximum payload size of a will message. A client with a larger will is refused. (1 to 262144000 B)
   MaxLastWillBytes: 65536
-  # Whether the wills of connected clients are held back when the broker shuts down normally. If true, a will is
-  # published only if its client does not connect again within 20 s, or within its Will Delay Interval if that is
-  # longer. If false, wills are published as after a lost connection. On a node without a cluster, the 20 s begin with
-  # the next start, also after a crash. (true or false)
+  # Whether to delay will messages when the broker shuts down gracefully. If true, a will is published only if its
+  # client does not reconnect within 20 s, or within its Will Delay Interval if that is longer. If false, a shutdown is
+  # treated like a lost connection. On a standalone node, the 20 s count from the next startup, even after a crash.
+  # (true or false)
   NoLWTWhenServerShuttingDown: true
-  # Whether the broker checks payloads that a 5.0 client declares as UTF-8. If true, it refuses messages and wills whose
-  # payload is not valid UTF-8. (true or false)
+  # Whether to validate payloads that an MQTT 5.0 client declares as UTF-8. If true, messages and wills with invalid
+  # UTF-8 are rejected. (true or false)
   PayloadFormatValidationEnabled: true
   # Whether clients may publish retained messages. If false, a client that publishes one is disconnected, and a client
   # with a retained will is refused. (true or false)
   RetainEnabled: true
-  # Maximum number of retained messages that a client receives for each topic filter when it subscribes. The client does
-  # not receive further ones. 0: no limit. (0 to 4294967295 messages)
+  # Maximum number of retained messages delivered per topic filter when a client subscribes. The rest are skipped. 0: no
+  # limit. (0 to 4294967295 messages)
   RetainMessageMatchLimit: 0
-  # Whether topic filters may contain the wildcards + and #. If false, a subscription with a wildcard disconnects a 5.0
-  # client, and is refused to older clients. (true or false)
+  # Whether topic filters may contain the wildcards + and #. If false, an MQTT 5.0 client that uses one is disconnected.
+  # For older clients, the subscription is rejected. (true or false)
   WildcardSubscriptionEnabled: true
-  # Whether 5.0 clients may give their subscriptions identifiers. If false, a client that sends a subscription
-  # identifier is disconnected. (true or false)
+  # Whether MQTT 5.0 clients may use subscription identifiers. If false, a client that sends one is disconnected.
+  # (true or false)
   SubscriptionIdentifierEnabled: true
-  # Whether clients may use shared subscriptions, which divide messages among the members of a group. If false, such a
-  # subscription disconnects a 5.0 client, and is refused to older clients. (true or false)
+  # Whether clients may use shared subscriptions, which distribute messages among their members. If false, an MQTT 5.0
+  # client that requests one is disconnected. For older clients, the subscription is rejected. (true or false)
   SharedSubscriptionEnabled: true
   # Highest QoS that clients may use. A client that publishes with a higher QoS is disconnected, and a client whose will
-  # has a higher QoS is refused. Subscriptions with a higher QoS are lowered to this value. (0 to 2)
+  # has a higher QoS is refused. Subscriptions are downgraded to this QoS. (0 to 2)
   MaximumQoS: 2
   # Maximum number of levels in a topic name or topic filter; a/b/c has three. Messages and subscriptions with more
   # levels are refused. (1 to 65535 levels)
@@ -325,281 +320,279 @@ tenantSettings:
   # Maximum length of a topic name or topic filter, in bytes. For a shared subscription, the prefix `$share/GROUP/` does
   # not count. Messages and subscriptions with longer topics are refused. (1 to 65535 B)
   MaxTopicLength: 65535
-  # Maximum number of topic aliases in each direction of a connection with a 5.0 client. A larger value saves bandwidth
-  # when a client uses many topics, and needs more memory for each connection. 0: no topic aliases. (0 to 65535 aliases)
+  # Maximum number of topic aliases in each direction of an MQTT 5.0 connection. A higher value saves bandwidth when a
+  # client uses many topics, but takes more memory per connection. 0: topic aliases are disabled. (0 to 65535 aliases)
   MaxTopicAlias: 10
-  # Maximum number of topic filters in one SUBSCRIBE or UNSUBSCRIBE. A packet with more filters gets an error for each
-  # of them. (1 to 65535 filters)
-  # The default is high, because gateways subscribe for all their devices at once. While the broker adds thousands of
-  # filters, other subscribers wait for some milliseconds.
+  # Maximum number of topic filters in one SUBSCRIBE or UNSUBSCRIBE. If a packet has more, all of its filters are
+  # rejected. (1 to 65535 filters)
+  # The default is high because gateways subscribe for all their devices at once. Adding thousands of filters delays
+  # other subscribers by a few milliseconds.
   MaxTopicFiltersPerSub: 10000
-  # Maximum number of subscriptions of one session. Further ones are refused with Quota exceeded.
+  # Maximum number of subscriptions per session. Additional subscriptions are rejected with Quota exceeded.
   # (1 to 4294967295 filters)
   MaxTopicFiltersPerInbox: 65536
-  # Maximum number of connected members that a shared subscription may have on one node. Further ones are refused with
-  # Quota exceeded. Each node counts only its own members, so three nodes allow three times as many. Members whose
-  # session the broker stores do not count and are never refused. (1 to 4294967295 members)
+  # Maximum number of connected members of a shared subscription. Additional members are rejected with Quota exceeded.
+  # The limit applies per node, so three nodes allow three times as many. Members whose session is in the session store
+  # are not counted and never rejected. (1 to 4294967295 members)
   MaxSharedGroupMembers: 10000
-  # Maximum number of shared subscriptions that receive one message. The message is dropped for further ones.
+  # Maximum number of shared subscriptions that one message is delivered to. The rest do not receive it.
   # (1 to 4294967295 groups)
   MaxGroupFanout: 10000
-  # Maximum number of stored sessions that receive one message. The message is dropped for further ones.
+  # Maximum number of persistent sessions that one message is delivered to. The rest do not receive it.
   # (1 to 2⁶⁴-1 sessions)
   MaxPersistentFanout: 2147483647
-  # Maximum product of the size of a message and the number of stored sessions that receive it. The message is dropped
-  # for further sessions. A larger value lets one large message take up more disk space. (1 to 2⁶⁴-1 B)
+  # Limit on a message's size multiplied by the number of persistent sessions that receive it. Sessions beyond the limit
+  # do not receive the message. A higher value lets one large message take up more disk space. (1 to 2⁶⁴-1 B)
   MaxPersistentFanoutBytes: 9223372036854775807
-  # Maximum number of messages with QoS 1 and 2 that a client may send before the broker has acknowledged earlier ones.
-  # CONNACK announces it to 5.0 clients as Receive Maximum. A 5.0 client that exceeds it is disconnected. From an older
-  # client the broker stops reading until it has acknowledged earlier messages. Independently of this value, the broker
-  # stops reading while 1000 messages of a client wait to be stored. (1 to 65535 messages)
-  # No client can exceed the default. A smaller value can disconnect clients that ignore Receive Maximum, such as
-  # MQTT.js when its application publishes in a loop.
+  # Maximum number of in-flight (unacknowledged) QoS 1 and 2 messages from a client. MQTT 5.0 clients get it as Receive
+  # Maximum in CONNACK and are disconnected if they exceed it. For older clients, the broker pauses reading until it has
+  # acknowledged earlier messages. Regardless of this value, it also pauses while a client has 1000 messages waiting to
+  # be stored. (1 to 65535 messages)
+  # No client can exceed the default. A lower value can disconnect clients that ignore Receive Maximum, such as an
+  # MQTT.js application that publishes in a loop.
   ReceivingMaximum: 65535
-  # Maximum number of messages with QoS 1 and 2 that the broker sends to a client before the client has acknowledged
-  # earlier ones. The Receive Maximum of the client applies if it is smaller. A larger value speeds up delivery over
-  # connections with a long round-trip time; a smaller one protects slow clients. (1 to 65535 messages)
+  # Maximum number of in-flight (unacknowledged) QoS 1 and 2 messages to a client. The client's Receive Maximum applies
+  # if it is lower. A higher value improves throughput on high-latency connections; a lower one protects slow clients.
+  # (1 to 65535 messages)
   SendingMaximum: 1000
-  # Maximum number of messages with QoS 1 and 2 that wait for one client while it is disconnected or slow.
-  # SessionInboxFull determines which message is dropped beyond it. With a larger value, a client can be absent for
-  # longer without losing messages, but its session needs more space. (1 to 4294967295 messages)
+  # Maximum number of QoS 1 and 2 messages queued for an offline or slow client. SessionInboxFull determines what
+  # happens at the limit. A higher value lets a client stay offline longer without losing messages, but takes more
+  # space. (1 to 4294967295 messages)
   SessionInboxSize: 10000
-  # Maximum total size of the messages that wait for one client while it is disconnected or slow. A single larger
-  # message is still accepted if no other one waits. SessionInboxFull determines which message is dropped beyond it.
-  # (1 to 2⁶⁴-1 B)
+  # Maximum total size of the messages queued for an offline or slow client. An empty queue still accepts a single
+  # larger message. SessionInboxFull determines what happens at the limit. (1 to 2⁶⁴-1 B)
   SessionInboxBytes: 67108864
-  # Message that is dropped when the queue of a session is full (SessionInboxSize, SessionInboxBytes). DropOldest drops
-  # the oldest waiting message, and DropNewest the new one. Reject also drops the new one, and reports Quota exceeded to
-  # its publisher if no other session receives the message and the broker does not retain it. Only 5.0 clients that
-  # publish with QoS 1 or 2 can get this error. A publisher does not wait for sessions that end with their connection,
-  # so Reject has the effect of DropNewest for them.
+  # Overflow policy for a full session queue (SessionInboxSize, SessionInboxBytes).
+  # - `DropOldest`: drop the oldest queued message.
+  # - `DropNewest`: drop the new message.
+  # - `Reject`: drop the new message. If it is not retained and no other session receives it, the publisher gets Quota
+  #   exceeded (MQTT 5.0 with QoS 1 or 2 only). For clean sessions, this behaves like `DropNewest`, because publishers
+  #   do not wait for them.
   SessionInboxFull: DropOldest
-  # Maximum number of messages per second that one client may publish. A client that was idle may send the messages of
-  # one second at once. A client that exceeds the limit is disconnected. 0: no limit. (0 to 4294967295 messages/s)
+  # Maximum publish rate per client. An idle client may send one second's worth of messages in a burst. A client that
+  # exceeds the limit is disconnected. 0: no limit. (0 to 4294967295 messages/s)
   MsgPubPerSec: 0
-  # Maximum number of bytes per second that the broker reads from one connection. A client that sends more is slowed
-  # down, not disconnected. 0: no limit. (0 to 2⁶⁴-1 B/s)
-  InBoundBandWidth: 0
-  # Number of bytes that may wait in memory for a client that has read nothing for 5 s. Beyond it, messages with QoS 0
-  # are dropped for this client, and other messages wait in the queue of its session. During these 5 s, 8 times as many
-  # bytes may wait. A client that continues to read, even slowly, gets every message while the node has memory for it
-  # (maxOutBoundBufferBytes). A larger value bridges longer pauses, but needs more memory for each such client.
-  # (65536 to 2⁶⁴-1 B)
-  # The default is 16 MiB, because a camera sends dozens of pictures before its subscriber has read the first.
-  OutBoundBufferBytes: 16777216
-  # Maximum number of bytes per second that the broker writes to one connection. Further data waits. 0: no limit.
+  # Maximum inbound bandwidth per connection. A client that sends faster is throttled, not disconnected. 0: no limit.
   # (0 to 2⁶⁴-1 B/s)
+  InBoundBandWidth: 0
+  # Maximum amount of data buffered in memory for a client that has read nothing for 5 s. Above the limit, its QoS 0
+  # messages are dropped and other messages stay in its session queue. During the first 5 s, the buffer may grow to 8
+  # times this size. A client that keeps reading, however slowly, gets every message as long as the node has memory
+  # (maxOutBoundBufferBytes). A higher value tolerates longer pauses, but takes more memory per stalled client.
+  # (65536 to 2⁶⁴-1 B)
+  # The default is 16 MiB because a camera can send dozens of images before its subscriber reads the first.
+  OutBoundBufferBytes: 16777216
+  # Maximum outbound bandwidth per connection. Excess data is delayed. 0: no limit. (0 to 2⁶⁴-1 B/s)
   OutBoundBandWidth: 0
-  # Whether the clients of the tenant may connect. If it becomes false, the connected ones are disconnected, and no will
-  # of the tenant is published. (true or false)
+  # Whether the tenant's clients may connect. Setting it to false disconnects them and suppresses all of the tenant's
+  # will messages. (true or false)
   Enabled: true
-  # Group of the nodes that accept the clients of the tenant: those with this value of the label `group`
-  # (clusterConfig.labels). These nodes refuse the clients of tenants with another group or none. Empty: the nodes that
-  # belong to no tenant's group.
+  # Pins the tenant's clients to the nodes whose `group` label (clusterConfig.labels) has this value. Those nodes refuse
+  # tenants that have a different group or none. Empty: use the nodes that are not in any tenant's group.
   NodeGroup:
-  # Quota: maximum number of connected clients of the tenant in the whole cluster. Further ones are refused with Quota
-  # exceeded (0x97; 3.1 and 3.1.1: return code 3). 0: no limit. (0 to 2⁶⁴-1 clients)
+  # Tenant quota for connected clients across the cluster. Additional clients are refused with Quota exceeded (0x97, or
+  # return code 3 in MQTT 3.1 and 3.1.1). 0: no limit. (0 to 2⁶⁴-1 clients)
   TotalConnections: 0
-  # Quota: maximum number of clients of the tenant that connect in one second. Further ones are refused with Quota
-  # exceeded. 0: no limit. (0 to 2⁶⁴-1 clients/s)
+  # Tenant quota for new connections per second. Additional clients are refused with Quota exceeded. 0: no limit.
+  # (0 to 2⁶⁴-1 clients/s)
   TotalConnectPerSecond: 0
-  # Quota: maximum number of sessions that the broker stores for the tenant. It stores a session that outlives its
-  # connection or has a will, whether the client is connected or not. A client that would need one more is refused with
-  # Quota exceeded. 0: no limit. Another name of this key is MaxSessionsPerTenant. (0 to 2⁶⁴-1 sessions)
+  # Tenant quota for sessions in the session store. Every session that is persistent or has a will counts, whether or
+  # not its client is connected. A client that would exceed the quota is refused with Quota exceeded.
+  # MaxSessionsPerTenant is an alias for this key. 0: no limit. (0 to 2⁶⁴-1 sessions)
   TotalPersistentSessions: 0
-  # Quota: maximum number of subscriptions in all persistent sessions of the tenant. Further ones are refused with Quota
-  # exceeded. 0: no limit. (0 to 2⁶⁴-1 filters)
+  # Tenant quota for subscriptions in persistent sessions. Additional subscriptions are rejected with Quota exceeded. 0:
+  # no limit. (0 to 2⁶⁴-1 filters)
   TotalPersistentSubscriptions: 0
-  # Quota: maximum number of subscriptions of the tenant that end with their connection. Further ones are refused with
-  # Quota exceeded. 0: no limit. (0 to 2⁶⁴-1 filters)
+  # Tenant quota for subscriptions in clean sessions. Additional subscriptions are rejected with Quota exceeded. 0: no
+  # limit. (0 to 2⁶⁴-1 filters)
   TotalTransientSubscriptions: 0
-  # Quota: size of the messages in all queues of the tenant's persistent sessions. From this size on, messages for these
-  # sessions are refused, as with a full disk. 0: no limit. (0 to 2⁶⁴-1 B)
+  # Tenant quota for the total size of the messages in persistent session queues and streams. Once it is reached, new
+  # messages for them are rejected, as if the disk were full. 0: no limit. (0 to 2⁶⁴-1 B)
   TotalPersistentSessionSpaceBytes: 0
-  # Quota: maximum number of the tenant's topics with a retained message. Retained messages on further topics are
-  # refused, as with a full disk. 0: no limit. (0 to 2⁶⁴-1 topics)
+  # Tenant quota for topics with a retained message. Retained messages on additional topics are rejected, as if the disk
+  # were full. 0: no limit. (0 to 2⁶⁴-1 topics)
   TotalRetainTopics: 0
-  # Quota: maximum size of the payloads of the tenant's retained messages. Messages that would exceed it are refused, as
-  # with a full disk. 0: no limit. (0 to 2⁶⁴-1 B)
+  # Tenant quota for the total payload size of retained messages. Messages that would exceed it are rejected, as if the
+  # disk were full. 0: no limit. (0 to 2⁶⁴-1 B)
   TotalRetainMessageSpaceBytes: 0
-  # Quota: maximum number of bytes per second that the cluster reads from all clients of the tenant. Clients that send
-  # more are slowed down, not disconnected. 0: no limit. (0 to 2⁶⁴-1 B/s)
+  # Tenant quota for inbound bandwidth across the cluster. Clients that send faster are throttled, not disconnected. 0:
+  # no limit. (0 to 2⁶⁴-1 B/s)
   TotalInboundBytesPerSecond: 0
 
-# Settings of single tenants that differ from tenantSettings, such as `acme: {TotalConnections: 5000}`. Set the same
-# ones on all nodes, or use `hermod tenant set`, whose values win (docs/tenants.md).
+# Per-tenant overrides of tenantSettings, such as `acme: {TotalConnections: 5000}`. Configure the same values on all
+# nodes, or use `hermod tenant set`, which takes precedence (docs/tenants.md).
 tenants:
 
-# Streams that the node creates at its start if they don't exist, such as
-# `telemetry: {topics: 'dev/+/data/#', keep: 7d, maxSize: 5GB}`. Further keys are `partitions` and `key`. The name
-# `acme/telemetry` gives the stream to a tenant. Only `hermod stream change` changes one (docs/streams.md).
+# Streams to create at startup if they don't exist, such as
+# `telemetry: {topics: 'dev/+/data/#', keep: 7d, maxSize: 5GB}`. You can also set `partitions` and `key`. A name such as
+# `acme/telemetry` assigns the stream to a tenant. Existing streams can only be modified with `hermod stream change`
+# (docs/streams.md).
 streams:
 
-# Bridges to other brokers, such as `centre: {remote: {url: 'mqtt://host'}, topics: [{topic: 'sensors/#'}]}`. Set the
-# same ones on all nodes, or use `hermod bridges set` (docs/bridges.md).
+# Bridges to other brokers, such as `center: {remote: {url: 'mqtt://host'}, topics: [{topic: 'sensors/#'}]}`. Configure
+# the same bridges on all nodes, or use `hermod bridges set` (docs/bridges.md).
 bridges:
 
 # The three replicated stores: subscription routes, persistent sessions and retained messages.
 stateStoreConfig:
-  # Protection of acknowledged messages.
+  # Durability of acknowledged messages.
   # - `fsync`: an acknowledged message is on disk.
-  # - `os`: it is in the cache of the operating system, so it survives a crash of the process, but not a power failure.
+  # - `os`: it is in the operating system's page cache, so it survives a process crash but not a power failure.
   durability: fsync
-  # Voters that must have a message before it is acknowledged. Set the same on all nodes. docs/recovery.md compares the
-  # possible losses.
-  # - `majority`: more than half.
-  # - `insync`: all; a voter that is late or silent for a second loses its vote until it has caught up.
+  # Which voters must have a message before it is acknowledged. Use the same value on all nodes. docs/recovery.md
+  # compares what each policy can lose.
+  # - `majority`: more than half of them (a quorum).
+  # - `insync`: all of them. A voter that lags or is unresponsive for a second loses its vote until it catches up.
   ackPolicy: majority
-  # Space that archived replicas on this node may take. Beyond that, the oldest are deleted, but never the newest of a
-  # store. `hermod archive list` shows them. (0 to 2⁶⁴-1 B)
+  # Maximum disk space for archived replicas on this node (see `hermod archive list`). Above it, the oldest archives are
+  # deleted, but each store's newest archive is kept. (0 to 2⁶⁴-1 B)
   archiveMaxBytes: 10737418240
-  # Time until an archived replica is deleted. (1 to 36500 days)
+  # How long to keep an archived replica. (1 to 36500 days)
   archiveMaxDays: 30
-  # Whether the node refuses clients until a whole backup is restored into its cluster, so that no client gets a new
-  # session instead of its old one (docs/backups.md). It has no effect after that restore. (true or false)
+  # Whether to refuse clients until a full backup has been restored into the cluster. This keeps clients from starting
+  # new sessions before their old ones are back (docs/backups.md). It has no effect after the restore. (true or false)
   awaitRestore: false
-  # Used space on the disk of dataDir, as `df` counts it, from which log messages, /health, /ready and hermod_disk_alarm
-  # warn. 100: never. (1 to 100 %)
+  # Disk usage (as `df` reports it for dataDir) at which the node raises a warning in its log, /health, /ready and
+  # hermod_disk_alarm. 100: never. (1 to 100 %)
   diskAlarmPercent: 90
-  # Used space on the disk of dataDir from which messages that must be stored are refused: MQTT 5.0 clients get 0x97,
-  # others get no acknowledgement. 100: never. QoS 0, connected clients and all operations that free space continue. In
-  # addition, Hermod always keeps 64 MiB free. (1 to 100 %)
+  # Disk usage at which the node rejects messages that it would have to store. MQTT 5.0 clients get 0x97, and older
+  # clients get no acknowledgment. QoS 0, existing connections and operations that free space keep working. Regardless
+  # of this value, Hermod keeps 64 MiB free. 100: never. (1 to 100 %)
   diskRefusePercent: 95
 
-  # Subscription routes.
+  # The route store, which maps topic filters to subscribers.
   distWorkerConfig:
-    # Number of Raft voters. A message is acknowledged when a majority of them has it. A cluster with fewer nodes has
-    # fewer voters, and adds voters as nodes join. Use an odd number: an even one tolerates no more failures and is
-    # rounded down. (1 to 15)
-    # It can also be set as dist_worker_range_voter_count in the environment or with -D. For the other stores, the names
-    # are inbox_store_range_voter_count and retain_store_range_voter_count.
+    # Number of Raft voters. A message is acknowledged once a majority of them (a quorum) have it. A smaller cluster
+    # starts with fewer voters and adds more as nodes join. Use an odd number: an even one adds no fault tolerance and
+    # is rounded down. (1 to 15)
+    # You can also set dist_worker_range_voter_count in the environment or with -D. The other stores use
+    # inbox_store_range_voter_count and retain_store_range_voter_count.
     votersPerRange: 3
-    # Time for which the majority must be lost before RecoveryBalancer acts. It has an effect only if RecoveryBalancer
-    # is listed below. (0 to 86400000 ms)
-    # It can also be set as dist_worker_recovery_timeout_millis in the environment or with -D. For the other stores, the
-    # names are inbox_store_recovery_timeout_millis and retain_store_recovery_timeout_millis.
+    # How long RecoveryBalancer waits after quorum is lost before it acts. Applies only if RecoveryBalancer is listed
+    # below. (0 to 86400000 ms)
+    # You can also set dist_worker_recovery_timeout_millis in the environment or with -D. The other stores use
+    # inbox_store_recovery_timeout_millis and retain_store_recovery_timeout_millis.
     recoveryTimeoutMillis: 10000
-    # Settings of the balancers, which place and move the replicas.
+    # Balancers, which place and move replicas.
     balanceConfig:
-      # A list of names, or a mapping of names to options. A list or mapping replaces the default balancers, which are
-      # marked with `*`. Empty: the default ones.
-      #   ReplicaCntBalancer *   keeps the number of voters and learners, and replaces lost ones
+      # A list of balancer names, or a mapping of names to options. Setting this key replaces the default balancers,
+      # marked `*` below.
+      #   ReplicaCntBalancer *   maintains the number of voters and learners, and replaces lost ones
       #     votersPerRange: 3             overrides the key of the same name above
-      #     learnersPerRange: -1          replicas without a vote, 0 to 1000; -1: one on every other node. With 0
-      #                                   for inboxStoreConfig, the other nodes serve clients, but don't store
-      #                                   their sessions. A node without a replica of another store serves no
+      #     learnersPerRange: -1          non-voting replicas, 0 to 1000; -1: one on each remaining node. With 0
+      #                                   in inboxStoreConfig, those nodes serve clients without storing their
+      #                                   sessions. A node needs replicas of the other two stores to serve
       #                                   clients
-      #     replaceDeadAfterSec: 300      seconds until the replicas of a dead node are replaced, 1 to 2592000
-      #     replaceLeftAfterSec: 30       the same for a node that was shut down normally, 0 to 2592000
-      #     spreadVotersOver: rack        spreads the voters over the values of this label (clusterConfig.labels)
-      #   RangeLeaderBalancer *  distributes the Raft leaders of all stores over the nodes
-      #   RangeSplitBalancer *   acts only on inboxStoreConfig: spreads the sessions over eight ranges, so that each
-      #                          node stores only a part of them. They never return to a single range
-      #     fromNodes: 4                  smallest number of nodes with which it does so, 1 to 1000; unset: one more
+      #     replaceDeadAfterSec: 300      seconds before a dead node's replicas are replaced, 1 to 2592000
+      #     replaceLeftAfterSec: 30       the same for a node that shut down gracefully, 0 to 2592000
+      #     spreadVotersOver: rack        spreads voters across the values of this label (clusterConfig.labels)
+      #   RangeLeaderBalancer *  distributes the Raft leaders of all stores across nodes
+      #   RangeSplitBalancer *   inboxStoreConfig only: splits the sessions into eight ranges, so that each
+      #                          node stores only some of them. The split cannot be undone
+      #     fromNodes: 4                  cluster size that triggers the split, 1 to 1000; unset: one more
       #                                   than votersPerRange, but never with a single voter
-      #   RecoveryBalancer       recovers from a lost majority; may lose acknowledged messages, see docs/recovery.md
+      #   RecoveryBalancer       recovers from quorum loss; may lose acknowledged messages (docs/recovery.md)
       #     mode: lossy                   or safe: acts only if no acknowledged message can be missing
       #     timeoutMillis: 10000          overrides recoveryTimeoutMillis above
-      #     timeoutAfterStartMillis: 300000  the same for nodes that this node has not met since its start, because they
-      #                                   may still be starting after a power cut; 0 to 86400000
-      # These balancers are always on; a mapping can set their options:
+      #     timeoutAfterStartMillis: 300000  the same for nodes not seen since this node started, because they
+      #                                   may still be booting after a power outage; 0 to 86400000
+      # These balancers are always enabled. Use a mapping to set their options:
       #   RangeBootstrapBalancer             creates the first replica in a new cluster
       #     bootstrapTimeoutSec: 5        seconds to wait for a majority of the seeds, 0 to 86400; unset: no limit
-      #   RedundantRangeRemovalBalancer      undoes a recovery if the majority was not lost
-      #   UnreachableReplicaRemovalBalancer  removes replicas without a vote that their node has lost
+      #   RedundantRangeRemovalBalancer      undoes a recovery if quorum was not actually lost
+      #   UnreachableReplicaRemovalBalancer  removes learners whose node has lost the replica
       #     suspicionSec: 10              seconds for which the node must report the loss, 1 to 86400
       # BifroMQ's class names are accepted. DistWorkerSplitBalancer has no effect.
-      # A list can also contain your own programs (docs/balancers.md):
+      # A list can also contain your own balancer plugins (docs/balancers.md):
       #   - ReplicaCntBalancer
       #   - exec: [/etc/hermod/my-policy.py]
-      #     timeoutMillis: 1000           time limit for an answer of the program, 10 to 60000
-      #     maxMemoryMiB: 512             memory limit of the program, 16 to 65536
+      #     timeoutMillis: 1000           response timeout, 10 to 60000
+      #     maxMemoryMiB: 512             memory limit, 16 to 65536
       balancers:
 
-  # Persistent sessions and their queues.
+  # The session store, which holds persistent sessions and their queues.
   inboxStoreConfig:
     votersPerRange: 3
     recoveryTimeoutMillis: 10000
     balanceConfig:
       balancers:
 
-  # Retained messages.
+  # The retained message store.
   retainStoreConfig:
     votersPerRange: 3
     recoveryTimeoutMillis: 10000
     balanceConfig:
       balancers:
 
-# Connection to other nodes, see docs/cluster.md. With port 0 and without addresses, the node runs alone and opens no
-# port for others.
+# Cluster membership and networking (docs/cluster.md). With port 0 and no addresses, the node runs standalone and opens
+# no cluster port.
 clusterConfig:
-  # Name of the cluster. Nodes with different names never join each other.
+  # Cluster name. Nodes join each other only if their cluster names match.
   env:
-  # Name of this node for people, such as `hall-2`: letters, digits, `-`, `_` and `.`, at most 63 characters. The
-  # dashboard, the commands and the log messages show it, and commands accept it. Empty: they show the address.
+  # Human-readable node name, such as `hall-2`: up to 63 letters, digits, `-`, `_` and `.`. It appears in the dashboard,
+  # command output and logs, and commands accept it as an argument. Empty: the address is shown instead.
   name:
-  # Labels of this node for balancers, such as `{rack: a}`. With them, ReplicaCntBalancer can spread the copies of the
-  # data over racks (spreadVotersOver).
+  # Node labels for use by balancers, such as `{rack: a}`. ReplicaCntBalancer can use them to spread voters across racks
+  # (spreadVotersOver).
   labels:
-  # Address at which clients reach this node or its group, such as `blue.example.org:8883`. A node that does not serve
-  # the tenant of a 5.0 client names it as Server Reference (docs/tenants.md).
+  # Address at which clients reach this node or its node group, such as `blue.example.org:8883`. Nodes that do not serve
+  # an MQTT 5.0 client's tenant send this address as Server Reference (docs/tenants.md).
   clientAddress:
-  # IP address to bind, for UDP and TCP. `*`: all IPv4 addresses; then advertiseHost is required. Empty: 127.0.0.1.
-  # If other machines can reach the address, the node needs a secret or tls, or `insecure: true`.
+  # IP address to bind, for both UDP and TCP. `*` binds all IPv4 addresses and requires advertiseHost. Empty: 127.0.0.1.
+  # An address that other machines can reach requires secret, tls or `insecure: true`.
   host:
-  # Port for UDP and TCP. 0: the node runs alone. (0 to 65535)
+  # Cluster port, for both UDP and TCP. 0: the node runs standalone. (0 to 65535)
   port: 0
   # IP address or DNS name at which other nodes reach this one, if it differs from host.
   advertiseHost:
-  # Nodes to contact at the start, as `host:port`, in a list or separated by commas. It may include this node. The node
-  # tries them until one answers. Set the same list on all nodes.
-  # Empty, and no clusterDomainName: the node waits for others to contact it, and creates the first replicas alone.
+  # Seed nodes to contact at startup, as a list or comma-separated string of `host:port`. The node retries until one
+  # responds. Use the same list on all nodes; it may include the node itself.
+  # If this key and clusterDomainName are both empty, the node bootstraps a cluster by itself and waits for other nodes
+  # to join.
   seedEndpoints:
-  # DNS name whose addresses are further seeds. They must use the same port as this node.
+  # DNS name that resolves to additional seeds. They must use the same port as this node.
   clusterDomainName:
-  # Secret that all nodes share, at least 16 bytes: the text itself, `file:PATH` or `env:NAME`. Create one with
+  # Shared cluster secret of at least 16 bytes, given as a literal, `file:PATH` or `env:NAME`. Generate one with
   # `openssl rand -hex 32`.
   secret:
-  # Second secret that is accepted too, while you change the secret on one node after the other (docs/cluster.md).
+  # A second secret to accept while you rotate the secret with a rolling restart (docs/cluster.md).
   otherSecret:
-  # Number of nodes of a new cluster. A node without data founds the cluster only when most of them have met, even if
-  # clusterDomainName has no other address yet. So a node that has lost its disk does not start a second, empty cluster
-  # while the other nodes are down. The Helm chart sets it. (1 to 1000)
+  # Initial cluster size. A node without data bootstraps a cluster only after a majority of this many nodes have found
+  # each other, even if clusterDomainName resolves to no other node yet. This keeps a node that lost its disk from
+  # starting a second, empty cluster while the others are down. The Helm chart sets this key. (1 to 1000)
   expectedNodes: 1
-  # Whether this node moves clients to other nodes by itself when it has had many more than they have for two minutes,
-  # for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does
+  # Whether to rebalance clients automatically, for example after a rolling restart. If this node has far more clients
+  # than the others for two minutes, it gradually disconnects the excess, as `hermod rebalance` does
   # (docs/maintenance.md). (true or false)
   rebalance: false
-  # Certificates for TCP between nodes, as PEM files: all three or none. Both sides check each other. Without a secret,
-  # the nodes encrypt their UDP packets with random keys, which they give each other over TCP. Changed files are read
-  # again without a restart, as for tlsListener.
+  # Mutual TLS (mTLS) between nodes. Set all three PEM files or none. Without a secret, nodes encrypt their UDP packets
+  # with random keys that they exchange over TLS. Changed files are reloaded without a restart, as for tlsListener.
   tls:
-    # Certificate chain of this node, its own certificate first.
+    # This node's certificate chain, leaf certificate first.
     certFile:
-    # Private key of the certificate, not encrypted.
+    # The certificate's unencrypted private key.
     keyFile:
-    # Authorities that sign the certificates of the other nodes.
+    # CA certificates used to verify other nodes.
     trustCertsFile:
-  # Factor for all times that nodes wait for each other. Set the same on all nodes. With 1, a round trip between nodes
-  # may take 250 ms; add 1 for each further 250 ms. A dead node is noticed later by the same factor. (1 to 10)
+  # Multiplier for all timeouts between nodes. Use the same value on all nodes. 1 allows a round-trip time of 250 ms;
+  # add 1 for each additional 250 ms. Failure detection slows down by the same factor. (1 to 10)
   timingFactor: 1
-  # Allows a port without a secret and certificates: everybody who reaches it can join and read everything.
+  # Allows a cluster port with neither a secret nor certificates. Anyone who can reach it can join and read all data.
   # (true or false)
   insecure: false
 
-# Events of clients and the cluster, such as connections, refused clients, lost messages and alarms. `hermod events`
-# lists them, and MQTT clients get them from `$SYS/events/KIND`.
+# Client and cluster events, such as connections, refused clients, lost messages and alarms. List them with
+# `hermod events`, or subscribe to `$SYS/events/KIND`.
 events:
-  # URL (`http://` or `https://`) that receives events as JSON, up to 500 at a time and at most once a second. Empty:
-  # none.
+  # URL (`http://` or `https://`) that receives events as JSON, in batches of up to 500 and at most once a second.
+  # Empty: no webhook.
   webhook:
-  # Token for the webhook, which the node sends as `Authorization: Bearer …`: at least 16 characters, or `file:PATH`, or
-  # `env:NAME`.
+  # Token sent to the webhook as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or `env:NAME`.
   webhookToken:
 
-# Log messages, which the node writes to standard error.
+# Logging. The node logs to standard error.
 log:
-  # `error`, `warn`, `info`, `debug`, `trace` or `off`. It can also be set for each module: `info,hermod=debug`
+  # `error`, `warn`, `info`, `debug`, `trace` or `off`. You can also set levels per module: `info,hermod=debug`
   level: info
-  # `text`: for people. `json`: one JSON object in each line.
+  # `text` is human-readable, and `json` writes one JSON object per line.
   format: text

@@ -1,4 +1,4 @@
-# Rules for the interoperability suites of Eclipse Paho (see paho.yml). They allow everything except one topic filter.
+# ACL for the Eclipse Paho interoperability suites (see paho.yml). It allows everything except one topic filter.
 
 rules:
   - deny: subscribe

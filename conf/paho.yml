@@ -1,6 +1,6 @@
-# Configuration for the interoperability suites of Eclipse Paho (client_test.py, client_test5.py):
+# Configuration for the Eclipse Paho interoperability suites (client_test.py, client_test5.py):
 #
-#   hermod start --config conf/paho.yml          in the root of the repository, where its paths start
+#   hermod start --config conf/paho.yml          run from the repository root, because the paths are relative
 
 dataDir: ./data/paho
 
@@ -14,7 +14,7 @@ tenantSettings:
   ReceivingMaximum: 100
 
 auth:
-  # The suites expect that the broker refuses one topic filter.
+  # The suites expect the broker to refuse one topic filter.
   aclFile: conf/paho-acl.yml
   # The suites expect reason code 0x80 for a refused topic filter, also with MQTT 5.0.
   subAckDeniedCode: generic

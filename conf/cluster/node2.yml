@@ -17,10 +17,10 @@ apiServerConfig:
   httpPort: 8092
 
 clusterConfig:
-  # Name of the cluster. Nodes with different names never join each other.
+  # Cluster name. Nodes join each other only if their cluster names match.
   env: Test
-  # Address for other nodes, over UDP and TCP. An address that other machines can reach also needs a secret, which is
-  # the same on all nodes: secret: file:PATH
+  # Address for cluster traffic (UDP and TCP). If other machines can reach it, also set the same secret on all nodes:
+  # `secret: file:PATH`
   host: 127.0.0.1
   port: 8900
   # Addresses of all three nodes. This list is the same on each of them.

@@ -21,7 +21,7 @@ x-node: &node
     context: ../..
     dockerfile: conf/docker/Dockerfile
   restart: unless-stopped
-  # A node hands its clients and the leadership of Raft groups to other nodes before it ends.
+  # A node hands over its clients and Raft leadership before it exits.
   stop_grace_period: 60s
   read_only: true
   # For files that commands write, such as the report of `hermod support`

@@ -1,4 +1,4 @@
-# Configuration in the image. conf/node.yml describes all keys. Each can also be an environment variable:
+# The image's configuration. conf/node.yml describes all keys. Each can also be an environment variable:
 # HERMOD_clusterConfig__port=8899
 dataDir: /var/lib/hermod
 
@@ -9,5 +9,5 @@ mqttServiceConfig:
     wsListener: {host: "*"}
 auth: {providers: [clusterUsers]}
 
-# The dashboard needs a token: `docker exec CONTAINER hermod token add ann --role operate`
+# The dashboard needs an API token: `docker exec CONTAINER hermod token add ann --role operate`
 apiServerConfig: {host: "*"}

@@ -1,82 +1,82 @@
-# docs/deployment.md in Hermod's repository explains how to upgrade, shrink, grow and back up the cluster.
+# docs/deployment.md in the Hermod repository explains how to upgrade, scale and back up the cluster.
 
-# Number of nodes. With three or more, the cluster continues while one of them is down. Drain nodes before you lower it.
-# 0 stops all nodes, and keeps their data.
+# Number of nodes. With three or more, the cluster stays available while one is down. Drain nodes before scaling down. 0
+# stops all nodes and keeps their data.
 replicas: 3
 
 image:
-  # Push the image from conf/docker/Dockerfile to a registry that the cluster reaches.
+  # Push the image built from conf/docker/Dockerfile to a registry that the cluster can reach.
   repository: hermod
-  # Default: the appVersion of the chart
+  # Default: the chart's appVersion
   tag: ""
   pullPolicy: IfNotPresent
 
-# Secrets with the login for that registry: [{name: registry}]
+# Secrets with credentials for that registry: [{name: registry}]
 imagePullSecrets: []
 
-# Keys of the configuration file of all nodes. conf/node.yml in Hermod's repository describes them. They win over the
-# keys that the chart sets. The ports of the pods and services follow them.
+# Configuration for all nodes, as described in conf/node.yml in the Hermod repository. These keys override the ones that
+# the chart sets. Pod and service ports are adjusted to match.
 config: {}
 #  tenantSettings: {MaxSessionExpirySeconds: 86400}
 
-# Secret that the nodes share, in the key `secret` of a Kubernetes Secret. Without a name, the chart creates one at the
-# installation. Tools that only render the chart, such as Argo CD, would create another one each time: name a Secret then.
+# Kubernetes Secret that holds the cluster secret under the key `secret`. If empty, the chart generates one on install.
+# Set it if your tool only renders the chart (Argo CD, for example), or every render will generate a new secret.
 clusterSecret: ""
 
 tls:
   # Secret with the keys `tls.crt` and `tls.key`. It turns on MQTT over TLS (8883) and over secure WebSocket (8443).
   secret: ""
-  # OPTIONAL or REQUIRED: the nodes check the certificates of MQTT clients with the key `ca.crt` of that Secret.
+  # OPTIONAL or REQUIRED enables mTLS: client certificates are verified against `ca.crt` in that Secret.
   clientAuth: NONE
-  # Whether the ports without TLS, 1883 and 8080, are closed.
+  # Whether to close the plaintext ports, 1883 and 8080.
   only: false
-  # Whether the HTTP port accepts only TLS. The certificate then needs the names `localhost` and NAME-http, for commands
-  # and backups, and the Secret needs `ca.crt`.
+  # Whether the HTTP port requires TLS. For commands and backups to work, the certificate must then cover `localhost`
+  # and NAME-http, and the Secret must contain `ca.crt`.
   http: false
 
 auth:
-  # Secret with a users file in the key `users.txt`. The users of `hermod user add` can log in too.
+  # Secret with a users file under the key `users.txt`. Users created with `hermod user add` can also connect.
   usersSecret: ""
-  # Secret with access rules in the key `acl.yml`.
+  # Secret with ACL rules under the key `acl.yml`.
   rulesSecret: ""
 
-# Names of further Secrets, for files that `config` names. Each is the folder /run/secrets/hermod-extra/NAME.
+# Additional Secrets, for files that `config` refers to. Each is mounted at /run/secrets/hermod-extra/NAME.
 extraSecrets: []
 
 zones:
-  # Whether the pods, and the copies of the data, are spread over the zones. Each node gets the label `zone`. This needs
-  # Kubernetes 1.35, or the feature gate PodTopologyLabelsAdmission.
+  # Whether to spread pods and data replicas across zones. Each node gets the label `zone`. Requires Kubernetes 1.35 or
+  # the PodTopologyLabelsAdmission feature gate.
   spread: false
 
-# Volume of each node. It can grow later, if its storage class permits that: `helm upgrade` then prints the steps.
+# Each node's volume. You can expand it later if the storage class allows; `helm upgrade` prints the steps.
 storage:
   size: 10Gi
   # Default: the default storage class
   className: ""
 
 backup:
-  # Times of the backups, as for cron: "0 3 * * *". Empty: no backups.
+  # Backup schedule in cron format, such as "0 3 * * *". Empty: no backups.
   schedule: ""
   # PersistentVolumeClaim for the files. Create it yourself, so that it outlives the release.
   claim: ""
   # Secret with the output of `hermod token add backup --role administer` in the key `token`.
   tokenSecret: ""
-  # Number of backups that stay. Older ones are deleted after a successful backup.
+  # Number of backups to keep. Older ones are deleted after a successful backup.
   keep: 14
 
 guard:
-  # Whether admission policies keep Kubernetes from stopping a pod while another is missing, or before it is drained.
-  # They need Kubernetes 1.30 and the permission to create them in the whole cluster. `auto`: yes from that version on,
-  # unless the release was installed without them.
+  # Whether to install admission policies that keep Kubernetes from stopping a pod while another is down, or before it
+  # is drained. Requires Kubernetes 1.30 and cluster-wide permission to create them. `auto` enables them on 1.30 and
+  # later, unless the release was installed without them.
   policies: auto
-  # Without these policies, `helm upgrade` refuses to restart the pods while one is missing. `true` lets it.
+  # Without these policies, `helm upgrade` refuses to restart pods while one is down. `true` skips this check.
   upgradeWhileMissing: false
 
 # Service for MQTT clients
 service:
   type: ClusterIP
   annotations: {}
-  # Ports for further listeners in `config`: [{name: cameras, port: 1884}]
+  # Ports for additional listeners in `config`: [{name: cameras, port: 1884}]
   extraPorts: []
 
 resources:

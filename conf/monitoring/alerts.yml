@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. `critical` means that clients are affected now. `warning` means that clients will be
-# affected if nobody acts. A node that an operator has drained raises no alert, also if it is stopped within a day.
+# Prometheus alerting rules. `critical` means that clients are affected now, and `warning` that they will be unless
+# someone acts. A drained node raises no alerts, even if it is stopped within a day of the drain.
 groups:
   - name: hermod
     rules:
@@ -151,7 +151,7 @@ groups:
           description: "The node has opened more than 90 % of the files that it may open. Raise LimitNOFILE, or add a node."
 
       - alert: HermodStrangersOnClusterPort
-        # These causes follow from restarts, and from a new node at the address of a lost one.
+        # These causes are expected after a restart, or when a new node reuses a lost node's address.
         expr: sum by (instance, cause) (rate(hermod_cluster_refused_total{cause!~"itself|another_node|older_run|superseded"}[5m])) > 0
         for: 10m
         labels: { severity: warning }

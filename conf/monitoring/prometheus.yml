@@ -1,6 +1,6 @@
-# Example that scrapes three nodes and loads the alert rules from alerts.yml. /metrics needs no token, even if
-# apiServerConfig.token is set. By default, the HTTP port of a node accepts only connections from its own machine. So set
-# apiServerConfig.host of each node to an address that Prometheus reaches, such as 0.0.0.0.
+# Example that scrapes three nodes and loads alerts.yml. /metrics needs no API token, even if apiServerConfig.token is
+# set. By default, the HTTP port accepts only local connections, so set apiServerConfig.host on each node to an address
+# that Prometheus can reach, such as 0.0.0.0.
 scrape_configs:
   - job_name: hermod
     scrape_interval: 15s

@@ -18,57 +18,57 @@ const SECRET_MIN: usize = 16;
 section! {
     /// Settings for a cluster as written in the file. [`Cluster`] is the checked result.
     ClusterConfig {
-        /// Name of the cluster. Nodes with different names never join each other.
+        /// Cluster name. Nodes join each other only if their cluster names match.
         env: Option<String> = None, "env";
-        /// Name of this node for people, such as `hall-2`: letters, digits, `-`, `_` and `.`, at most 63 characters.
-        /// The dashboard, the commands and the log messages show it, and commands accept it. Empty: they show the
-        /// address.
+        /// Human-readable node name, such as `hall-2`: up to 63 letters, digits, `-`, `_` and `.`. It appears in the
+        /// dashboard, command output and logs, and commands accept it as an argument. Empty: the address is shown
+        /// instead.
         name: Option<Word> = None, "name";
-        /// Labels of this node for balancers, such as `{rack: a}`. With them, ReplicaCntBalancer can spread the copies
-        /// of the data over racks (spreadVotersOver).
+        /// Node labels for use by balancers, such as `{rack: a}`. ReplicaCntBalancer can use them to spread voters
+        /// across racks (spreadVotersOver).
         labels: Labels = Labels::default(), "labels";
-        /// Address at which clients reach this node or its group, such as `blue.example.org:8883`. A node that does not
-        /// serve the tenant of a 5.0 client names it as Server Reference (docs/tenants.md).
+        /// Address at which clients reach this node or its node group, such as `blue.example.org:8883`. Nodes that do
+        /// not serve an MQTT 5.0 client's tenant send this address as Server Reference (docs/tenants.md).
         client_address: Option<String> = None, "clientAddress";
-        /// IP address to bind, for UDP and TCP. `*`: all IPv4 addresses; then advertiseHost is required. Empty:
+        /// IP address to bind, for both UDP and TCP. `*` binds all IPv4 addresses and requires advertiseHost. Empty:
         /// 127.0.0.1.
         ///
-        /// If other machines can reach the address, the node needs a secret or tls, or `insecure: true`.
+        /// An address that other machines can reach requires secret, tls or `insecure: true`.
         host: Option<String> = None, "host";
-        /// Port for UDP and TCP. 0: the node runs alone.
+        /// Cluster port, for both UDP and TCP. 0: the node runs standalone.
         port: u16 = 0, "port" in 0..=65_535;
         /// IP address or DNS name at which other nodes reach this one, if it differs from host.
         advertise_host: Option<String> = None, "advertiseHost";
-        /// Nodes to contact at the start, as `host:port`, in a list or separated by commas. It may include this node.
-        /// The node tries them until one answers. Set the same list on all nodes.
+        /// Seed nodes to contact at startup, as a list or comma-separated string of `host:port`. The node retries until
+        /// one responds. Use the same list on all nodes; it may include the node itself.
         ///
-        /// Empty, and no clusterDomainName: the node waits for others to contact it, and creates the first replicas
-        /// alone.
+        /// If this key and clusterDomainName are both empty, the node bootstraps a cluster by itself and waits for
+        /// other nodes to join.
         seed_endpoints: Vec<Endpoint> = Vec::new(), "seedEndpoints";
-        /// DNS name whose addresses are further seeds. They must use the same port as this node.
+        /// DNS name that resolves to additional seeds. They must use the same port as this node.
         cluster_domain_name: Option<String> = None, "clusterDomainName";
-        /// Secret that all nodes share, at least 16 bytes: the text itself, `file:PATH` or `env:NAME`. Create one with
+        /// Shared cluster secret of at least 16 bytes, given as a literal, `file:PATH` or `env:NAME`. Generate one with
         /// `openssl rand -hex 32`.
         secret: Option<SecretText> = None, "secret";
-        /// Second secret that is accepted too, while you change the secret on one node after the other
-        /// (docs/cluster.md).
+        /// A second secret to accept while you rotate the secret with a rolling restart (docs/cluster.md).
         other_secret: Option<SecretText> = None, "otherSecret";
-        /// Number of nodes of a new cluster. A node without data founds the cluster only when most of them have met,
-        /// even if clusterDomainName has no other address yet. So a node that has lost its disk does not start a
-        /// second, empty cluster while the other nodes are down. The Helm chart sets it.
+        /// Initial cluster size. A node without data bootstraps a cluster only after a majority of this many nodes have
+        /// found each other, even if clusterDomainName resolves to no other node yet. This keeps a node that lost its
+        /// disk from starting a second, empty cluster while the others are down. The Helm chart sets this key.
         expected_nodes: u16 = 1, "expectedNodes" in 1..=1000;
-        /// Whether this node moves clients to other nodes by itself when it has had many more than they have for two
-        /// minutes, for example after a rolling restart. It disconnects them step by step, as `hermod rebalance` does
+        /// Whether to rebalance clients automatically, for example after a rolling restart. If this node has far more
+        /// clients than the others for two minutes, it gradually disconnects the excess, as `hermod rebalance` does
         /// (docs/maintenance.md).
         rebalance: bool = false, "rebalance";
-        /// Certificates for TCP between nodes, as PEM files: all three or none. Both sides check each other. Without a
-        /// secret, the nodes encrypt their UDP packets with random keys, which they give each other over TCP. Changed
-        /// files are read again without a restart, as for tlsListener.
+        /// Mutual TLS (mTLS) between nodes. Set all three PEM files or none. Without a secret, nodes encrypt their UDP
+        /// packets with random keys that they exchange over TLS. Changed files are reloaded without a restart, as for
+        /// tlsListener.
         tls: ClusterTlsConfig = ClusterTlsConfig::default(), "tls";
-        /// Factor for all times that nodes wait for each other. Set the same on all nodes. With 1, a round trip between
-        /// nodes may take 250 ms; add 1 for each further 250 ms. A dead node is noticed later by the same factor.
+        /// Multiplier for all timeouts between nodes. Use the same value on all nodes. 1 allows a round-trip time of
+        /// 250 ms; add 1 for each additional 250 ms. Failure detection slows down by the same factor.
         timing_factor: u32 = 1, "timingFactor" in 1..=10;
-        /// Allows a port without a secret and certificates: everybody who reaches it can join and read everything.
+        /// Allows a cluster port with neither a secret nor certificates. Anyone who can reach it can join and read all
+        /// data.
         insecure: bool = false, "insecure";
     }
 }
@@ -76,11 +76,11 @@ section! {
 section! {
     /// Certificates of a node for connections to other nodes.
     ClusterTlsConfig {
-        /// Certificate chain of this node, its own certificate first.
+        /// This node's certificate chain, leaf certificate first.
         cert_file: Option<PathBuf> = None, "certFile";
-        /// Private key of the certificate, not encrypted.
+        /// The certificate's unencrypted private key.
         key_file: Option<PathBuf> = None, "keyFile";
-        /// Authorities that sign the certificates of the other nodes.
+        /// CA certificates used to verify other nodes.
         trust_certs_file: Option<PathBuf> = None, "trustCertsFile";
     }
 }

@@ -14,47 +14,47 @@ use telemetry::LogFormat;
 section! {
     /// Settings of a node.
     NodeConfig {
-        /// Directory of all durable data. The node creates it if it is missing. Only one process at a time can use it.
+        /// Directory for all persistent data. It is created if missing. Only one process can use it at a time.
         data_dir: PathBuf = PathBuf::from("./data"), "dataDir";
-        /// MQTT server: listeners, and limits for connections.
+        /// MQTT listeners and connection limits.
         mqtt_service: MqttServiceConfig = MqttServiceConfig::default(), "mqttServiceConfig";
-        /// HTTP port: dashboard at /, API below /api/v1, /health, /ready and /metrics. docs/management.md describes
-        /// permissions.
+        /// HTTP server for the dashboard (/), the API (/api/v1), /health, /ready and /metrics. See docs/management.md
+        /// for permissions.
         api_server: ApiServerConfig = ApiServerConfig::default(), "apiServerConfig";
-        /// Whether clients may connect without a user name.
+        /// Whether clients may connect without a username.
         ///
-        /// - `only-loopback`: only programs on this machine, and clients for which a trusted proxy on this machine
-        ///   sends a loopback address in the PROXY header. Clients of other proxies and web pages of other hosts don't
-        ///   count. See docs/access.md.
-        /// - `true`: all clients.
-        /// - `false`: no clients. Requires auth.usersFile or auth.providers.
-        /// - Empty: like `false` if one of these two is set. Otherwise like `only-loopback`, and the node refuses to
-        ///   start with a listener that other machines can reach.
+        /// - `only-loopback`: only local clients may. This includes clients for which a trusted local proxy sends a
+        ///   loopback address in the PROXY header, but not clients behind other proxies or web pages from other hosts.
+        ///   See docs/access.md.
+        /// - `true`: any client may.
+        /// - `false`: no client may. Requires auth.usersFile or auth.providers.
+        /// - Empty: `false` if either of those keys is set. Otherwise `only-loopback`, and the node refuses to start if
+        ///   other machines can reach a listener.
         allow_anonymous: Option<Anonymous> = None, "allowAnonymous";
-        /// Users and access rules.
+        /// Authentication and authorization.
         auth: AuthConfig = AuthConfig::default(), "auth";
-        /// Features and limits for clients, with the names of BifroMQ. You can also set each by its name alone:
-        /// `-D MaxTopicLevels=16`
+        /// Client features and limits, named as in BifroMQ. You can also set them without the section name: `-D
+        /// MaxTopicLevels=16`
         tenant: Settings = Settings::default(), "tenantSettings";
-        /// Settings of single tenants that differ from tenantSettings, such as `acme: {TotalConnections: 5000}`. Set
-        /// the same ones on all nodes, or use `hermod tenant set`, whose values win (docs/tenants.md).
+        /// Per-tenant overrides of tenantSettings, such as `acme: {TotalConnections: 5000}`. Configure the same values
+        /// on all nodes, or use `hermod tenant set`, which takes precedence (docs/tenants.md).
         tenants: TenantOverrides = TenantOverrides::default(), "tenants";
-        /// Streams that the node creates at its start if they don't exist, such as `telemetry: {topics: 'dev/+/data/#',
-        /// keep: 7d, maxSize: 5GB}`. Further keys are `partitions` and `key`. The name `acme/telemetry` gives the
-        /// stream to a tenant. Only `hermod stream change` changes one (docs/streams.md).
+        /// Streams to create at startup if they don't exist, such as `telemetry: {topics: 'dev/+/data/#', keep: 7d,
+        /// maxSize: 5GB}`. You can also set `partitions` and `key`. A name such as `acme/telemetry` assigns the stream
+        /// to a tenant. Existing streams can only be modified with `hermod stream change` (docs/streams.md).
         streams: DeclaredStreams = DeclaredStreams::default(), "streams";
-        /// Bridges to other brokers, such as `centre: {remote: {url: 'mqtt://host'}, topics: [{topic: 'sensors/#'}]}`.
-        /// Set the same ones on all nodes, or use `hermod bridges set` (docs/bridges.md).
+        /// Bridges to other brokers, such as `center: {remote: {url: 'mqtt://host'}, topics: [{topic: 'sensors/#'}]}`.
+        /// Configure the same bridges on all nodes, or use `hermod bridges set` (docs/bridges.md).
         bridges: DeclaredBridges = DeclaredBridges::default(), "bridges";
         /// The three replicated stores: subscription routes, persistent sessions and retained messages.
         state_store: StateStoreConfig = StateStoreConfig::default(), "stateStoreConfig";
-        /// Connection to other nodes, see docs/cluster.md. With port 0 and without addresses, the node runs alone and
-        /// opens no port for others.
+        /// Cluster membership and networking (docs/cluster.md). With port 0 and no addresses, the node runs standalone
+        /// and opens no cluster port.
         cluster: ClusterConfig = ClusterConfig::default(), "clusterConfig";
-        /// Events of clients and the cluster, such as connections, refused clients, lost messages and alarms.
-        /// `hermod events` lists them, and MQTT clients get them from `$SYS/events/KIND`.
+        /// Client and cluster events, such as connections, refused clients, lost messages and alarms. List them with
+        /// `hermod events`, or subscribe to `$SYS/events/KIND`.
         events: EventsConfig = EventsConfig::default(), "events";
-        /// Log messages, which the node writes to standard error.
+        /// Logging. The node logs to standard error.
         log: LogConfig = LogConfig::default(), "log";
     }
 }
@@ -84,7 +84,7 @@ impl NodeConfig {
 section! {
     /// Section `mqttServiceConfig` of the configuration.
     MqttServiceConfig {
-        /// All keys are in this section, as in BifroMQ.
+        /// As in BifroMQ, all keys are nested under `server`.
         server: MqttServerConfig = MqttServerConfig::default(), "server";
     }
 }
@@ -100,8 +100,8 @@ section! {
         ws: Listener = Listener::new(ListenerKind::Ws, true, 8080), "wsListener";
         /// MQTT over WebSocket over TLS. The keys have the same meaning as for tlsListener and wsListener.
         wss: Listener = Listener::new(ListenerKind::Wss, false, 8443), "wssListener";
-        /// Further listeners, as many as you need, each with a name. They have the keys of the listeners above, and
-        /// `protocol`: `tcp` (default), `tls`, `ws` or `wss`. Each needs a port of its own:
+        /// Any number of additional named listeners, each on its own port. They take the same keys as the listeners
+        /// above, plus `protocol`, which is `tcp` (default), `tls`, `ws` or `wss`:
         ///
         /// ```text
         /// listeners:
@@ -109,35 +109,36 @@ section! {
         ///   partners: {protocol: tls, port: 8884, host: "*", sslConfig: {certFile: a.pem, keyFile: a.key}}
         /// ```
         others: Listeners = Listeners::default(), "listeners";
-        /// Time limit from the TCP connection to a complete CONNECT. Then the connection is closed. The time includes
-        /// the TLS handshake, the PROXY header and the HTTP upgrade, but not the check of the password.
+        /// Time that a new connection has to send a complete CONNECT before it is closed. This includes the TLS
+        /// handshake, PROXY header and HTTP upgrade, but not password verification.
         ///
-        /// 20 s allow a TLS handshake over a radio link with a round trip of 5 s.
+        /// The default allows for a TLS handshake over a radio link with a 5 s round-trip time.
         conn_timeout_sec: u16 = 20, "connTimeoutSec" in 1..=300, "s";
-        /// Time limit for the next byte of a packet that has begun. Then the connection is closed, for MQTT 5.0 with
-        /// reason code 0x83. The whole packet may take longer: 100 kB over a slow modem take minutes.
+        /// Time to wait for the next byte of a partially received packet before closing the connection (reason code
+        /// 0x83 in MQTT 5.0). The whole packet may take longer: 100 kB takes minutes over a slow modem.
         ///
-        /// Time in which the broker itself does not read, because of InBoundBandWidth or too many open messages, is not
-        /// counted.
+        /// The timer stops while the broker pauses reading because of InBoundBandWidth or too many in-flight messages.
         packet_timeout_sec: u16 = 20, "packetTimeoutSec" in 1..=3600, "s";
-        /// New connections per second on all listeners together. Further ones wait in the kernel's queue.
+        /// Maximum new connections per second across all listeners. The rest wait in the kernel's backlog.
         max_conn_per_sec: u32 = 10_000, "maxConnPerSec" in 1..=1_000_000;
-        /// Concurrent TLS handshakes on all listeners together. Further connections are closed at once. Connections
-        /// that have not sent anything yet are not counted.
+        /// Maximum concurrent TLS handshakes across all listeners. Additional connections are closed immediately.
+        /// Connections that have not sent anything yet are not counted.
         max_tls_handshakes: u32 = 1000, "maxTlsHandshakes" in 1..=1_000_000;
-        /// Concurrent connections. Further ones are closed at once. 0: as many as the limit of open files allows.
+        /// Maximum concurrent connections to the node. Additional connections are closed immediately. 0: as many as the
+        /// open file limit allows.
         max_connections: u32 = 0, "maxConnections" in 0..=10_000_000;
-        /// Largest CONNECT packet, but at most MaxUserPayloadBytes. It limits the memory that clients can use before
-        /// they have logged in. The default allows the largest will (64 KiB) and 32 KiB for everything else.
+        /// Maximum size of a CONNECT packet, capped at MaxUserPayloadBytes. This limits the memory that unauthenticated
+        /// clients can use. The default fits the largest will (64 KiB) plus 32 KiB for everything else.
         max_connect_bytes: u32 = 98_304, "maxConnectByteSize" in 1024..=1_048_576, "B";
-        /// Outgoing data that may wait for all clients together. 0: a quarter of the memory of the machine or the
-        /// container. One client may use as much as is still free, so a single slow one gets half of the total. Beyond
-        /// that, its QoS 0 messages are dropped and counted (hermod_messages_dropped_total, slow_receiver).
+        /// Maximum outgoing data buffered across all clients. 0: a quarter of the machine's or container's memory. A
+        /// client's buffer may grow until it equals the remaining free space, so a single slow client can use half of
+        /// the total. After that, its QoS 0 messages are dropped and counted as slow_receiver in
+        /// hermod_messages_dropped_total.
         max_out_bound_buffer_bytes: u64 = 0, "maxOutBoundBufferBytes" in 0..=u64::MAX, "B";
-        /// Threads that serve connections. 0: half of the number of cores, because the replicated stores need the other
-        /// half.
+        /// Number of threads that serve connections. 0: half the CPU cores, which leaves the other half for the
+        /// replicated stores.
         worker_threads: u32 = 0, "workerThreads" in 0..=1024;
-        /// Time that connections have to end when the node stops. Then the remaining ones are cut.
+        /// Grace period for connections to close at shutdown. Any that remain are closed forcibly.
         shutdown_grace_sec: u32 = 5, "shutdownGraceSec" in 1..=300, "s";
     }
 }
@@ -152,21 +153,20 @@ impl MqttServerConfig {
 section! {
     /// Settings of the HTTP server.
     ApiServerConfig {
-        /// Turns the HTTP port on.
+        /// Enables the HTTP server.
         enable: bool = true, "enable";
-        /// Addresses to bind, as for tcpListener. Without a token, other machines can read health, metrics and the
-        /// state of the cluster, but no messages, and change nothing. See docs/management.md.
+        /// Addresses to bind, as for tcpListener. Without an API token, other machines can read health, metrics and
+        /// cluster state, but cannot read messages or change anything. See docs/management.md.
         hosts: Hosts = Hosts::parse(&["127.0.0.1"]).unwrap_or_else(|_| Hosts::loopback()), "host";
         /// TCP port for HTTP.
         http_port: u16 = 8091, "httpPort" in 1..=65_535;
-        /// Accepts only TLS on this port.
+        /// Requires TLS on this port.
         enable_ssl: bool = false, "enableSSL";
         /// Certificates, as for mqttServiceConfig.server.tlsListener.
         ssl: SslConfig = SslConfig::default(), "sslConfig";
-        /// Token that permits everything to requests with `Authorization: Bearer …`. At least 16 characters, or
-        /// `file:PATH`, or `env:NAME`. `hermod token` creates further tokens with fewer permissions. Empty: programs of
-        /// the user who runs the node may do everything without a token, on the same machine and if they are no
-        /// proxies.
+        /// API token with full access, sent as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or
+        /// `env:NAME`. Use `hermod token` to create tokens with fewer permissions. Empty: local processes that run as
+        /// the node's user, except proxies, have full access without a token.
         token: Option<SecretText> = None, "token";
     }
 }
@@ -183,35 +183,36 @@ impl ApiServerConfig {
 section! {
     /// Files with users and access rules.
     AuthConfig {
-        /// File with user names and password hashes (argon2id), maintained by `hermod user add --file`.
-        /// Empty: there are no passwords.
+        /// File of usernames and password hashes (argon2id), managed with `hermod user add --file`. Empty: only
+        /// auth.providers, if any, authenticate clients.
         ///
-        /// After ten different wrong passwords for one user from one address within a minute, this user is refused at
-        /// this address for five minutes, and a log message says so. Other users at the address are not affected.
-        /// Behind a proxy all clients have its address, unless proxyProtocol is on.
+        /// Ten different wrong passwords for one user from one address within a minute lock that user out from that
+        /// address for five minutes. The lockout is logged and does not affect other users. Clients behind a proxy all
+        /// share its address unless proxyProtocol is enabled.
         ///
-        /// Each password is checked once after a start, and logins wait for their turn. If each device has its own
-        /// account, long random passwords (`hermod user add --generate`) make this much faster, see docs/access.md.
+        /// Each password is verified once after startup, and connecting clients queue for this check. If every device
+        /// has its own account, long random passwords (`hermod user add --generate`) are much faster to verify. See
+        /// docs/access.md.
         users_file: Option<PathBuf> = None, "usersFile";
-        /// Providers of authentication, which are asked in this order, before usersFile. `[clusterUsers]` accepts the
-        /// users that `hermod user add` has added to all nodes. Other providers check certificates, tokens (JWT) and
-        /// further files with users, see docs/access.md: `[{certificate: {name: commonName}}, {jwt: {…}}]`
+        /// Authentication providers, tried in order before usersFile. `[clusterUsers]` accepts the cluster-wide users
+        /// created with `hermod user add`. Other providers check client certificates, JWTs or additional users files
+        /// (docs/access.md): `[{certificate: {name: commonName}}, {jwt: {…}}]`
         providers: Providers = Providers::default(), "providers";
-        /// Whether the user name replaces the client id. Then each user has one connection and one session.
+        /// Whether to use the username as the client id, which limits each user to one connection and one session.
         user_is_client_id: bool = false, "userIsClientId";
-        /// File with an ordered list of rules for connecting, publishing, subscribing and retaining, see conf/acl.yml.
-        /// Empty: clients may do everything, except publish to topics that start with `$`.
+        /// File of ordered ACL rules for connecting, publishing, subscribing and retaining (see conf/acl.yml). Empty:
+        /// clients may do anything except publish to topics that start with `$`.
         acl_file: Option<PathBuf> = None, "aclFile";
-        /// Renamed users, as a list of `old=new`. Sessions belong to a user: with this entry, a device finds its
-        /// session under the new name. Without it, the device is refused until the session has expired. See
+        /// Renamed users, as a list of `old=new`. Each session belongs to a user, so a device needs an entry here to
+        /// resume its session under a new username. Otherwise it is refused until the session expires. See
         /// docs/access.md.
         renamed_users: Vec<Rename> = Vec::new(), "renamedUsers";
-        /// Time between checks whether the files of users, rules and certificates have changed. If a changed file has
-        /// an error, its old content stays in force, and `hermod status` says so. 0: only when the process gets SIGHUP,
-        /// which always works.
+        /// How often to reload users, ACL and certificate files that have changed. If a file is invalid, the previous
+        /// version stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload. 0: reload
+        /// only on SIGHUP.
         reload_interval_sec: u32 = 5, "reloadIntervalSec" in 0..=86_400, "s";
-        /// Reason code that an MQTT 5.0 client gets for a filter that it may not subscribe to: `not-authorized` (0x87)
-        /// or `generic` (0x80). Clients with 3.1 and 3.1.1 always get 0x80.
+        /// Reason code for a denied subscription in MQTT 5.0: `not-authorized` (0x87) or `generic` (0x80). MQTT 3.1 and
+        /// 3.1.1 clients always get 0x80.
         sub_ack_denied_code: DeniedSubAck = DeniedSubAck::NotAuthorized, "subAckDeniedCode";
     }
 }
@@ -236,38 +237,38 @@ pub enum DeniedSubAck {
 section! {
     /// Settings of the replicated stores for subscription routes, persistent sessions and retained messages.
     StateStoreConfig {
-        /// Protection of acknowledged messages.
+        /// Durability of acknowledged messages.
         ///
         /// - `fsync`: an acknowledged message is on disk.
-        /// - `os`: it is in the cache of the operating system, so it survives a crash of the process, but not a power
-        ///   failure.
+        /// - `os`: it is in the operating system's page cache, so it survives a process crash but not a power failure.
         durability: Durability = Durability::Fsync, "durability";
-        /// Voters that must have a message before it is acknowledged. Set the same on all nodes. docs/recovery.md
-        /// compares the possible losses.
+        /// Which voters must have a message before it is acknowledged. Use the same value on all nodes.
+        /// docs/recovery.md compares what each policy can lose.
         ///
-        /// - `majority`: more than half.
-        /// - `insync`: all; a voter that is late or silent for a second loses its vote until it has caught up.
+        /// - `majority`: more than half of them (a quorum).
+        /// - `insync`: all of them. A voter that lags or is unresponsive for a second loses its vote until it catches
+        ///   up.
         ack_policy: AckPolicy = AckPolicy::Majority, "ackPolicy";
-        /// Space that archived replicas on this node may take. Beyond that, the oldest are deleted, but never the
-        /// newest of a store. `hermod archive list` shows them.
+        /// Maximum disk space for archived replicas on this node (see `hermod archive list`). Above it, the oldest
+        /// archives are deleted, but each store's newest archive is kept.
         archive_max_bytes: u64 = 10 << 30, "archiveMaxBytes" in 0..=u64::MAX, "B";
-        /// Time until an archived replica is deleted.
+        /// How long to keep an archived replica.
         archive_max_days: u32 = 30, "archiveMaxDays" in 1..=36_500, "days";
-        /// Whether the node refuses clients until a whole backup is restored into its cluster, so that no client gets a
-        /// new session instead of its old one (docs/backups.md). It has no effect after that restore.
+        /// Whether to refuse clients until a full backup has been restored into the cluster. This keeps clients from
+        /// starting new sessions before their old ones are back (docs/backups.md). It has no effect after the restore.
         await_restore: bool = false, "awaitRestore";
-        /// Used space on the disk of dataDir, as `df` counts it, from which log messages, /health, /ready and
-        /// hermod_disk_alarm warn. 100: never.
+        /// Disk usage (as `df` reports it for dataDir) at which the node raises a warning in its log, /health, /ready
+        /// and hermod_disk_alarm. 100: never.
         disk_alarm_percent: u16 = 90, "diskAlarmPercent" in 1..=100, "%";
-        /// Used space on the disk of dataDir from which messages that must be stored are refused: MQTT 5.0 clients get
-        /// 0x97, others get no acknowledgement. 100: never. QoS 0, connected clients and all operations that free space
-        /// continue. In addition, Hermod always keeps 64 MiB free.
+        /// Disk usage at which the node rejects messages that it would have to store. MQTT 5.0 clients get 0x97, and
+        /// older clients get no acknowledgment. QoS 0, existing connections and operations that free space keep
+        /// working. Regardless of this value, Hermod keeps 64 MiB free. 100: never.
         disk_refuse_percent: u16 = 95, "diskRefusePercent" in 1..=100, "%";
-        /// Subscription routes.
+        /// The route store, which maps topic filters to subscribers.
         dist_worker: StoreConfig = StoreConfig::default(), "distWorkerConfig";
-        /// Persistent sessions and their queues.
+        /// The session store, which holds persistent sessions and their queues.
         inbox_store: StoreConfig = StoreConfig::default(), "inboxStoreConfig";
-        /// Retained messages.
+        /// The retained message store.
         retain_store: StoreConfig = StoreConfig::default(), "retainStoreConfig";
     }
 }
@@ -294,11 +295,11 @@ impl StateStoreConfig {
 section! {
     /// Settings for events about clients, Raft groups and the node, which are sent to other programs.
     EventsConfig {
-        /// URL (`http://` or `https://`) that receives events as JSON, up to 500 at a time and at most once a second.
-        /// Empty: none.
+        /// URL (`http://` or `https://`) that receives events as JSON, in batches of up to 500 and at most once a
+        /// second. Empty: no webhook.
         webhook: Option<String> = None, "webhook";
-        /// Token for the webhook, which the node sends as `Authorization: Bearer …`: at least 16 characters, or
-        /// `file:PATH`, or `env:NAME`.
+        /// Token sent to the webhook as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or
+        /// `env:NAME`.
         webhook_token: Option<SecretText> = None, "webhookToken";
     }
 }
@@ -306,9 +307,9 @@ section! {
 section! {
     /// Settings of log messages, which are written to standard error.
     LogConfig {
-        /// `error`, `warn`, `info`, `debug`, `trace` or `off`. It can also be set for each module: `info,hermod=debug`
+        /// `error`, `warn`, `info`, `debug`, `trace` or `off`. You can also set levels per module: `info,hermod=debug`
         level: String = "info".into(), "level";
-        /// `text`: for people. `json`: one JSON object in each line.
+        /// `text` is human-readable, and `json` writes one JSON object per line.
         format: LogFormat = LogFormat::Text, "format";
     }
 }

@@ -9,19 +9,19 @@ use std::collections::BTreeSet;
 const COLUMNS: usize = 120;
 
 const HEAD: &str = "\
-# All configuration keys of a node with their defaults. A node behaves the same with this file and without any file.
+# Every configuration key with its default value. Using this file is the same as using no configuration file.
 #
 #   hermod start --config conf/node.yml
-#   hermod config check --config conf/node.yml        reports all mistakes in a file at once
+#   hermod config check --config conf/node.yml        reports all errors in a file at once
 #   hermod config print --config conf/node.yml        prints the effective values and the source of each
 #
 # You can also set a key on the command line (-D mqttServiceConfig.server.tcpListener.port=1884) or in the environment
 # (HERMOD_mqttServiceConfig__server__tcpListener__port=1884, with `__` for each dot, in upper or lower case). The
-# command line wins over the environment, and the environment over the file. Relative paths start at the working
+# command line overrides the environment, which overrides the file. Relative paths are resolved from the working
 # directory.
 #
-# A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts configuration files of
-# BifroMQ, including `mqttServerConfig` of versions 2 and 3, and warns about each key that has no effect in Hermod.
+# A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts BifroMQ configuration
+# files, including `mqttServerConfig` from versions 2 and 3, and warns about each key that has no effect in Hermod.
 ";
 
 /// Returns the configuration file with all defaults. A comment above each key has its documentation and the allowed

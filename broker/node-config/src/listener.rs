@@ -53,42 +53,40 @@ section! {
     Listener {
         /// Name of a listener in the section `listeners`; `None` for those that every node has.
         own_name: Option<String> = None;
-        /// Turns the listener on.
+        /// Enables the listener.
         enable: bool = true, "enable";
-        /// Addresses to bind: an IP address, `localhost` (127.0.0.1 and ::1), `*` (all), or a list of them.
+        /// Addresses to bind: an IP address, `localhost` (127.0.0.1 and ::1), `*` (all), or a list of these.
         ///
-        /// If other machines can reach an address, clients need passwords, see allowAnonymous.
+        /// If other machines can reach an address, clients must authenticate (see allowAnonymous).
         hosts: Hosts = Hosts::loopback(), "host";
         /// TCP port.
         port: u16 = 1883, "port" in 1..=65_535;
-        /// Path of the WebSocket. Clients can also connect without a path. Requests for other paths get 404.
+        /// URL path of the WebSocket endpoint. Clients can also connect without a path. Other paths return 404.
         ws_path: String = "/mqtt".into(), "wsPath" if kind.is_websocket;
-        /// Origins of the web pages that may connect: `[https://app.example.org, "http://localhost:3000"]`. Others get
-        /// 403.
+        /// Origins allowed to connect, such as `[https://app.example.org, "http://localhost:3000"]`. Others get 403.
         ///
-        /// Empty: all pages may connect, but pages from other hosts need a password, see allowAnonymous.
+        /// Empty: any web page may connect, but pages from other hosts need a password (see allowAnonymous).
         ///
-        /// Clients other than browsers send no origin and may always connect.
+        /// Non-browser clients send no origin and are not affected.
         allowed_origins: Vec<Origin> = Vec::new(), "allowedOrigins" if kind.is_websocket;
-        /// Time between WebSocket pings to a client. 0: no pings.
+        /// Interval between WebSocket pings. 0: no pings.
         ///
-        /// Pings keep proxies from closing quiet connections; nginx does that after 60 s.
+        /// Pings keep proxies from closing idle connections, which nginx does after 60 s.
         ping_interval_sec: u16 = 30, "pingIntervalSec" if kind.is_websocket in 0..=3600, "s";
-        /// Certificates. The node reads these files again when they have changed, at the interval
-        /// auth.reloadIntervalSec. If a file has an error, the old certificates stay in use. Open connections are not
-        /// affected. Keys can be RSA with at least 2048 bits, P-256, P-384 or Ed25519, but not P-521. This also applies
-        /// to the certificates of clients.
+        /// TLS certificates. Changed files are reloaded every auth.reloadIntervalSec without affecting open
+        /// connections. If a file is invalid, the previous certificates stay in use. Server and client keys can be RSA
+        /// (at least 2048 bits), P-256, P-384 or Ed25519, but not P-521.
         ssl: SslConfig = SslConfig::default(), "sslConfig" if kind.is_tls;
-        /// PROXY protocol, versions 1 and 2: a proxy such as HAProxy sends the address of the client in a header.
+        /// PROXY protocol (versions 1 and 2), which lets a proxy such as HAProxy pass on the client's address.
         proxy_protocol: ProxyProtocol = ProxyProtocol::default(), "proxyProtocol";
-        /// Concurrent connections to this listener. Further ones are closed at once. 0: only the limit of the node
-        /// applies.
+        /// Maximum concurrent connections to this listener. Additional connections are closed immediately. 0: only the
+        /// node's limit applies.
         max_connections: u32 = 0, "maxConnections" in 0..=10_000_000;
-        /// Whether clients of this listener may connect without a user name, with the values of the key allowAnonymous
-        /// of the node. Empty: `false` if this listener has users of its own, otherwise as for the node.
+        /// Overrides the top-level allowAnonymous for this listener. Empty: `false` if the listener has its own users,
+        /// otherwise the top-level value.
         allow_anonymous: Option<Anonymous> = None, "allowAnonymous";
-        /// Users and access rules for the clients of this listener. Empty keys: as in the section auth of the node. See
-        /// docs/access.md.
+        /// Authentication and authorization for this listener. Empty keys are inherited from the top-level auth
+        /// section. See docs/access.md.
         auth: ListenerAuth = ListenerAuth::default(), "auth";
         /// Transport: `tcp`, `tls`, `ws` (WebSocket) or `wss` (WebSocket over TLS).
         kind: ListenerKind = ListenerKind::Tcp, "protocol" if own_name.is_some;
@@ -125,13 +123,13 @@ impl Listener {
 section! {
     /// Users and access rules of one listener.
     ListenerAuth {
-        /// File with users, instead of auth.usersFile and auth.providers of the node.
+        /// Users file. Replaces the top-level auth.usersFile and auth.providers.
         users_file: Option<PathBuf> = None, "usersFile";
-        /// Providers of authentication, instead of auth.usersFile and auth.providers of the node.
+        /// Authentication providers. These replace the top-level auth.usersFile and auth.providers.
         providers: Providers = Providers::default(), "providers";
-        /// Whether the user name replaces the client id.
+        /// Whether to use the username as the client id.
         user_is_client_id: Option<bool> = None, "userIsClientId";
-        /// File with access rules, instead of auth.aclFile of the node.
+        /// ACL file. Replaces the top-level auth.aclFile.
         acl_file: Option<PathBuf> = None, "aclFile";
     }
 }
@@ -192,23 +190,22 @@ impl Field for Listeners {
 section! {
     /// Certificates of a listener.
     SslConfig {
-        /// PEM file with the certificate chain of the server, its own certificate first. Required if the listener is
-        /// on.
+        /// PEM file with the server's certificate chain, leaf certificate first. Required if the listener is enabled.
         cert_file: Option<PathBuf> = None, "certFile";
-        /// PEM file with the private key of the certificate, not encrypted. Required if the listener is on.
+        /// PEM file with the certificate's unencrypted private key. Required if the listener is enabled.
         key_file: Option<PathBuf> = None, "keyFile";
-        /// PEM file with the authorities that sign client certificates. Required unless clientAuth is NONE.
+        /// PEM file with the CA certificates used to verify clients. Required unless clientAuth is NONE.
         trust_certs_file: Option<PathBuf> = None, "trustCertsFile";
-        /// PEM file with revocation lists (CRL) for client certificates. Empty: revocation is not checked.
+        /// PEM file with revocation lists (CRLs) for client certificates. Empty: revocation is not checked.
         ///
-        /// The file needs a list of every authority up to the root, because each certificate of the chain is checked.
-        /// If the list of an authority is missing, all clients with its certificates are refused.
+        /// The whole chain is checked, so the file needs a CRL from every CA up to the root. If one is missing, all
+        /// clients with certificates from that CA are refused.
         crl_file: Option<PathBuf> = None, "crlFile";
-        /// `NONE`: clients need no certificate. `OPTIONAL`: a client's certificate is checked if it sends one.
-        /// `REQUIRED`: the handshake fails without a valid certificate.
+        /// Client certificate authentication (mTLS). `NONE`: no certificate is needed. `OPTIONAL`: a certificate is
+        /// verified if the client sends one. `REQUIRED`: the handshake fails without a valid certificate.
         client_auth: ClientAuth = ClientAuth::None, "clientAuth";
-        /// Whether client certificates of X.509 version 1 are accepted, as Mosquitto accepts them. An authority in
-        /// trustCertsFile must have signed them directly.
+        /// Whether to accept X.509 version 1 client certificates, as Mosquitto does. They must be signed directly by a
+        /// CA in trustCertsFile.
         legacy_certificates: bool = false, "legacyCertificates";
     }
 }
@@ -222,8 +219,8 @@ section! {
         /// - `optional`: connections from trustedAddresses may begin with a header.
         /// - `required`: accepts only connections from trustedAddresses, and only with a header. All others are closed.
         mode: ProxyProtocolMode = ProxyProtocolMode::Off, "mode";
-        /// Proxies whose headers are accepted, as addresses and networks: `[10.0.0.0/8, 192.0.2.7]`. A connection from
-        /// elsewhere that begins with a header is closed.
+        /// Addresses and networks of trusted proxies, such as `[10.0.0.0/8, 192.0.2.7]`. Connections from anywhere else
+        /// are closed if they send a header.
         trusted_addresses: Vec<IpNet> = Vec::new(), "trustedAddresses";
     }
 }

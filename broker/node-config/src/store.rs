@@ -18,20 +18,20 @@ const VOTERS: &str = "votersPerRange";
 section! {
     /// Settings of one replicated store.
     StoreConfig {
-        /// Number of Raft voters. A message is acknowledged when a majority of them has it. A cluster with fewer nodes
-        /// has fewer voters, and adds voters as nodes join. Use an odd number: an even one tolerates no more failures
-        /// and is rounded down.
+        /// Number of Raft voters. A message is acknowledged once a majority of them (a quorum) have it. A smaller
+        /// cluster starts with fewer voters and adds more as nodes join. Use an odd number: an even one adds no fault
+        /// tolerance and is rounded down.
         ///
-        /// It can also be set as dist_worker_range_voter_count in the environment or with -D. For the other stores, the
-        /// names are inbox_store_range_voter_count and retain_store_range_voter_count.
+        /// You can also set dist_worker_range_voter_count in the environment or with -D. The other stores use
+        /// inbox_store_range_voter_count and retain_store_range_voter_count.
         voters_per_range: u32 = 3, "votersPerRange" in 1..=15;
-        /// Time for which the majority must be lost before RecoveryBalancer acts. It has an effect only if
-        /// RecoveryBalancer is listed below.
+        /// How long RecoveryBalancer waits after quorum is lost before it acts. Applies only if RecoveryBalancer is
+        /// listed below.
         ///
-        /// It can also be set as dist_worker_recovery_timeout_millis in the environment or with -D. For the other
-        /// stores, the names are inbox_store_recovery_timeout_millis and retain_store_recovery_timeout_millis.
+        /// You can also set dist_worker_recovery_timeout_millis in the environment or with -D. The other stores use
+        /// inbox_store_recovery_timeout_millis and retain_store_recovery_timeout_millis.
         recovery_timeout_millis: u64 = 10_000, "recoveryTimeoutMillis" in 0..=86_400_000, "ms";
-        /// Settings of the balancers, which place and move the replicas.
+        /// Balancers, which place and move replicas.
         balance: BalanceConfig = BalanceConfig::default(), "balanceConfig";
     }
 }
@@ -39,50 +39,50 @@ section! {
 section! {
     /// Settings of the balancers of a store.
     BalanceConfig {
-        /// A list of names, or a mapping of names to options. A list or mapping replaces the default balancers, which
-        /// are marked with `*`. Empty: the default ones.
+        /// A list of balancer names, or a mapping of names to options. Setting this key replaces the default balancers,
+        /// marked `*` below.
         ///
         /// ```text
-        /// ReplicaCntBalancer *   keeps the number of voters and learners, and replaces lost ones
+        /// ReplicaCntBalancer *   maintains the number of voters and learners, and replaces lost ones
         ///   votersPerRange: 3             overrides the key of the same name above
-        ///   learnersPerRange: -1          replicas without a vote, 0 to 1000; -1: one on every other node. With 0
-        ///                                 for inboxStoreConfig, the other nodes serve clients, but don't store
-        ///                                 their sessions. A node without a replica of another store serves no
+        ///   learnersPerRange: -1          non-voting replicas, 0 to 1000; -1: one on each remaining node. With 0
+        ///                                 in inboxStoreConfig, those nodes serve clients without storing their
+        ///                                 sessions. A node needs replicas of the other two stores to serve
         ///                                 clients
-        ///   replaceDeadAfterSec: 300      seconds until the replicas of a dead node are replaced, 1 to 2592000
-        ///   replaceLeftAfterSec: 30       the same for a node that was shut down normally, 0 to 2592000
-        ///   spreadVotersOver: rack        spreads the voters over the values of this label (clusterConfig.labels)
-        /// RangeLeaderBalancer *  distributes the Raft leaders of all stores over the nodes
-        /// RangeSplitBalancer *   acts only on inboxStoreConfig: spreads the sessions over eight ranges, so that each
-        ///                        node stores only a part of them. They never return to a single range
-        ///   fromNodes: 4                  smallest number of nodes with which it does so, 1 to 1000; unset: one more
+        ///   replaceDeadAfterSec: 300      seconds before a dead node's replicas are replaced, 1 to 2592000
+        ///   replaceLeftAfterSec: 30       the same for a node that shut down gracefully, 0 to 2592000
+        ///   spreadVotersOver: rack        spreads voters across the values of this label (clusterConfig.labels)
+        /// RangeLeaderBalancer *  distributes the Raft leaders of all stores across nodes
+        /// RangeSplitBalancer *   inboxStoreConfig only: splits the sessions into eight ranges, so that each
+        ///                        node stores only some of them. The split cannot be undone
+        ///   fromNodes: 4                  cluster size that triggers the split, 1 to 1000; unset: one more
         ///                                 than votersPerRange, but never with a single voter
-        /// RecoveryBalancer       recovers from a lost majority; may lose acknowledged messages, see docs/recovery.md
+        /// RecoveryBalancer       recovers from quorum loss; may lose acknowledged messages (docs/recovery.md)
         ///   mode: lossy                   or safe: acts only if no acknowledged message can be missing
         ///   timeoutMillis: 10000          overrides recoveryTimeoutMillis above
-        ///   timeoutAfterStartMillis: 300000  the same for nodes that this node has not met since its start, because they
-        ///                                 may still be starting after a power cut; 0 to 86400000
+        ///   timeoutAfterStartMillis: 300000  the same for nodes not seen since this node started, because they
+        ///                                 may still be booting after a power outage; 0 to 86400000
         /// ```
         ///
-        /// These balancers are always on; a mapping can set their options:
+        /// These balancers are always enabled. Use a mapping to set their options:
         ///
         /// ```text
         /// RangeBootstrapBalancer             creates the first replica in a new cluster
         ///   bootstrapTimeoutSec: 5        seconds to wait for a majority of the seeds, 0 to 86400; unset: no limit
-        /// RedundantRangeRemovalBalancer      undoes a recovery if the majority was not lost
-        /// UnreachableReplicaRemovalBalancer  removes replicas without a vote that their node has lost
+        /// RedundantRangeRemovalBalancer      undoes a recovery if quorum was not actually lost
+        /// UnreachableReplicaRemovalBalancer  removes learners whose node has lost the replica
         ///   suspicionSec: 10              seconds for which the node must report the loss, 1 to 86400
         /// ```
         ///
         /// BifroMQ's class names are accepted. DistWorkerSplitBalancer has no effect.
         ///
-        /// A list can also contain your own programs (docs/balancers.md):
+        /// A list can also contain your own balancer plugins (docs/balancers.md):
         ///
         /// ```text
         /// - ReplicaCntBalancer
         /// - exec: [/etc/hermod/my-policy.py]
-        ///   timeoutMillis: 1000           time limit for an answer of the program, 10 to 60000
-        ///   maxMemoryMiB: 512             memory limit of the program, 16 to 65536
+        ///   timeoutMillis: 1000           response timeout, 10 to 60000
+        ///   maxMemoryMiB: 512             memory limit, 16 to 65536
         /// ```
         balancers: Balancers = Balancers::default(), "balancers";
     }

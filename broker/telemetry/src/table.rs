@@ -107,23 +107,23 @@ metrics! {
         connections: Family<Layer, Level> = CONNECTIONS, Gauge, "hermod_connections", "connections",
             "Open client connections, including those that have not sent CONNECT yet.";
         connections_total: Family<Layer, Counter> = CONNECTIONS_TOTAL, Counter, "hermod_connections_total", "connections",
-            "Client connections that were opened since the process started.";
+            "Client connections opened since the process started.";
         clients: Family<ProtocolVersion, Level> = CLIENTS, Gauge, "hermod_clients", "clients",
-            "Connected clients, which have received a successful CONNACK.";
+            "Connected clients that have received a successful CONNACK.";
         connects: Family<ProtocolVersion, Counter> = CONNECTS, Counter, "hermod_connects_total", "clients",
-            "CONNECT packets that were answered with a successful CONNACK.";
+            "CONNECT packets accepted with a successful CONNACK.";
         packets_received: Family<PacketKind, Counter> = PACKETS_RECEIVED, Counter, "hermod_packets_received_total", "packets",
             "MQTT packets received from clients.";
         packets_sent: Family<PacketKind, Counter> = PACKETS_SENT, Counter, "hermod_packets_sent_total", "packets",
             "MQTT packets sent to clients.";
         bytes_received: Counter = BYTES_RECEIVED, Counter, "hermod_received_bytes_total", "bytes",
-            "Bytes of MQTT packets received from clients, without the overhead of TLS and WebSocket.";
+            "MQTT bytes received from clients, excluding TLS and WebSocket overhead.";
         bytes_sent: Counter = BYTES_SENT, Counter, "hermod_sent_bytes_total", "bytes",
-            "Bytes of MQTT packets sent to clients, without the overhead of TLS and WebSocket.";
+            "MQTT bytes sent to clients, excluding TLS and WebSocket overhead.";
         messages_received: Family<QoS, Counter> = MESSAGES_RECEIVED, Counter, "hermod_messages_received_total", "messages",
-            "PUBLISH packets received from clients, including repeated ones.";
+            "PUBLISH packets received from clients, including duplicates.";
         messages_sent: Family<QoS, Counter> = MESSAGES_SENT, Counter, "hermod_messages_sent_total", "messages",
-            "PUBLISH packets sent to clients, including repeated ones.";
+            "PUBLISH packets sent to clients, including redeliveries.";
         payload_received: Family<QoS, Counter> = PAYLOAD_RECEIVED, Counter, "hermod_messages_received_bytes_total", "bytes",
             "Payload bytes of the messages received from clients.";
         payload_sent: Family<QoS, Counter> = PAYLOAD_SENT, Counter, "hermod_messages_sent_bytes_total", "bytes",
@@ -131,7 +131,7 @@ metrics! {
         unrouted: Counter = UNROUTED, Counter, "hermod_messages_unrouted_total", "messages",
             "Messages received from clients that matched no subscription.";
         handed_over: Counter = HANDED_OVER, Counter, "hermod_shard_handovers_total", "deliveries",
-            "Message deliveries that one shard (a thread that serves clients) passed to another shard of this node.";
+            "Deliveries passed between shards (the threads that serve clients) on this node.";
         reads: Counter = READS, Counter, "hermod_socket_reads_total", "calls",
             "Read calls on client sockets that returned data.";
         writes: Counter = WRITES, Counter, "hermod_socket_writes_total", "calls",
@@ -146,80 +146,76 @@ metrics! {
         refused: Causes = REFUSED, Counter, "hermod_connects_refused_total", "connections",
             "Client connections that ended before a successful CONNACK, by cause.";
         disconnects: Causes = DISCONNECTS, Counter, "hermod_disconnects_total", "clients",
-            "Connections of clients that ended after a successful CONNACK, by cause.";
+            "Client connections that ended after a successful CONNACK, by cause.";
         denied: Causes = DENIED, Counter, "hermod_denied_total", "requests",
-            "Client requests that the access rules denied, by kind of request: publish, subscribe, retain. The kind \
-            stream counts refused subscriptions to streams, for any cause.";
+            "Requests denied by the ACL, by kind: publish, subscribe, retain. The kind `stream` counts stream \
+            subscriptions rejected for any reason.";
         dropped: Causes = DROPPED, Counter, "hermod_messages_dropped_total", "messages",
-            "Messages that were not delivered to a client that had subscribed to them, by cause.";
+            "Messages that were not delivered to a subscriber, by cause.";
         log_fsync: Histogram = LOG_FSYNC, Histogram, "hermod_log_fsync_seconds", "seconds",
-            "Time in seconds to write one batch of entries to this node's Raft log, including the fsync.";
+            "Time to write one batch of entries to this node's Raft log, including the fsync.";
         commit: Histograms<Store> = COMMIT, Histogram, "hermod_commit_seconds", "seconds",
-            "Time in seconds from queueing a command for a replicated store until it was committed and applied.";
+            "Time from queueing a command for a replicated store until it is committed and applied.";
     }
 
     scraped {
         SESSIONS ["state"], Gauge, "hermod_sessions", "sessions",
-            "Sessions that the broker stores, because they outlive their connection or have a will: with the state \
-            `connected`, those with a client on this node; with `disconnected`, those without a client in the whole \
-            cluster, reported only by the leader of the session store (inbox).";
+            "Sessions that are persistent or have a will. `connected` counts those on this node; `disconnected` is \
+            cluster-wide and reported by the session store leader.";
         EXPIRED_SESSIONS [], Counter, "hermod_sessions_expired_total", "sessions",
-            "Persistent sessions that have expired, counted by the leader of their range.";
+            "Expired persistent sessions, counted by their range's leader.";
         SUBSCRIPTIONS [], Gauge, "hermod_subscriptions", "subscriptions",
-            "Subscriptions of the non-persistent sessions on this node; the leader of the session store (inbox) adds \
-            those of all persistent sessions in the cluster.";
+            "Clean session subscriptions on this node. The session store leader adds those of all persistent sessions \
+            in the cluster.";
         SHARED_SUBSCRIPTIONS [], Gauge, "hermod_shared_subscriptions", "subscriptions",
             "Shared subscriptions ($share) among those in hermod_subscriptions.";
         ROUTES [], Gauge, "hermod_routes", "routes",
-            "Routes from topic filters to nodes and persistent sessions in the whole cluster, reported only by the \
-            leader of the route store (dist).";
+            "Routes from topic filters to nodes and persistent sessions, reported cluster-wide by the route store \
+            leader.";
         RETAINED_MESSAGES [], Gauge, "hermod_retained_messages", "messages",
-            "Retained messages in the whole cluster, reported only by the leader of the retain store. Expired messages \
-            count until they are removed, up to a minute later.";
+            "Retained messages, reported cluster-wide by the retained message store leader. Expired messages count \
+            for up to a minute, until they are removed.";
         RETAINED_BYTES [], Gauge, "hermod_retained_bytes", "bytes",
-            "Payload bytes of the messages in hermod_retained_messages, reported only by the leader of the retain \
-            store.";
+            "Payload size of the messages in hermod_retained_messages.";
         QUEUED_MESSAGES [], Gauge, "hermod_queued_messages", "messages",
-            "Messages that wait for persistent sessions in the whole cluster, counted once for each session, reported \
-            only by the leader of the session store (inbox).";
+            "Messages queued for persistent sessions, counted once per session and reported cluster-wide by the \
+            session store leader.";
         STORED_MESSAGES [], Gauge, "hermod_stored_queued_messages", "messages",
-            "Messages that wait for persistent sessions and of which this node has a copy. If the sessions are spread over \
-            several ranges, each node has copies of only some.";
+            "Queued messages in this node's replicas. If the session store has several ranges, each node holds only \
+            some of the messages.";
         QUEUED_BYTES [], Gauge, "hermod_queued_bytes", "bytes",
-            "Bytes of the messages that wait for persistent sessions in the whole cluster, counted once for each \
-            session, reported only by the leader of the session store (inbox).";
+            "Size of the messages in hermod_queued_messages, counted once per session.";
         RANGE_LEADER ["store", "range"], Gauge, "hermod_range_leader", "1",
-            "1 if this node's replica leads the Raft group of the range, else 0.";
+            "1 if this node is the range's Raft leader, otherwise 0.";
         RANGE_TERM ["store", "range"], Gauge, "hermod_range_term", "1",
-            "Current term of the Raft group of the range.";
+            "The range's current Raft term.";
         RANGE_LAST_INDEX ["store", "range"], Gauge, "hermod_range_last_index", "entries",
-            "Index of the last entry in the Raft log of this node's replica.";
+            "Index of the last Raft log entry in this node's replica.";
         RANGE_COMMITTED_INDEX ["store", "range"], Gauge, "hermod_range_committed_index", "entries",
             "Index of the last Raft log entry that this node's replica knows to be committed.";
         RANGE_APPLIED_INDEX ["store", "range"], Gauge, "hermod_range_applied_index", "entries",
             "Index of the last Raft log entry that this node's replica has applied.";
         RANGE_PURGED_INDEX ["store", "range"], Gauge, "hermod_range_purged_index", "entries",
-            "Index of the last entry that was purged from the Raft log of this node's replica.";
+            "Index of the last Raft log entry that this node's replica has purged.";
         STORE_RANGES ["store", "state"], Gauge, "hermod_store_ranges", "ranges",
-            "Ranges of the store in the whole cluster, as this node sees it: `serving` if a leader with a majority stores \
-            new data, or else `unavailable`. A range without a majority stops only its own clients.";
+            "The store's ranges across the cluster, as seen by this node: `serving` if a leader has quorum and \
+            accepts writes, otherwise `unavailable`. An unavailable range affects only its own clients.";
         RANGE_VOTERS ["store", "range"], Gauge, "hermod_range_voters", "replicas",
-            "Replicas with a vote in the Raft group of the range.";
+            "Voters in the range's Raft group.";
         RANGE_WAITING ["store", "range"], Gauge, "hermod_range_waiting_commands", "commands",
-            "Commands on this node that wait to be proposed to the Raft group of the range.";
+            "Commands on this node waiting to be proposed to the range's Raft group.";
         RANGE_WAITING_BYTES ["store", "range"], Gauge, "hermod_range_waiting_bytes", "bytes",
-            "Bytes of the commands on this node that wait to be proposed to the Raft group of the range.";
+            "Size of the commands in hermod_range_waiting_commands.";
         RANGE_READY ["store", "range"], Gauge, "hermod_range_ready", "1",
-            "1 if new data can be stored in the range through this node, else 0.";
+            "1 if the range accepts writes through this node, otherwise 0.";
         RANGE_STOPPED ["store", "range", "cause"], Gauge, "hermod_range_stopped", "1",
-            "1 if this node's replica of the range has stopped. The cause is `older_copy` if another node runs on an older \
-            copy of its data and lacks entries that this replica keeps, or else `error`; `hermod status` shows details.";
+            "1 if this node's replica has stopped (see `hermod status`). The cause is `older_copy` if another node is \
+            running on an older copy of its data and lacks entries that this replica has, otherwise `error`.";
         RECOVERIES ["store"], Gauge, "hermod_range_recoveries", "ranges",
-            "Ranges that lost the majority of their voters and were recovered from this node's replica; `hermod \
-            recover --report` shows details.";
+            "Ranges that lost quorum and were recovered from this node's replica (see `hermod recover --report`).";
         REGION_LAG ["region"], Gauge, "hermod_region_lag_seconds", "seconds",
-            "Age of the newest moment before which a standby region has everything that was acknowledged. It is +Inf \
-            while the region has not caught up, or none of its nodes answers.";
+            "Replication lag of a standby region, which has every acknowledged write older than this. +Inf if the \
+            region has not caught up yet or none of its nodes respond.";
         LOG_SYNCS [], Counter, "hermod_log_syncs_total", "batches",
             "Batches of entries that this node wrote durably to its Raft log, usually with one fsync each.";
         LOG_ENTRIES [], Counter, "hermod_log_entries_total", "entries",
@@ -227,68 +223,70 @@ metrics! {
         LOG_BYTES [], Counter, "hermod_log_written_bytes_total", "bytes",
             "Bytes that this node wrote durably to its Raft log.";
         ENGINE_MEMORY [], Gauge, "hermod_engine_memory_bytes", "bytes",
-            "Approximate memory in bytes that the storage engine (RocksDB) uses.";
+            "Approximate memory used by the storage engine (RocksDB).";
         DISK_FREE [], Gauge, "hermod_disk_free_bytes", "bytes",
-            "Free space in bytes on the disk with the data directory.";
+            "Free space on the disk that holds the data directory.";
         DISK_TOTAL [], Gauge, "hermod_disk_total_bytes", "bytes",
-            "Size in bytes of the disk with the data directory.";
+            "Size of the disk that holds the data directory.";
         DISK_ALARM [], Gauge, "hermod_disk_alarm", "1",
-            "Fill level of the disk with the data directory: 0 below diskAlarmPercent, 1 from diskAlarmPercent on, 2 \
-            from diskRefusePercent on, where the node refuses to store new messages.";
+            "Disk usage alarm: 0 below diskAlarmPercent, 1 at or above it, and 2 at or above diskRefusePercent, where \
+            the node stops storing new messages.";
         DISK_WRITABLE [], Gauge, "hermod_disk_writable", "1",
             "1 if this node can write to its Raft log; 0 after a failed write or while the disk is full.";
         PROBLEM ["what", "remedy"], Gauge, "hermod_problem", "1",
-            "Current problems of the cluster with their remedies, as `hermod status` shows them: 2 if clients are affected \
-            now, otherwise 1.";
+            "Cluster-level problems with their remedies: 2 if clients are affected now, otherwise 1. Unlike `hermod \
+            status`, this omits node alarms, such as filling queues.";
         DRAINED [], Gauge, "hermod_drained", "1",
-            "1 while this node refuses clients because an operator has drained it (`hermod drain`), otherwise 0.";
+            "1 while this node is drained (`hermod drain`) and refuses clients, otherwise 0.";
         QUEUES_FILLING [], Gauge, "hermod_queues_filling", "sessions",
-            "Queues in the ranges that this node leads which grow and are 80 % full, or half full and full in 10 minutes.";
+            "Growing session queues that are 80% full, or half full and due to fill up within 10 minutes. Covers the \
+            ranges that this node leads.";
         QUEUE_FULL_IN [], Gauge, "hermod_queue_full_in_seconds", "seconds",
-            "Time until the first of these queues is full. The metric is missing while there is none.";
+            "Time until the first queue in hermod_queues_filling is full. Absent if there is no such queue.";
         GROUPS_AT_RISK [], Gauge, "hermod_stream_groups_at_risk", "groups",
-            "Groups whose oldest waiting message has used up 80 % of the retention of their stream.";
+            "Consumer groups whose oldest unread message has reached 80% of the stream's retention limit.";
         STREAM_MESSAGES ["tenant", "stream"], Gauge, "hermod_stream_messages", "messages",
-            "Messages in a stream. One node reports the metrics with names of streams, and only to the role `view`.";
+            "Messages in a stream. Per-stream metrics are reported by one node and require the `view` role.";
         STREAM_BYTES ["tenant", "stream"], Gauge, "hermod_stream_bytes", "bytes",
-            "Size of the messages in a stream, as its maximum size counts it.";
+            "Size of a stream's messages, as counted toward its size limit.";
         GROUP_WORKERS ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_workers", "clients",
-            "Workers of a group that reads a stream.";
+            "Workers in a consumer group.";
         GROUP_WAITING ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_waiting_messages", "messages",
-            "Messages behind the positions of a group, whatever their topics.";
+            "Messages after a consumer group's current positions, including those outside its topic filter.";
         GROUP_LAG ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_lag_seconds", "seconds",
-            "Age of the oldest message that waits for a group.";
+            "Age of a consumer group's oldest unread message.";
         GROUP_RETENTION ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_retention_used_ratio", "1",
-            "Part of the stream's age or size limit that this message has used up. At 1, it is removed unread.";
+            "How close a consumer group's oldest unread message is to the stream's age or size limit. At 1, it is \
+            deleted.";
         GROUP_LOST ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_lost_messages", "messages",
-            "Messages that retention has removed before a group had read them, since the group exists.";
+            "Messages deleted by retention before a consumer group read them, since the group was created.";
         TENANT_CLIENTS ["tenant"], Gauge, "hermod_tenant_clients", "clients",
-            "Clients of a tenant on this node. Up to 100 tenants have metrics, first those with settings of their own. \
-            The metrics of tenants need the role `view`.";
+            "A tenant's clients on this node. Tenant metrics require the `view` role and cover up to 100 tenants, \
+            starting with those that have their own settings.";
         TENANT_RECEIVED ["tenant"], Counter, "hermod_tenant_messages_received_total", "messages",
-            "Messages from the clients of a tenant.";
+            "Messages received from a tenant's clients.";
         TENANT_SENT ["tenant"], Counter, "hermod_tenant_messages_sent_total", "messages",
-            "Messages to the clients of a tenant.";
+            "Messages sent to a tenant's clients.";
         TENANT_RECEIVED_BYTES ["tenant"], Counter, "hermod_tenant_payload_received_bytes_total", "bytes",
-            "Payloads from the clients of a tenant.";
+            "Payload bytes received from a tenant's clients.";
         TENANT_SENT_BYTES ["tenant"], Counter, "hermod_tenant_payload_sent_bytes_total", "bytes",
-            "Payloads to the clients of a tenant.";
+            "Payload bytes sent to a tenant's clients.";
         TENANT_DROPPED ["tenant"], Counter, "hermod_tenant_messages_dropped_total", "messages",
-            "Messages that were dropped for connected clients of a tenant.";
+            "Messages dropped for a tenant's connected clients.";
         TENANT_STORED_BYTES ["tenant"], Gauge, "hermod_tenant_stored_bytes", "bytes",
-            "Queued, streamed and retained messages of a tenant in the ranges that this node leads.";
+            "Size of a tenant's queues, streams and retained messages in the ranges that this node leads.";
         TENANT_SHARD_SECONDS ["tenant"], Counter, "hermod_tenant_shard_seconds_total", "seconds",
-            "Time for which this node has read and written for a tenant, while several tenants had clients.";
+            "Time this node spent reading and writing for a tenant, measured only while several tenants have clients.";
         TENANT_QUOTA_USED ["tenant", "quota"], Gauge, "hermod_tenant_quota_used_ratio", "1",
-            "Part of a quota that a tenant uses in the whole cluster; 1 is all of it. Only for quotas that are set.";
+            "Fraction of a configured quota that a tenant is using across the cluster.";
         TENANT_REFUSALS ["tenant", "quota"], Counter, "hermod_tenant_refusals_total", "refusals",
-            "Clients, subscriptions and messages that a quota has refused, and reads that it has delayed. The quota \
-            `diskAlarmPercent` stands for the tenant's share of a disk that fills up.";
+            "Clients, subscriptions and messages rejected by a quota, and reads throttled by one. The quota \
+            `diskAlarmPercent` is the tenant's share of a nearly full disk.";
         LISTENER_CONNECTIONS ["listener"], Gauge, "hermod_listener_connections", "connections",
-            "Open client connections of each listener.";
+            "Open client connections per listener.";
         CERTIFICATE_ALARM ["port"], Gauge, "hermod_certificate_alarm", "1",
-            "State of the certificate of each port: 0 while it is valid, 1 from 14 days (or a quarter of its lifetime) \
-            before its end on, 2 after its end.";
+            "Certificate status per port: 0 if valid, 1 if it expires within 14 days (or a quarter of its lifetime), \
+            2 if expired.";
         CLUSTER_NODES ["state"], Gauge, "hermod_cluster_nodes", "nodes",
             "Cluster nodes by state, as this node sees them, including itself.";
         CLUSTER_REFUSED ["transport", "cause"], Counter, "hermod_cluster_refused_total", "1",
@@ -303,16 +301,16 @@ metrics! {
             "Frames that this node sent to other nodes (out) or received from them (in) over TCP, \
             including pings, by kind of traffic (lane).";
         RPC_DROPPED ["lane", "cause"], Counter, "hermod_rpc_dropped_total", "messages",
-            "Messages to other nodes that were not delivered, by cause: busy (too many were waiting), unsent (the \
-            connection ended before they were sent), lost (the connection ended afterwards; some may have arrived).";
+            "Undelivered messages to other nodes, by cause: busy (the queue was full), unsent (the connection closed \
+            before sending), lost (it closed after sending, so some may have arrived).";
         SHARDS [], Gauge, "hermod_shards", "threads",
             "Threads that serve client connections.";
         READY [], Gauge, "hermod_ready", "1",
-            "1 if the node can serve clients, else 0; the page /ready lists the reasons.";
+            "1 if the node can serve clients, otherwise 0. /ready explains why not.";
         LOG_LINES_DROPPED [], Counter, "hermod_log_lines_dropped_total", "lines",
             "Log lines that were dropped because standard error did not accept them in time.";
         BUILD_INFO ["version", "commit"], Gauge, "hermod_build_info", "1",
-            "Always 1; the labels name the version and the commit of the running binary.";
+            "Always 1. The labels give the running binary's version and commit.";
         UPTIME [], Gauge, "hermod_uptime_seconds", "seconds",
             "Time in seconds since the process started.";
         PROCESS_START [], Gauge, "process_start_time_seconds", "seconds",
@@ -336,9 +334,9 @@ metrics! {
 pub fn markdown() -> String {
     let mut text = String::from(
         "# Metrics\n\n\
-         `GET /metrics` on the HTTP port returns all metrics in Prometheus text format 0.0.4. Counters start at 0 when the process starts. This page is made from\n\
-         `broker/telemetry/src/table.rs`; `UPDATE_DOCS=1 cargo test -p telemetry` writes it.\n\n\
-         A metric that only the leader of a store reports is 0 on the other nodes, so that a sum over all nodes is right.\n\n\
+         `GET /metrics` on the HTTP port returns all metrics in Prometheus text format 0.0.4. Counters start at 0 when the process starts. This page is generated from\n\
+         `broker/telemetry/src/table.rs` by `UPDATE_DOCS=1 cargo test -p telemetry`.\n\n\
+         Metrics reported by a store's leader are 0 on the other nodes, so summing across nodes gives the cluster total.\n\n\
          | name | type | unit | labels | meaning |\n| --- | --- | --- | --- | --- |\n",
     );
     for Metric { name, kind, unit, labels, help } in TABLE {

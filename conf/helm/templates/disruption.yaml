@@ -1,4 +1,4 @@
-# Maintenance of the machines stops one node at a time.
+# Host maintenance may stop only one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -34,10 +34,10 @@ spec:
   matchConditions:
     - name: controller
       expression: request.userInfo.username == 'system:serviceaccount:kube-system:statefulset-controller'
-    # kube-apiserver asks again before it removes a pod that it has just marked. A refusal would leave that pod for ever.
+    # kube-apiserver asks again before it removes a pod that it has just marked. A refusal would leave that pod forever.
     - name: is-not-stopping
       expression: "!has(oldObject.metadata.deletionTimestamp)"
-    # The controller deletes a pod that has ended in order to create it again.
+    # The controller deletes a pod that has terminated in order to recreate it.
     - name: has-not-ended
       expression: "!(oldObject.status.phase in ['Failed', 'Succeeded'])"
     {{- if $isSet }}
@@ -61,7 +61,7 @@ spec:
     # The parameter comes from a cache, which may not show yet why the controller deletes the pod.
     - expression: variables.isLeaving || oldObject.metadata.labels['controller-revision-hash'] != params.status.updateRevision
       messageExpression: "oldObject.metadata.name + ' waits a moment for the new state of the StatefulSet'"
-    # A pod that is not ready may be replaced, so that an upgrade can mend a broken one.
+    # A pod that is not ready may be replaced, so that an upgrade can fix a broken one.
     - expression: >-
         variables.isLeaving || !variables.isReady ||
         params.status.replicas == params.spec.replicas && params.status.?readyReplicas.orValue(0) == params.spec.replicas

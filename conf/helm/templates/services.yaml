@@ -1,5 +1,5 @@
 {{- $ports := include "hermod.ports" . | fromYaml -}}
-# Through this service, the nodes find each other.
+# Nodes discover each other through this service.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
     - {name: http, port: {{ $ports.http }}, protocol: TCP}
 {{- if or $ports.clients .Values.service.extraPorts }}
 ---
-# MQTT clients connect to this service, which leads only to nodes that accept them.
+# MQTT clients connect to this service, which routes only to nodes that accept them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -37,7 +37,7 @@ spec:
     {{- end }}
 {{- end }}
 ---
-# Backups and the dashboard use this service, which leads to the HTTP port of the ready nodes.
+# Backups and the dashboard use this service, which routes to the HTTP port of the ready nodes.
 apiVersion: v1
 kind: Service
 metadata:

@@ -4,11 +4,11 @@
 metadata:
   labels: {{- include "hermod.labels" . | nindent 4 }}
   annotations:
-    # A changed configuration restarts one node after the other.
+    # A configuration change triggers a rolling restart.
     checksum/config: {{ include "hermod.config" . | sha256sum }}
 spec:
   {{- include "hermod.podSettings" . | nindent 2 }}
-  # A node hands its clients and the leadership of Raft groups to other nodes before it ends.
+  # A node hands over its clients and Raft leadership before it exits.
   terminationGracePeriodSeconds: 60
   topologySpreadConstraints:
     # If possible, each node runs on a machine of its own.
@@ -18,7 +18,7 @@ spec:
       labelSelector:
         matchLabels: {{- include "hermod.selector" . | nindent 10 }}
     {{- if (.Values.zones).spread }}
-    # A volume keeps its pod in the first zone for good, so a pod rather waits than starts in a crowded one.
+    # A volume pins its pod to a zone permanently, so it is better to wait than to start in a crowded zone.
     - maxSkew: 1
       topologyKey: topology.kubernetes.io/zone
       whenUnsatisfiable: DoNotSchedule
