@@ -234,3 +234,20 @@ async fn a_leader_whose_disk_stands_still_lets_another_one_lead_and_holds_up_onl
     assert!(cluster.journal(slow).iter().filter(|n| **n == 1).count() <= 1);
     cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_with_stalled_disks_are_no_working_majority() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    cluster.assert_alike().await;
+    let leader = cluster.leader().await;
+    let freeze = |frozen| (1..3).for_each(|n| cluster.freeze((leader + n) % 3, frozen));
+    freeze(true);
+    let mut reply = cluster.range(leader).mutate(command(1));
+    until("the leader reports that it can't commit", || cluster.stats(leader).unwrap().unready.is_some()).await;
+    let early = futures_util::poll!(&mut reply);
+    freeze(false);
+    assert!(early.is_pending(), "answered before a majority had the command on disk: {early:?}");
+    assert_eq!(soon(reply).await, Ok(command(1)));
+    cluster.shutdown().await;
+}

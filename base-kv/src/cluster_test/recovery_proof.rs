@@ -1,7 +1,7 @@
 //! Tests which recoveries from a lost majority provably lose nothing, and that lost voters can't undo a recovery when
 //! they return. `docs/recovery.md` cites these tests.
 
-use super::harness::{Cluster, soon, until};
+use super::harness::{Cluster, soon, until, with_all_votes, with_learner};
 use super::recovery::{alone, order, recover, send, sorted};
 use crate::{AckPolicy, ExecuteError};
 use base_kv_api::RangeClient;
@@ -60,6 +60,19 @@ async fn only_the_first_of_two_voters_provably_has_everything() {
             cluster.shutdown().await;
         }
     }
+}
+
+/// Otherwise the other voter could recover the range, and claim that it has every acknowledged command.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_two_voters_cannot_add_a_third_without_the_other() {
+    let cluster = Cluster::of(3).await;
+    cluster.grow_among(&[0, 1]).await;
+    let leader = cluster.lead(&[0, 1], with_learner(2)).await;
+    cluster.assert_alike().await;
+    cluster.isolate(1 - leader);
+    let outcome = cluster.execute(leader, with_all_votes(&cluster.view(leader)).unwrap()).await;
+    assert!(matches!(outcome, Err(ExecuteError::Unknown(_))), "{outcome:?}");
+    cluster.shutdown().await;
 }
 
 /// The only voter is lost, and a learner is left.
