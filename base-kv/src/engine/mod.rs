@@ -1,5 +1,7 @@
 //! Storage engines: one trait, with an implementation on RocksDB and one in memory, and a test suite for both.
 
+#[cfg(test)]
+pub(crate) mod crash;
 mod deleted;
 mod manifest;
 #[cfg(any(test, feature = "sim"))]
