@@ -22,6 +22,7 @@ use crate::stats::{KvObserver, RangeStats, Role};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::{KvError, MutateError, RangeId, ReplicaId};
 use base_types::{Clock, NodeId};
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
@@ -369,13 +370,15 @@ impl Replica {
     }
 
     /// Stops the tasks and the Raft instance of the replica. Callers that wait for the replica get `why` as the reason.
-    pub(crate) async fn stop(&self, why: &str) {
-        self.stopping.get_or_init(|| why.to_owned());
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(range = %self.range, %error, "the Raft instance of a replica did not stop cleanly");
-        }
-        self.machine.close().await;
-        self.halt(why);
+    pub(crate) fn stop<'a>(&'a self, why: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.stopping.get_or_init(|| why.to_owned());
+            if let Err(error) = self.raft.shutdown().await {
+                tracing::warn!(range = %self.range, %error, "the Raft instance of a replica did not stop cleanly");
+            }
+            self.machine.close().await;
+            self.halt(why);
+        })
     }
 
     pub(super) fn halt(&self, why: &str) {
