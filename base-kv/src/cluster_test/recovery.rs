@@ -329,6 +329,8 @@ async fn a_node_that_was_away_while_its_recovery_was_undone_archives_its_replica
     let later = recover(&cluster, cut).await.after;
     cluster.grow_among(&[cut, 3, 4]).await;
     send(&cluster, 4, 700..710).await;
+    // The disks of the two other voters are enough for the replies.
+    until("the node has its commands on disk", || cluster.has_entry(4, cluster.view(4).last.1)).await;
     cluster.kill(4).await;
     cluster.hub.heal();
     for node in [cut, 3] {
@@ -500,6 +502,8 @@ async fn a_healthy_range_an_outdated_order_and_a_full_disk_are_refused_and_chang
     assert!(matches!(refused, Err(ExecuteError::Working { node }) if node.0 == other as u64 + 1), "{refused:?}");
     cluster.hub.heal();
     send(&cluster, cut, 10..11).await;
+    // A follower can apply a command before it has the entry on disk, and only then counts its contact with the leader.
+    until("the member follows the leader again", || cluster.view(cut).working_since.is_some()).await;
 
     cluster.kill(leader).await;
     cluster.kill(other).await;
