@@ -245,8 +245,10 @@ async fn followers_with_stalled_disks_are_no_working_majority() {
     let leader = cluster.leader().await;
     let freeze = |frozen| (1..3).for_each(|n| cluster.freeze((leader + n) % 3, frozen));
     freeze(true);
+    let stalled = Instant::now();
     let mut reply = cluster.range(leader).mutate(command(1));
     until("the leader reports that it can't commit", || cluster.stats(leader).unwrap().unready.is_some()).await;
+    assert!(stalled.elapsed() < Duration::from_secs(2), "only after {:?}", stalled.elapsed());
     let early = futures_util::poll!(&mut reply);
     freeze(false);
     assert!(early.is_pending(), "answered before a majority had the command on disk: {early:?}");
