@@ -9,7 +9,7 @@ use std::{env, fs, io};
 use tempfile::TempDir;
 
 /// Time limit for a test that hangs.
-const LIMIT: Duration = Duration::from_secs(100);
+const LIMIT: Duration = Duration::from_secs(300);
 /// The pages use the default ports, so they run in a network of their own. Its processes end with the shell.
 const UNSHARE: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
@@ -31,6 +31,12 @@ subscribe() {
   before=$(clients); eval "exec $1" & readers="$readers $!"
   while [ "$(clients)" = "$before" ]; do kill -0 $!; sleep 0.1; done
 }
+flowing() {
+  lines=$(wc -l < output)
+  until tail -n +$((lines + 1)) output | grep -q 'received  *[1-9].*offline 0'; do kill -0 $fleet; sleep 0.2; done
+}
+bench() { eval "exec $1" & fleet=$!; flowing; }
+end_bench() { [ -z "$fleet" ] || { flowing; kill -INT $fleet; wait $fleet; fleet=; }; }
 "#;
 
 fn root() -> PathBuf {
@@ -47,6 +53,10 @@ fn script(page: &str, received: &[&str]) -> String {
         if language == "yaml" {
             script += &format!("cat > node.yml <<'END'\n{block}END\n");
         }
+        // The reader presses Ctrl-C to get the report that the page shows.
+        if language == "text" {
+            script += "end_bench\n";
+        }
         for line in block.replace("\\\n", "").lines().filter(|_| language == "sh") {
             let command = line.split(" #").next().unwrap_or_default().trim_end_matches([' ', '&']);
             let quoted = format!("'{}'", command.replace('\'', r"'\''"));
@@ -55,6 +65,8 @@ fn script(page: &str, received: &[&str]) -> String {
                 ["make", "test" | "check"] => continue,
                 ["make", ..] | [_, "start", ..] => format!("{}serve {quoted}\n", waits.next().unwrap_or_default()),
                 ["mosquitto_sub", ..] | [_, "sub", ..] => format!("subscribe {quoted}\n"),
+                [_, "bench", ..] => format!("bench {quoted}\n"),
+                ["scripts/cluster.sh", "kill", _] => format!("{command}\nflowing\n"),
                 [_, "user", "add", ..] => format!("echo secret | {command}\n"),
                 _ => format!("{command}\n"),
             };
@@ -85,7 +97,7 @@ fn follow(page: &str, received: &[&str]) -> io::Result<()> {
 
 #[test]
 fn the_commands_of_the_readme_work() -> io::Result<()> {
-    follow("README.md", &["greetings/world hello", "greetings/cluster hello"])
+    follow("README.md", &["lost  *0\ngreetings/cluster hello", "greetings/world hello"])
 }
 
 #[test]
