@@ -58,7 +58,8 @@ fn qos_2_stays_exactly_once_through_the_kill_of_each_node_and_no_session_remains
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
     let bench = Bench::start(&format!("{} {} {} --qos 2 --rate 3", cluster.mqtt(0), cluster.mqtt(1), cluster.mqtt(2)))?;
-    let has_sessions = |cluster: &Cluster<'_>| cluster.run(0, &["sessions"]).map(|(_, list)| list.contains("bench-"));
+    let has_sessions =
+        |cluster: &Cluster<'_>| cluster.json(0, "/api/v1/clients").map(|it| it.to_string().contains("bench-"));
     bench.until_some("received")?;
     wait_until("the sessions are listed", LIMIT, || has_sessions(&cluster))?;
     for node in 0..3 {
@@ -105,7 +106,10 @@ fn each_protocol_version_works_with_mosquitto_and_an_unreachable_node_is_skipped
     }
     let (mosquitto, nobody) = (Peer::mosquitto("/usr/sbin/mosquitto".as_ref(), "")?, loopback(free_port()?));
     for options in ["-V 31 -q 0", "-V 311 -q 1 --size 4KiB", "-V 5 -q 2"] {
-        Bench::start(&format!("{nobody},{} {options}", mosquitto.mqtt()))?.finish_without_faults()?;
+        let bench = Bench::start(&format!("{nobody},{} {options}", mosquitto.mqtt()))?;
+        bench.until_some("received")?;
+        assert!(bench.process.log().contains(&format!("warning: skipped {nobody}")));
+        bench.finish_without_faults()?;
     }
     Ok(())
 }
@@ -131,5 +135,22 @@ fn tls_and_passwords_work_and_a_refusal_ends_the_run_with_its_cause() -> io::Res
         let Bench { process, .. } = &mut start(more)?;
         assert!(process.wait(LIMIT)?.code() == Some(1) && process.log().contains(cause), "{}", process.log());
     }
+    Ok(())
+}
+
+#[test]
+fn a_run_that_ends_in_an_outage_fails_and_says_that_the_wait_was_interrupted() -> io::Result<()> {
+    let mut node = Node::start_default()?;
+    let mut bench = Bench::start(&format!("{} --wait 1h", node.mqtt()))?;
+    bench.until_some("received")?;
+    node.daemon().signal(Signal::STOP)?;
+    // The first line may be from before the node hung.
+    (0..2).try_for_each(|_| bench.until_some("in flight"))?;
+    for phase in ["Waiting for outstanding messages", "Removing the sessions"] {
+        bench.process.signal(Signal::INT)?;
+        wait_until(phase, LIMIT, || Ok(bench.process.log().contains(phase)))?;
+    }
+    let (code, report) = bench.finish()?;
+    assert_eq!((code, &report["interrupted"]), (Some(2), &true.into()), "{report}");
     Ok(())
 }

@@ -23,7 +23,8 @@ const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
 /// A message is lost if the broker acknowledged it and never delivered it. With QoS 0, every sent message counts as
 /// acknowledged. Duplicates after a failover are normal with QoS 1.
 ///
-/// The exit code is 2 if a message was lost or none arrived, and 1 if the clients can't connect at the start.
+/// The exit code is 2 if a message was lost or never answered, or if none arrived. It is 1 if the clients can't
+/// connect at the start.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod bench :1883 :1884 :1885
@@ -68,7 +69,7 @@ pub struct BenchArgs {
 }
 
 impl BenchArgs {
-    /// Runs `hermod bench`. Returns whether messages arrived and none was lost.
+    /// Runs `hermod bench`. Returns whether messages arrived and none was lost or unanswered.
     ///
     /// # Errors
     /// Fails if a client can't connect or subscribe at the start.
@@ -82,13 +83,16 @@ impl BenchArgs {
                 output::note(progress(elapsed, &previous, &counts));
                 previous = counts;
             }
+            Event::Skipped(address, cause) => output::warn(format_args!("skipped {address}: {cause}")),
+            Event::Waiting => output::note("Waiting for outstanding messages. Ctrl-C stops waiting."),
+            Event::CleaningUp => output::note("Removing the sessions."),
             Event::SessionsLeft(left, name) => output::warn(format_args!(
                 "could not remove {}; delete those whose client id begins with {name} on the broker",
                 count(left as u64, "session")
             )),
         })?;
         output::line(if self.json { serde_json::to_string_pretty(&report)? } else { summary(&report) })?;
-        Ok(report.counts.outstanding == 0 && report.counts.received > 0)
+        Ok(report.counts.outstanding + report.counts.in_flight() == 0 && report.counts.received > 0)
     }
 
     fn plan(&self) -> Result<Plan, CliError> {
@@ -148,6 +152,12 @@ fn summary(report: &Report) -> String {
     ];
     if let Some(reason) = &report.first_refusal {
         rows.push(("refused", format!("{}, the first with {reason}", grouped(refused))));
+    }
+    if report.counts.in_flight() > 0 {
+        rows.push(("unanswered", grouped(report.counts.in_flight())));
+    }
+    if report.interrupted {
+        rows.push(("interrupted", "messages that were still queued count as lost".to_owned()));
     }
     if offline > 0 {
         rows.push((

@@ -54,6 +54,8 @@ pub struct Report {
     pub latency_ms: Option<Latency>,
     /// Longest time for which nothing arrived from a device, beyond its publishing interval.
     pub longest_pause_ms: f64,
+    /// Whether a signal ended the wait for outstanding messages, which might still have arrived.
+    pub interrupted: bool,
     /// Reason for the first refused message.
     pub first_refusal: Option<String>,
 }
@@ -172,6 +174,7 @@ impl Ledger {
             messages_per_second: self.counts.received as f64 / seconds,
             latency_ms: (self.counts.received > 0).then_some(Latency { p50, p90, p99, max }),
             longest_pause_ms: self.longest_gap.saturating_sub(self.interval).as_micros() as f64 / 1e3,
+            interrupted: false,
             first_refusal: self.first_refusal.clone(),
         }
     }

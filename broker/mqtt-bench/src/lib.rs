@@ -41,6 +41,12 @@ pub struct Plan {
 pub enum Event {
     /// Another second has passed: the time since the start, and the totals so far.
     Progress(Duration, Counts),
+    /// The node at this address did not accept a client at the start, so the client uses another node.
+    Skipped(String, String),
+    /// The devices have stopped, and some messages are still under way.
+    Waiting,
+    /// The measurement is over, and the sessions are being removed.
+    CleaningUp,
     /// The sessions of this many clients could not be removed. Their ids begin with the given prefix.
     SessionsLeft(usize, String),
 }

@@ -56,11 +56,16 @@ impl<'a> Member<'a> {
         for _ in &self.fleet.plan.nodes {
             // If the run ends during the attempt, the broker may have created the session.
             self.session = Session::Empty;
-            match Client::connect(self.options(false)).await {
+            let options = self.options(false);
+            let address = format!("{}:{}", options.host, options.port);
+            let error = match Client::connect(options).await {
                 Ok((mut client, _)) => return self.subscribe(&mut client, Instant::now()).await.map(|()| client),
-                // The refusal of a running node says more than the absence of another.
-                Err(ClientError::Unreachable { .. }) if !matches!(failure, Error::NoNodes) => {}
-                Err(error) => failure = error.into(),
+                Err(error) => error,
+            };
+            self.fleet.skipped.borrow_mut().insert(address, error.to_string());
+            // The refusal of a running node says more than the absence of another.
+            if matches!(failure, Error::NoNodes) || !matches!(error, ClientError::Unreachable { .. }) {
+                failure = error.into();
             }
             self.session = Session::Absent;
             self.node += 1;
