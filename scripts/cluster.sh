@@ -157,6 +157,7 @@ case "${1:-}" in
       [ ${#running[@]} -lt 3 ] || { wait_until_healthy && head -n 1 "$data/status"; }
     fi
     ;;
+  -h | --help) sed -n '2,6s/^# \?//p' scripts/cluster.sh ;;
   "" | -*) run_cluster ;;
   *) fail "Unknown command \"$1\". Use: scripts/cluster.sh kill NODE, or scripts/cluster.sh start NODE" ;;
 esac
