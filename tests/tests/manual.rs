@@ -63,10 +63,10 @@ fn script(page: &str, received: &[&str]) -> String {
             script += &match command.split(' ').collect::<Vec<_>>()[..] {
                 // This test is a part of these.
                 ["make", "test" | "check"] => continue,
+                ["scripts/cluster.sh", "kill" | "start", _] => format!("{command}\nflowing\n"),
                 ["make", ..] | [_, "start", ..] => format!("{}serve {quoted}\n", waits.next().unwrap_or_default()),
                 ["mosquitto_sub", ..] | [_, "sub", ..] => format!("subscribe {quoted}\n"),
                 [_, "bench", ..] => format!("bench {quoted}\n"),
-                ["scripts/cluster.sh", "kill", _] => format!("{command}\nflowing\n"),
                 [_, "user", "add", ..] => format!("echo secret | {command}\n"),
                 _ => format!("{command}\n"),
             };
