@@ -27,6 +27,8 @@ async fn a_client_finds_its_queue_and_gets_new_messages() {
     subscriber.subscribe("t", QoS::AtLeastOnce).await;
     publisher.publish(publish("t", "live", QoS::AtLeastOnce, 1)).await;
     assert_eq!(subscriber.payload().await, "live");
+    // The acknowledgement is stored before the connection ends. Otherwise the message may be delivered again.
+    subscriber.subscribe("other", QoS::AtLeastOnce).await;
     drop(subscriber);
     for (payload, id) in ["1", "2", "3"].into_iter().zip(2..) {
         publisher.publish(publish("t", payload, QoS::AtLeastOnce, id)).await;
