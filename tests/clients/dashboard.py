@@ -101,7 +101,8 @@ def find_two_devices_with_one_client_id(page: Page) -> None:
     notes = page.locator("#notes")
     expect(notes).to_contain_text("hmi-7 connected")
     visit.click(notes.get_by_role("link", name="Open hmi-7"))
-    expect(page.get_by_role("region", name="Needs attention")).to_contain_text("Give each device a client id of its own")
+    advice = page.get_by_role("region", name="Needs attention")
+    expect(advice).to_contain_text("Give each device a client id of its own")
 
 
 def publish_to_nobody(page: Page) -> None:
