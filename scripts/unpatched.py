@@ -94,7 +94,7 @@ def main() -> None:
         environment |= installed | {"CARGO_TARGET_DIR": str(copy / "target"), "CARGO_PROFILE_DEV_DEBUG": "0"}
         unpatched = build(copy, environment, "--package", "hermod")
         packages = subprocess.run(["cargo", "tree", "--package", "hermod"], cwd=copy, check=True, capture_output=True)
-        if re.search(rb"(bindgen|base2histogram) v\S+ \(/", packages.stdout):
+        if re.search(rb"bindgen v\S+ \(/", packages.stdout):
             sys.exit("The build without patches still uses a replaced crate.")
         compare(declarations(patched), declarations(unpatched))
 

@@ -1,5 +1,8 @@
 //! Tests clusters whose nodes run in one process. The files in `cluster_test` test changes of membership, leadership,
 //! the recovery from a lost majority, and other subjects.
+//!
+//! Most tests run on tokio's paused clock, which advances only while all tasks wait, so a retry loop must sleep. Tests
+//! with RocksDB and the one in `chaos.rs` use real threads and the real clock, to expose races between threads.
 
 mod chaos;
 mod damaged_database;
@@ -24,7 +27,7 @@ use base_types::{Incarnation, NodeId, NodeRun};
 use harness::{Cluster, Loss, SOON, command, soon, until, with_learner, without_learners};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_take_commands_anywhere_and_hold_the_same_in_the_end() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -49,7 +52,7 @@ async fn three_nodes_take_commands_anywhere_and_hold_the_same_in_the_end() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_dies_is_replaced_and_what_it_left_open_is_settled_once() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -70,7 +73,7 @@ async fn a_leader_that_dies_is_replaced_and_what_it_left_open_is_settled_once() 
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn all_nodes_lose_power_at_once_and_lose_nothing_that_was_answered() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -109,7 +112,7 @@ async fn all_nodes_lose_power_at_once_and_lose_nothing_that_was_answered() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_message_for_another_lineage_epoch_or_replica_is_refused_and_changes_nothing() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -155,7 +158,7 @@ async fn a_message_for_another_lineage_epoch_or_replica_is_refused_and_changes_n
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_command_that_is_lost_on_its_way_is_forwarded_again_before_its_deadline_and_done_once() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -187,7 +190,7 @@ async fn a_command_that_is_lost_on_its_way_is_forwarded_again_before_its_deadlin
 
 /// Two of three nodes, including the leader, are killed and started again at the same time, while all three nodes send
 /// commands.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_of_three_that_start_together_take_commands() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -218,7 +221,7 @@ async fn two_of_three_that_start_together_take_commands() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn who_comes_from_another_lineage_proposes_at_once() {
     let cluster = Cluster::of(3).await;
     cluster.bootstrap().await;

@@ -19,7 +19,7 @@ pub fn message(message: &[u8]) {
     let Ok((_address, rest)) = wire::addressed(rest) else { return };
     match kind {
         wire::kind::APPEND => drop(wire::read_append_request(rest)),
-        wire::kind::VOTE | wire::kind::PRE_VOTE => drop(wire::read_vote_request(rest)),
+        wire::kind::VOTE | wire::kind::PRE_VOTE => drop(wire::read_vote_request(rest, raft::Vote::new(0, 0.into()))),
         wire::kind::TRANSFER => drop(wire::read_transfer_request(rest)),
         _ => {}
     }

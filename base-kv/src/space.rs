@@ -47,11 +47,12 @@ impl Space {
         self.needed
     }
 
-    /// Checks whether commands are refused because the disk is full. Measures the space again if the last measurement
-    /// is at least 100 ms old.
+    /// Checks whether commands are refused because the disk is full. Measures the space again at most every
+    /// 100 ms.
     pub(crate) fn full(&self, now: Instant) -> bool {
         let due = self.looked.try_lock().is_some_and(|looked| looked.is_none_or(|at| now.duration_since(at) >= EVERY));
         if due {
+            *self.looked.lock() = Some(now);
             self.look();
         }
         self.full.load(Ordering::Relaxed)
@@ -59,7 +60,6 @@ impl Space {
 
     /// Measures the free disk space now. Returns whether it is too little to store new data.
     pub(crate) fn look(&self) -> bool {
-        *self.looked.lock() = Some(Instant::now());
         let free = match &self.probe {
             Probe::Disk(path) => match rustix::fs::statvfs(path) {
                 Ok(stat) => stat.f_bavail.saturating_mul(stat.f_frsize),

@@ -173,12 +173,7 @@ fn openraft_is_pinned_and_commits_with_a_quorum() {
         .collect();
     // openraft can commit without a quorum before version 0.10.0-alpha.25.
     let [version] = versions[..] else { panic!("{versions:?}") };
-    let alpha: u32 = version
-        .strip_prefix("0.10.0-alpha.")
-        .expect("openraft has a version that base-kv does not support")
-        .parse()
-        .unwrap();
-    assert!(alpha >= 25, "{version}");
+    assert!(version.starts_with("0.10.") && !version.contains("alpha"), "{version}");
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     assert!(
         workspace.contains(&format!("openraft = {{ version = \"={version}\"")),

@@ -11,7 +11,7 @@ use base_kv_api::balance::{Command, ReplicaView};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeClient, RangeId, ReplicaId, Visit};
 use base_rpc::{CallError, CallFuture, Handler, Lane, MemHub, MemMesh, Mesh, Service};
 use base_types::wire::Reader;
-use base_types::{Incarnation, NodeId, NodeRun, SystemClock};
+use base_types::{Clock, Incarnation, NodeId, NodeRun, SystemClock, WallMs};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
@@ -19,7 +19,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Instant;
 
 /// Time limit for a test that hangs.
 pub(super) const SOON: Duration = Duration::from_secs(300);
@@ -187,7 +189,24 @@ impl Disk {
     }
 }
 
+/// A clock that follows tokio's, which may be paused.
+struct TokioClock {
+    started: Instant,
+    started_at: WallMs,
+}
+
+impl Clock for TokioClock {
+    fn now(&self) -> std::time::Instant {
+        Instant::now().into_std()
+    }
+
+    fn wall(&self) -> WallMs {
+        WallMs(self.started_at.0 + self.started.elapsed().as_millis() as u64)
+    }
+}
+
 pub(super) struct Cluster {
+    clock: Arc<dyn Clock>,
     pub(super) hub: MemHub,
     disks: Vec<Disk>,
     pub(super) up: Vec<Option<(Host, Range)>>,
@@ -329,7 +348,8 @@ impl Cluster {
         let up = (0..count).map(|_| None).collect();
         let wait_for_voters = Duration::ZERO;
         let (hub, spec) = (MemHub::default(), RangeSpec { store: "inbox", id });
-        let mut cluster = Self { hub, disks, up, runs: 0, deadline, ack_policy, wait_for_voters, spec };
+        let clock = Arc::new(TokioClock { started: Instant::now(), started_at: SystemClock.wall() });
+        let mut cluster = Self { clock, hub, disks, up, runs: 0, deadline, ack_policy, wait_for_voters, spec };
         for node in 0..count {
             cluster.start(node).await;
         }
@@ -355,10 +375,13 @@ impl Cluster {
         self.runs += 1;
         let run = NodeRun { node: NodeId(node as u64 + 1), incarnation: Incarnation(self.runs) };
         let disk = &self.disks[node];
+        if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+            disk.log.use_paused_clock();
+        }
         let mesh = Arc::new(Lossy { mesh: self.hub.enter(run), losses: Arc::clone(&disk.losses) });
         let (log, data): (Arc<dyn Engine>, Arc<dyn Engine>) = (disk.log.clone(), disk.data.clone());
         let space = Space::new(Probe::Said(Arc::clone(&disk.free)), 100);
-        let (clock, observer) = (Arc::new(SystemClock), Arc::new(()));
+        let (clock, observer) = (Arc::clone(&self.clock), Arc::new(()));
         let parts = HostParts { log, data, clock, observer, space, mesh, data_dir: None };
         let host = Host::over(self.config(node), parts).unwrap();
         host.register(self.spec, Box::new(Journal)).unwrap();
@@ -507,7 +530,7 @@ impl Cluster {
         loop {
             let leader = self.leader_among(nodes).await;
             match self.execute(leader, command(&self.view(leader))).await {
-                Err(ExecuteError::NotLeader { .. }) => {}
+                Err(ExecuteError::NotLeader { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
                 outcome => return outcome,
             }
         }
@@ -631,6 +654,7 @@ impl Cluster {
             let deadline = Instant::now() + SOON;
             while let Err(error) = self.range(*node).linearize().await {
                 assert!(Instant::now() < deadline, "{error}");
+                tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
         let first = self.journal(nodes[0]);

@@ -15,7 +15,7 @@ async fn three() -> (Cluster, usize) {
     (cluster, leader)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_voter_has_what_was_answered() {
     let (mut cluster, _) = three().await;
     for n in 0..100 {
@@ -32,7 +32,7 @@ async fn every_voter_has_what_was_answered() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_voter_whose_disk_stands_still_is_suspended_before_anything_is_answered_without_it() {
     let (cluster, leader) = three().await;
     let slow = (leader + 1) % 3;
@@ -47,7 +47,7 @@ async fn a_voter_whose_disk_stands_still_is_suspended_before_anything_is_answere
 }
 
 /// A balancer still counts a node as alive for some seconds after it was killed, and wants its replica to vote.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_killed_follower_gets_its_vote_back_only_once_it_has_returned() {
     let (mut cluster, leader) = three().await;
     let killed = (leader + 1) % 3;
@@ -75,7 +75,7 @@ async fn a_killed_follower_gets_its_vote_back_only_once_it_has_returned() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_voter_that_fails_while_it_gets_its_vote_loses_the_vote_again() {
     let (cluster, leader) = three().await;
     let slow = (leader + 1) % 3;
@@ -92,7 +92,7 @@ async fn a_voter_that_fails_while_it_gets_its_vote_loses_the_vote_again() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_three_nodes_that_are_lost_one_after_the_other_the_last_one_provably_has_everything() {
     let (mut cluster, leader) = three().await;
     cluster.kill(leader).await;

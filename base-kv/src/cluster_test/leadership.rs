@@ -4,9 +4,10 @@ use super::harness::{Cluster, GIVES_UP, SOON, command, soon, until, with_one_lea
 use crate::{ExecuteError, Role};
 use base_kv_api::balance::Command;
 use base_kv_api::{MutateError, RangeClient};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_without_a_majority_refuses_and_its_side_reads_nothing_as_fresh() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -40,7 +41,7 @@ async fn a_leader_without_a_majority_refuses_and_its_side_reads_nothing_as_fresh
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_is_handed_over_and_a_node_in_the_minority_gives_up() {
     let mut cluster = Cluster::with_deadline(3, GIVES_UP).await;
     cluster.grow().await;
@@ -69,7 +70,7 @@ async fn leadership_is_handed_over_and_a_node_in_the_minority_gives_up() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_breaks_stops_and_another_one_leads() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -94,7 +95,7 @@ async fn a_leader_whose_disk_breaks_stops_and_another_one_leads() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_is_full_lets_another_one_lead() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -114,7 +115,7 @@ async fn a_leader_whose_disk_is_full_lets_another_one_lead() {
     let deadline = Instant::now() + SOON;
     while soon(cluster.range(full).mutate(command(3))).await.is_err() {
         assert!(Instant::now() < deadline);
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
     cluster.assert_alike().await;
     cluster.shutdown().await;
@@ -122,7 +123,7 @@ async fn a_leader_whose_disk_is_full_lets_another_one_lead() {
 
 /// Two tasks hand over leadership at the same time, a balancer and the shutdown of the node, because they don't
 /// coordinate.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_hands_over_to_two_at_once_is_done_when_one_of_them_leads() {
     Box::pin(with_one_leader(3, hand_over_to_two_at_once)).await;
 }
@@ -141,7 +142,7 @@ async fn hand_over_to_two_at_once(cluster: &mut Cluster) -> Result<(), ExecuteEr
     done.0.or(done.1)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_reader_does_not_wait_for_a_silent_leader_that_was_replaced() {
     with_one_leader(3, replace_a_silent_leader).await;
 }
@@ -164,7 +165,7 @@ async fn replace_a_silent_leader(cluster: &mut Cluster) -> Result<(), ExecuteErr
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_stops_after_all_others_waits_for_nobody() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -180,7 +181,7 @@ async fn a_leader_that_stops_after_all_others_waits_for_nobody() {
 }
 
 /// Each direction of a connection is cut for three seconds, many times longer than a follower waits for its leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_link_that_is_cut_one_way_changes_no_term_as_long_as_a_majority_hears_the_leader() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -198,6 +199,7 @@ async fn a_link_that_is_cut_one_way_changes_no_term_as_long_as_a_majority_hears_
             while Instant::now() < until {
                 n += 1;
                 assert_eq!(soon(cluster.range(third).mutate(command(n))).await, Ok(command(n)));
+                tokio::time::sleep(Duration::from_millis(20)).await;
             }
             let view = cluster.view(leader);
             cluster.hub.heal();
@@ -214,7 +216,7 @@ async fn a_link_that_is_cut_one_way_changes_no_term_as_long_as_a_majority_hears_
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_stands_still_lets_another_one_lead_and_holds_up_only_those_who_wait_there() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -232,5 +234,24 @@ async fn a_leader_whose_disk_stands_still_lets_another_one_lead_and_holds_up_onl
     assert!(matches!(here, Ok(_) | Err(MutateError::Unknown)), "{here:?}");
     cluster.assert_alike().await;
     assert!(cluster.journal(slow).iter().filter(|n| **n == 1).count() <= 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_with_stalled_disks_are_no_working_majority() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    cluster.assert_alike().await;
+    let leader = cluster.leader().await;
+    let freeze = |frozen| (1..3).for_each(|n| cluster.freeze((leader + n) % 3, frozen));
+    freeze(true);
+    let stalled = Instant::now();
+    let mut reply = cluster.range(leader).mutate(command(1));
+    until("the leader reports that it can't commit", || cluster.stats(leader).unwrap().unready.is_some()).await;
+    assert!(stalled.elapsed() < Duration::from_secs(2), "only after {:?}", stalled.elapsed());
+    let early = futures_util::poll!(&mut reply);
+    freeze(false);
+    assert!(early.is_pending(), "answered before a majority had the command on disk: {early:?}");
+    assert_eq!(soon(reply).await, Ok(command(1)));
     cluster.shutdown().await;
 }

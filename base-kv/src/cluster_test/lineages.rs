@@ -71,6 +71,7 @@ impl Halves {
                 Ok(met) => return met,
                 Err(error) => println!("node {node}: {error}"),
             }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
@@ -79,6 +80,7 @@ impl Halves {
         while self.replica(node).is_some() {
             if let Err(error) = self.choose(node).await {
                 println!("node {node}: {error}");
+                tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
     }
@@ -130,7 +132,7 @@ impl Halves {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_empty_lineage_gives_way_also_on_a_node_that_was_away() {
     for (larger_is_full, smaller_is_full) in [(false, true), (true, false), (false, false)] {
         let mut halves = Halves::of_three(larger_is_full, smaller_is_full).await;
@@ -159,7 +161,7 @@ async fn an_empty_lineage_gives_way_also_on_a_node_that_was_away() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_full_lineages_the_larger_one_takes_no_commands_until_the_other_one_is_gone() {
     let mut halves = Halves::of_three(true, true).await;
     let (larger, smaller) = (halves.larger.clone(), halves.smaller.clone());
@@ -185,7 +187,7 @@ async fn of_two_full_lineages_the_larger_one_takes_no_commands_until_the_other_o
     halves.cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn either_lineage_can_be_archived_and_imported_also_from_a_node_that_was_away() {
     for larger_goes in [true, false] {
         let mut halves = Halves::of_three(true, true).await;
@@ -204,7 +206,7 @@ async fn either_lineage_can_be_archived_and_imported_also_from_a_node_that_was_a
 
 /// If the node on which the operator archives its half is killed at any moment, the operator can repeat the command on
 /// the next node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_choice_that_is_cut_off_is_finished_by_the_others() {
     for wait in [100, 250, 450, 460] {
         let mut halves = Halves::of_three(true, true).await;
@@ -219,7 +221,7 @@ async fn a_choice_that_is_cut_off_is_finished_by_the_others() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_was_cut_off_while_its_lineage_was_archived_learns_of_it() {
     let halves = Halves::of_three(true, true).await;
     let (goes, lineage) = (halves.larger.clone(), halves.cluster.view(halves.smaller[0]).range);
@@ -232,7 +234,7 @@ async fn a_leader_that_was_cut_off_while_its_lineage_was_archived_learns_of_it()
     halves.assert_one(lineage, &[0, 1, 2, 3, 4, 5]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_archive_that_shares_its_beginning_with_the_range_is_not_imported() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;

@@ -10,11 +10,12 @@ use base_kv_api::balance::{Command, ReplicaView};
 use base_types::NodeId;
 use std::collections::BTreeSet;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A change that removes a running and a stopped voter takes two steps. Another voter is suspended between them. The
 /// runtime has a single thread, so that the change makes no progress except when the test polls it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_of_voters_in_two_steps_undoes_no_change_in_between() {
     with_one_leader(5, change_voters_in_two_steps).await;
 }
@@ -57,7 +58,7 @@ async fn change_voters_in_two_steps(cluster: &mut Cluster) -> Result<(), Execute
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_late_joiner_gets_a_snapshot_and_a_wiped_node_another_name() {
     let mut cluster = Cluster::of(3).await;
     cluster.bootstrap().await;
@@ -88,7 +89,7 @@ async fn a_late_joiner_gets_a_snapshot_and_a_wiped_node_another_name() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn commands_for_another_membership_are_refused_and_removed_replicas_go() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -138,7 +139,7 @@ async fn commands_for_another_membership_are_refused_and_removed_replicas_go() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_learns_of_its_removal_from_a_leader_that_joined_later() {
     let mut cluster = Cluster::of(4).await;
     cluster.grow_among(&[0, 1, 2]).await;
@@ -163,7 +164,7 @@ async fn a_replica_learns_of_its_removal_from_a_leader_that_joined_later() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_damaged_replica_is_left_alone_and_replaced_by_another_one() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -190,7 +191,7 @@ async fn a_damaged_replica_is_left_alone_and_replaced_by_another_one() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_lineages_of_a_range_do_not_mix_and_a_replica_that_waits_in_vain_stands_in_nobodys_way() {
     let cluster = Cluster::of(3).await;
     cluster.bootstrap().await;
@@ -221,7 +222,7 @@ async fn two_lineages_of_a_range_do_not_mix_and_a_replica_that_waits_in_vain_sta
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_learner_that_alone_heard_of_its_addition_is_given_another_replica_by_the_next_leader() {
     with_one_leader(4, add_a_learner_unheard).await;
 }
@@ -250,7 +251,7 @@ async fn add_a_learner_unheard(cluster: &mut Cluster) -> Result<(), ExecuteError
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_only_voter_needs_none_of_its_learners() {
     let mut cluster = Cluster::of(2).await;
     cluster.bootstrap().await;
@@ -273,7 +274,7 @@ async fn the_only_voter_needs_none_of_its_learners() {
 }
 
 /// The caller of a change of voters gives up between the two steps of the change, and the leader stays the same.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_of_voters_that_was_left_halfway_is_finished() {
     with_one_leader(3, leave_a_change_halfway).await;
 }
@@ -305,7 +306,7 @@ async fn leave_a_change_halfway(cluster: &mut Cluster) -> Result<(), ExecuteErro
 
 /// The leader writes to its own log that it is no longer a voter, and is killed before any other node receives the
 /// entry. The other voter has a shorter log and needs the first one's vote, so the first one has to lead once more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_that_dies_while_it_takes_itself_out_comes_back_to_finish_it() {
     with_one_leader(2, die_while_leaving).await;
 }

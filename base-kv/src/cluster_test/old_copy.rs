@@ -8,6 +8,7 @@ use base_kv_api::{RangeClient, ReplicaId};
 use base_rpc::{Lane, Mesh, Service};
 use base_types::{Incarnation, NodeId, NodeRun};
 use openraft::raft::VoteRequest;
+use std::time::Duration;
 
 async fn write(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
     soon(cluster.range(node).ready()).await;
@@ -16,7 +17,7 @@ async fn write(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_others_give_a_node_with_an_older_copy_what_it_lacks() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -38,7 +39,7 @@ async fn the_others_give_a_node_with_an_older_copy_what_it_lacks() {
 
 /// Since the copy was made, the node was started once or several times, and has sent other commands. It sends new ones
 /// before it has got the old ones back.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_an_older_copy_gets_no_answer_that_belongs_to_another_command() {
     for starts in [1, 3] {
         let mut cluster = Cluster::of(3).await;
@@ -105,25 +106,25 @@ async fn the_node_that_has_everything_returns(written_with_it: u64, written_with
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_removes_no_committed_entry_for_a_leader_that_lacks_it() {
     the_node_that_has_everything_returns(20, 3).await;
 }
 
 /// No later entry has told the disk of the node that its last one was committed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_keeps_the_last_entry_that_it_acknowledged() {
     the_node_that_has_everything_returns(1, 3).await;
 }
 
 /// The new leader's log starts after the last entry of the other node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_takes_no_snapshot_that_lacks_what_was_committed() {
     the_node_that_has_everything_returns(20, 120).await;
 }
 
 /// A node with an older copy of its data may have elected two leaders in the same term.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_candidate_that_lacks_a_committed_entry_gets_no_vote() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -151,6 +152,7 @@ async fn a_candidate_that_lacks_a_committed_entry_gets_no_vote() {
     // The voter elects nobody while it may still have a leader.
     while !is_elected(term, wrote).await {
         term += 1;
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(!is_elected(term + 1, candidate).await, "another leader of the same term has written the last entry");
     assert!(is_elected(term + 2, wrote).await);

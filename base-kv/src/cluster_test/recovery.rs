@@ -7,7 +7,8 @@ use base_kv_api::recovery::{Answer, Archive, Recovery, RecoveryReport};
 use base_kv_api::{MutateError, RangeClient, RangeId, Visit};
 use base_types::NodeId;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 pub(super) fn order(view: &ReplicaView) -> Recovery {
     Recovery {
@@ -114,7 +115,7 @@ async fn contents(cluster: &Cluster, node: usize, archive: &Archive) -> Vec<u64>
     found
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_survivor_has_all_commands_and_the_lost_voters_return_as_fresh_members() {
     let (mut cluster, left, lost) = lose_majority(4).await;
     let before = cluster.view(left);
@@ -160,7 +161,7 @@ async fn a_survivor_has_all_commands_and_the_lost_voters_return_as_fresh_members
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_fails_at_any_write_leaves_the_old_replica_or_the_new_one() {
     for of_the_data in [false, true] {
         let mut writes = 0;
@@ -196,7 +197,7 @@ async fn a_disk_that_fails_at_any_write_leaves_the_old_replica_or_the_new_one() 
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_majority_that_worked_all_the_time_keeps_its_lineage_and_the_other_one_is_archived() {
     for damaged in [false, true] {
         let mut cluster = Cluster::of(4).await;
@@ -258,7 +259,7 @@ async fn a_majority_that_worked_all_the_time_keeps_its_lineage_and_the_other_one
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_promoted_learner_wins_against_a_majority_that_worked_all_the_time() {
     let (mut cluster, standby) = (Cluster::of(4).await, 3);
     cluster.grow_among(&[0, 1, 2]).await;
@@ -310,7 +311,7 @@ async fn give_back(cluster: &Cluster, node: usize, range: RangeId, earlier: Rang
 
 /// Three nodes are cut off and recover the range, and one of them is down while the others undo the recovery. When it
 /// returns, all other nodes have been restarted, so nobody remembers that the old majority never stopped working.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_was_away_while_its_recovery_was_undone_archives_its_replica() {
     let mut cluster = Cluster::of(5).await;
     cluster.grow_among(&[0, 1, 2]).await;
@@ -328,6 +329,8 @@ async fn a_node_that_was_away_while_its_recovery_was_undone_archives_its_replica
     let later = recover(&cluster, cut).await.after;
     cluster.grow_among(&[cut, 3, 4]).await;
     send(&cluster, 4, 700..710).await;
+    // The disks of the two other voters are enough for the replies.
+    until("the node has its commands on disk", || cluster.has_entry(4, cluster.view(4).last.1)).await;
     cluster.kill(4).await;
     cluster.hub.heal();
     for node in [cut, 3] {
@@ -354,7 +357,7 @@ async fn a_node_that_was_away_while_its_recovery_was_undone_archives_its_replica
 
 /// The disk of a node fails while the node undoes a recovery, so it still uses the recovered
 /// replica after a restart.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_recovered_replica_that_is_not_given_up_after_all_has_applied_only_committed_entries() {
     with_one_leader(4, fail_to_undo_a_recovery).await;
 }
@@ -400,7 +403,7 @@ async fn fail_to_undo_a_recovery(cluster: &mut Cluster) -> Result<(), ExecuteErr
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_lost_its_majority_is_no_obstacle_to_its_last_follower() {
     for by_the_leader in [false, true] {
         let mut cluster = Cluster::of(5).await;
@@ -422,7 +425,7 @@ async fn a_leader_that_lost_its_majority_is_no_obstacle_to_its_last_follower() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_old_majority_that_returned_unseen_gives_way_to_the_recovered_lineage() {
     let (mut cluster, left, lost) = lose_majority(3).await;
     let before = cluster.view(left).range;
@@ -460,7 +463,7 @@ async fn an_old_majority_that_returned_unseen_gives_way_to_the_recovered_lineage
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_healthy_range_an_outdated_order_and_a_full_disk_are_refused_and_change_nothing() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -492,13 +495,15 @@ async fn a_healthy_range_an_outdated_order_and_a_full_disk_are_refused_and_chang
     let refused = loop {
         match try_to_recover(&cluster, cut).await {
             // A busy machine may hold an election at this moment.
-            Err(ExecuteError::MajorityThere) => {}
+            Err(ExecuteError::MajorityThere) => tokio::time::sleep(Duration::from_millis(20)).await,
             refused => break refused,
         }
     };
     assert!(matches!(refused, Err(ExecuteError::Working { node }) if node.0 == other as u64 + 1), "{refused:?}");
     cluster.hub.heal();
     send(&cluster, cut, 10..11).await;
+    // A follower can apply a command before it has the entry on disk, and only then counts its contact with the leader.
+    until("the member follows the leader again", || cluster.view(cut).working_since.is_some()).await;
 
     cluster.kill(leader).await;
     cluster.kill(other).await;
@@ -532,7 +537,7 @@ async fn a_healthy_range_an_outdated_order_and_a_full_disk_are_refused_and_chang
 
 /// Tests five voters and a learner. Three voters are lost. The other two were cut off before and lack the last
 /// commands, which the learner has.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_longest_log_survives_even_a_learners_and_a_failed_attempt_is_undone() {
     for majority_returns in [false, true] {
         let mut cluster = Cluster::of(6).await;
@@ -563,7 +568,8 @@ async fn the_longest_log_survives_even_a_learners_and_a_failed_attempt_is_undone
         );
 
         // The other members promise to take no further part in the old Raft group. Then the recovering node fails while
-        // it copies its data.
+        // it copies its data. The paused clock would not advance while a thread is blocked.
+        tokio::time::resume();
         cluster.freeze_data(5, true);
         tokio::select! {
             outcome = try_to_recover(&cluster, 5) => panic!("{outcome:?}"),
@@ -572,6 +578,7 @@ async fn the_longest_log_survives_even_a_learners_and_a_failed_attempt_is_undone
         cluster.isolate(5);
         cluster.break_after(5, None, Some(0));
         cluster.freeze_data(5, false);
+        tokio::time::pause();
         cluster.crash(5).await;
         for node in [c, d] {
             cluster.crash(node).await;
@@ -605,7 +612,7 @@ async fn the_longest_log_survives_even_a_learners_and_a_failed_attempt_is_undone
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_survivors_that_recover_at_the_same_moment_at_most_one_goes_on() {
     for _ in 0..12 {
         let mut cluster = Cluster::of(5).await;

@@ -12,7 +12,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// Enough commands for table files of more than 64 KiB.
 const COMMANDS: u64 = 50_000;
+/// Enough commands for more than one log entry.
+const FEW_COMMANDS: u64 = 4_200;
+/// Output of a process that has passed all crash points of a recovery.
+const FINISHED: &str = "the recovered range is ready";
 
 pub(super) async fn open(hub: &MemHub, dir: &Path, node: u64, run: u64) -> (Host, Range) {
     let (host, range) = open_like_a_new_member(hub, dir, node, run).await;
@@ -127,21 +132,19 @@ async fn a_recovered_range_survives_a_restart_on_a_real_disk() {
 }
 
 /// Creates the range with three voters in `dir` and kills its own process. With `KILL_AFTER`, it recovers the third
-/// member instead, and kills its process that many microseconds after the start.
+/// member instead, and kills its process after that many crash points.
 async fn recover_until_killed(dir: &Path) {
     let hub = MemHub::default();
     let Ok(after) = std::env::var("KILL_AFTER") else {
-        let _nodes = make_three(&hub, dir, COMMANDS).await;
+        let _nodes = make_three(&hub, dir, FEW_COMMANDS).await;
         std::process::abort();
     };
-    let (host, _range) = open(&hub, dir, 3, 2).await;
-    let after = Duration::from_micros(after.parse().unwrap());
-    std::thread::spawn(move || {
-        std::thread::sleep(after);
-        std::process::abort();
-    });
+    let (host, range) = open(&hub, dir, 3, 2).await;
+    crate::engine::crash::after(after.parse().unwrap());
     recover(&host).await;
-    std::thread::sleep(Duration::from_secs(60));
+    soon(range.ready()).await;
+    println!("{FINISHED}");
+    std::process::abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,15 +158,17 @@ async fn a_process_that_dies_while_it_recovers_has_everything_afterwards() {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         child.args([std::thread::current().name().unwrap(), "--exact", "--nocapture"]).env("KILL_DIR", dir);
         child.envs(after.map(|after| ("KILL_AFTER", after.to_string())));
-        assert!(!child.output().unwrap().status.success());
+        let output = child.output().unwrap();
+        assert_eq!(output.status.code(), None, "the process was not killed: {output:?}");
+        String::from_utf8_lossy(&output.stdout).contains(FINISHED)
     };
     run(made.path(), None);
-    let (mut after, mut not_yet, mut recovered) = (0, 0, 0);
-    while recovered < 5 {
+    let (mut after, mut not_yet, mut recovered, mut finished) = (0, 0, 0, false);
+    while !finished {
         let dir = tempfile::tempdir().unwrap();
         let copied = std::process::Command::new("cp").arg("-r").arg(made.path().join("3")).arg(dir.path()).status();
         assert!(copied.unwrap().success());
-        run(dir.path(), Some(after));
+        finished = run(dir.path(), Some(after));
         let (host, range) = open(&MemHub::default(), dir.path(), 3, 3).await;
         let staged = std::fs::read_dir(dir.path().join("3/staging")).unwrap().count();
         assert_eq!(staged, 0, "an unfinished copy was not deleted");
@@ -174,10 +179,13 @@ async fn a_process_that_dies_while_it_recovers_has_everything_afterwards() {
             recovered += 1;
         }
         soon(range.ready()).await;
-        assert!(sorted(&range).into_iter().eq(0..COMMANDS), "killed after {after} us");
-        soon(range.mutate(command(COMMANDS))).await.unwrap();
+        assert!(sorted(&range).into_iter().eq(0..FEW_COMMANDS), "killed after {after} crash points");
+        soon(range.mutate(command(FEW_COMMANDS))).await.unwrap();
         host.shutdown().await.unwrap();
-        after += 8_000;
+        after += 1;
     }
-    println!("the old replica was live after {not_yet} kills, and the new one after {recovered}");
+    assert!(
+        not_yet >= 5 && recovered >= 5,
+        "the old replica was live after {not_yet} kills, and the new one after {recovered}"
+    );
 }

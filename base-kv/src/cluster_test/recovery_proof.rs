@@ -1,7 +1,7 @@
 //! Tests which recoveries from a lost majority provably lose nothing, and that lost voters can't undo a recovery when
 //! they return. `docs/recovery.md` cites these tests.
 
-use super::harness::{Cluster, soon, until};
+use super::harness::{Cluster, soon, until, with_all_votes, with_learner};
 use super::recovery::{alone, order, recover, send, sorted};
 use crate::{AckPolicy, ExecuteError};
 use base_kv_api::RangeClient;
@@ -22,7 +22,7 @@ async fn recover_safely(cluster: &Cluster, node: usize) -> Result<(), ExecuteErr
     soon(cluster.node(node).recover("inbox", order)).await.map(|report| assert_eq!(report.lost_at_most, Some(0)))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_the_first_of_two_voters_provably_has_everything() {
     // The lost voters are numbered in the order of the replica IDs.
     for (voters, lost, complete) in [(2, &[1][..], true), (2, &[0], false), (3, &[1, 2], false), (5, &[2, 3, 4], false)]
@@ -62,8 +62,21 @@ async fn only_the_first_of_two_voters_provably_has_everything() {
     }
 }
 
+/// Otherwise the other voter could recover the range, and claim that it has every acknowledged command.
+#[tokio::test(start_paused = true)]
+async fn one_of_two_voters_cannot_add_a_third_without_the_other() {
+    let cluster = Cluster::of(3).await;
+    cluster.grow_among(&[0, 1]).await;
+    let leader = cluster.lead(&[0, 1], with_learner(2)).await;
+    cluster.assert_alike().await;
+    cluster.isolate(1 - leader);
+    let outcome = cluster.execute(leader, with_all_votes(&cluster.view(leader)).unwrap()).await;
+    assert!(matches!(outcome, Err(ExecuteError::Unknown(_))), "{outcome:?}");
+    cluster.shutdown().await;
+}
+
 /// The only voter is lost, and a learner is left.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_learner_that_is_left_alone_can_continue_the_range_but_proves_nothing() {
     let mut cluster = Cluster::of(2).await;
     cluster.bootstrap().await;
@@ -81,7 +94,7 @@ async fn a_learner_that_is_left_alone_can_continue_the_range_but_proves_nothing(
 }
 
 /// Two voters are lost one after the other. The one with the older copy starts first.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_voter_that_starts_alone_does_not_recover_because_the_other_one_may_have() {
     let mut cluster = Cluster::of(2).await;
     cluster.grow().await;
@@ -103,7 +116,7 @@ async fn a_voter_that_starts_alone_does_not_recover_because_the_other_one_may_ha
 }
 
 /// The link between two voters breaks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn of_two_voters_that_are_cut_off_from_each_other_one_recovers() {
     let mut cluster = Cluster::of(2).await;
     cluster.grow().await;
@@ -123,7 +136,7 @@ async fn of_two_voters_that_are_cut_off_from_each_other_one_recovers() {
 
 /// The leader is away for a moment, and the other voter recovers the range. The leader returns before its own time
 /// without a majority counts as a break.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_returns_without_its_majority_does_not_undo_the_recovery() {
     let mut cluster = Cluster::of(2).await;
     cluster.grow().await;
@@ -149,7 +162,7 @@ async fn a_leader_that_returns_without_its_majority_does_not_undo_the_recovery()
 }
 
 /// Two of three voters crash, an operator recovers the range with the third, and the third is off when they return.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn voters_that_have_crashed_wait_for_the_one_that_may_have_gone_on() {
     let mut cluster = Cluster::of(3).await;
     cluster.wait_for_voters = Duration::from_secs(3600);

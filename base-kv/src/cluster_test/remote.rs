@@ -10,6 +10,7 @@ use base_kv_api::{AnswerFuture, Answerer, MutateError, RangeClient};
 use base_types::NodeId;
 use bytes::Bytes;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The node without a replica.
 const REMOTE_NODE: usize = 3;
@@ -42,7 +43,7 @@ async fn send_entries(cluster: &Cluster, first: u64, each: u64) -> Vec<(u64, bas
     replies
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_dies_with_four_entries_of_a_node_without_a_replica_and_each_is_applied_once_and_answered() {
     // The leaders of range 8 merge the entries, so that a few commands would wait for the answer to the entry before.
     for (id, each) in [(0, 1), (8, 64)] {
@@ -50,7 +51,7 @@ async fn a_leader_dies_with_four_entries_of_a_node_without_a_replica_and_each_is
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_single_command_does_not_wait_long_for_the_answer_to_the_entry_before() {
     let cluster = cluster_with(8).await;
     cluster.lose(REMOTE_NODE, Loss::Unanswered, u64::MAX);
@@ -100,7 +101,7 @@ async fn leaders_die(mut cluster: Cluster, each: u64) {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_gets_a_replica_while_it_sends_commands_and_all_are_answered() {
     let cluster = cluster().await;
     let remote_node = cluster.range(REMOTE_NODE);
@@ -131,6 +132,7 @@ async fn a_node_gets_a_replica_while_it_sends_commands_and_all_are_answered() {
     cluster.shutdown().await;
 }
 
+/// The stalled write blocks a thread, so this test needs a second one and the real clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_loses_its_replica_before_it_has_applied_its_own_commands_and_all_are_answered() {
     let cluster = cluster().await;
@@ -153,7 +155,7 @@ async fn a_node_loses_its_replica_before_it_has_applied_its_own_commands_and_all
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_voter_loses_its_replica_before_it_hears_that_its_command_was_applied_and_gets_the_reply() {
     let cluster = cluster().await;
     let remote_node = cluster.range(REMOTE_NODE);
@@ -177,7 +179,7 @@ async fn a_voter_loses_its_replica_before_it_hears_that_its_command_was_applied_
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_never_became_a_member_is_deleted_so_that_its_node_can_use_the_range() {
     let mut cluster = cluster_with(8).await;
     // The leader does not learn that the node has created the replica.
@@ -201,7 +203,7 @@ async fn a_replica_that_never_became_a_member_is_deleted_so_that_its_node_can_us
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_without_a_replica_follows_a_recovery_only_if_the_majority_was_really_lost() {
     let mut cluster = cluster_with(8).await;
     let remote_node = cluster.range(REMOTE_NODE).clone();
@@ -243,7 +245,7 @@ impl Answerer for Count {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_leader_answers_questions_with_everything_that_was_committed_before() {
     let mut cluster = cluster().await;
     let mut answerers = Vec::new();
@@ -271,7 +273,7 @@ async fn the_leader_answers_questions_with_everything_that_was_committed_before(
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_without_a_replica_learns_that_the_disks_of_the_others_are_full() {
     let cluster = cluster().await;
     let remote_node = cluster.range(REMOTE_NODE);
@@ -287,7 +289,7 @@ async fn a_node_without_a_replica_learns_that_the_disks_of_the_others_are_full()
     cluster.leave_free(REMOTE_NODE, 0);
     [0, 1, 2].into_iter().for_each(|node| cluster.leave_free(node, 1 << 30));
     while soon(remote_node.mutate(command(3))).await.is_err() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
     cluster.shutdown().await;
 }

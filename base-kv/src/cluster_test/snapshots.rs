@@ -17,7 +17,7 @@ async fn outgrow_the_log(cluster: &Cluster, node: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_makes_no_snapshot_for_a_node_that_is_away_and_keeps_one_that_did_not_arrive() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -46,7 +46,7 @@ async fn a_leader_makes_no_snapshot_for_a_node_that_is_away_and_keeps_one_that_d
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_waits_for_space_and_the_replica_goes_on() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
@@ -68,7 +68,7 @@ async fn a_snapshot_waits_for_space_and_the_replica_goes_on() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_cannot_install_its_snapshot_keeps_no_other_one_from_getting_one() {
     let cluster = Cluster::of(3).await;
     cluster.bootstrap().await;

@@ -16,6 +16,8 @@ pub(crate) struct MemEngine {
     frozen: std::sync::atomic::AtomicBool,
     /// Whether a write had to wait because the engine was frozen.
     held_up: std::sync::atomic::AtomicBool,
+    #[cfg(test)]
+    paused_clock: std::sync::atomic::AtomicBool,
 }
 
 #[derive(Default)]
@@ -77,6 +79,16 @@ impl MemEngine {
     /// Blocks all writes, or lets them continue.
     pub(crate) fn freeze(&self, frozen: bool) {
         self.frozen.store(frozen, std::sync::atomic::Ordering::Release);
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.frozen.load(std::sync::atomic::Ordering::Acquire)
+    }
+
+    /// Makes a task write the Raft logs in this engine, instead of a thread.
+    #[cfg(test)]
+    pub(crate) fn use_paused_clock(&self) {
+        self.paused_clock.store(true, std::sync::atomic::Ordering::Release);
     }
 
     /// Checks whether a write had to wait because the engine was frozen.
@@ -153,7 +165,7 @@ impl Batch for Filling<'_> {
 
 impl Engine for MemEngine {
     fn write(&self, sync: Sync, fill: &mut dyn FnMut(&mut dyn Batch)) -> Result<(), KvError> {
-        while self.frozen.load(std::sync::atomic::Ordering::Acquire) {
+        while self.is_frozen() {
             self.held_up.store(true, std::sync::atomic::Ordering::Release);
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
@@ -217,5 +229,10 @@ impl Engine for MemEngine {
 
     fn memory(&self) -> u64 {
         0
+    }
+
+    #[cfg(test)]
+    fn on_paused_clock(&self) -> Option<&MemEngine> {
+        self.paused_clock.load(std::sync::atomic::Ordering::Acquire).then_some(self)
     }
 }

@@ -1,5 +1,7 @@
 //! Storage engines: one trait, with an implementation on RocksDB and one in memory, and a test suite for both.
 
+#[cfg(test)]
+pub(crate) mod crash;
 mod deleted;
 mod manifest;
 #[cfg(any(test, feature = "sim"))]
@@ -69,6 +71,12 @@ pub(crate) trait Engine: Send + core::marker::Sync + 'static {
 
     /// Returns the approximate memory use of the engine, in bytes.
     fn memory(&self) -> u64;
+
+    /// Returns this engine if it belongs to a test that runs on tokio's paused clock.
+    #[cfg(test)]
+    fn on_paused_clock(&self) -> Option<&MemEngine> {
+        None
+    }
 }
 
 /// Checks whether a write failed because the disk was full. Such a write changed nothing and can be repeated. After a

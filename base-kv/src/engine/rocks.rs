@@ -441,7 +441,11 @@ impl Engine for RocksEngine {
         // Sequence number at the end of this write, or of another thread's write that came in between. Everything up to
         // it is on disk as soon as this write is.
         let upto = self.db.latest_sequence_number() + batch.len() as u64;
+        #[cfg(test)]
+        super::crash::point();
         self.db.write_opt(batch, &options).map_err(failed("write a batch"))?;
+        #[cfg(test)]
+        super::crash::point();
         self.compactor.record(&deleted);
         if let Some(mark) = &self.mark {
             if sync == Sync::Now {
@@ -471,6 +475,8 @@ impl Engine for RocksEngine {
 
     fn flush(&self) -> Result<(), KvError> {
         if self.mark.is_none() {
+            #[cfg(test)]
+            super::crash::point();
             self.db.flush().map_err(failed("flush a database"))?;
             self.compactor.free();
             Ok(())
@@ -488,13 +494,19 @@ impl Engine for RocksEngine {
         // This deletes the old pairs that are in the engine, but none of the new pairs in this file.
         writer.delete_range(keys.start, keys.end).map_err(failed("write a table file"))?;
         feed(&mut |key, value| writer.put(key, value).map_err(failed("write a table file")))?;
+        #[cfg(test)]
+        super::crash::point();
         writer.finish().map_err(failed("write a table file"))?;
         let mut deleted = Deleted::default();
         deleted.bytes = self.size(keys.clone());
         deleted.add(keys.start, keys.end);
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
+        #[cfg(test)]
+        super::crash::point();
         self.db.ingest_external_file_opts(&options, vec![&file]).map_err(failed("add a table file to the database"))?;
+        #[cfg(test)]
+        super::crash::point();
         self.compactor.record(&deleted);
         Ok(())
     }

@@ -6,7 +6,7 @@ use super::notes::{Note, Origin};
 use super::retire::put_proof;
 use super::{Host, Inner};
 use crate::raft::wire::{Address, Refusal, kind};
-use crate::raft::{self, Failed, LogId, Slot, StoredMembership, Types, put_lineages, replica as read_replica};
+use crate::raft::{self, Failed, LogId, Slot, StoredMembership, put_lineages, replica as read_replica};
 use crate::range::{Phase, RangeSpec, Replica};
 use base_kv_api::balance::Command;
 use base_kv_api::{KvError, RangeId, ReplicaId};
@@ -16,7 +16,6 @@ use base_types::wire::put_prefixed;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, PreconditionFailed, RaftError};
-use openraft::raft::Precondition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,16 +200,15 @@ async fn change(
     members: ChangeMembers<ReplicaId, raft::Host>,
     retain: bool,
 ) -> Result<LogId, ExecuteError> {
-    let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: at };
-    match timeout(CHANGE_DEADLINE, replica.raft.change_membership_if(members, retain, [unchanged])).await {
-        Ok(Ok(changed)) => Ok(changed.log_id),
+    match timeout(CHANGE_DEADLINE, raft::change_members(&replica.raft, at, members, retain)).await {
+        Ok(Ok(changed)) => Ok(changed),
         Ok(Err(error)) => Err(refused(error)),
         Err(_) => Err(ExecuteError::Unknown("the change of membership was not committed in time".into())),
     }
 }
 
 /// Explains why openraft refused a change of membership.
-fn refused(error: RaftError<Types, ClientWriteError<Types>>) -> ExecuteError {
+fn refused(error: raft::ChangeError) -> ExecuteError {
     let RaftError::APIError(error) = error else { return ExecuteError::Unknown(error.to_string()) };
     match error {
         ClientWriteError::ForwardToLeader(to) => ExecuteError::NotLeader { leader: to.leader_node.map(|host| host.0) },

@@ -40,6 +40,7 @@ use base_rpc::{MemHub, Mesh};
 use base_types::wire::Reader;
 use base_types::{Clock, NodeRun};
 use databases::open_databases;
+use futures_util::future::BoxFuture;
 use notes::Note;
 use parking_lot::{Mutex, RwLock};
 use record::{Record, State, damaged, read_records};
@@ -483,20 +484,28 @@ impl Inner {
     }
 
     /// Starts the replica that a record describes.
-    async fn open(&self, client: &Arc<Client>, record: &Record) -> Result<Arc<Replica>, KvError> {
-        let Some(coproc) = client.coproc() else {
-            return Err(KvError { doing: "open a range", cause: "no coprocessor is registered for the range".into() });
-        };
-        let id = ReplicaId { store: self.shared.store, counter: record.counter };
-        let (store, outcomes) = (client.spec.store, client.outcomes());
-        let start = match Promise::find(&*self.shared.log, Slot(record.counter))? {
-            Some(promise) => Start::Leaving(promise),
-            None if record.state == State::Founded => Start::Founder,
-            None => Start::Member,
-        };
-        let replica = Replica::start(&self.shared, store, record.range, id, coproc, outcomes, start).await?;
-        self.replicas.write().insert(record.counter, Arc::clone(&replica));
-        client.put(Some(Arc::clone(&replica)));
-        Ok(replica)
+    ///
+    /// The future is boxed because an `async fn` is compiled again in each crate that awaits it, even indirectly, and
+    /// this one contains all of openraft.
+    fn open<'a>(&'a self, client: &'a Arc<Client>, record: &'a Record) -> BoxFuture<'a, Result<Arc<Replica>, KvError>> {
+        Box::pin(async move {
+            let Some(coproc) = client.coproc() else {
+                return Err(KvError {
+                    doing: "open a range",
+                    cause: "no coprocessor is registered for the range".into(),
+                });
+            };
+            let id = ReplicaId { store: self.shared.store, counter: record.counter };
+            let (store, outcomes) = (client.spec.store, client.outcomes());
+            let start = match Promise::find(&*self.shared.log, Slot(record.counter))? {
+                Some(promise) => Start::Leaving(promise),
+                None if record.state == State::Founded => Start::Founder,
+                None => Start::Member,
+            };
+            let replica = Replica::start(&self.shared, store, record.range, id, coproc, outcomes, start).await?;
+            self.replicas.write().insert(record.counter, Arc::clone(&replica));
+            client.put(Some(Arc::clone(&replica)));
+            Ok(replica)
+        })
     }
 }

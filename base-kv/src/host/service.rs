@@ -99,7 +99,7 @@ fn raft(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> 
     };
     match what {
         kind::VOTE => {
-            let request = wire::read_vote_request(r)?;
+            let request = wire::read_vote_request(r, replica.vote())?;
             answer(reply, async move {
                 let _pass = replica.fence.pass().ok_or(Refusal::Unknown)?;
                 let response = match replica.refuse_vote(&request) {
@@ -113,7 +113,7 @@ fn raft(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> 
             });
         }
         kind::PRE_VOTE => {
-            let request = wire::read_vote_request(r)?;
+            let request = wire::read_vote_request(r, replica.vote())?;
             answer(reply, async move {
                 let response: VoteResponse<_> = match replica.refuse_vote(&request) {
                     Some(refusal) => refusal,

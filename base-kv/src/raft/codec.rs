@@ -117,7 +117,9 @@ pub(crate) fn read_membership(r: &mut Reader) -> Result<Membership, WireError> {
         // A replica that never got a membership has openraft's empty one.
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|_| WireError::Invalid { what: "a membership", value: 0 })
+    let has_voters = configs.iter().all(|voters| !voters.is_empty());
+    let membership = Membership::new(configs, nodes).ok().filter(|_| has_voters);
+    membership.ok_or(WireError::Invalid { what: "a membership", value: 0 })
 }
 
 pub(crate) fn membership_bytes(membership: &Membership) -> Vec<u8> {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Waiting heartbeats of all ranges, in one group for each receiving node. A group is sent as one network message.
 #[derive(Clone, Default)]
@@ -29,8 +29,16 @@ struct Waiting {
 const GATHER: Duration = Duration::from_millis(1);
 
 impl Heartbeats {
-    /// Sends a heartbeat, together with other heartbeats to the same node.
-    pub(crate) fn call(&self, mesh: &Arc<dyn Mesh>, to: NodeId, body: Bytes, deadline: Duration) -> CallFuture {
+    /// Sends a heartbeat, together with other heartbeats to the same node. The call fails after `wait`, but a reply
+    /// within `deadline` still counts toward the quality of the connection.
+    pub(crate) fn call(
+        &self,
+        mesh: &Arc<dyn Mesh>,
+        to: NodeId,
+        body: Bytes,
+        wait: Duration,
+        deadline: Duration,
+    ) -> CallFuture {
         let (reply, replied) = oneshot::channel();
         let first = {
             let mut waiting = self.waiting.lock();
@@ -57,7 +65,9 @@ impl Heartbeats {
                 }
             });
         }
-        Box::pin(async move { replied.await.unwrap_or(Err(CallError::Lost { to })) })
+        Box::pin(async move {
+            timeout(wait, replied).await.ok().and_then(Result::ok).unwrap_or(Err(CallError::Lost { to }))
+        })
     }
 
     /// Asks a node how long it waits for the answers to its own heartbeats. A node of an older release does not tell.

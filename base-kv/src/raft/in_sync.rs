@@ -4,6 +4,7 @@
 //! an entry only once all voters have it. A voter that delays the others is demoted to a learner, and becomes a voter
 //! again when it has caught up.
 
+use super::LeaderId;
 use base_kv_api::ReplicaId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,10 @@ pub(crate) struct InSync(Mutex<State>);
 
 #[derive(Default)]
 struct State {
+    /// Leader or candidate that has the vote of this replica; `None` once the replica has stopped.
+    leader: Option<LeaderId>,
+    /// Index of a new leader's first entry, and the voters that suffice to commit it.
+    first_entry: Option<(u64, BTreeSet<ReplicaId>)>,
     /// Voters of the range, including the leader.
     voters: BTreeSet<ReplicaId>,
     /// Index of the last entry that each replica has on disk.
@@ -42,6 +47,23 @@ impl State {
 }
 
 impl InSync {
+    pub(crate) fn set_leader(&self, leader: Option<LeaderId>) {
+        let mut state = self.0.lock();
+        (state.leader, state.first_entry) = (leader, None);
+        state.wake();
+    }
+
+    pub(crate) fn is_led_by(&self, leader: LeaderId) -> bool {
+        self.0.lock().leader == Some(leader)
+    }
+
+    /// Lets a new leader commit up to `index` with only these voters, so that it can demote the others.
+    pub(crate) fn commit_first_entry(&self, index: u64, voters: BTreeSet<ReplicaId>) {
+        let mut state = self.0.lock();
+        state.first_entry = Some((index, voters));
+        state.wake();
+    }
+
     pub(crate) fn set_voters(&self, voters: &BTreeSet<ReplicaId>) {
         let mut state = self.0.lock();
         if state.voters != *voters {
@@ -85,7 +107,8 @@ impl InSync {
         let mut state = self.0.lock();
         state.waiting.insert(replica, cx.waker().clone());
         if state.voters.is_empty() || state.voters.contains(&replica) {
-            state.common(state.voters.difference(&state.excused))
+            let first = state.first_entry.as_ref().map_or(0, |(index, voters)| state.common(voters.iter()).min(*index));
+            state.common(state.voters.difference(&state.excused)).max(first)
         } else {
             u64::MAX
         }
@@ -149,7 +172,10 @@ mod tests {
         assert_eq!(gate.allowed(2.into(), &cx), 11, "a change of membership does not wait for a late voter");
         gate.excuse(ids(&[]));
         assert_eq!(gate.allowed(2.into(), &cx), 10);
+        gate.has(2.into(), 12);
+        gate.commit_first_entry(11, ids(&[1, 2]));
+        assert_eq!(gate.allowed(2.into(), &cx), 11, "later entries wait for the demotion");
         gate.set_voters(&ids(&[1, 2]));
-        assert_eq!(gate.allowed(2.into(), &cx), 11);
+        assert_eq!(gate.allowed(2.into(), &cx), 12);
     }
 }

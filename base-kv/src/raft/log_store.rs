@@ -106,6 +106,9 @@ const APPEND_BYTES: usize = 1 << 20;
 /// Maximum size, in bytes, of entries that are already on disk but stay in memory until they are applied. Without a
 /// limit they could fill the memory, because a replica that applies slowly still acknowledges what it has written.
 const TAIL_BYTES: usize = 16 << 20;
+/// Size of the largest payload that openraft gets when it reads ahead of the state machine. It holds 1,024 entries or
+/// more, whatever their size.
+const READ_AHEAD_BYTES: usize = TAIL_BYTES / 1024;
 
 fn next(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
@@ -256,6 +259,15 @@ impl LogStore {
         self.first_entries(start, end, usize::MAX)
     }
 
+    /// Returns an entry from [`RaftLogReader::entries_stream`] with its payload, if that was left out.
+    pub(super) fn with_payload(&self, entry: Entry) -> Result<Entry, KvError> {
+        if !matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.0.is_empty()) {
+            return Ok(entry);
+        }
+        let index = entry.log_id.index;
+        self.entries(index, index + 1)?.pop().filter(|found| found.log_id == entry.log_id).ok_or_else(|| missing(index))
+    }
+
     /// Returns the first few entries in `[start, end)`, or all if there are only a few.
     fn chunk(&self, start: u64, end: u64) -> Result<Vec<Entry>, KvError> {
         self.first_entries(start, end.min(start.saturating_add(CHUNK)), CHUNK_BYTES)
@@ -314,6 +326,19 @@ impl LogStore {
     }
 }
 
+fn missing(index: u64) -> KvError {
+    KvError { doing: "read the Raft log", cause: format!("log entry {index} is missing") }
+}
+
+fn without_large_payload(mut entry: Entry) -> Entry {
+    if let EntryPayload::Normal(proposal) = &mut entry.payload
+        && proposal.0.len() > READ_AHEAD_BYTES
+    {
+        proposal.0 = Bytes::new();
+    }
+    entry
+}
+
 pub(crate) fn read_entry(key: &[u8], value: &[u8]) -> Result<Entry, WireError> {
     let (log_id, kind) = parse_entry_key(key).ok_or(WireError::Truncated)?;
     let payload = match kind {
@@ -352,7 +377,8 @@ impl RaftLogReader<Types> for LogStore {
         Ok(self.log.state.lock().vote)
     }
 
-    // Reads the Raft log in pieces, because a replay after a crash may read all of it.
+    // Reads the entries for the state machine. openraft collects them all before it applies the first, so large
+    // payloads are left out until then; see `LogStore::with_payload`.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -371,14 +397,17 @@ impl RaftLogReader<Types> for LogStore {
                 // The replica applies these entries. If it skipped a missing one, its state would differ from that of
                 // the other replicas.
                 Ok(entries) if entries.first().is_some_and(|entry| entry.log_id.index != start) => {
-                    let error = KvError { doing: "read the Raft log", cause: format!("log entry {start} is missing") };
-                    return Some((vec![Err(io_error(error))], (reader, end)));
+                    return Some((vec![Err(io_error(missing(start)))], (reader, end)));
                 }
                 Ok(entries) => entries,
                 Err(error) => return Some((vec![Err(io_error(error))], (reader, end))),
             };
             let after = chunk.last().map_or(end, |entry| entry.log_id.index + 1);
-            Some((chunk.into_iter().map(Ok).collect::<Vec<_>>(), (reader, after)))
+            if after < end {
+                // The other Raft groups share this thread.
+                tokio::task::yield_now().await;
+            }
+            Some((chunk.into_iter().map(without_large_payload).map(Ok).collect::<Vec<_>>(), (reader, after)))
         });
         Box::pin(chunks.flat_map(stream::iter))
     }
@@ -397,6 +426,9 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        if let Some((_, in_sync)) = &self.log.progress.in_sync {
+            in_sync.set_leader(Some(vote.leader_id));
+        }
         #[cfg(feature = "sim")]
         if crate::sim::has(crate::sim::Fault::ForgetVotes) {
             self.log.state.lock().vote = Some(*vote);

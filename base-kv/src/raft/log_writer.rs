@@ -1,5 +1,8 @@
 //! Writes the Raft logs of all replicas of a node, with one fsync for all waiting changes.
 
+#[cfg(test)]
+mod paused;
+
 use super::Entry;
 use super::codec::membership_bytes;
 use super::keys::{Slot, entries_end, entry_key, entry_start, slot_span};
@@ -58,7 +61,10 @@ struct Job {
     done: Done,
 }
 
+#[derive(Default)]
 struct Shared {
+    #[cfg(test)]
+    task: std::sync::OnceLock<paused::Task>,
     queue: Mutex<Queue>,
     #[cfg(not(feature = "sim"))]
     work: parking_lot::Condvar,
@@ -98,8 +104,12 @@ const UNSYNCED_WAIT: std::time::Duration = std::time::Duration::from_millis(5);
 impl LogWriter {
     #[cfg(not(feature = "sim"))]
     pub(crate) fn start(engine: Arc<dyn Engine>, sync: Sync, observer: Arc<dyn KvObserver>) -> std::io::Result<Self> {
-        let shared =
-            Arc::new(Shared { queue: Mutex::default(), work: parking_lot::Condvar::new(), totals: Totals::default() });
+        let shared = Arc::<Shared>::default();
+        #[cfg(test)]
+        if engine.on_paused_clock().is_some() {
+            paused::start(&shared, engine, sync, observer);
+            return Ok(Self { shared, thread: Mutex::default() });
+        }
         let mine = Arc::clone(&shared);
         let thread = base_task::critical("Raft log writer")
             .spawn_thread("kv-log", move || run(&mine, &*engine, sync, &*observer))?;
@@ -109,8 +119,7 @@ impl LogWriter {
     /// Starts the writer as a task for a simulation, in which time passes while the disk syncs.
     #[cfg(feature = "sim")]
     pub(crate) fn start(engine: Arc<dyn Engine>, sync: Sync, observer: Arc<dyn KvObserver>) -> std::io::Result<Self> {
-        let shared =
-            Arc::new(Shared { queue: Mutex::default(), work: tokio::sync::Notify::new(), totals: Totals::default() });
+        let shared = Arc::<Shared>::default();
         let mine = Arc::clone(&shared);
         base_task::critical("Raft log writer").long_lived().spawn(async move {
             let mut jobs = Vec::new();
@@ -155,6 +164,8 @@ impl LogWriter {
                     let must_wake = synced || !queue.wants_synced;
                     drop(queue);
                     self.shared.totals.waiting.fetch_add(1, Ordering::Relaxed);
+                    #[cfg(test)]
+                    paused::wake(&self.shared);
                     if must_wake {
                         self.shared.work.notify_one();
                     }
@@ -187,6 +198,8 @@ impl LogWriter {
     /// Writes all waiting changes, then ends the thread.
     pub(crate) fn close(&self) {
         self.shared.queue.lock().closed = true;
+        #[cfg(test)]
+        paused::finish(&self.shared);
         self.shared.work.notify_one();
         #[cfg(not(feature = "sim"))]
         if let Some(thread) = self.thread.lock().take()

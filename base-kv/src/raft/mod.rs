@@ -10,6 +10,7 @@ mod heartbeats;
 mod image;
 mod in_sync;
 mod incoming;
+mod joint;
 mod kept_replies;
 mod keys;
 mod large_file;
@@ -40,6 +41,7 @@ pub(crate) use heartbeats::{Heartbeats, gather, heartbeats};
 pub(crate) use image::{Image, read_image};
 pub(crate) use in_sync::InSync;
 pub(crate) use incoming::Incoming;
+pub(crate) use joint::{ChangeError, change_members};
 pub(crate) use kept_replies::{ENTRIES_KEPT, FullDisk, outcome_reply, read_outcome};
 pub(crate) use keys::{ARCHIVED, ESTIMATE, ORIGIN, PROMISE, RECORD, REPORT};
 #[cfg(test)]
@@ -74,7 +76,9 @@ impl openraft::RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, ReplicaId>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Proposal, ReplicaId, Host>;
+    type Membership = Membership;
+    type MembershipEdit = joint::Step;
+    type Payload = openraft::EntryPayload<Proposal, Membership>;
     type Entry = openraft::Entry<Self::LeaderId, Self::Payload>;
     #[cfg(not(feature = "sim"))]
     type AsyncRuntime = openraft::impls::TokioRuntime;

@@ -15,8 +15,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use std::collections::VecDeque;
 use std::future::Future;
@@ -143,7 +143,7 @@ impl Peer {
     }
 
     async fn ask(&self, body: Bytes, option: &RPCOption) -> Result<Reader, RPCError<Types>> {
-        // A vote is useful for as long as openraft waits for it.
+        // openraft leaves it to the network to enforce the time limit.
         let asked = self.network()?.ask(self.node, Lane::Raft, Service::RAFT, body, option.hard_ttl());
         asked.await.map_err(|failed| failed.rpc())
     }
@@ -156,23 +156,21 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let (prev, last) = (request.prev_log_id, last_of(&request));
         let r = self.ask(wire::append_request(&self.address, &request).freeze(), &option).await?;
-        let result = wire::read_append_reply(r, prev, last).map_err(|error| Failed::from(error).rpc())?;
-        Ok(result.into())
+        wire::read_append_reply(r, prev, last).map_err(|error| Failed::from(error).rpc())
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        // If the replica has left its Raft group, its first request fails, and not this function. openraft waits after
-        // a failed request, but opens a stream again at once (`ReplicationCore::main`).
+        // If the replica has left its Raft group, its first request fails, and not this function.
         let network = Arc::clone(&self.peers.network);
         let (address, node, heartbeat) = (self.address, self.node, self.heartbeat);
         let fence = Arc::clone(&self.peers.fence);
@@ -187,7 +185,7 @@ impl RaftNetworkV2<Types> for Peer {
             network,
             address,
             node,
-            heartbeat,
+            heartbeat: heartbeat.then(|| option.hard_ttl()),
             fence,
             in_sync,
             has_next,
@@ -273,7 +271,8 @@ struct Pipeline<S> {
     network: Arc<SharedNetwork>,
     address: Address,
     node: NodeId,
-    heartbeat: bool,
+    /// Time limit for the reply, if the request is a heartbeat. openraft sends no other heartbeat until then.
+    heartbeat: Option<Duration>,
     fence: Arc<Fence>,
     in_sync: Option<Arc<InSync>>,
     /// See [`Peers::has_next`].
@@ -301,7 +300,7 @@ impl<S> Pipeline<S> {
     /// Returns whether a request can be left out, because it only reports which entries are committed, and the next
     /// request follows at once. If that one does not come, the next heartbeat reports the same.
     fn can_wait(&self, request: &AppendEntriesRequest<Types>) -> bool {
-        request.entries.is_empty() && !self.heartbeat && self.has_next.load(Ordering::Acquire)
+        request.entries.is_empty() && self.heartbeat.is_none() && self.has_next.load(Ordering::Acquire)
     }
 
     fn send(&mut self, request: &AppendEntriesRequest<Types>) {
@@ -311,8 +310,8 @@ impl<S> Pipeline<S> {
         let network = &self.network;
         let reply = if self.fence.is_closed() {
             Box::pin(std::future::ready(Err(CallError::Refused { to: self.node })))
-        } else if self.heartbeat {
-            network.heartbeats.call(&network.mesh, self.node, body, network.append_deadline)
+        } else if let Some(wait) = self.heartbeat {
+            network.heartbeats.call(&network.mesh, self.node, body, wait, network.append_deadline)
         } else {
             network.mesh.call(self.node, Lane::Raft, Service::RAFT, body, network.append_deadline)
         };
@@ -326,7 +325,7 @@ impl<S> Pipeline<S> {
     }
 
     /// Returns the result of the oldest append request in flight, once it has arrived.
-    fn reply(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<StreamAppendResult<Types>, RPCError<Types>>>> {
+    fn reply(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<AppendResult<Types>, RPCError<Types>>>> {
         let Some(front) = self.pending.front_mut() else {
             return if self.input.is_none() { Poll::Ready(None) } else { Poll::Pending };
         };
@@ -345,7 +344,7 @@ impl<S> Pipeline<S> {
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<S> {
-    type Item = Result<StreamAppendResult<Types>, RPCError<Types>>;
+    type Item = Result<AppendResult<Types>, RPCError<Types>>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -373,6 +372,12 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
             }
         }
         let Some(in_sync) = this.in_sync.clone() else { return this.reply(cx) };
+        // openraft polls the streams of a former leader until they end. They must not disturb those of a later term.
+        let leader = this.leader;
+        let is_obsolete = || leader.is_some_and(|leader| !in_sync.is_led_by(leader));
+        if is_obsolete() {
+            return Poll::Ready(None);
+        }
         while !this.ended {
             match this.reply(cx) {
                 Poll::Ready(Some(Ok(Ok(upto)))) => {
@@ -395,7 +400,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
         // back.
         let own = upto.filter(|id| Some(*id.committed_leader_id()) == this.leader);
         if own.is_some_and(|id| id.index > in_sync.allowed(this.address.to, cx)) {
-            return Poll::Pending;
+            // The leader may have changed before the waker was registered.
+            return if is_obsolete() { Poll::Ready(None) } else { Poll::Pending };
         }
         this.held = None;
         Poll::Ready(Some(Ok(Ok(upto))))
@@ -468,6 +474,37 @@ mod tests {
         assert_eq!(taken.load(Ordering::Relaxed), 1, "openraft waits only if it had to give a request");
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_heartbeat_fails_at_its_own_time_limit() {
+        let hub = MemHub::default();
+        let mut peers = peers(&hub, Fence::new(None));
+        let (follower, unanswered) = (hub.enter(run(2)), parking_lot::Mutex::new(Vec::new()));
+        follower
+            .serve(Service::RAFT, Arc::new(move |_: NodeRun, _: Bytes, reply: Reply| unanswered.lock().push(reply)));
+        let mut peer = peers.new_heartbeat_client(ReplicaId { store: 2, counter: 1 }, &Host(NodeId(2))).await;
+        let (input, limit) = (futures_util::stream::iter([request(&peers, false)]), Duration::from_secs(1));
+        let mut replies = peer.stream_append(input, RPCOption::new(limit)).await.unwrap();
+        assert!(matches!(tokio::time::timeout(2 * limit, replies.next()).await, Ok(Some(Err(_)))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_that_waits_for_another_voter_ends_with_its_leadership() {
+        let (hub, in_sync) = (MemHub::default(), Arc::new(InSync::default()));
+        let mut peers = Peers { in_sync: Some(Arc::clone(&in_sync)), ..peers(&hub, Fence::new(None)) };
+        let (follower, to) = (hub.enter(run(2)), ReplicaId { store: 2, counter: 1 });
+        let accept = |_: NodeRun, _: Bytes, reply: Reply| reply.send(wire::append_reply(&Ok(None)).freeze());
+        follower.serve(Service::RAFT, Arc::new(accept));
+        let (request, limit) = (request(&peers, true), Duration::from_secs(1));
+        in_sync.set_leader(Some(request.vote.leader_id));
+        in_sync.set_voters(&[peers.from, to].into());
+        let mut peer = peers.new_client(to, &Host(NodeId(2))).await;
+        let input = futures_util::stream::iter([request]);
+        let mut replies = peer.stream_append(input, RPCOption::new(limit)).await.unwrap();
+        assert!(tokio::time::timeout(limit, replies.next()).await.is_err());
+        in_sync.set_leader(Some(LeaderId { term: 2, node_id: to }));
+        assert!(matches!(tokio::time::timeout(limit, replies.next()).await, Ok(None)));
+    }
+
     #[tokio::test]
     async fn a_commit_is_reported_alone_only_if_no_entry_follows_at_once() {
         let hub = MemHub::default();
@@ -478,7 +515,7 @@ mod tests {
             Service::RAFT,
             Arc::new(move |_: NodeRun, _: Bytes, reply: Reply| {
                 count.fetch_add(1, Ordering::Relaxed);
-                reply.send(wire::reply(Ok(wire::append_reply(&AppendEntriesResponse::Success))));
+                reply.send(wire::reply(Ok(wire::append_reply(&Ok(None)))));
             }),
         );
         let mut peer = peers.new_client(ReplicaId { store: 2, counter: 1 }, &Host(NodeId(2))).await;

@@ -3,7 +3,7 @@
 
 use super::codec::Applied;
 use super::log_writer::{LogWriter, entry_cost};
-use super::{Image, LogId, Machine, Snapshot, SnapshotMeta, StoredMembership, Types, io_error};
+use super::{Image, LogId, LogStore, Machine, Snapshot, SnapshotMeta, StoredMembership, Types, io_error};
 use crate::engine::{NO_SPACE_WAIT, is_no_space};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -19,14 +19,15 @@ const BATCH_ENTRIES: usize = 8;
 /// Gives openraft access to the data of a replica ([`Machine`]).
 pub(crate) struct StateMachine {
     machine: Arc<Machine>,
+    log: LogStore,
     writer: Arc<LogWriter>,
     /// Whether a snapshot was built or installed since the replica was started.
     has_snapshot: bool,
 }
 
 impl StateMachine {
-    pub(crate) fn new(machine: Arc<Machine>, writer: Arc<LogWriter>) -> Self {
-        Self { machine, writer, has_snapshot: false }
+    pub(crate) fn new(machine: Arc<Machine>, log: LogStore, writer: Arc<LogWriter>) -> Self {
+        Self { machine, log, writer, has_snapshot: false }
     }
 
     fn snapshot(&self, applied: Applied) -> Snapshot {
@@ -68,9 +69,10 @@ impl RaftStateMachine<Types> for StateMachine {
     {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = entries.next().await {
-            let pending = next?;
-            bytes += entry_cost(&pending.0);
-            batch.push(pending);
+            let (entry, responder) = next?;
+            let entry = self.log.with_payload(entry).map_err(io_error)?;
+            bytes += entry_cost(&entry);
+            batch.push((entry, responder));
             if bytes >= BATCH_BYTES || batch.len() >= BATCH_ENTRIES {
                 bytes = 0;
                 self.machine.apply(std::mem::take(&mut batch)).await?;
@@ -83,12 +85,12 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<Builder> {
         self.has_snapshot = true;
-        Some(Builder(Self::new(Arc::clone(&self.machine), Arc::clone(&self.writer))))
+        Some(Builder(Self::new(Arc::clone(&self.machine), self.log.clone(), Arc::clone(&self.writer))))
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         self.has_snapshot = true;
-        Builder(Self::new(Arc::clone(&self.machine), Arc::clone(&self.writer)))
+        Builder(Self::new(Arc::clone(&self.machine), self.log.clone(), Arc::clone(&self.writer)))
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, image: Image) -> Result<(), io::Error> {

@@ -78,7 +78,7 @@ fn open_with_limit(
     )?;
     let machine = Arc::new(machine);
     let store = LogStore::open(slot, log, data, Arc::clone(&writer), progress)?;
-    Ok((store, StateMachine::new(Arc::clone(&machine), writer), machine))
+    Ok((store.clone(), StateMachine::new(Arc::clone(&machine), store, writer), machine))
 }
 
 struct InMemory;
@@ -225,7 +225,7 @@ async fn the_members_are_known_while_the_data_cannot_be_written() {
 #[tokio::test]
 async fn who_applies_slowly_holds_little_in_memory_and_finds_the_rest_on_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, _, _) =
+    let (mut store, mut sm, machine) =
         open(Arc::new(MemEngine::default()), Arc::new(MemEngine::default()), dir.path().to_owned()).unwrap();
     let large = "x".repeat(1 << 20);
     for index in 0..50 {
@@ -234,8 +234,11 @@ async fn who_applies_slowly_holds_little_in_memory_and_finds_the_rest_on_disk() 
     }
     store.truncate_after(Some(id(45))).await.unwrap();
     append(&mut store, vec![entry(46, &["last"])]).await.unwrap();
-    let found: Vec<_> = store.entries_stream(0..100).await.map(|entry| entry.unwrap().log_id.index).collect().await;
-    assert_eq!(found, (0..47).collect::<Vec<_>>());
+    let read_ahead: Vec<_> = store.entries_stream(0..100).await.map(Result::unwrap).collect().await;
+    assert!(read_ahead.iter().map(|entry| entry.log_id.index).eq(0..47));
+    assert!(read_ahead.iter().map(super::log_writer::entry_cost).sum::<usize>() < 1 << 20);
+    apply(&mut sm, read_ahead).await.unwrap();
+    assert!(keys(&machine).into_keys().eq(["last", &large]));
     store.purge(id(46)).await.unwrap();
     assert_eq!(store.held(), 0);
 }

@@ -4,16 +4,16 @@
 use super::codec::{leader, membership, membership_bytes, put_replica};
 use super::codec::{put_leader, put_log_id, put_vote, read_log_id, read_vote, replica};
 use super::log_writer::{BLANK, MEMBERSHIP, NORMAL};
-use super::{Entry, LogId, Proposal, Types};
+use super::{Entry, LogId, Proposal, Types, Vote};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes, BytesMut};
+use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{EntryPayload, raft::StreamAppendResult};
 
 /// Range, sender and receiver of a message, which form the beginning of every message. A replica refuses a message that
 /// is addressed to another replica.
@@ -251,16 +251,14 @@ pub(crate) fn read_append_request(mut r: Reader) -> Result<AppendEntriesRequest<
     r.finish().map(|()| AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(crate) fn append_reply(response: &AppendEntriesResponse<Types>) -> BytesMut {
+/// Encodes the reply to an append request. A follower accepts all entries of a request or none. The hint that comes
+/// with a conflict is left out, because Hermod 0.3 can't read it.
+pub(crate) fn append_reply(result: &AppendResult<Types>) -> BytesMut {
     let mut out = done(64);
-    match response {
-        AppendEntriesResponse::Success => out.put_u8(0),
-        AppendEntriesResponse::PartialSuccess(upto) => {
-            out.put_u8(1);
-            put_log_id(&mut out, upto.as_ref());
-        }
-        AppendEntriesResponse::Conflict => out.put_u8(2),
-        AppendEntriesResponse::HigherVote(vote) => {
+    match result {
+        Ok(_) => out.put_u8(0),
+        Err(AppendError::Conflict { .. }) => out.put_u8(2),
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(3);
             put_vote(&mut out, vote);
         }
@@ -273,29 +271,32 @@ pub(crate) fn read_append_reply(
     mut r: Reader,
     prev: Option<LogId>,
     last: Option<LogId>,
-) -> Result<StreamAppendResult<Types>, WireError> {
-    let response = match r.u8()? {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(read_log_id(&mut r)?),
+) -> Result<AppendResult<Types>, WireError> {
+    let result = match (r.u8()?, prev) {
+        (0, _) => Ok(last),
+        (1, _) => Ok(read_log_id(&mut r)?),
         // A request from the beginning of the Raft log can't conflict.
-        2 if prev.is_some() => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(read_vote(&mut r)?),
-        other => return Err(WireError::Invalid { what: "the outcome of an append", value: u64::from(other) }),
+        (2, Some(log_id)) => Err(AppendError::Conflict { log_id, hint: None }),
+        (3, _) => Err(AppendError::HigherVote(read_vote(&mut r)?)),
+        (other, _) => return Err(WireError::Invalid { what: "the outcome of an append", value: u64::from(other) }),
     };
-    r.finish().map(|()| response.into_stream_result(prev, last))
+    r.finish().map(|()| result)
 }
 
 pub(crate) fn vote_request(address: &Address, kind: u8, request: &VoteRequest<Types>) -> BytesMut {
     let mut out = address.head(kind, 64);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
-    out.put_u8(u8::from(request.leadership_transfer));
+    out.put_u8(u8::from(request.leadership_transfer_from.is_some()));
     out
 }
 
-pub(crate) fn read_vote_request(mut r: Reader) -> Result<VoteRequest<Types>, WireError> {
-    let mut request = VoteRequest::new(read_vote(&mut r)?, read_log_id(&mut r)?);
-    request.leadership_transfer = r.u8()? != 0;
+/// Reads a vote request for a replica whose vote is `own`. The message says whether a leader has handed over to the
+/// candidate, but not which one. It counts as this replica's leader if the candidate asks for the next term.
+pub(crate) fn read_vote_request(mut r: Reader, own: Vote) -> Result<VoteRequest<Types>, WireError> {
+    let mut request = VoteRequest::<Types>::new(read_vote(&mut r)?, read_log_id(&mut r)?);
+    let is_next_term = own.leader_id.term.checked_add(1) == Some(request.vote.leader_id.term);
+    request.leadership_transfer_from = (r.u8()? != 0 && is_next_term).then_some(own);
     r.finish().map(|()| request)
 }
 
@@ -357,7 +358,7 @@ pub(crate) fn read_transfer_reply(mut r: Reader) -> Result<TransferLeaderRespons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Gathering, LeaderId, Membership, Origin, Vote};
+    use crate::raft::{Gathering, LeaderId, Membership, Origin};
     use base_types::WallMs;
     use std::collections::{BTreeMap, BTreeSet};
 
@@ -410,11 +411,32 @@ mod tests {
     }
 
     #[test]
+    fn append_replies_keep_the_encoding_of_earlier_releases() {
+        let vote = Vote { leader_id: *id(1).committed_leader_id(), committed: true };
+        let higher = [&[0, 3, 1][..], &3u64.to_be_bytes(), &9u64.to_be_bytes(), &1u64.to_be_bytes()].concat();
+        for (result, bytes) in [
+            (Ok(Some(id(6))), vec![0, 0]),
+            (Err(AppendError::Conflict { log_id: id(5), hint: None }), vec![0, 2]),
+            (Err(AppendError::HigherVote(vote)), higher),
+        ] {
+            assert_eq!(append_reply(&result), bytes);
+            assert_eq!(read_append_reply(read_reply(bytes.into()).unwrap(), Some(id(5)), Some(id(6))), Ok(result));
+        }
+    }
+
+    #[test]
     fn votes_transfers_and_refusals_survive() {
         let vote = Vote { leader_id: *id(1).committed_leader_id(), committed: false };
         let mut request = VoteRequest::new(vote, Some(id(4)));
-        request.leadership_transfer = true;
-        assert_eq!(read_vote_request(body(vote_request(&address(), kind::VOTE, &request))), Ok(request));
+        let leader = |term| Vote { leader_id: LeaderId { term, node_id: 8.into() }, committed: true };
+        // A handover overrides only the lease of the leader in the term before the candidate's.
+        for (from, own, read) in [(Some(2), 2, Some(2)), (Some(2), 3, None), (None, 2, None)] {
+            request.leadership_transfer_from = from.map(leader);
+            let message = vote_request(&address(), kind::VOTE, &request);
+            assert_eq!(message.last(), Some(&u8::from(from.is_some())));
+            request.leadership_transfer_from = read.map(leader);
+            assert_eq!(read_vote_request(body(message), leader(own)).as_ref(), Ok(&request));
+        }
         let response = VoteResponse::new(vote, Some(id(4)), true);
         assert_eq!(read_vote_reply(read_reply(vote_reply(&response).freeze()).unwrap()), Ok(response));
         let transfer = TransferLeaderRequest::new(vote, 8.into(), None);

@@ -4,6 +4,7 @@
 use super::majority_clock::INTERRUPTED_AGAIN;
 use super::replica::Replica;
 use crate::config::KvConfig;
+use crate::raft::LogId;
 use crate::raft::wire::{Address, kind};
 use base_kv_api::ReplicaId;
 use base_rpc::{Lane, Service};
@@ -53,6 +54,8 @@ pub(super) struct ElectionTimer {
     /// Whether the replica, since its start, has asked the other members whether a recovery has replaced the Raft
     /// group, and has waited for their answers.
     informed: bool,
+    /// Log entries with the latest and the committed membership, as of the last tick.
+    memberships: [Option<LogId>; 2],
 }
 
 impl Replica {
@@ -183,7 +186,7 @@ impl Replica {
     /// be sent in one network message.
     pub(crate) fn tick(&self, with_heartbeat: bool) -> bool {
         let metrics = self.raft.server_metrics();
-        let (state, may_lead, alone, decides) = {
+        let (state, may_lead, alone, decides, memberships) = {
             let now = metrics.borrow_watched();
             let members = now.membership_config.membership();
             let voters = members.get_joint_config();
@@ -192,8 +195,12 @@ impl Replica {
             let before = now.committed_membership_config.membership().get_joint_config();
             let may_lead = voters.iter().chain(before).any(|voters| voters.contains(&self.id));
             let decides = voters.iter().all(|voters| voters.len() == 1 && voters.contains(&self.id));
-            (now.state, may_lead, members.nodes().nth(1).is_none(), decides)
+            let memberships = [*now.membership_config.log_id(), *now.committed_membership_config.log_id()];
+            (now.state, may_lead, members.nodes().nth(1).is_none(), decides, memberships)
         };
+        if std::mem::replace(&mut self.election_timer.lock().memberships, memberships) != memberships {
+            self.group_changed.notify_one();
+        }
         if self.majority_clock.has_changed(self.working_since()) {
             self.shared.changed();
         }
@@ -290,7 +297,7 @@ impl Replica {
             if !answered {
                 tracing::warn!(store = self.store, range = %self.range, "this replica leads the range, but no majority of the voters answers, so it can't commit commands");
             }
-            self.majority_changed.notify_one();
+            self.group_changed.notify_one();
         }
         answered
     }
@@ -342,6 +349,7 @@ impl ElectionTimer {
             awaited: Vec::new(),
             warned: None,
             informed: false,
+            memberships: [None; 2],
         }
     }
 

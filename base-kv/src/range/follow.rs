@@ -2,9 +2,9 @@
 
 use super::election_timer::MAJORITY_LOST;
 use super::replica::{Phase, Replica};
+use crate::raft::change_members;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::Precondition;
 use openraft::{ReadPolicy, ServerState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,10 +31,11 @@ fn report_leader(replica: &Replica, is_alone: bool) {
 /// changes, until the replica stops.
 pub(super) async fn follow(replica: Arc<Replica>) {
     let mut metrics = replica.raft.server_metrics();
+    let mut votes = replica.raft.watch_vote_progress();
     let mut led_in = None;
     let mut members = None;
     loop {
-        let (leads, leader, config, halfway, is_alone) = {
+        let (leads, leader, config, halfway, is_alone, vote) = {
             let now = metrics.borrow_and_update();
             let majority = replica.majority.load(Ordering::Acquire);
             let leads = (now.state == ServerState::Leader && majority).then_some(now.vote.leader_id);
@@ -44,7 +45,7 @@ pub(super) async fn follow(replica: Arc<Replica>) {
             let (at, committed) = (*now.membership_config.log_id(), *now.committed_membership_config.log_id());
             let halfway = membership.get_joint_config().len() > 1 && at == committed;
             let is_alone = membership.nodes().count() == 1;
-            (leads, leader.zip(node), (now.state, at, committed), halfway, is_alone)
+            (leads, leader.zip(node), (now.state, at, committed), halfway, is_alone, now.vote)
         };
         if members != Some(config) {
             members = Some(config);
@@ -82,9 +83,13 @@ pub(super) async fn follow(replica: Arc<Replica>) {
         }
         // A leader that is not yet certain to lead checks this again soon.
         let unsure = leads.is_some() && led_in.is_none();
+        // The metrics of a follower change with every message from its leader, so it watches only its vote. If the
+        // metrics show another vote, one of the two is about to catch up.
+        let is_settled = leader.is_some() && votes.get() == Some(vote);
         tokio::select! {
-            changed = metrics.changed() => if changed.is_err() { break },
-            () = replica.majority_changed.notified() => {}
+            changed = metrics.changed(), if !is_settled => if changed.is_err() { break },
+            changed = votes.changed(), if is_settled => if changed.is_err() { break },
+            () = replica.group_changed.notified() => {}
             () = sleep(CHECK_AGAIN), if unsure => {}
             () = sleep(replica.stretch(LEFT_HALFWAY)), if halfway && led_in.is_some() => finish_change(&replica),
         }
@@ -107,10 +112,9 @@ pub(super) async fn follow(replica: Arc<Replica>) {
 fn finish_change(replica: &Arc<Replica>) {
     let membership = replica.membership();
     let Some(target) = membership.membership().get_joint_config().get(1).cloned() else { return };
-    let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
     let replica = Arc::clone(replica);
     base_task::critical("change of voters").spawn(async move {
-        match replica.raft.change_membership_if(target, false, [unchanged]).await {
+        match change_members(&replica.raft, *membership.log_id(), target.into(), false).await {
             Ok(_) | Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {}
             Err(error) => {
                 tracing::warn!(range = %replica.range, %error, "can't complete a change of voters yet; the leader tries again");

@@ -15,12 +15,14 @@ use crate::off_thread::off_thread;
 use crate::raft::{
     Fence, FullDisk, Host, InSync, Incoming, LogId, LogStore, LogWriter, Machine, MachineLimits, OLDER_COPY,
     OutcomeReceiver, Peers, Progress, Promise, Raft, SharedCoproc, SharedNetwork, Slot, StateMachine, StoredMembership,
+    Vote,
 };
 use crate::space::Space;
 use crate::stats::{KvObserver, RangeStats, Role};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::{KvError, MutateError, RangeId, ReplicaId};
 use base_types::{Clock, NodeId};
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
@@ -59,7 +61,8 @@ pub(crate) struct Replica {
     pub(super) suspending: AtomicBool,
     /// Whether a majority answers this replica. Only meaningful while it leads.
     pub(super) majority: AtomicBool,
-    pub(super) majority_changed: Notify,
+    /// Wakes [`follow`] when `majority` or the membership has changed.
+    pub(super) group_changed: Notify,
     /// The range of another cluster that is about to replace the data of this replica. It counts only until the given
     /// time, unless [`Replica::yield_to`] records it again.
     pub(super) winner: Mutex<Option<(RangeId, Instant)>>,
@@ -139,11 +142,11 @@ fn raft_config(config: &KvConfig) -> openraft::Config {
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         enable_tick: false,
-        // From openraft 0.10.1 on, elections have a timer of their own, which ignores `enable_tick`.
+        // Elections have a timer of their own, which ignores `enable_tick`.
         enable_elect: false,
         enable_pre_vote: Some(true),
-        // A restarted leader has not applied everything that it acknowledged, and does not know how much that was. Only
-        // an election shows this, but openraft would by default let it continue as leader.
+        // By default, a restarted leader campaigns at once. It must first find out whether a recovery has replaced its
+        // Raft group.
         enable_leader_restore: Some(false),
         // Flushing and purging also depend on the size of entries, which openraft does not count. So
         // `Machine::purge_due` decides when to do it.
@@ -154,7 +157,7 @@ fn raft_config(config: &KvConfig) -> openraft::Config {
         // A follower whose data directory was replaced by an older copy gets the entries again that it had
         // acknowledged.
         allow_log_reversion: Some(true),
-        backoff: "50ms 100ms 200ms ..500ms".into(),
+        backoff: Some("50ms 100ms 200ms ..500ms".into()),
         api_channel_size: Some(256),
         notification_channel_size: Some(1024),
         state_machine_channel_size: Some(256),
@@ -254,7 +257,7 @@ impl Replica {
             has_next: Arc::clone(&has_next),
             is_voter: Arc::new(move |replica| members.membership().voter_ids().any(|voter| voter == replica)),
         };
-        let state_machine = StateMachine::new(Arc::clone(&machine), writer);
+        let state_machine = StateMachine::new(Arc::clone(&machine), log.clone(), writer);
         let raft = start_raft(shared, id, start, peers, log.clone(), state_machine).await?;
         let (requests, waiting) = RequestQueues::new();
         let seed = id.store ^ id.counter.rotate_left(32) ^ shared.series | 1;
@@ -277,7 +280,7 @@ impl Replica {
             has_next,
             suspending: AtomicBool::new(false),
             majority: AtomicBool::new(true),
-            majority_changed: Notify::new(),
+            group_changed: Notify::new(),
             winner: Mutex::default(),
             shared: shared.clone(),
             stopping: OnceLock::new(),
@@ -367,16 +370,21 @@ impl Replica {
     }
 
     /// Stops the tasks and the Raft instance of the replica. Callers that wait for the replica get `why` as the reason.
-    pub(crate) async fn stop(&self, why: &str) {
-        self.stopping.get_or_init(|| why.to_owned());
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(range = %self.range, %error, "the Raft instance of a replica did not stop cleanly");
-        }
-        self.machine.close().await;
-        self.halt(why);
+    pub(crate) fn stop<'a>(&'a self, why: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.stopping.get_or_init(|| why.to_owned());
+            if let Err(error) = self.raft.shutdown().await {
+                tracing::warn!(range = %self.range, %error, "the Raft instance of a replica did not stop cleanly");
+            }
+            self.machine.close().await;
+            self.halt(why);
+        })
     }
 
     pub(super) fn halt(&self, why: &str) {
+        if let Some(in_sync) = &self.in_sync {
+            in_sync.set_leader(None);
+        }
         self.phase.send_if_modified(|phase| {
             let first = !matches!(phase, Phase::Stopped(_));
             if first {
@@ -396,6 +404,11 @@ impl Replica {
     /// Checks whether Raft reports this replica as the leader.
     pub(crate) fn is_leader(&self) -> bool {
         self.raft.server_metrics().borrow_watched().state == ServerState::Leader
+    }
+
+    /// Returns the leader or candidate for which this replica has voted last.
+    pub(crate) fn vote(&self) -> Vote {
+        self.raft.server_metrics().borrow_watched().vote
     }
 
     /// Returns the membership that is in force, whether committed or not.

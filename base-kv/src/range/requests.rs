@@ -11,8 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use openraft::EntryPayload;
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
@@ -79,7 +78,7 @@ impl Replica {
     /// Requests of a replaced leader do not count, because Raft refuses them.
     fn contradicts(&self, request: &AppendEntriesRequest<Types>) -> Option<KvError> {
         let ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
-        self.log.contradicts(ids).filter(|_| request.vote >= self.raft.server_metrics().borrow_watched().vote)
+        self.log.contradicts(ids).filter(|_| request.vote >= self.vote())
     }
 
     /// Returns the answer to a candidate that lacks committed entries of this replica; see [`LogStore::contradicts`].
@@ -88,7 +87,7 @@ impl Replica {
     /// a second time in the same term, and then this term has two logs.
     pub(crate) fn refuse_vote(&self, request: &VoteRequest<Types>) -> Option<VoteResponse<Types>> {
         self.log.contradicts(request.last_log_id.iter())?;
-        Some(VoteResponse::new(self.raft.server_metrics().borrow_watched().vote, self.log.last(), false))
+        Some(VoteResponse::new(self.vote(), self.log.last(), false))
     }
 
     /// Passes a proposal of another node to Raft, in the order of the calls.
@@ -100,6 +99,37 @@ impl Replica {
     pub(super) fn propose_for(&self, proposal: Proposal, sender: Sender) {
         // If too many proposals wait, this one is dropped, and its sender repeats it.
         let _ = self.requests.proposals.try_send((proposal, sender));
+    }
+
+    /// Passes an append request to Raft. A refusal is sent at once. If Raft accepts the request, returns its result
+    /// when the entries are on disk.
+    async fn take_append(self: Arc<Self>, (request, back): Append) -> Option<(AppendResult<Types>, AppendReply)> {
+        // Hold the pass until Raft has taken the entries. If the replica is asked to leave the Raft group for a
+        // recovery, it does so only after that.
+        let Some(_pass) = self.fence.pass() else {
+            back.send(wire::reply(Err(Refusal::Unknown)));
+            return None;
+        };
+        if let Some(error) = self.contradicts(&request) {
+            back.send(wire::reply(Err(Refusal::Failed(error.cause.clone()))));
+            self.refuse(&error);
+            return None;
+        }
+        self.count(&request.entries);
+        match self.raft.append_entries(request).await {
+            Ok(accepted @ Ok(_)) => return Some((accepted, back)),
+            Ok(refused) => self.answer_append(&refused, back),
+            Err(error) => back.send(wire::reply(Err(Refusal::Failed(error.to_string())))),
+        }
+        None
+    }
+
+    fn answer_append(&self, result: &AppendResult<Types>, back: AppendReply) {
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
+            self.record_contact();
+            self.works();
+        }
+        back.send(wire::reply(Ok(wire::append_reply(result))));
     }
 
     /// Counts entries that are added to the Raft log, and records their timestamps.
@@ -116,6 +146,9 @@ impl Replica {
 
 /// Passes append requests from leaders to Raft, in the order in which they arrived, with many in progress at the same
 /// time.
+///
+/// Accepted requests are also answered in order. openraft would answer a heartbeat before earlier entries are on disk,
+/// so that a replica with a stalled disk would count toward a working majority, and could become a voter or the leader.
 async fn take_appends(replica: Arc<Replica>, mut appends: mpsc::Receiver<Append>) {
     let mut pending = FuturesOrdered::new();
     let mut phase = replica.phase.subscribe();
@@ -123,34 +156,14 @@ async fn take_appends(replica: Arc<Replica>, mut appends: mpsc::Receiver<Append>
         tokio::select! {
             biased;
             append = appends.recv(), if pending.len() < APPENDS_WAITING => {
-                let Some((request, back)) = append else { return };
-                let replica = Arc::clone(&replica);
-                pending.push_back(async move {
-                    // Hold the pass until Raft has taken the entries. If the replica is asked to leave the Raft group
-                    // for a recovery, it does so only after that.
-                    let Some(_pass) = replica.fence.pass() else {
-                        return back.send(wire::reply(Err(Refusal::Unknown)));
-                    };
-                    if let Some(error) = replica.contradicts(&request) {
-                        back.send(wire::reply(Err(Refusal::Failed(error.cause.clone()))));
-                        return replica.refuse(&error);
-                    }
-                    replica.count(&request.entries);
-                    let outcome = replica.raft.append_entries(request).await;
-                    let done = match &outcome {
-                        Ok(response) => {
-                            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                                replica.record_contact();
-                                replica.works();
-                            }
-                            Ok(wire::append_reply(response))
-                        }
-                        Err(error) => Err(Refusal::Failed(error.to_string())),
-                    };
-                    back.send(wire::reply(done));
-                });
+                let Some(append) = append else { return };
+                pending.push_back(Arc::clone(&replica).take_append(append));
             }
-            Some(()) = pending.next(), if !pending.is_empty() => {}
+            Some(accepted) = pending.next(), if !pending.is_empty() => {
+                if let Some((result, back)) = accepted {
+                    replica.answer_append(&result, back);
+                }
+            }
             _ = phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))) => return,
         }
     }

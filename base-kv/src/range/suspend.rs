@@ -2,9 +2,10 @@
 //! acknowledgement waits for all voters, a voter that delays acknowledgements becomes a learner.
 
 use super::Replica;
+use crate::raft::{ChangeError, LogId, change_members};
 use base_kv_api::ReplicaId;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::Precondition;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl Replica {
     pub(crate) fn suspend_late(self: &Arc<Self>) {
         let Some(in_sync) = &self.in_sync else { return };
         let time_limit = self.stretch(TIMEOUT);
-        let (late, remaining, unchanged) = {
+        let (late, remaining, at) = {
             let metrics = self.raft.metrics();
             let now = metrics.borrow_watched();
             let (at, committed) = (*now.membership_config.log_id(), *now.committed_membership_config.log_id());
@@ -81,15 +82,14 @@ impl Replica {
             if late.is_empty() {
                 return;
             }
-            (late, remaining, Precondition::LastMembershipLogId { last_membership_log_id: at })
+            (late, remaining, at)
         };
         if self.suspending.swap(true, Ordering::AcqRel) {
             return;
         }
         let replica = Arc::clone(self);
         base_task::critical("change of voters").spawn(async move {
-            let members = ChangeMembers::ReplaceAllVoters(remaining);
-            let changed = replica.raft.change_membership_if(members, true, [unchanged]).await;
+            let changed = replica.demote_all_but(remaining, at).await;
             let (store, range) = (replica.store, replica.range);
             match changed {
                 Ok(_) => tracing::warn!(store, %range, ?late, "demoted voters to learners: they delay all commits"),
@@ -97,5 +97,22 @@ impl Replica {
             }
             replica.suspending.store(false, Ordering::Release);
         });
+    }
+
+    /// Demotes all other voters of the membership from log entry `at`. A new leader must commit an entry before it may
+    /// change the membership, so that entry can't wait for the voters that are about to be demoted.
+    async fn demote_all_but(&self, voters: BTreeSet<ReplicaId>, at: Option<LogId>) -> Result<LogId, ChangeError> {
+        let demote = || change_members(&self.raft, at, ChangeMembers::ReplaceAllVoters(voters.clone()), true);
+        let outcome = demote().await;
+        if let Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) = &outcome
+            && matches!(error, ChangeMembershipError::UncommittedLeaderLog(_))
+            && let (Some(in_sync), Some(last)) = (&self.in_sync, self.last())
+        {
+            in_sync.commit_first_entry(last.index, voters.clone());
+            if timeout(self.stretch(TIMEOUT), self.machine.reached(last.index)).await.is_ok() {
+                return demote().await;
+            }
+        }
+        outcome
     }
 }
