@@ -168,9 +168,11 @@ mqttServiceConfig:
     # Maximum size of a CONNECT packet, capped at MaxUserPayloadBytes. This limits the memory that unauthenticated
     # clients can use. The default fits the largest will (64 KiB) plus 32 KiB for everything else. (1024 to 1048576 B)
     maxConnectByteSize: 98304
-    # Maximum outgoing data buffered across all clients. 0: a quarter of the machine's or container's memory. A client's
-    # buffer may grow until it equals the remaining free space, so a single slow client can use half of the total. After
-    # that, its QoS 0 messages are dropped and counted as slow_receiver in hermod_messages_dropped_total. (0 to 2⁶⁴-1 B)
+    # Maximum amount of outgoing data that the node buffers for all clients together. 0: a quarter of the machine's or
+    # container's memory. (0 to 2⁶⁴-1 B)
+    # A client's buffer may grow until it is as large as the space that is still free, so a single slow client can use
+    # half of the total. Its QoS 0 messages are then dropped, and counted with the cause slow_receiver in
+    # hermod_messages_dropped_total.
     maxOutBoundBufferBytes: 0
     # Number of threads that serve connections. 0: half the CPU cores, which leaves the other half for the replicated
     # stores. (0 to 1024)
@@ -198,9 +200,10 @@ apiServerConfig:
     crlFile:
     clientAuth: NONE
     legacyCertificates: false
-  # API token with full access, sent as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or
-  # `env:NAME`. Use `hermod token` to create tokens with fewer permissions. Empty: local processes that run as the
-  # node's user, except proxies, have full access without a token.
+  # API token that grants full access, sent as `Authorization: Bearer …`. It must have at least 16 characters, and can
+  # be given as a literal, `file:PATH` or `env:NAME`. Use `hermod token` to create tokens with fewer permissions.
+  # If this key is empty, local processes that run as the node's user have full access without a token, unless they are
+  # proxies.
   token:
 
 # Whether clients may connect without a username.
@@ -214,11 +217,11 @@ allowAnonymous:
 
 # Authentication and authorization.
 auth:
-  # File of usernames and password hashes (argon2id), managed with `hermod user add --file`. Empty: only auth.providers,
-  # if any, authenticate clients.
-  # Ten different wrong passwords for one user from one address within a minute lock that user out from that address for
-  # five minutes. The lockout is logged and does not affect other users. Clients behind a proxy all share its address
-  # unless proxyProtocol is enabled.
+  # File of usernames and password hashes (argon2id), managed with `hermod user add --file`. If this key is empty,
+  # clients are authenticated only if auth.providers is set.
+  # If one address tries ten different wrong passwords for a user within a minute, that user is locked out from that
+  # address for five minutes. The lockout is logged and does not affect other users. Clients behind a proxy all share
+  # its address unless proxyProtocol is enabled.
   # Each password is verified once after startup, and connecting clients queue for this check. If every device has its
   # own account, long random passwords (`hermod user add --generate`) are much faster to verify. See docs/access.md.
   usersFile:
@@ -235,9 +238,9 @@ auth:
   # Renamed users, as a list of `old=new`. Each session belongs to a user, so a device needs an entry here to resume its
   # session under a new username. Otherwise it is refused until the session expires. See docs/access.md.
   renamedUsers: []
-  # How often to reload users, ACL and certificate files that have changed. If a file is invalid, the previous version
-  # stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload. 0: reload only on SIGHUP.
-  # (0 to 86400 s)
+  # How often to check the users, ACL and certificate files for changes and reload them. If a file is invalid, the
+  # previous version stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload. 0: reload
+  # only on SIGHUP. (0 to 86400 s)
   reloadIntervalSec: 5
   # Reason code for a denied subscription in MQTT 5.0: `not-authorized` (0x87) or `generic` (0x80). MQTT 3.1 and 3.1.1
   # clients always get 0x80.
@@ -256,7 +259,8 @@ tenantSettings:
   # as Server Keep Alive in CONNACK. MQTT 3.1 and 3.1.1 have no such field, so those clients are not affected.
   # (0 to 65535 s)
   # A lower value detects dead clients sooner, but disconnects clients that ignore Server Keep Alive, such as paho-mqtt.
-  # Even without a limit, TCP keepalive detects dead connections: it starts probing after 120 s of inactivity.
+  # For that reason, there is no limit by default. Dead connections are still detected by TCP keepalive, which starts
+  # probing after 120 s of inactivity.
   MaxKeepAliveSeconds: 0
   # Minimum keep-alive. A shorter one is raised to this value, which MQTT 5.0 clients get as Server Keep Alive in
   # CONNACK. A higher value delays the detection of dead clients. Clients that disable keep-alive are not affected.
@@ -280,15 +284,17 @@ tenantSettings:
   ForceTransient: false
   # Maximum size of an incoming packet, including the topic and properties. MQTT 5.0 clients get it as Maximum Packet
   # Size in CONNACK. A client that sends a larger packet is disconnected. A higher value lets a single client use more
-  # memory. In a cluster, the limit is capped at 12 MiB, the largest message that nodes can exchange. (1 to 268435455 B)
+  # memory. (1 to 268435455 B)
+  # In a cluster, the limit is capped at 12 MiB, because nodes cannot exchange larger messages.
   # The default of 8 MiB fits the device list that zigbee2mqtt publishes for several hundred devices.
   MaxUserPayloadBytes: 8388608
   # Maximum payload size of a will message. A client with a larger will is refused. (1 to 262144000 B)
   MaxLastWillBytes: 65536
   # Whether to delay will messages when the broker shuts down gracefully. If true, a will is published only if its
   # client does not reconnect within 20 s, or within its Will Delay Interval if that is longer. If false, a shutdown is
-  # treated like a lost connection. On a standalone node, the 20 s count from the next startup, even after a crash.
-  # (true or false)
+  # treated like a lost connection. (true or false)
+  # On a standalone node, clients have nowhere else to reconnect, so the 20 s start when the node is running again. This
+  # also applies after a crash.
   NoLWTWhenServerShuttingDown: true
   # Whether to validate payloads that an MQTT 5.0 client declares as UTF-8. If true, messages and wills with invalid
   # UTF-8 are rejected. (true or false)
@@ -332,8 +338,8 @@ tenantSettings:
   # (1 to 4294967295 filters)
   MaxTopicFiltersPerInbox: 65536
   # Maximum number of connected members of a shared subscription. Additional members are rejected with Quota exceeded.
-  # The limit applies per node, so three nodes allow three times as many. Members whose session is in the session store
-  # are not counted and never rejected. (1 to 4294967295 members)
+  # The limit applies per node, so three nodes allow three times as many. Members whose session is stored, such as those
+  # with persistent sessions, are not counted and are never rejected. (1 to 4294967295 members)
   MaxSharedGroupMembers: 10000
   # Maximum number of shared subscriptions that one message is delivered to. The rest do not receive it.
   # (1 to 4294967295 groups)
@@ -341,8 +347,9 @@ tenantSettings:
   # Maximum number of persistent sessions that one message is delivered to. The rest do not receive it.
   # (1 to 2⁶⁴-1 sessions)
   MaxPersistentFanout: 2147483647
-  # Limit on a message's size multiplied by the number of persistent sessions that receive it. Sessions beyond the limit
-  # do not receive the message. A higher value lets one large message take up more disk space. (1 to 2⁶⁴-1 B)
+  # Maximum amount of queue space that one message may take, calculated as its size multiplied by the number of
+  # persistent sessions that receive it. Sessions beyond the limit do not receive the message. A higher value lets one
+  # large message take up more disk space. (1 to 2⁶⁴-1 B)
   MaxPersistentFanoutBytes: 9223372036854775807
   # Maximum number of in-flight (unacknowledged) QoS 1 and 2 messages from a client. MQTT 5.0 clients get it as Receive
   # Maximum in CONNACK and are disconnected if they exceed it. For older clients, the broker pauses reading until it has
@@ -375,11 +382,11 @@ tenantSettings:
   # Maximum inbound bandwidth per connection. A client that sends faster is throttled, not disconnected. 0: no limit.
   # (0 to 2⁶⁴-1 B/s)
   InBoundBandWidth: 0
-  # Maximum amount of data buffered in memory for a client that has read nothing for 5 s. Above the limit, its QoS 0
-  # messages are dropped and other messages stay in its session queue. During the first 5 s, the buffer may grow to 8
-  # times this size. A client that keeps reading, however slowly, gets every message as long as the node has memory
-  # (maxOutBoundBufferBytes). A higher value tolerates longer pauses, but takes more memory per stalled client.
-  # (65536 to 2⁶⁴-1 B)
+  # Maximum amount of data buffered in memory for a stalled client, that is, one that has read nothing for 5 s. Above
+  # the limit, the client's QoS 0 messages are dropped and its other messages stay in its session queue. A higher value
+  # tolerates longer pauses, but takes more memory per stalled client. (65536 to 2⁶⁴-1 B)
+  # During the first 5 s of a pause, the buffer may grow to 8 times this size. A client that keeps reading, however
+  # slowly, gets every message as long as the node has memory for it (see maxOutBoundBufferBytes).
   # The default is 16 MiB because a camera can send dozens of images before its subscriber reads the first.
   OutBoundBufferBytes: 16777216
   # Maximum outbound bandwidth per connection. Excess data is delayed. 0: no limit. (0 to 2⁶⁴-1 B/s)
@@ -535,8 +542,9 @@ clusterConfig:
   # Node labels for use by balancers, such as `{rack: a}`. ReplicaCntBalancer can use them to spread voters across racks
   # (spreadVotersOver).
   labels:
-  # Address at which clients reach this node or its node group, such as `blue.example.org:8883`. Nodes that do not serve
-  # an MQTT 5.0 client's tenant send this address as Server Reference (docs/tenants.md).
+  # Address at which clients reach this node or its node group, such as `blue.example.org:8883`. Other nodes send it as
+  # the Server Reference when they redirect an MQTT 5.0 client here, either because they do not serve its tenant
+  # (docs/tenants.md) or because they are in a standby region (docs/regions.md).
   clientAddress:
   # IP address to bind, for both UDP and TCP. `*` binds all IPv4 addresses and requires advertiseHost. Empty: 127.0.0.1.
   # An address that other machines can reach requires secret, tls or `insecure: true`.
@@ -557,9 +565,9 @@ clusterConfig:
   secret:
   # A second secret to accept while you rotate the secret with a rolling restart (docs/cluster.md).
   otherSecret:
-  # Initial cluster size. A node without data bootstraps a cluster only after a majority of this many nodes have found
-  # each other, even if clusterDomainName resolves to no other node yet. This keeps a node that lost its disk from
-  # starting a second, empty cluster while the others are down. The Helm chart sets this key. (1 to 1000)
+  # Number of nodes in a new cluster. A node without data bootstraps a cluster only after a majority of these nodes have
+  # found each other, even if clusterDomainName does not list any other node yet. This keeps a node that has lost its
+  # disk from starting a second, empty cluster while the others are down. The Helm chart sets this key. (1 to 1000)
   expectedNodes: 1
   # Whether to rebalance clients automatically, for example after a rolling restart. If this node has far more clients
   # than the others for two minutes, it gradually disconnects the excess, as `hermod rebalance` does
@@ -587,7 +595,8 @@ events:
   # URL (`http://` or `https://`) that receives events as JSON, in batches of up to 500 and at most once a second.
   # Empty: no webhook.
   webhook:
-  # Token sent to the webhook as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or `env:NAME`.
+  # Token sent to the webhook as `Authorization: Bearer …`. It must have at least 16 characters, and can be given as a
+  # literal, `file:PATH` or `env:NAME`.
   webhookToken:
 
 # Logging. The node logs to standard error.

@@ -27,8 +27,9 @@ section! {
         /// Node labels for use by balancers, such as `{rack: a}`. ReplicaCntBalancer can use them to spread voters
         /// across racks (spreadVotersOver).
         labels: Labels = Labels::default(), "labels";
-        /// Address at which clients reach this node or its node group, such as `blue.example.org:8883`. Nodes that do
-        /// not serve an MQTT 5.0 client's tenant send this address as Server Reference (docs/tenants.md).
+        /// Address at which clients reach this node or its node group, such as `blue.example.org:8883`. Other nodes
+        /// send it as the Server Reference when they redirect an MQTT 5.0 client here, either because they do not serve
+        /// its tenant (docs/tenants.md) or because they are in a standby region (docs/regions.md).
         client_address: Option<String> = None, "clientAddress";
         /// IP address to bind, for both UDP and TCP. `*` binds all IPv4 addresses and requires advertiseHost. Empty:
         /// 127.0.0.1.
@@ -52,9 +53,10 @@ section! {
         secret: Option<SecretText> = None, "secret";
         /// A second secret to accept while you rotate the secret with a rolling restart (docs/cluster.md).
         other_secret: Option<SecretText> = None, "otherSecret";
-        /// Initial cluster size. A node without data bootstraps a cluster only after a majority of this many nodes have
-        /// found each other, even if clusterDomainName resolves to no other node yet. This keeps a node that lost its
-        /// disk from starting a second, empty cluster while the others are down. The Helm chart sets this key.
+        /// Number of nodes in a new cluster. A node without data bootstraps a cluster only after a majority of these
+        /// nodes have found each other, even if clusterDomainName does not list any other node yet. This keeps a node
+        /// that has lost its disk from starting a second, empty cluster while the others are down. The Helm chart sets
+        /// this key.
         expected_nodes: u16 = 1, "expectedNodes" in 1..=1000;
         /// Whether to rebalance clients automatically, for example after a rolling restart. If this node has far more
         /// clients than the others for two minutes, it gradually disconnects the excess, as `hermod rebalance` does

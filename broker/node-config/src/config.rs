@@ -130,9 +130,11 @@ section! {
         /// Maximum size of a CONNECT packet, capped at MaxUserPayloadBytes. This limits the memory that unauthenticated
         /// clients can use. The default fits the largest will (64 KiB) plus 32 KiB for everything else.
         max_connect_bytes: u32 = 98_304, "maxConnectByteSize" in 1024..=1_048_576, "B";
-        /// Maximum outgoing data buffered across all clients. 0: a quarter of the machine's or container's memory. A
-        /// client's buffer may grow until it equals the remaining free space, so a single slow client can use half of
-        /// the total. After that, its QoS 0 messages are dropped and counted as slow_receiver in
+        /// Maximum amount of outgoing data that the node buffers for all clients together. 0: a quarter of the
+        /// machine's or container's memory.
+        ///
+        /// A client's buffer may grow until it is as large as the space that is still free, so a single slow client can
+        /// use half of the total. Its QoS 0 messages are then dropped, and counted with the cause slow_receiver in
         /// hermod_messages_dropped_total.
         max_out_bound_buffer_bytes: u64 = 0, "maxOutBoundBufferBytes" in 0..=u64::MAX, "B";
         /// Number of threads that serve connections. 0: half the CPU cores, which leaves the other half for the
@@ -164,9 +166,12 @@ section! {
         enable_ssl: bool = false, "enableSSL";
         /// Certificates, as for mqttServiceConfig.server.tlsListener.
         ssl: SslConfig = SslConfig::default(), "sslConfig";
-        /// API token with full access, sent as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or
-        /// `env:NAME`. Use `hermod token` to create tokens with fewer permissions. Empty: local processes that run as
-        /// the node's user, except proxies, have full access without a token.
+        /// API token that grants full access, sent as `Authorization: Bearer …`. It must have at least 16 characters,
+        /// and can be given as a literal, `file:PATH` or `env:NAME`. Use `hermod token` to create tokens with fewer
+        /// permissions.
+        ///
+        /// If this key is empty, local processes that run as the node's user have full access without a token, unless
+        /// they are proxies.
         token: Option<SecretText> = None, "token";
     }
 }
@@ -183,12 +188,12 @@ impl ApiServerConfig {
 section! {
     /// Files with users and access rules.
     AuthConfig {
-        /// File of usernames and password hashes (argon2id), managed with `hermod user add --file`. Empty: only
-        /// auth.providers, if any, authenticate clients.
+        /// File of usernames and password hashes (argon2id), managed with `hermod user add --file`. If this key is
+        /// empty, clients are authenticated only if auth.providers is set.
         ///
-        /// Ten different wrong passwords for one user from one address within a minute lock that user out from that
-        /// address for five minutes. The lockout is logged and does not affect other users. Clients behind a proxy all
-        /// share its address unless proxyProtocol is enabled.
+        /// If one address tries ten different wrong passwords for a user within a minute, that user is locked out from
+        /// that address for five minutes. The lockout is logged and does not affect other users. Clients behind a proxy
+        /// all share its address unless proxyProtocol is enabled.
         ///
         /// Each password is verified once after startup, and connecting clients queue for this check. If every device
         /// has its own account, long random passwords (`hermod user add --generate`) are much faster to verify. See
@@ -207,9 +212,9 @@ section! {
         /// resume its session under a new username. Otherwise it is refused until the session expires. See
         /// docs/access.md.
         renamed_users: Vec<Rename> = Vec::new(), "renamedUsers";
-        /// How often to reload users, ACL and certificate files that have changed. If a file is invalid, the previous
-        /// version stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload. 0: reload
-        /// only on SIGHUP.
+        /// How often to check the users, ACL and certificate files for changes and reload them. If a file is invalid,
+        /// the previous version stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload.
+        /// 0: reload only on SIGHUP.
         reload_interval_sec: u32 = 5, "reloadIntervalSec" in 0..=86_400, "s";
         /// Reason code for a denied subscription in MQTT 5.0: `not-authorized` (0x87) or `generic` (0x80). MQTT 3.1 and
         /// 3.1.1 clients always get 0x80.
@@ -298,8 +303,8 @@ section! {
         /// URL (`http://` or `https://`) that receives events as JSON, in batches of up to 500 and at most once a
         /// second. Empty: no webhook.
         webhook: Option<String> = None, "webhook";
-        /// Token sent to the webhook as `Authorization: Bearer …`. Give at least 16 characters, `file:PATH` or
-        /// `env:NAME`.
+        /// Token sent to the webhook as `Authorization: Bearer …`. It must have at least 16 characters, and can be
+        /// given as a literal, `file:PATH` or `env:NAME`.
         webhook_token: Option<SecretText> = None, "webhookToken";
     }
 }

@@ -24,8 +24,8 @@ macro_rules! client_settings {
                 /// clients are not affected.
                 ///
                 /// A lower value detects dead clients sooner, but disconnects clients that ignore Server Keep Alive,
-                /// such as paho-mqtt. Even without a limit, TCP keepalive detects dead connections: it starts probing
-                /// after 120 s of inactivity.
+                /// such as paho-mqtt. For that reason, there is no limit by default. Dead connections are still
+                /// detected by TCP keepalive, which starts probing after 120 s of inactivity.
                 max_keep_alive_seconds: u16 = 0, "MaxKeepAliveSeconds" in 0..=65_535, "s";
                 /// Minimum keep-alive. A shorter one is raised to this value, which MQTT 5.0 clients get as Server Keep
                 /// Alive in CONNACK. A higher value delays the detection of dead clients. Clients that disable
@@ -51,8 +51,9 @@ macro_rules! client_settings {
                 force_transient: bool = false, "ForceTransient";
                 /// Maximum size of an incoming packet, including the topic and properties. MQTT 5.0 clients get it as
                 /// Maximum Packet Size in CONNACK. A client that sends a larger packet is disconnected. A higher value
-                /// lets a single client use more memory. In a cluster, the limit is capped at 12 MiB, the largest
-                /// message that nodes can exchange.
+                /// lets a single client use more memory.
+                ///
+                /// In a cluster, the limit is capped at 12 MiB, because nodes cannot exchange larger messages.
                 ///
                 /// The default of 8 MiB fits the device list that zigbee2mqtt publishes for several hundred devices.
                 max_user_payload_bytes: u32 = 8_388_608, "MaxUserPayloadBytes" in 1..=268_435_455, "B";
@@ -60,8 +61,10 @@ macro_rules! client_settings {
                 max_last_will_bytes: u32 = 65_536, "MaxLastWillBytes" in 1..=262_144_000, "B";
                 /// Whether to delay will messages when the broker shuts down gracefully. If true, a will is published
                 /// only if its client does not reconnect within 20 s, or within its Will Delay Interval if that is
-                /// longer. If false, a shutdown is treated like a lost connection. On a standalone node, the 20 s count
-                /// from the next startup, even after a crash.
+                /// longer. If false, a shutdown is treated like a lost connection.
+                ///
+                /// On a standalone node, clients have nowhere else to reconnect, so the 20 s start when the node is
+                /// running again. This also applies after a crash.
                 no_lwt_when_server_shutting_down: bool = true, "NoLWTWhenServerShuttingDown";
                 /// Whether to validate payloads that an MQTT 5.0 client declares as UTF-8. If true, messages and wills
                 /// with invalid UTF-8 are rejected.
@@ -109,15 +112,15 @@ macro_rules! client_settings {
                 max_topic_filters_per_inbox: u32 = 65_536, "MaxTopicFiltersPerInbox" in 1..=4_294_967_295, "filters";
                 /// Maximum number of connected members of a shared subscription. Additional members are rejected with
                 /// Quota exceeded. The limit applies per node, so three nodes allow three times as many. Members whose
-                /// session is in the session store are not counted and never rejected.
+                /// session is stored, such as those with persistent sessions, are not counted and are never rejected.
                 max_shared_group_members: u32 = 10_000, "MaxSharedGroupMembers" in 1..=4_294_967_295, "members";
                 /// Maximum number of shared subscriptions that one message is delivered to. The rest do not receive it.
                 max_group_fanout: u32 = 10_000, "MaxGroupFanout" in 1..=4_294_967_295, "groups";
                 /// Maximum number of persistent sessions that one message is delivered to. The rest do not receive it.
                 max_persistent_fanout: u64 = 2_147_483_647, "MaxPersistentFanout" in 1..=u64::MAX, "sessions";
-                /// Limit on a message's size multiplied by the number of persistent sessions that receive it. Sessions
-                /// beyond the limit do not receive the message. A higher value lets one large message take up more disk
-                /// space.
+                /// Maximum amount of queue space that one message may take, calculated as its size multiplied by the
+                /// number of persistent sessions that receive it. Sessions beyond the limit do not receive the message.
+                /// A higher value lets one large message take up more disk space.
                 max_persistent_fanout_bytes: u64 = 9_223_372_036_854_775_807, "MaxPersistentFanoutBytes" in 1..=u64::MAX, "B";
                 /// Maximum number of in-flight (unacknowledged) QoS 1 and 2 messages from a client. MQTT 5.0 clients
                 /// get it as Receive Maximum in CONNACK and are disconnected if they exceed it. For older clients, the
@@ -152,11 +155,13 @@ macro_rules! client_settings {
                 /// Maximum inbound bandwidth per connection. A client that sends faster is throttled, not disconnected.
                 /// 0: no limit.
                 in_bound_band_width: u64 = 0, "InBoundBandWidth" in 0..=u64::MAX, "B/s";
-                /// Maximum amount of data buffered in memory for a client that has read nothing for 5 s. Above the
-                /// limit, its QoS 0 messages are dropped and other messages stay in its session queue. During the first
-                /// 5 s, the buffer may grow to 8 times this size. A client that keeps reading, however slowly, gets
-                /// every message as long as the node has memory (maxOutBoundBufferBytes). A higher value tolerates
-                /// longer pauses, but takes more memory per stalled client.
+                /// Maximum amount of data buffered in memory for a stalled client, that is, one that has read nothing
+                /// for 5 s. Above the limit, the client's QoS 0 messages are dropped and its other messages stay in its
+                /// session queue. A higher value tolerates longer pauses, but takes more memory per stalled client.
+                ///
+                /// During the first 5 s of a pause, the buffer may grow to 8 times this size. A client that keeps
+                /// reading, however slowly, gets every message as long as the node has memory for it (see
+                /// maxOutBoundBufferBytes).
                 ///
                 /// The default is 16 MiB because a camera can send dozens of images before its subscriber reads the
                 /// first.
