@@ -36,6 +36,7 @@ use futures_util::future::select;
 use http::HttpParts;
 pub(crate) use limits::range_threads;
 use limits::{connections_max, output_bytes_max};
+use management::Condition;
 use management::model::EventKind;
 use mqtt_auth::{Access, AccessConfig, ClusterUsers};
 use network::Network;
@@ -44,7 +45,6 @@ pub(crate) use running::Running;
 use sockets::NodeSockets;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use stores::Stores;
 use telemetry::{BuildInfo, LogHandle, Metrics};
@@ -103,6 +103,7 @@ pub(crate) async fn start(
 
     // Start the tasks and the threads that serve clients.
     let node = shared::create(config, &access, metrics, &stores, &network);
+    node.conditions.set(Condition::Starting, true);
     stores.events.connect(&node);
     let mut certificates = sockets.certificates;
     certificates.0.extend(network.certificates.clone().map(|nodes| ("clusterConfig.tls".to_owned(), nodes as _)));
@@ -119,7 +120,6 @@ pub(crate) async fn start(
     let output = OutputMemory::new(output_bytes_max(server.max_out_bound_buffer_bytes));
     let limit = ConnectionLimit::new(connections_max(server.max_connections), output);
     let ready = Arc::new(Ready {
-        serving: AtomicBool::new(false),
         node: Arc::clone(&node),
         host: Arc::clone(&stores.host),
         status,
@@ -186,7 +186,7 @@ impl Running {
         self.wait_for_stores().await;
         self.users.wait_until_current().await;
         self.resume_sessions().await;
-        self.ready.serving.store(true, Ordering::Relaxed);
+        self.node.conditions.set(Condition::Starting, false);
         self.start_cleanup();
         self.stop_serving_when_excluded();
         self.accept_clients()
@@ -203,7 +203,7 @@ impl Running {
             self.node.events.record_node(self.node.calendar.wall(), EventKind::AlarmBegan, text);
         }
         let reason = self.hand_over(select(pin!(at_once), pin!(supervisor.failed())).map(drop)).await;
-        self.ready.serving.store(false, Ordering::Relaxed);
+        self.node.conditions.set(Condition::Stopping, true);
         self.stop_accepting.cancel();
         self.disconnect_clients(reason).await;
         self.stop_services.cancel();

@@ -5,11 +5,12 @@ pub(crate) mod arrival;
 pub(crate) mod batch;
 pub(crate) mod cleanup;
 pub(crate) mod commits;
+pub(crate) mod conditions;
 pub(crate) mod confirmation;
 pub(crate) mod connections;
 pub(crate) mod detach;
 pub(crate) mod latest_connections;
-pub(crate) mod lease;
+mod lease;
 pub(crate) mod live;
 pub(crate) mod mailbox;
 #[cfg(test)]

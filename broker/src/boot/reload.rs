@@ -5,6 +5,7 @@ use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::machine::certificates::Certificates;
 use base_cluster::Cluster;
+use management::Condition;
 use mqtt_auth::Access;
 use node_config::NodeConfig;
 use std::sync::Arc;
@@ -73,13 +74,12 @@ pub(super) async fn reload_files(
         match &reloaded {
             Ok(true) => {
                 info!("users and access rules were read again and are in force");
-                node.access_error.store(None);
+                node.conditions.set(Condition::AccessFileInvalid, false);
             }
             Ok(false) => {}
             Err(error) => {
                 warn!(%error, "a changed file with users or access rules can't be used, so its old content stays in force");
-                let why = format!("{error}; the old content of this file stays in force until it is corrected");
-                node.access_error.store(Some(Arc::new(why)));
+                node.conditions.set_because(Condition::AccessFileInvalid, error.to_string());
             }
         }
         // If one of the two files has a mistake, the other one may have changed nevertheless.

@@ -16,10 +16,10 @@ use base_kv_api::RangeClient;
 use base_task::{critical, service};
 use inbox_api::{DEFERRED_SECS, WillFate};
 use inbox_store::InboxStore;
+use management::Condition;
 use mqtt_codec::ReasonCode;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -128,7 +128,7 @@ impl Running {
                 () = stop.cancelled() => return,
                 why = membership.excluded() => why,
             };
-            ready.serving.store(false, Ordering::Relaxed);
+            node.conditions.set(Condition::Stopping, true);
             error!(
                 %why,
                 "this node sends its clients to other nodes and accepts no new ones, because the cluster has excluded it; \

@@ -4,6 +4,7 @@ use super::facts::{decode_pairs, encode_pairs};
 use super::status::Status;
 use base_cluster::Facts;
 use base_types::NodeId;
+use management::Condition;
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::{Readiness, Reason};
@@ -13,6 +14,15 @@ use tracing::warn;
 /// Gossip key of the alarms of a node. A node without alarms shares nothing under this key.
 const KEY: &str = "alarms";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Gossip key of the condition for which a node accepts no clients. A node that accepts them shares nothing under it.
+pub(crate) const TAKES_NO_CLIENTS: &str = "takes-no-clients";
+
+/// Returns the condition for which a node accepts no clients, as the node has reported it by gossip.
+pub(crate) fn takes_no_clients(node: NodeId, facts: &Facts) -> Option<Condition> {
+    let name = facts.get(node, TAKES_NO_CLIENTS)?;
+    Condition::ALL.iter().copied().find(|condition| condition.name().as_bytes() == &name[..])
+}
 
 /// Returns the alarms that a node has reported by gossip.
 pub(super) fn alarms_of(node: NodeId, facts: &Facts) -> Vec<Reason> {

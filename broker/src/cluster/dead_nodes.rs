@@ -6,8 +6,8 @@ use super::landscape::evicted;
 use crate::delivery::node::Node;
 use base_cluster::{Cluster, Members};
 use base_types::NodeRun;
+use management::Condition;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -51,7 +51,7 @@ pub(crate) async fn run_dead_nodes(node: Arc<Node>, cluster: Option<Cluster>, st
         // A node without a cluster does this before it accepts clients (`Running::resume_sessions`). Here it only
         // repeats an attempt that failed.
         // During the promotion of a region, all nodes accept no clients, and `defer_wills` does this.
-        if (cluster.is_some() || start.elapsed() > STARTING) && !node.promoting.load(Ordering::Relaxed) {
+        if (cluster.is_some() || start.elapsed() > STARTING) && !node.conditions.has(Condition::Promoting) {
             detach_sessions(&node, is_dead).await;
         }
         let changed = async {

@@ -1,15 +1,16 @@
 //! Finds the problems of the cluster, each with its remedy. The commands, the dashboard, `/ready`, the alarms and the
 //! metrics show what this file finds, so that an operator gets the same advice everywhere.
 
+use super::alarms::takes_no_clients;
 use super::control::Control;
 use super::facts::{decode_pairs, encode_pairs};
-use super::no_room::NoRoom;
 use super::status::Status;
 use super::{log_format, names};
 use base_cluster::{Member, MemberState, Problem};
 use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth};
 use base_rpc::{Reach, RefusedBecause};
 use base_types::NodeId;
+use management::Condition;
 use management::words::list;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -323,8 +324,8 @@ impl Status {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let live = members.nodes.values().filter(|member| member.state.is_live());
         let reasons: Option<Vec<String>> = live
-            .filter(|it| NoRoom::of(it.run.node, &facts) != Some(NoRoom::Standby))
-            .map(|it| Some(format!("{} is {}", self.shown(it.run.node), NoRoom::of(it.run.node, &facts)?.name())))
+            .filter(|it| takes_no_clients(it.run.node, &facts) != Some(Condition::Standby))
+            .map(|it| Some(format!("{} is {}", self.shown(it.run.node), takes_no_clients(it.run.node, &facts)?.name())))
             .collect();
         let why = format!("no node accepts clients: {}", reasons.filter(|reasons| !reasons.is_empty())?.join(", "));
         let to_do = "End a maintenance with `hermod drain NODE --undo`, or raise maxConnections";

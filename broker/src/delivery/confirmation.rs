@@ -40,6 +40,7 @@ use base_types::{ClientKey, Clock};
 use dist_worker::Resets;
 use inbox_api::InboxError;
 use inbox_store::InboxStore;
+use management::Condition;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -208,7 +209,7 @@ impl Confirmation {
                 Some(request) = requests.join_next() => {
                     let Ok(Some(Confirmed { at, round_trip, lineages, resets })) = request else { continue };
                     interval = (round_trip / REQUESTS_PER_TRIP).clamp(EVERY, BOUND);
-                    if node.lease.has_ended(clock.now()) {
+                    if node.conditions.has(Condition::NoLease) {
                         continue;
                     }
                     if repairs.are_done(&lineages) {

@@ -1,6 +1,6 @@
 //! State that all threads and background tasks of a node share.
 
-use super::lease::Lease;
+use crate::delivery::conditions::Conditions;
 use crate::delivery::confirmation::Confirmation;
 use crate::delivery::connections::ClientConnections;
 use crate::delivery::live::{Directory, LiveTable, Registry, SessionRef};
@@ -16,7 +16,6 @@ use crate::records::trace::Trace;
 use crate::tenants::Tenants;
 use crate::tenants::bans::Bans;
 use crate::tenants::owners::Owners;
-use arc_swap::ArcSwapOption;
 use base_rpc::Mesh;
 use base_types::{ClientKey, Clock, Message, NodeRun};
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
@@ -28,7 +27,7 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::Settings;
 use retain_store::RetainStore;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use telemetry::Metrics;
 use tokio::sync::oneshot;
@@ -58,22 +57,11 @@ pub(crate) struct Node {
     pub(crate) registry: Registry,
     /// Connected clients, for operators.
     pub(crate) directory: Directory,
-    /// Whether an operator drained this node for maintenance. It accepts no clients then.
-    pub(crate) drained: AtomicBool,
-    /// Whether a whole backup is being restored into the cluster. The node accepts no clients then, because a client
-    /// would get a new session instead of the one in the backup.
-    pub(crate) restoring: AtomicBool,
-    /// Whether this node is in a standby region. It sends clients to the active one then.
-    pub(crate) standby: AtomicBool,
-    /// Whether a standby region is being promoted. The node accepts no clients then, because a client would cause the
-    /// will of its connection to the lost region.
-    pub(crate) promoting: AtomicBool,
-    pub(crate) lease: Lease,
+    /// States that keep this node from serving, or that operators should know of.
+    pub(crate) conditions: Conditions,
     pub(crate) trace: Trace,
     pub(crate) events: Events,
     pub(crate) bans: Bans,
-    /// Reason why the node still uses old users or access rules, if it can't read a changed file.
-    pub(crate) access_error: ArcSwapOption<String>,
     pub(crate) routes: RouteKeeper,
     pub(crate) dist: Arc<DistWorker>,
     pub(crate) inbox: Arc<InboxStore>,
@@ -91,8 +79,6 @@ pub(crate) struct Node {
     pub(crate) rights: StoredRights,
     pub(crate) streams: KnownStreams,
     pub(crate) queues: Queues,
-    /// Alarm if a bridge that this node runs is not connected.
-    pub(crate) bridge_alarm: parking_lot::Mutex<Option<telemetry::Reason>>,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
@@ -143,6 +129,7 @@ impl Node {
         let confirmation = Confirmation::new(clock.now(), is_in_cluster, timing_factor, dist.resets());
         let node = Arc::new(Self {
             run: mesh.me(),
+            conditions: Conditions::new(Arc::clone(&clock)),
             clock,
             calendar,
             limits,
@@ -155,15 +142,9 @@ impl Node {
             ordering: parking_lot::Mutex::default(),
             registry: Registry::default(),
             directory: Directory::default(),
-            drained: AtomicBool::new(false),
-            restoring: AtomicBool::new(false),
-            standby: AtomicBool::new(false),
-            promoting: AtomicBool::new(false),
-            lease: Lease::default(),
             trace: Trace::default(),
             events: Events::default(),
             bans: Bans::default(),
-            access_error: ArcSwapOption::default(),
             routes: RouteKeeper::new(is_in_cluster),
             dist,
             inbox,
@@ -176,7 +157,6 @@ impl Node {
             rights: StoredRights::default(),
             streams: KnownStreams::default(),
             queues: Queues::default(),
-            bridge_alarm: parking_lot::Mutex::default(),
             open: OpenPublishes::default(),
             unrouted: OpenPublishes::default(),
             disk,

@@ -1,10 +1,10 @@
 //! Reports by gossip that this node accepts no more clients, so that `hermod status` shows it on any node.
 
-use crate::cluster::NoRoom;
+use crate::cluster::TAKES_NO_CLIENTS;
 use crate::operators::readiness::Ready;
 use base_cluster::Cluster;
+use management::Condition;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -15,29 +15,24 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ROOM_LOOKS: u32 = 10;
 
 /// Returns the reason why this node accepts no clients now, or `None` if it accepts them.
-fn reason(ready: &Ready) -> Option<NoRoom> {
-    if ready.node.drained.load(Ordering::Relaxed) {
-        Some(NoRoom::Drained)
-    } else if ready.node.standby.load(Ordering::Relaxed) {
-        Some(NoRoom::Standby)
-    } else {
-        ready.limit.is_full().then_some(NoRoom::Full)
-    }
+fn reason(ready: &Ready) -> Option<Condition> {
+    let planned = [Condition::Drained, Condition::Standby].into_iter().find(|it| ready.node.conditions.has(*it));
+    planned.or_else(|| ready.limit.is_full().then_some(Condition::Full))
 }
 
 /// Latest report of this node by gossip: the reason why it accepts no clients, or `None` if it accepts them.
 #[derive(Debug, Default)]
 struct Published {
-    reason: Option<NoRoom>,
+    reason: Option<Condition>,
     /// Number of checks in a row that found room for clients.
     looks_with_room: u32,
 }
 
 impl Published {
     /// Records whether this node accepts clients now. Returns whether the reported reason must change.
-    fn look(&mut self, now: Option<NoRoom>) -> bool {
+    fn look(&mut self, now: Option<Condition>) -> bool {
         self.looks_with_room = if now.is_none() { self.looks_with_room.saturating_add(1) } else { 0 };
-        let is_full_still = now.is_none() && self.reason == Some(NoRoom::Full) && self.looks_with_room < ROOM_LOOKS;
+        let is_full_still = now.is_none() && self.reason == Some(Condition::Full) && self.looks_with_room < ROOM_LOOKS;
         if now == self.reason || is_full_still {
             return false;
         }
@@ -54,9 +49,9 @@ pub(crate) async fn run(cluster: Cluster, ready: Arc<Ready>, stop: CancellationT
             continue;
         }
         match published.reason {
-            None => cluster.retract(NoRoom::KEY),
+            None => cluster.retract(TAKES_NO_CLIENTS),
             Some(reason) => {
-                if let Err(error) = cluster.publish(NoRoom::KEY, reason.name()) {
+                if let Err(error) = cluster.publish(TAKES_NO_CLIENTS, reason.name()) {
                     warn!(%error, "this node accepts no more clients, but could not report this to the other nodes for `hermod status`: {error}");
                 }
             }
@@ -72,10 +67,10 @@ mod tests {
     fn the_fact_changes_rarely_although_a_full_node_gains_and_loses_room() {
         let mut published = Published::default();
         assert!(!published.look(None));
-        assert!(published.look(Some(NoRoom::Full)));
+        assert!(published.look(Some(Condition::Full)));
         for _ in 0..5 {
             assert!((1..ROOM_LOOKS).all(|_| !published.look(None)));
-            assert!(!published.look(Some(NoRoom::Full)));
+            assert!(!published.look(Some(Condition::Full)));
         }
         assert!((1..ROOM_LOOKS).all(|_| !published.look(None)));
         assert!(published.look(None) && published.reason.is_none());
@@ -83,8 +78,8 @@ mod tests {
 
     #[test]
     fn a_drained_node_is_shown_as_such_until_the_drain_ends() {
-        let mut published = Published { reason: Some(NoRoom::Full), looks_with_room: 0 };
-        assert!(published.look(Some(NoRoom::Drained)));
+        let mut published = Published { reason: Some(Condition::Full), looks_with_room: 0 };
+        assert!(published.look(Some(Condition::Drained)));
         assert!(published.look(None) && published.reason.is_none());
     }
 }

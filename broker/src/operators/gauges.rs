@@ -7,8 +7,8 @@ use crate::delivery::node::Node;
 use crate::machine::certificates::Certificates;
 use crate::records::counters;
 use base_kv::{Host, KvObserver, Role};
+use management::Condition;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use telemetry::{Metrics, Samples, Store, table};
 
@@ -39,7 +39,7 @@ pub(crate) fn on_scrape(
             for listener in &*listeners {
                 out.add(&table::LISTENER_CONNECTIONS, &[&listener.name], listener.count() as f64);
             }
-            out.add(&table::DRAINED, &[], f64::from(u8::from(node.drained.load(Ordering::Relaxed))));
+            out.add(&table::DRAINED, &[], f64::from(u8::from(node.conditions.has(Condition::Drained))));
             read_ranges(&host, out);
             if let Some(status) = &status {
                 status.read(out);

@@ -9,7 +9,6 @@ use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routing::Receivers as Found;
 use crate::records::events::EventClient;
 use crate::services::errors::not_retained;
-use crate::services::standby::NO_LEASE;
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, WallMs,
 };
@@ -18,6 +17,7 @@ use bytestring::ByteString;
 use dist_worker::api::Matches;
 use futures_util::future::join_all;
 use management::AskError;
+use management::Condition;
 use management::model::{
     Payload, Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, State, TopicLevel,
 };
@@ -283,8 +283,8 @@ impl Node {
     /// Refuses a message while another region may have taken over, and one that must be retained while the disk is too
     /// full.
     fn check_message(&self, message: &Message) -> Result<(), AskError> {
-        if self.lease.has_ended(self.clock.now()) {
-            return Err(AskError::Failed(NO_LEASE.to_owned()));
+        if self.conditions.has(Condition::NoLease) {
+            return Err(AskError::Failed(Condition::NoLease.row().text.to_owned()));
         }
         if message.retain && !message.payload.is_empty() && self.disk.refuses() {
             return Err(disk_full());

@@ -5,14 +5,13 @@ use crate::cluster::{STORES, Status};
 use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
 use crate::delivery::node::Node;
 use crate::machine::certificates::Certificates;
-use crate::services::standby::NO_LEASE;
 use crate::sessions::SESSIONS;
 use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
 use base_task::Supervisor;
 use inbox_store::RANGES;
 use management::words::{count, list};
-use std::sync::atomic::{AtomicBool, Ordering};
+use management::{Activity, Condition};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use telemetry::{Readiness, Reason};
@@ -30,8 +29,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// State of a node that decides whether the node is ready for clients.
 pub(crate) struct Ready {
-    /// Whether the node accepts clients: its start is complete, and nobody is stopping it.
-    pub(crate) serving: AtomicBool,
     pub(crate) node: Arc<Node>,
     pub(crate) host: Arc<Host>,
     /// State of the cluster; `None` for a node without a cluster.
@@ -69,6 +66,17 @@ impl Ready {
 }
 
 impl Ready {
+    /// Returns the conditions of this node that block `/ready`, or the others.
+    fn conditions(&self, blocks_ready: bool) -> Vec<Reason> {
+        let reason = |(condition, cause): (Condition, String)| {
+            let row = condition.row();
+            let why = if row.remedy.is_empty() { cause } else { format!("{cause}. {}", row.remedy) };
+            Reason { what: row.subject.to_owned(), why }
+        };
+        let all = self.node.conditions.all().into_iter();
+        all.filter(|(condition, _)| condition.blocks(Activity::Ready) == blocks_ready).map(reason).collect()
+    }
+
     /// Returns the ranges of the sessions that this node can't use now, each with its number and the reason. `stats`
     /// are those of the replicas on this node.
     fn silent_ranges(&self, stats: &HostStats) -> Vec<(u64, String)> {
@@ -106,27 +114,7 @@ impl Readiness for Ready {
         if self.supervisor.failure().is_some() {
             return reasons;
         }
-        if !self.serving.load(Ordering::Relaxed) {
-            let why = "this node accepts no clients, because it is still starting or is being stopped";
-            reasons.push(Reason { what: CLIENTS.to_owned(), why: why.to_owned() });
-        }
-        if self.node.drained.load(Ordering::Relaxed) {
-            let why =
-                "an operator drained this node for maintenance; `hermod drain --undo` makes it accept clients again";
-            reasons.push(Reason { what: MAINTENANCE.to_owned(), why: why.to_owned() });
-        }
-        if self.node.standby.load(Ordering::Relaxed) || self.node.promoting.load(Ordering::Relaxed) {
-            let why = "this node accepts no clients, because its region is a standby, or is being promoted";
-            reasons.push(Reason { what: REGION.to_owned(), why: why.to_owned() });
-        }
-        if self.node.lease.has_ended(self.node.clock.now()) {
-            reasons.push(Reason { what: "standby region".to_owned(), why: NO_LEASE.to_owned() });
-        }
-        if self.node.restoring.load(Ordering::Relaxed) {
-            let why = "this node accepts no clients until a backup is restored. Run `hermod restore FILE`, or repeat it if \
-                       it was interrupted. For a cluster without a backup, remove stateStoreConfig.awaitRestore";
-            reasons.push(Reason { what: RESTORE.to_owned(), why: why.to_owned() });
-        }
+        reasons.extend(self.conditions(true));
         if stats.disk_full {
             let why = format!(
                 "the disk with the data directory has only {} bytes free, so this node stores nothing new; \
@@ -195,8 +183,6 @@ impl Readiness for Ready {
     }
 
     fn warnings(&self) -> Vec<Reason> {
-        let access = self.node.access_error.load_full();
-        let access = access.map(|why| Reason { what: "access".to_owned(), why: why.to_string() });
         let full = self.listeners.iter().filter(|listener| listener.is_full()).map(|listener| Reason {
             what: format!("listener {}", listener.name),
             why: format!(
@@ -208,13 +194,7 @@ impl Readiness for Ready {
         let of_node = self.node.disk.warning().into_iter().chain(self.certificates.warnings());
         let of_clients =
             self.node.queues.report().warnings.clone().into_iter().chain(self.node.tenants.groups.load().warning());
-        of_node
-            .chain(access)
-            .chain(full)
-            .chain(sessions)
-            .chain(of_clients)
-            .chain(self.node.bridge_alarm.lock().clone())
-            .collect()
+        of_node.chain(self.conditions(false)).chain(full).chain(sessions).chain(of_clients).collect()
     }
 
     fn unhealthy(&self) -> Vec<Reason> {

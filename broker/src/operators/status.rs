@@ -3,7 +3,7 @@
 
 use super::Nodes;
 use super::readiness::{CLIENTS, RESTORE};
-use crate::cluster::{Control, Finding, NoRoom, STORES, is_available, state_name};
+use crate::cluster::{Control, Finding, STORES, is_available, state_name, takes_no_clients};
 use crate::services::drain::refusal_without;
 use crate::services::peers::node_id;
 use crate::sessions::SESSIONS;
@@ -124,7 +124,7 @@ impl Nodes {
                 mqtt: about.mqtt,
                 api: about.api,
                 draining: about.draining,
-                takes_no_clients: NoRoom::of(node, &facts).map(|reason| reason.name().to_owned()),
+                takes_no_clients: takes_no_clients(node, &facts).map(|reason| reason.name().to_owned()),
                 evicted: evicted.iter().any(is_gone),
                 me: node == members.me,
                 member: Member {

@@ -3,6 +3,7 @@
 
 use crate::records::counters;
 use base_types::ClientId;
+use management::Condition;
 use management::model::BanKind;
 use management::words::count;
 use mqtt_auth::Refusal as Login;
@@ -25,18 +26,10 @@ const WINDOW: Duration = Duration::from_secs(10);
 pub(crate) enum Reason {
     /// The authentication refused the client.
     Login(Login),
-    /// An operator has drained this node.
-    Drained,
-    /// A whole backup is being restored into the cluster.
-    Restoring,
+    /// A condition of this node blocks connections.
+    Condition(Condition),
     /// The client id is reserved for the bridges of the cluster.
     IdOfBridge,
-    /// This node is in a standby region.
-    Standby,
-    /// A standby region is being promoted.
-    Promoting,
-    /// A standby region is silent, or further behind than its limit allows.
-    NoLease,
     /// An operator has banned the client id, the user or the address.
     Banned(BanKind),
     /// The client was accepted for a limited time, which is over.
@@ -78,12 +71,8 @@ impl Reason {
             Self::Login(Login::BadAuthenticationMethod) => "the broker does not support the authentication method",
             Self::LoginEnded => "the login of the client was valid until now: its token has expired",
             Self::OtherIdentity => "the client has authenticated again, but as another user or for another tenant",
-            Self::Drained => "an operator has drained this node, so clients must connect to other nodes",
-            Self::Restoring => "a backup is being restored; clients can connect when it is complete",
+            Self::Condition(condition) => condition.row().text,
             Self::IdOfBridge => "client ids that begin with $bridge/ are reserved for the bridges of the cluster",
-            Self::Standby => "this node is in a standby region, so clients must connect to the active one",
-            Self::Promoting => "a standby region is being promoted; clients can connect when that is complete",
-            Self::NoLease => "a standby region is silent, or further behind than `hermod region max-lag` allows",
             Self::Banned(BanKind::Client) => "an operator has banned this client id",
             Self::Banned(BanKind::User) => "an operator has banned this user",
             Self::Banned(BanKind::Address) => "an operator has banned this address",
@@ -115,12 +104,8 @@ impl Reason {
             )
             | Self::LoginEnded
             | Self::OtherIdentity
-            | Self::Drained
-            | Self::Restoring
+            | Self::Condition(_)
             | Self::IdOfBridge
-            | Self::Standby
-            | Self::Promoting
-            | Self::NoLease
             | Self::Banned(_) => None,
         }
     }

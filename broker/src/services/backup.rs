@@ -42,6 +42,7 @@ use futures_util::future::{join, join_all};
 use inbox_store::SessionSnapshot;
 use late::Late;
 use management::AskError;
+use management::Condition;
 use management::ask;
 use management::model::Backup;
 use mqtt_auth::{ClusterUsers, PasswordError, random_password};
@@ -50,7 +51,6 @@ use retain_store::RetainedSnapshot;
 use serde_json::{Value, json};
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -115,7 +115,7 @@ impl Backups {
     /// the task for this, which runs until `stop`.
     pub(crate) fn guard_restore(&self, awaits: bool, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
         // The listeners may open before the task runs.
-        self.node.restoring.store(awaits, Ordering::Relaxed);
+        self.node.conditions.set(Condition::Restoring, awaits);
         restore::keep_clients_away(Arc::clone(&self.node), Arc::clone(&self.notes), awaits, stop)
     }
 
@@ -147,7 +147,7 @@ async fn commit_all(node: &Node) -> Result<u64, AskError> {
 impl Backups {
     /// Begins a backup, and returns the blocks of its file as they are read.
     pub(crate) async fn begin_backup(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
-        if self.node.restoring.load(Ordering::Relaxed) {
+        if self.node.conditions.has(Condition::Restoring) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
         let turn = Arc::clone(&self.turn).try_lock_owned();

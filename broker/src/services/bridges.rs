@@ -14,6 +14,7 @@ use crate::machine::output::OutputMemory;
 use crate::records::events::other_tenant;
 use base_types::{TenantId, TopicFilter, filter_covers};
 use management::AskError;
+use management::Condition;
 use management::model::{Bridge, BridgeEdit};
 use management::words::count;
 use mqtt_bridge::Definition;
@@ -23,7 +24,6 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use telemetry::Reason;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -173,10 +173,7 @@ impl Bridges {
 
     fn update_alarm(&self, unattended_since: Option<Instant>) {
         let since = self.running.lock().values().filter_map(Running::failed_since).chain(unattended_since).min();
-        // Everybody can read the alarms, and the name of a bridge may tell a tenant.
-        let why = "a bridge is not connected, so it passes no messages on; `hermod bridges` shows the cause";
-        let alarm = || Reason { what: "bridges".to_owned(), why: why.to_owned() };
-        *self.node.bridge_alarm.lock() = since.is_some_and(|since| since.elapsed() >= ALARM_AFTER).then(alarm);
+        self.node.conditions.set(Condition::BridgeDown, since.is_some_and(|since| since.elapsed() >= ALARM_AFTER));
     }
 }
 

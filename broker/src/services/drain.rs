@@ -10,13 +10,13 @@ use base_kv::Host;
 use base_types::NodeId;
 use futures_util::future::{join, join_all};
 use inbox_api::{DEFERRED_SECS, WillFate};
+use management::Condition;
 use management::model::Health;
 use management::{AskError, ask};
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -96,7 +96,7 @@ impl Drain {
         let Some(membership) = &self.membership else {
             return Err("this node runs alone, so its clients have no other node to connect to".to_owned());
         };
-        if is_drained && !self.node.drained.load(Ordering::Relaxed) {
+        if is_drained && !self.node.conditions.has(Condition::Drained) {
             let broken = membership.would_break();
             if !broken.is_empty() {
                 let broken = broken.join("; ");
@@ -108,7 +108,7 @@ impl Drain {
             refusal_without(self.node.run.node, &self.node, &membership.status).map_or(Ok(()), Err)?;
             self.ask_to_drain(membership).await?;
         }
-        self.node.drained.store(is_drained, Ordering::Relaxed);
+        self.node.conditions.set(Condition::Drained, is_drained);
         membership.set_draining(is_drained);
         if is_drained {
             join(self.host.hand_over(), until_known_everywhere(membership)).await;
@@ -192,7 +192,7 @@ async fn keep_empty(node: Arc<Node>, handed_over: Arc<Notify>, stop: Cancellatio
         tokio::select! {
             () = stop.cancelled() => return,
             () = handed_over.notified() => {}
-            () = tokio::time::sleep(LOOK_AGAIN), if node.drained.load(Ordering::Relaxed) => {}
+            () = tokio::time::sleep(LOOK_AGAIN), if node.conditions.has(Condition::Drained) => {}
         }
         tokio::select! {
             () = stop.cancelled() => return,
@@ -203,18 +203,18 @@ async fn keep_empty(node: Arc<Node>, handed_over: Arc<Notify>, stop: Cancellatio
 
 /// Disconnects all clients of this node for its maintenance.
 async fn send_clients_away(node: &Node) {
-    disconnect_in_steps(node, &node.drained, DEFERRED_SECS, "for its maintenance").await;
+    disconnect_in_steps(node, Condition::Drained, DEFERRED_SECS, "for its maintenance").await;
 }
 
-/// Disconnects all clients of this node in steps, so that they connect to other nodes, as long as `goes_on` is true.
+/// Disconnects all clients of this node in steps, so that they connect to other nodes, as long as `condition` holds.
 /// Their wills wait for `secs`.
-pub(super) async fn disconnect_in_steps(node: &Node, goes_on: &AtomicBool, secs: u32, cause: &str) {
+pub(super) async fn disconnect_in_steps(node: &Node, condition: Condition, secs: u32, cause: &str) {
     let clients = node.directory.sessions();
     if clients.is_empty() {
         return;
     }
     for some in clients.chunks(clients.len().div_ceil(STEPS).max(1)) {
-        if !goes_on.load(Ordering::Relaxed) {
+        if !node.conditions.has(condition) {
             return;
         }
         disconnect(node, some, secs);
@@ -260,7 +260,7 @@ mod tests {
         let mut device = cluster.connect(0, persistent(Version::V5, "meter-8")).await;
         // This text is in every command, and the next one releases the session.
         member.to_inboxes.doom("\u{1}", Fate::Late);
-        member.node.drained.store(true, Ordering::Relaxed);
+        member.node.conditions.set(Condition::Drained, true);
         send_clients_away(&member.node).await;
         until("the session is being released", || member.to_inboxes.has_come()).await;
         assert_eq!(device.answer().now_or_never(), None);
@@ -276,7 +276,7 @@ mod tests {
         member.to_inboxes.doom(CLIENT, Fate::Late);
         let mut device = Device::begin(member.at, persistent(Version::V5, CLIENT)).await;
         until("the client waits for its session", || member.to_inboxes.has_come()).await;
-        member.node.drained.store(true, Ordering::Relaxed);
+        member.node.conditions.set(Condition::Drained, true);
         send_clients_away(&member.node).await;
         member.to_inboxes.release().await;
         assert!(matches!(device.answer().await, Some(Packet::ConnAck(_))));

@@ -7,7 +7,7 @@
 //! of the last ones are connected again. If nearly all of them come back to this node, it stops.
 
 use crate::cluster::Membership;
-use crate::cluster::NoRoom;
+use crate::cluster::takes_no_clients;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::services::peers;
@@ -191,7 +191,7 @@ impl Rebalance {
         let (members, facts) =
             (membership.cluster.members().borrow().clone(), membership.cluster.facts().borrow().clone());
         let groups = self.node.tenants.groups.load_full();
-        let has_room = |node| NoRoom::of(node, &facts).is_none() && !membership.status.about(node).draining;
+        let has_room = |node| takes_no_clients(node, &facts).is_none() && !membership.status.about(node).draining;
         let accepts = |node| has_room(node) && !groups.strangers.contains(&node);
         let asked =
             members.live_peers().map(|member| member.run.node).filter(|node| accepts(*node)).map(async |node| {

@@ -5,9 +5,9 @@ mod leases;
 use super::drain::disconnect_in_steps;
 use crate::cluster::{Membership, Status};
 use crate::delivery::node::Node;
+use management::Condition;
 use management::model::Region;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -15,22 +15,19 @@ use tracing::info;
 
 /// Time in which a client can connect to another region without causing its will. DNS records have to change first.
 pub(crate) const MOVE_SECS: u32 = 600;
-/// Reason why an active node serves nobody, and what to do.
-pub(crate) const NO_LEASE: &str = "this node accepts no clients, because a standby region is silent or too far behind. \
-     If that region is not being promoted, `hermod region max-lag off` lets the cluster go on";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Applies the choice of the active region to this node.
 pub(crate) fn apply(node: &Node, status: &Status) {
-    node.promoting.store(status.active_region.is_promoting(), Ordering::Relaxed);
+    node.conditions.set(Condition::Promoting, status.active_region.is_promoting());
     let is_standby = status.is_standby(node.run.node);
     match status.active_region.max_lag().filter(|_| !is_standby) {
         // The first leases need some time. No promotion ends so soon after the choice.
-        Some(limit) => node.lease.require(node.clock.now(), limit.saturating_sub(status.active_region.age()), limit),
-        None => node.lease.waive(),
+        Some(limit) => node.conditions.lease.require(limit.saturating_sub(status.active_region.age()), limit),
+        None => node.conditions.lease.waive(),
     }
-    match (node.standby.swap(is_standby, Ordering::Relaxed), is_standby) {
-        (false, true) => info!("this node is in a standby region, so it sends clients to the active one"),
+    match (node.conditions.set(Condition::Standby, is_standby), is_standby) {
+        (true, true) => info!("this node is in a standby region, so it sends clients to the active one"),
         (true, false) => info!("this node accepts clients, because its region is no standby any more"),
         _ => {}
     }
@@ -52,8 +49,8 @@ pub(super) async fn run(node: Arc<Node>, membership: Arc<Membership>, stop: Canc
         let still_votes = || status.regions().regions.iter().any(Region::has_votes_to_give);
         loop {
             sleep(LOOK_EVERY).await;
-            if node.standby.load(Ordering::Relaxed) && !node.directory.sessions().is_empty() && !still_votes() {
-                disconnect_in_steps(&node, &node.standby, MOVE_SECS, "because its region is a standby").await;
+            if node.conditions.has(Condition::Standby) && !node.directory.sessions().is_empty() && !still_votes() {
+                disconnect_in_steps(&node, Condition::Standby, MOVE_SECS, "because its region is a standby").await;
             }
         }
     };

@@ -11,6 +11,7 @@ use crate::tenants::groups::{Groups, LABEL};
 use base_cluster::Cluster;
 use base_types::TenantId;
 use management::AskError;
+use management::Condition;
 use mqtt_session::Settings;
 use node_config::{Overrides, SettingError, override_setting, setting_name};
 use parking_lot::Mutex;
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -151,7 +151,7 @@ impl TenantSettings {
     }
 
     fn own(&self) -> ForClients {
-        let is_drained = [&self.node.drained, &self.node.standby].iter().any(|it| it.load(Ordering::Relaxed));
+        let is_drained = [Condition::Drained, Condition::Standby].into_iter().any(|it| self.node.conditions.has(it));
         ForClients { is_drained, ..self.own.clone() }
     }
 

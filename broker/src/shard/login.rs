@@ -10,13 +10,13 @@ use base_types::{ClientId, ClientKey, SubscriptionFilter, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use futures_util::FutureExt;
+use management::Activity;
 use management::model::BanKind;
 use mqtt_auth::{Acceptance, Access, ConnectInfo, Decision, Exchange, Grant, Permissions, Principal};
 use mqtt_codec::{Connect, ReasonCode};
 use mqtt_session::{AuthOutcome, AuthRequest, Event};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Interval at which a shard checks whether a client that waits for its authentication has closed its connection.
@@ -209,9 +209,9 @@ impl Shard {
                 return Err(ReasonCode::NotAuthorized);
             }
             let (groups, group) = (self.node.tenants.groups.load(), &conn.session.settings().node_group);
-            let is_standby = self.node.standby.load(Ordering::Relaxed);
-            if (is_standby || groups.own != *group) && conn.identity.bridge.is_none() {
-                conn.report.refusal = Some(if is_standby { Reason::Standby } else { Reason::OtherGroup });
+            let blocking = self.node.conditions.blocking(Activity::Serve);
+            if (blocking.is_some() || groups.own != *group) && conn.identity.bridge.is_none() {
+                conn.report.refusal = Some(blocking.map_or(Reason::OtherGroup, Reason::Condition));
                 return Ok(AuthOutcome::Redirect { server: groups.address(group, conn.me.generation) });
             }
         }
@@ -222,21 +222,9 @@ impl Shard {
 
     /// Returns the reason to refuse a client before its password is checked, if there is one.
     fn refuse_early(&self, conn: &mut Conn, info: &ConnectInfo) -> Option<ReasonCode> {
-        if self.node.drained.load(Ordering::Relaxed) {
-            conn.report.refusal = Some(Reason::Drained);
-            return Some(ReasonCode::UseAnotherServer);
-        }
-        if self.node.restoring.load(Ordering::Relaxed) {
-            conn.report.refusal = Some(Reason::Restoring);
-            return Some(ReasonCode::ServerUnavailable);
-        }
-        if self.node.promoting.load(Ordering::Relaxed) {
-            conn.report.refusal = Some(Reason::Promoting);
-            return Some(ReasonCode::ServerUnavailable);
-        }
-        if self.node.lease.has_ended(self.node.clock.now()) {
-            conn.report.refusal = Some(Reason::NoLease);
-            return Some(ReasonCode::ServerUnavailable);
+        if let Some(condition) = self.node.conditions.blocking(Activity::Connect) {
+            conn.report.refusal = Some(Reason::Condition(condition));
+            return Some(condition.row().reason_code);
         }
         if let Some(kind) = self.find_ban(conn, None) {
             conn.identity.user = info.username.clone().unwrap_or_default();

@@ -7,10 +7,10 @@ use base_types::{ClientId, ClientKey, ConnectionOrder, SubscriptionFilter, Subsc
 use dist_worker::api::{Receiver, Route};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use management::Condition;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -58,7 +58,7 @@ pub(crate) async fn run_adopted(node: Arc<Node>, adopted: Arc<Notify>, stop: Can
             () = adopted.notified() => {}
         }
         tokio::time::sleep(ADOPTED_DELAY).await;
-        if node.restoring.load(Ordering::Relaxed) {
+        if node.conditions.has(Condition::Restoring) {
             // The end of the restore adds the routes of all its sessions in one search.
             adopted.notify_one();
             continue;

@@ -15,6 +15,7 @@ use futures_util::future::{join_all, try_join_all};
 use inbox_api::InboxError;
 use inbox_store::{DueWill, ImportedSession};
 use management::AskError;
+use management::Condition;
 use management::model::{Restore, RestoreEnd, ToRestore};
 use management::words::{count, list};
 use mqtt_auth::Account;
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::iter::successors;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use stream_api::Piece;
 use tokio_util::sync::CancellationToken;
@@ -81,7 +81,7 @@ pub(crate) async fn keep_clients_away(
             .map(|it| node.clock.wall().since(WallMs(it.active_millis)));
         let left = since.and_then(|since| SILENCE_MAX.checked_sub(Duration::from_millis(since)));
         let is_awaited = awaits && notes.get(RESTORED).value.is_null();
-        node.restoring.store(left.is_some() || is_awaited, Ordering::Relaxed);
+        node.conditions.set(Condition::Restoring, left.is_some() || is_awaited);
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(left.unwrap_or(SILENCE_MAX)) => {}
@@ -303,7 +303,9 @@ impl Backups {
         }
         self.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
-        self.node.restoring.fetch_and(!progress.is_whole(), Ordering::Relaxed);
+        if progress.is_whole() {
+            self.node.conditions.set(Condition::Restoring, false);
+        }
         Ok(end)
     }
 }

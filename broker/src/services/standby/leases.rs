@@ -4,7 +4,7 @@
 //! the limit has passed since it asked, less the lag. It needs leases from most nodes of each standby region. A node
 //! that knows of a promotion gives none, so the promotion only has to wait for the limit.
 
-use super::{LOOK_EVERY, MOVE_SECS, NO_LEASE};
+use super::{LOOK_EVERY, MOVE_SECS};
 use crate::cluster::Status;
 use crate::delivery::node::Node;
 use crate::services::drain::disconnect;
@@ -13,7 +13,7 @@ use base_kv_api::balance::RegionState;
 use base_rpc::Mesh;
 use base_types::NodeId;
 use futures_util::future::join_all;
-use management::ask;
+use management::{Condition, ask};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -59,7 +59,7 @@ pub(super) async fn renew(node: &Node, status: &Status, mesh: &dyn Mesh) {
             };
             leases.0.extend(join_all(regions.concat().into_iter().map(ask)).await.into_iter().flatten());
             if let Some(end) = leases.end(&regions) {
-                node.lease.extend(end);
+                node.conditions.lease.extend(end);
             }
             next.await;
         }
@@ -71,9 +71,9 @@ pub(super) async fn enforce(node: &Node, status: &Status) {
     let mut had_ended = false;
     loop {
         sleep(if status.active_region.max_lag().is_some() { CHECK_EVERY } else { LOOK_EVERY }).await;
-        let has_ended = node.lease.has_ended(node.clock.now());
+        let has_ended = node.conditions.has(Condition::NoLease);
         match (std::mem::replace(&mut had_ended, has_ended), has_ended) {
-            (false, true) => warn!("{NO_LEASE}"),
+            (false, true) => warn!("{}. {}", Condition::NoLease.row().text, Condition::NoLease.row().remedy),
             (true, false) => info!("this node no longer waits for a standby region"),
             _ => {}
         }

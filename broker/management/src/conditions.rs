@@ -1,0 +1,214 @@
+//! The table of conditions: every state of a node or cluster that blocks an activity, or that operators should know of.
+//!
+//! The checks of CONNECT and PUBLISH, `/ready`, `/health`, gossip, `hermod status`, `hermod upgrade-check`, the
+//! dashboard, the metrics and the alert rules all read this table. To add a condition, add a row here. The code that
+//! detects it then calls `Conditions::set` on its node, or returns [`Condition::alarm`].
+
+use mqtt_codec::ReasonCode;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Activity of a node that a condition can block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// Passing `/health`. A blocked node needs a restart.
+    Health,
+    /// Passing `/ready`, so that load balancers send clients.
+    Ready,
+    /// Accepting CONNECT. A blocked node refuses it before authentication, with the condition's reason code.
+    Connect,
+    /// Serving an authenticated client. A blocked node redirects it to a node that serves its tenant.
+    Serve,
+    /// Acknowledging a message from a client, a bridge, the HTTP API or an import.
+    Publish,
+    /// Publishing wills. They stay stored meanwhile.
+    Will,
+}
+
+/// How urgently a condition needs an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// An operator asked for this state, so it is no problem.
+    Planned,
+    /// Nothing is wrong now.
+    Note,
+    /// Clients may be affected unless an operator acts.
+    Warning,
+    /// Clients are refused now, or messages can't be stored.
+    Critical,
+}
+
+impl Severity {
+    /// Returns the name of the severity in metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Planned => "planned",
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// Part of the system that a condition concerns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The cluster. Each node detects the condition by itself.
+    Cluster,
+    /// One node, which reports the condition to the others by gossip.
+    Node,
+    /// One node, which doesn't gossip the condition: it is brief, or the other nodes see its cause.
+    Local,
+    /// Individual clients, streams or bridges in a cluster that works. Nodes gossip the condition. It never blocks an
+    /// upgrade, and only callers with an API token see more than the text in this table.
+    Clients,
+}
+
+/// Properties of a condition.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    /// Default for [`Alarm::what`](crate::model::Alarm::what).
+    pub subject: &'static str,
+    /// How urgently the condition needs an operator.
+    pub severity: Severity,
+    /// Part of the system that the condition concerns.
+    pub scope: Scope,
+    /// Activities that stop on a node that has the condition.
+    pub blocks: &'static [Activity],
+    /// Reason code in CONNACK, if the condition blocks [`Activity::Connect`].
+    pub reason_code: ReasonCode,
+    /// Cause and consequence. The code that detects the condition may have a more specific text.
+    pub text: &'static str,
+    /// Remedy without its full stop; empty if it depends on the cause.
+    pub remedy: &'static str,
+    /// Dedicated alert rule in `conf/monitoring/alerts.yml`. Without one, the general rule for the severity fires.
+    pub alert: Option<&'static str>,
+}
+
+const fn row(subject: &'static str, severity: Severity, scope: Scope, text: &'static str) -> Row {
+    let reason_code = ReasonCode::ServerUnavailable;
+    Row { subject, severity, scope, blocks: &[], reason_code, text, remedy: "", alert: None }
+}
+
+impl Row {
+    const fn blocks(self, blocks: &'static [Activity]) -> Self {
+        Self { blocks, ..self }
+    }
+
+    const fn reason_code(self, reason_code: ReasonCode) -> Self {
+        Self { reason_code, ..self }
+    }
+
+    const fn remedy(self, remedy: &'static str) -> Self {
+        Self { remedy, ..self }
+    }
+
+    const fn alert(self, alert: &'static str) -> Self {
+        Self { alert: Some(alert), ..self }
+    }
+}
+
+macro_rules! conditions {
+    ($($(#[$meta:meta])* $variant:ident $name:literal => $row:expr;)*) => {
+        /// State of a node or cluster that blocks an activity, or that operators should know of.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+        #[expect(missing_docs, reason = "the row of each condition describes it")]
+        pub enum Condition {
+            $($(#[$meta])* #[serde(rename = $name)] $variant,)*
+        }
+
+        impl Condition {
+            /// All conditions. If several block an activity, the first one is reported.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the name of the condition in JSON, gossip and metrics.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+
+            /// Returns the properties of the condition.
+            #[must_use]
+            pub const fn row(self) -> &'static Row {
+                use Activity::{Connect, Health, Publish, Ready, Serve, Will};
+                use Scope::{Clients, Cluster, Local, Node};
+                use Severity::{Critical, Note, Planned, Warning};
+                match self {
+                    $(Self::$variant => &const { $row },)*
+                }
+            }
+        }
+    };
+}
+
+conditions! {
+    LogFailed "log_failed" => row("log", Critical, Node, "this node can't write its Raft log")
+        .blocks(&[Health, Ready])
+        .alert("HermodDiskRefuses");
+    TaskFailed "task_failed" => row("task", Critical, Node, "a task of this node has failed")
+        .blocks(&[Health, Ready])
+        .remedy("Restart this node")
+        .alert("HermodNotReady");
+    Excluded "excluded" => row("cluster", Critical, Node, "the cluster has excluded this node")
+        .blocks(&[Health, Ready])
+        .alert("HermodNotReady");
+    Starting "starting" => row("clients", Warning, Local, "this node accepts no clients, because it is still starting")
+        .blocks(&[Ready, Connect, Publish])
+        .alert("HermodNotReady");
+    Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")
+        .blocks(&[Ready])
+        .alert("HermodNotReady");
+    Drained "drained" => row("maintenance", Planned, Local, "an operator has drained this node for maintenance")
+        .blocks(&[Ready, Connect])
+        .reason_code(ReasonCode::UseAnotherServer)
+        .remedy("`hermod drain --undo` makes it accept clients again");
+    Standby "standby" =>
+        row("region", Planned, Local, "this node is in a standby region, so clients must connect to the active one")
+        .blocks(&[Ready, Serve]);
+    // A client would get a new session instead of the one in the backup, and a message would miss that session.
+    Restoring "restoring" =>
+        row("restore", Critical, Cluster, "this node accepts no clients and no messages until a backup is restored")
+        .blocks(&[Ready, Connect, Publish, Will])
+        .remedy(
+            "Run `hermod restore FILE`, or repeat it if it was interrupted. For a cluster without a backup, remove \
+             stateStoreConfig.awaitRestore",
+        );
+    // A client would trigger the will of its connection to the lost region.
+    Promoting "promoting" =>
+        row("region", Critical, Cluster, "this node accepts no clients until the promotion of a region is complete")
+        .blocks(&[Ready, Connect, Publish, Will])
+        .remedy("If `hermod region promote` has ended, repeat it");
+    NoLease "no_lease" => row(
+            "standby region",
+            Critical,
+            Cluster,
+            "this node accepts no clients, because a standby region is silent or too far behind",
+        )
+        .blocks(&[Ready, Connect, Publish, Will])
+        .remedy("If that region is not being promoted, `hermod region max-lag off` lets the cluster go on");
+    Full "full" => row("connections", Warning, Local, "this node has reached its connection limit and refuses clients")
+        .blocks(&[Ready])
+        .remedy("Raise maxConnections and the limit of open files, or add a node")
+        .alert("HermodNotReady");
+    AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a file with users or ACL rules is invalid")
+        .remedy("Correct the file: its old content stays in force until then");
+    BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is not connected, so it passes no messages on")
+        .remedy("`hermod bridges` shows the cause");
+    #[serde(other)]
+    Other "other" => row("cluster", Warning, Cluster, "a node of another release reports a problem");
+}
+
+impl Condition {
+    /// Returns whether the condition blocks an activity.
+    #[must_use]
+    pub const fn blocks(self, activity: Activity) -> bool {
+        let (blocks, mut at) = (self.row().blocks, 0);
+        while at < blocks.len() && blocks[at] as u8 != activity as u8 {
+            at += 1;
+        }
+        at < blocks.len()
+    }
+}
