@@ -113,6 +113,29 @@ tests:
               summary: Clients are affected by a problem of the store inbox
               description: Start b. If its data is lost, run `hermod recover`. `hermod status` names the cause.
 
+  - name: a bridge is down, a disk is full, and a standby node redirects clients
+    interval: 15s
+    input_series:
+      - { series: 'hermod_problem{what="bridges", remedy="Look", condition="bridge_down", instance="a"}', values: "1x80" }
+      - { series: 'hermod_problem{what="disk", remedy="Free", condition="disk_refusing", instance="a"}', values: "2x80" }
+      - { series: 'hermod_problem{what="node c", remedy="Start", condition="node_away", instance="a"}', values: "1x80" }
+      - { series: 'hermod_problem{what="node c", remedy="Start", instance="old"}', values: "1x80" }
+      - { series: 'hermod_ready{instance="b"}', values: "0x80" }
+      - { series: 'hermod_drained{instance="b"}', values: "0x80" }
+      - { series: 'hermod_condition{condition="standby", severity="planned", instance="b"}', values: "1x80" }
+      - { series: 'hermod_connects_refused_total{cause="use_another_server", instance="b"}', values: "0+100x80" }
+    alert_rule_test:
+      - { eval_time: 18m, alertname: HermodNotReady, exp_alerts: [] }
+      - { eval_time: 18m, alertname: HermodLoginsRefused, exp_alerts: [] }
+      - { eval_time: 18m, alertname: HermodClientsAffected, exp_alerts: [] }
+      - eval_time: 18m
+        alertname: HermodNeedsAttention
+        exp_alerts:
+          - exp_labels: { severity: warning, what: bridges, remedy: Look, condition: bridge_down }
+            exp_annotations:
+              summary: "Problem of the bridges: bridge_down"
+              description: Look. `hermod status` names the cause.
+
   - name: certificates end
     interval: 15s
     input_series:
@@ -169,7 +192,7 @@ tests:
       - eval_time: 6m
         alertname: HermodAcknowledgedMessagesDropped
         exp_alerts:
-          - exp_labels: { severity: critical }
+          - exp_labels: { severity: warning }
             exp_annotations:
               summary: Full queues or streams drop messages that their publishers take for delivered
               description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."

@@ -110,7 +110,6 @@ pub(crate) async fn start(
     let certificates = Arc::new(certificates);
     let status = membership.as_ref().map(|membership| Arc::clone(&membership.status));
     let listeners: Arc<[_]> = sockets.listeners.into();
-    gauges::on_scrape(&node, &stores.host, status.clone(), Arc::clone(&certificates), Arc::clone(&listeners));
     tasks::start(&node, &network, membership.as_ref(), stores.queues, &stop);
     tasks::reload(config, access, Arc::clone(&certificates), &node, membership.as_ref(), &stop);
     let users = tasks::share_users(users, config, &network, &node, &stop);
@@ -129,6 +128,7 @@ pub(crate) async fn start(
         cast_out: std::sync::OnceLock::new(),
         supervisor,
     });
+    gauges::on_scrape(&ready);
     let api_at = sockets.api.first().map(|(address, _)| *address);
     let mqtt: Vec<String> = sockets.mqtt.iter().map(|socket| socket.url.clone()).collect();
     if let Some(membership) = &membership {
@@ -138,10 +138,11 @@ pub(crate) async fn start(
             &stop,
             capacity::run(membership.cluster.clone(), Arc::clone(&ready), stop.clone()),
         );
+        let own = Arc::clone(&ready);
         base_task::service(
             "alarms",
             &stop,
-            cluster::report_alarms(Arc::clone(&membership.status), Arc::clone(&ready) as _, stop.clone()),
+            cluster::report_alarms(Arc::clone(&membership.status), move || own.alarms(), stop.clone()),
         );
     }
     let (host, joined) = (&stores.host, membership.as_ref());

@@ -33,13 +33,12 @@ mod status;
 mod successors;
 
 pub(crate) use access_files::publish as publish_access_files;
-pub(crate) use alarms::{TAKES_NO_CLIENTS, report as report_alarms, takes_no_clients};
+pub(crate) use alarms::{TAKES_NO_CLIENTS, report as report_alarms, shared as shared_alarms, takes_no_clients};
 pub(crate) use balancer_settings::BalancerChangeError;
 pub(crate) use certificates::NodeCertificates;
 pub(crate) use clock::{follow as follow_clocks, serve as serve_clock};
 pub(crate) use control::Control;
 pub(crate) use dead_nodes::run_dead_nodes;
-pub(crate) use findings::Finding;
 pub(crate) use history_events::{Home, describe_member, log_recovery, range_recovered};
 pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};

@@ -13,6 +13,7 @@ mod import;
 mod incidents;
 mod lost_ranges;
 pub(crate) mod messages;
+pub(crate) mod probes;
 pub(crate) mod readiness;
 mod recovery;
 mod regions;
@@ -41,6 +42,7 @@ use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
 use node_config::{InForce, Loaded};
 use parking_lot::Mutex;
+use readiness::Ready;
 use recovery::Purpose;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -48,7 +50,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use telemetry::{LogHandle, Readiness};
+use telemetry::LogHandle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -62,7 +64,7 @@ pub(crate) struct Nodes {
     me: NodeName,
     /// URLs at which MQTT clients connect to this node.
     mqtt: Vec<String>,
-    readiness: Arc<dyn Readiness>,
+    ready: Arc<Ready>,
     logs: LogHandle,
     config: Vec<InForce>,
     users_file: Option<PathBuf>,
@@ -89,7 +91,7 @@ pub(crate) struct Parts<'a> {
     pub(crate) alone_at: SocketAddr,
     /// URLs at which MQTT clients connect to this node.
     pub(crate) mqtt: Vec<String>,
-    pub(crate) readiness: Arc<dyn Readiness>,
+    pub(crate) ready: Arc<Ready>,
     pub(crate) logs: LogHandle,
     pub(crate) own_tokens: Vec<OwnToken>,
 }
@@ -108,7 +110,7 @@ impl Nodes {
     /// Answers the requests of operators that other nodes pass on, and starts the services. All of this ends when
     /// `stop` is cancelled.
     pub(crate) fn start(parts: Parts<'_>, stop: &CancellationToken) -> Arc<Self> {
-        let Parts { node, host, loaded, membership, users, alone_at, mqtt, readiness, logs, own_tokens } = parts;
+        let Parts { node, host, loaded, membership, users, alone_at, mqtt, ready, logs, own_tokens } = parts;
         let address = membership.as_ref().map_or(alone_at, |membership| {
             let members = membership.cluster.members().borrow().clone();
             members.get(members.me).map_or(alone_at, |me| me.addr)
@@ -127,7 +129,7 @@ impl Nodes {
             membership,
             me,
             mqtt,
-            readiness,
+            ready,
             logs,
             config: loaded.in_force(),
             users_file: loaded.config.auth.users_file.clone(),

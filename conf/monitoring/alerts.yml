@@ -1,5 +1,6 @@
 # Prometheus alerting rules. `critical` means that clients are affected now, and `warning` that they will be unless
-# someone acts. A drained node raises no alerts, even if it is stopped within a day of the drain.
+# someone acts. A standby node raises no alerts for refusing clients. Nor does a drained node, even if it is stopped
+# within a day of the drain. The two rules on hermod_problem cover every condition that has no dedicated rule.
 groups:
   - name: hermod
     rules:
@@ -12,11 +13,20 @@ groups:
           description: "All nodes are down, drained or not ready. Start the nodes. `hermod status` on any of them names the cause and the remedy."
 
       - alert: HermodClientsAffected
-        expr: max by (what, remedy) (hermod_problem) == 2
+        expr: max by (what, remedy) (hermod_problem{condition!~"log_failed|task_failed|excluded|disk_full|disk_refusing|certificate_expired"}) == 2
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "Clients are affected by a problem of the {{ $labels.what }}"
+          description: "{{ $labels.remedy }}. `hermod status` names the cause."
+
+      - alert: HermodNeedsAttention
+        # Nodes of release 0.3.0 report no condition.
+        expr: max by (what, remedy, condition) (hermod_problem{condition!="", condition!~"starting|stopping|full|store_unready|waits_for_votes|disk_slow|disk_filling|certificate_expiring|node_away|standby_behind|messages_dropped|queue_filling|stream_group_behind"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Problem of the {{ $labels.what }}: {{ $labels.condition }}"
           description: "{{ $labels.remedy }}. `hermod status` names the cause."
 
       - alert: HermodNodeDown
@@ -28,7 +38,7 @@ groups:
           description: "Start the node, or run `hermod evict` on another node if it is gone for good."
 
       - alert: HermodNotReady
-        expr: hermod_ready == 0 unless on (instance) hermod_drained == 1
+        expr: hermod_ready == 0 unless on (instance) (hermod_drained == 1 or hermod_condition{severity="planned"})
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -105,7 +115,7 @@ groups:
 
       - alert: HermodAcknowledgedMessagesDropped
         expr: sum(increase(hermod_messages_dropped_total{cause=~"queue_full|queue_full_oldest|queue_full_newest|stream_retention"}[5m])) > 0
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           summary: "Full queues or streams drop messages that their publishers take for delivered"
           description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
@@ -135,7 +145,7 @@ groups:
           description: "The page Dropped of the dashboard names the clients that lose messages."
 
       - alert: HermodLoginsRefused
-        expr: sum by (instance, cause) (rate(hermod_connects_refused_total[5m])) > 1
+        expr: sum by (instance, cause) (rate(hermod_connects_refused_total{cause!="use_another_server"}[5m])) > 1
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -148,3 +148,15 @@ fn a_removed_topic_is_unsubscribed_and_its_waiting_messages_count_as_dropped() -
     wait_until("the message is counted", LIMIT, || Ok(dropped()? == 1.0))?;
     wait_until("the log names it", LIMIT, || Ok(hall.log().contains("\"sensors/1\", which is no longer in `topics`")))
 }
+
+#[test]
+fn a_bridge_that_stays_disconnected_is_a_problem_in_the_metrics_but_not_of_the_cluster() -> io::Result<()> {
+    let mut centre = Node::start_default()?;
+    let top = format!("bridges: {{centre: {}}}\n", keys(&centre));
+    centre.daemon().kill()?;
+    let hall = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    let is_it = |line: &str| line.starts_with("hermod_problem{") && line.ends_with("condition=\"bridge_down\"} 1");
+    wait_until("the metrics name the problem", LIMIT, || Ok(hall.get("/metrics")?.1.lines().any(is_it)))?;
+    assert!(!hall.run(&["status"])?.0 && hall.run(&["status", "--cluster-only"])?.0);
+    Ok(())
+}

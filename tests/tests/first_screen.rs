@@ -49,7 +49,24 @@ fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Resul
     all_begin_with("A queue will soon be full.")?;
     overview_says(2, "The queue of writer will be full in")?;
     publish(3, 90_000)?;
-    all_begin_with("Acknowledged messages were dropped.")
+    all_begin_with("Acknowledged messages were dropped.")?;
+
+    // The trouble of one client is one warning that names it, and not the trouble of the cluster.
+    for node in 0..3 {
+        let text = cluster.run(node, &["status"])?.1;
+        assert_eq!(text.matches("`hermod client writer --end-session`").count(), 1, "{text}");
+        assert!(!cluster.get(node, "/ready")?.1.contains("writer"));
+        assert!(!cluster.get(node, "/metrics")?.1.contains("writer"));
+    }
+    wait_until("the overview has one block for the queue", LIMIT, || {
+        let page = cluster.ask(0, "GET /ui/overview", "")?.1;
+        Ok(page.contains("The full queue of writer has dropped") && page.matches("The client is offline").count() == 1)
+    })?;
+    for command in [&["status", "--cluster-only"][..], &["upgrade-check"]] {
+        wait_until(command[0], LIMIT, || Ok(cluster.run(0, command)?.0 == Some(0)))?;
+    }
+    assert_eq!(cluster.run(0, &["status"])?.0, Some(2));
+    Ok(())
 }
 
 #[test]

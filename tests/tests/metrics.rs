@@ -16,11 +16,12 @@ const MOMENTARY: &str = "commands wait only for moments while the disk keeps up"
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 27] = [
+const ZERO: [(&str, &str); 28] = [
     ("hermod_certificate_alarm", "the node has no certificate"),
     ("hermod_cluster_nodes", NO_CLUSTER),
     ("hermod_cluster_packets_total", NO_CLUSTER),
     ("hermod_cluster_refused_total", NO_CLUSTER),
+    ("hermod_condition", "the node serves"),
     ("hermod_disk_alarm", "the disk has enough free space"),
     ("hermod_drained", "no operator has drained the node"),
     ("hermod_log_lines_dropped_total", "standard error accepts all lines"),

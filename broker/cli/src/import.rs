@@ -111,9 +111,9 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
         .map_err(|error| CliError::Import(format!("wrote {output}, but you have to correct this: {error}")))?;
     output::line(format_args!("wrote and checked {output}; {summary}"))?;
     for NewFile { path, .. } in &files[1..] {
-        let path = path.display();
+        let (word, path) = (management::words::shell(&path.to_string_lossy()), path.display());
         output::line(format_args!(
-            "wrote {path}; start the bridge with `hermod bridge {path}`. If Hermod requires passwords, first add the login \
+            "wrote {path}; start the bridge with `hermod bridge {word}`. If Hermod requires passwords, first add the login \
              of the bridge below `local`. With --bridges-in-node, the node runs the bridge itself"
         ))?;
     }

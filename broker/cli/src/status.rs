@@ -5,8 +5,8 @@ use super::{CliError, output};
 use clap::Args;
 use clap::builder::styling::{AnsiColor, Style};
 use management::model::{Alarm, ClusterStatus, Member, NodeStatus, ReplicaStatus, StoreStatus, Totals};
-use management::words::{count, grouped, size};
-use management::{Grade, Trouble, combine, verdict};
+use management::words::{count, grouped, shell, size};
+use management::{Condition, Grade, combine, verdict};
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal};
 
@@ -16,11 +16,16 @@ use std::io::{self, IsTerminal};
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod status
+  hermod status --cluster-only
   hermod status --api 10.0.0.2:8091 --json")]
 pub struct StatusArgs {
     /// Print the node's response as JSON
     #[arg(long)]
     json: bool,
+    /// Exit with 2 only for problems of the cluster and its nodes. Full queues, lagging consumer groups and
+    /// disconnected bridges are still shown
+    #[arg(long)]
+    cluster_only: bool,
     #[command(flatten, next_help_heading = "Node")]
     node: NodeArgs,
 }
@@ -33,12 +38,17 @@ pub fn run_status(args: &StatusArgs) -> Result<bool, CliError> {
     let answer = args.node.node_to_read()?.get("/cluster")?;
     let status: ClusterStatus = read(answer.clone())?;
     output::print(if args.json { format!("{answer:#}\n") } else { painted(&render(&status), &status) })?;
-    Ok(status.problems.is_empty() && !status.nodes.iter().any(|node| accepts_none(node, "full")))
+    Ok(is_healthy(&status, args.cluster_only))
+}
+
+fn is_healthy(status: &ClusterStatus, cluster_only: bool) -> bool {
+    status.problems.iter().all(|problem| cluster_only && problem.is_of_clients())
+        && !status.nodes.iter().any(|node| accepts_none(node, Condition::Full))
 }
 
 /// Returns whether a running node accepts no clients for this reason.
-fn accepts_none(node: &NodeStatus, reason: &str) -> bool {
-    node.member.is_there() && node.takes_no_clients.as_deref() == Some(reason)
+fn accepts_none(node: &NodeStatus, reason: Condition) -> bool {
+    node.member.is_there() && node.takes_no_clients.as_deref() == Some(reason.name())
 }
 
 /// Colours the first line and the problems, if standard output is a terminal and `NO_COLOR` is not set.
@@ -83,7 +93,7 @@ fn render(status: &ClusterStatus) -> String {
             format_args!("{clients} connected; messages: {received}/s in, {sent}/s out{}", stored.unwrap_or_default()),
         );
     }
-    for Trouble { what, cause, to_do, .. } in combine(&status.problems) {
+    for Alarm { what, cause, to_do, .. } in combine(&status.problems) {
         line(&mut out, format_args!("! {what}: {cause}"));
         for (at, step) in to_do.iter().enumerate() {
             let number = if to_do.len() > 1 { format!("{}. ", at + 1) } else { String::new() };
@@ -104,7 +114,7 @@ fn render(status: &ClusterStatus) -> String {
     nodes.iter().for_each(|node| line(&mut out, format_args!("{}", row(node))));
     for node in &nodes {
         let address = name(&node.member);
-        if accepts_none(node, "full") {
+        if accepts_none(node, Condition::Full) {
             line(
                 &mut out,
                 format_args!(
@@ -112,11 +122,12 @@ fn render(status: &ClusterStatus) -> String {
                      and the limit of open files, or add a node"
                 ),
             );
-        } else if accepts_none(node, "drained") {
+        } else if accepts_none(node, Condition::Drained) {
             line(
                 &mut out,
                 format_args!(
-                    "node {address}: it is drained and refuses clients; `hermod drain {address} --undo` ends that"
+                    "node {address}: it is drained and refuses clients; `hermod drain {} --undo` ends that",
+                    shell(address)
                 ),
             );
         }
@@ -192,11 +203,11 @@ fn row(node: &NodeStatus) -> String {
     let Member { id, address, state, for_seconds, .. } = &node.member;
     let state = format!("{state}{}", for_seconds.map_or(String::new(), |seconds| format!(" {seconds} s")));
     let is_there = node.member.is_there();
-    let is_drained = accepts_none(node, "drained");
+    let is_drained = accepts_none(node, Condition::Drained);
     let marks = [
         (node.me, "asked"),
         (is_drained, "drained"),
-        (accepts_none(node, "standby"), "standby"),
+        (accepts_none(node, Condition::Standby), "standby"),
         (!is_drained && is_there && node.draining, "leaving"),
         (node.evicted, "evicted"),
         (is_there && node.answers_calls == Some(false), "no answer over TCP"),
@@ -258,6 +269,17 @@ mod tests {
             assert!(shown.contains(wanted), "{wanted} is missing in\n{shown}");
         }
         assert_eq!(shown.matches("is dead").count(), 1, "{shown}");
+    }
+
+    #[test]
+    fn the_trouble_of_a_client_does_not_count_if_only_the_cluster_is_judged() {
+        let judged = |problem: Alarm| {
+            let status = ClusterStatus { problems: vec![problem], ..ClusterStatus::default() };
+            [false, true].map(|cluster_only| is_healthy(&status, cluster_only))
+        };
+        assert_eq!(judged(Condition::MessagesDropped.alarm()), [false, true]);
+        assert_eq!(judged(Alarm::of_older_node("queues on a".into(), "a queue is full".into())), [false, true]);
+        assert_eq!(judged(Condition::DiskFilling.alarm()), [false, false]);
     }
 
     #[test]

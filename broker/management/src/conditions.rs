@@ -144,6 +144,10 @@ macro_rules! conditions {
     };
 }
 
+const FREE_SPACE: &str = "Free space on it, let clients read their queued messages, or delete retained messages";
+const RENEW: &str = "Replace the file and its key; the node loads them without a restart";
+const SEE_NAMES: &str = "Run `hermod status` with a token, or open the dashboard, to see the names";
+
 conditions! {
     LogFailed "log_failed" => row("log", Critical, Node, "this node can't write its Raft log")
         .blocks(&[Health, Ready])
@@ -193,10 +197,96 @@ conditions! {
         .blocks(&[Ready])
         .remedy("Raise maxConnections and the limit of open files, or add a node")
         .alert("HermodNotReady");
+    StoreUnready "store_unready" => row("store", Warning, Local, "this node can't use a store")
+        .blocks(&[Ready])
+        .alert("HermodNotReady");
+    WaitsForVotes "waits_for_votes" => row("replicas", Warning, Local, "this node has not taken over the votes of a lost one")
+        .blocks(&[Ready])
+        .alert("HermodNotReady");
+
+    DiskFull "disk_full" => row("disk", Critical, Node, "the disk with the data directory is full")
+        .blocks(&[Ready])
+        .remedy("Free space on the disk")
+        .alert("HermodDiskRefuses");
+    DiskSlow "disk_slow" => row(
+            "disk",
+            Warning,
+            Node,
+            "the disk with the data directory takes more than 2 s to write, so clients of this node wait for their \
+             acknowledgements",
+        )
+        .blocks(&[Ready])
+        .remedy("Connect them to another node. Look for a failing disk, or for another program that writes much")
+        .alert("HermodNotReady");
+    DiskRefusing "disk_refusing" => row("disk", Critical, Node, "this node stores no new messages (diskRefusePercent)")
+        .remedy(FREE_SPACE)
+        .alert("HermodDiskRefuses");
+    DiskFilling "disk_filling" => row("disk", Warning, Node, "the disk is nearly full (diskAlarmPercent)")
+        .remedy(FREE_SPACE)
+        .alert("HermodDiskFills");
+    CertificateExpired "certificate_expired" => row("certificate", Critical, Node, "a certificate has expired")
+        .remedy(RENEW)
+        .alert("HermodCertificateEnded");
+    CertificateExpiring "certificate_expiring" => row("certificate", Warning, Node, "a certificate expires soon")
+        .remedy(RENEW)
+        .alert("HermodCertificateEnds");
     AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a file with users or ACL rules is invalid")
         .remedy("Correct the file: its old content stays in force until then");
+    ListenerFull "listener_full" => row("listener", Warning, Node, "a listener has reached its connection limit")
+        .remedy("Raise its maxConnections");
+    GroupUnserved "group_unserved" => row("groups of nodes", Critical, Node, "no node accepts the clients of a tenant");
+
+    NoQuorum "no_quorum" => row("store", Critical, Cluster, "a range has lost its quorum").blocks(&[Ready]);
+    Membership "membership" => row("cluster", Critical, Cluster, "this node can't join its cluster").blocks(&[Ready]);
+    UpgradeMissing "upgrade_missing" => row("cluster", Critical, Cluster, "a node runs an incompatible release")
+        .blocks(&[Ready]);
+    RangeUnavailable "range_unavailable" => row("store", Critical, Cluster, "a range has no leader, or does not exist");
+    SomeRangesUnavailable "some_ranges_unavailable" =>
+        row("store", Critical, Cluster, "some ranges of the session store don't serve");
+    ReplicaProblem "replica_problem" => row("store", Warning, Cluster, "a range lacks replicas, or one of them is faulty");
+    NodeAway "node_away" => row("node", Warning, Cluster, "a node is down").alert("HermodNodeDown");
+    NodeUnreachable "node_unreachable" => row("node", Critical, Cluster, "two running nodes can't call each other");
+    NoNodeAccepts "no_node_accepts" => row("clients", Critical, Cluster, "no node accepts clients")
+        .remedy("End a maintenance with `hermod drain NODE --undo`, or raise maxConnections");
+    SeedMissing "seed_missing" => row("cluster", Warning, Cluster, "no node was ever found at a seed")
+        .remedy("Start the node there, or remove the address from clusterConfig.seedEndpoints");
+    BalancerFailed "balancer_failed" => row("balancer", Warning, Cluster, "a balancer does not work");
+    RegionMissing "region_missing" => row("regions", Warning, Cluster, "a node lacks the label of its region");
+    StandbyBehind "standby_behind" => row("region", Warning, Cluster, "a standby region lacks the latest data")
+        .remedy("A new node catches up by itself. Otherwise check the nodes, and the network between the regions")
+        .alert("HermodStandbyRegionBehind");
+
+    MessagesDropped "messages_dropped" =>
+        row("lost messages", Warning, Clients, "full queues have dropped acknowledged messages")
+        .remedy(SEE_NAMES)
+        .alert("HermodAcknowledgedMessagesDropped");
+    QueueFilling "queue_filling" =>
+        row("queues", Warning, Clients, "the queue of a session will soon be full, and then drops messages")
+        .remedy(SEE_NAMES)
+        .alert("HermodQueueFillsUp");
+    AbsentMember "absent_member" => row(
+            "shared subscriptions",
+            Warning,
+            Clients,
+            "an absent member of a shared subscription keeps messages from the other members",
+        )
+        .remedy(SEE_NAMES);
+    StreamGroupBehind "stream_group_behind" =>
+        row("streams", Warning, Clients, "retention is about to remove messages that a group has not read")
+        .remedy(SEE_NAMES)
+        .alert("HermodStreamGroupBehind");
     BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is not connected, so it passes no messages on")
         .remedy("`hermod bridges` shows the cause");
+
+    RegionState "region_state" => row("region", Note, Cluster, "the cluster has an active region");
+    Recovered "recovered" => row("recovery", Note, Cluster, "a range was recovered within the last day")
+        .remedy("`hermod recover --report` says what may be missing");
+    TwoVoters "two_voters" => row("cluster", Note, Cluster, "each of the two nodes needs the other one to store messages")
+        .remedy("Before you remove a node for good, run `hermod balancer set ReplicaCntBalancer votersPerRange=1`");
+    Placement "placement" => row("store", Note, Cluster, "the placement of replicas is about to change, or waits");
+    AccessDiffers "access_differs" => row("access", Note, Cluster, "the nodes have different users or ACL rules");
+    AccessOpen "access_open" => row("logins", Note, Local, "the authentication settings are lenient");
+
     #[serde(other)]
     Other "other" => row("cluster", Warning, Cluster, "a node of another release reports a problem");
 }
@@ -210,5 +300,33 @@ impl Condition {
             at += 1;
         }
         at < blocks.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_refuses_clients_is_not_ready() {
+        for condition in Condition::ALL {
+            let refuses = [Activity::Health, Activity::Connect, Activity::Serve].map(|it| condition.blocks(it));
+            assert!(!refuses.contains(&true) || condition.blocks(Activity::Ready), "{condition:?}");
+        }
+    }
+
+    #[test]
+    fn the_general_alert_rules_skip_exactly_the_conditions_with_a_dedicated_rule() {
+        let rules = include_str!("../../../conf/monitoring/alerts.yml");
+        for severity in [Severity::Critical, Severity::Warning] {
+            let mut skipped = Vec::new();
+            for condition in Condition::ALL.iter().filter(|condition| condition.row().severity == severity) {
+                let Some(alert) = condition.row().alert else { continue };
+                assert!(rules.contains(&format!("- alert: {alert}\n")), "alerts.yml lacks {alert}");
+                skipped.push(condition.name());
+            }
+            let selector = format!("condition!~\"{}\"", skipped.join("|"));
+            assert!(rules.contains(&selector), "alerts.yml lacks {selector}");
+        }
     }
 }

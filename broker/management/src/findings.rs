@@ -1,7 +1,8 @@
 //! Describes problems of the cluster for operators in words: the cause, the consequence, and the remedy. Problems with
 //! the same cause are combined into one finding. `incidents.rs` describes problems of clients.
 
-use crate::model::{Alarm, Health, LOSSES_ALARM, MEMBERS_ALARM, Member, QUEUES_ALARM};
+use crate::conditions::Condition;
+use crate::model::{Alarm, Health, Member};
 use crate::words::{duration, list, moment, now_millis, sentence};
 
 /// Severity of a problem that the dashboard shows.
@@ -26,7 +27,7 @@ impl Grade {
     }
 }
 
-/// A problem that an operator should know about.
+/// Block of the dashboard that shows an alarm, a note or a problem of a client.
 #[derive(Clone, Debug)]
 pub(crate) struct Finding {
     pub(crate) grade: Grade,
@@ -93,19 +94,20 @@ fn outage(health: &Health) -> String {
 pub fn verdict(health: &Health) -> Verdict {
     let Some(tolerates) = health.tolerates else { return Verdict { grade: Some(Grade::Bad), says: outage(health) } };
     let (away, is_alone) = (health.nodes.iter().any(is_away), health.nodes.len() == 1 && health.name.is_empty());
-    if health.alarms.iter().any(|alarm| alarm.is_urgent && alarm.what.starts_with("region ")) {
+    if health.has(Condition::Promoting) || health.has(Condition::NoLease) {
         return Verdict {
             grade: Some(Grade::Bad),
             says: "The active region refuses all clients, now or soon.".to_owned(),
         };
     }
-    let has = |what: &str| health.alarms.iter().any(|alarm| alarm.what.starts_with(what));
+    let grade = Some(if health.alarms.iter().any(|alarm| alarm.is_urgent) { Grade::Bad } else { Grade::Warn });
     let (grade, state) = match () {
-        () if has(LOSSES_ALARM) => (Some(Grade::Bad), "Acknowledged messages were dropped."),
-        () if away => (Some(Grade::Warn), "Degraded."),
-        () if has(QUEUES_ALARM) => (Some(Grade::Warn), "A queue will soon be full."),
-        () if has(MEMBERS_ALARM) => (Some(Grade::Warn), "Messages wait for an absent client."),
-        () if !health.alarms.is_empty() => (Some(Grade::Warn), "Something needs your attention."),
+        () if away => (grade, "Degraded."),
+        () if !health.alarms.iter().all(Alarm::is_of_clients) => (grade, "Something needs your attention."),
+        () if health.has(Condition::MessagesDropped) => (grade, "Acknowledged messages were dropped."),
+        () if health.has(Condition::QueueFilling) => (grade, "A queue will soon be full."),
+        () if health.has(Condition::AbsentMember) => (grade, "Messages wait for an absent client."),
+        () if !health.alarms.is_empty() => (grade, "Something needs your attention."),
         () if tolerates == 0 && !is_alone => (Some(Grade::Warn), "Everything works."),
         () => (None, "All well."),
     };
@@ -119,46 +121,33 @@ pub fn verdict(health: &Health) -> Verdict {
     Verdict { grade, says: format!("{state} {margin}") }
 }
 
-/// A problem of one or several stores or nodes, with its remedy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
-    /// Parts of the cluster that have the problem, such as `stores dist and inbox`.
-    pub what: String,
-    /// Cause of the problem, and its consequence.
-    pub cause: String,
-    /// Remedies, in the order in which to try them.
-    pub to_do: Vec<String>,
-    /// Time at which the problem was first noticed, in milliseconds since 1970; 0 if it is not known.
-    pub since_millis: u64,
-    /// Whether some clients are refused now, or some messages can't be stored.
-    pub is_urgent: bool,
-}
-
-/// Combines the problems of stores that have the same cause and the same remedy.
+/// Combines the alarms of stores that have the same cause and the same remedy, under a subject such as `stores dist and
+/// inbox`.
 #[must_use]
-pub fn combine(alarms: &[Alarm]) -> Vec<Trouble> {
-    let mut stores: Vec<Vec<String>> = Vec::new();
-    let mut troubles: Vec<Trouble> = Vec::new();
-    for Alarm { what, why, since_millis, cause, to_do, is_urgent } in alarms {
+pub fn combine(alarms: &[Alarm]) -> Vec<Alarm> {
+    let mut combined: Vec<(Alarm, Vec<String>)> = Vec::new();
+    for mut alarm in alarms.iter().cloned() {
         // Nodes of release 0.1.0 have only one text.
-        let cause = if cause.is_empty() { why } else { cause };
-        let store = what.strip_prefix("store ");
-        let same = |(trouble, stores): &(&mut Trouble, &mut Vec<String>)| {
-            !stores.is_empty() && trouble.cause == *cause && trouble.to_do == *to_do
-        };
-        if let Some(store) = store
-            && let Some((trouble, stores)) = troubles.iter_mut().zip(&mut stores).find(same)
-        {
-            stores.push(store.to_owned());
-            trouble.what = format!("stores {}", list(stores));
-            trouble.since_millis = trouble.since_millis.min(*since_millis);
-            continue;
+        if alarm.cause.is_empty() {
+            alarm.cause.clone_from(&alarm.why);
         }
-        stores.push(store.map(str::to_owned).into_iter().collect());
-        let (what, cause, to_do) = (what.clone(), cause.clone(), to_do.clone());
-        troubles.push(Trouble { what, cause, to_do, since_millis: *since_millis, is_urgent: *is_urgent });
+        let store = alarm.store().map(str::to_owned);
+        let is_same = |(known, stores): &&mut (Alarm, Vec<String>)| {
+            store.is_some() && !stores.is_empty() && known.cause == alarm.cause && known.to_do == alarm.to_do
+        };
+        match combined.iter_mut().find(is_same) {
+            Some((known, stores)) => {
+                stores.extend(store);
+                known.since_millis = known.since_millis.min(alarm.since_millis);
+            }
+            None => combined.push((alarm, Vec::from_iter(store))),
+        }
     }
-    troubles
+    let named = |(alarm, stores): (Alarm, Vec<String>)| match stores.len() {
+        0 | 1 => alarm,
+        _ => alarm.of(format!("stores {}", list(&stores))),
+    };
+    combined.into_iter().map(named).collect()
 }
 
 /// Length of the longest beginning of a cause that is shown in the title of a problem.
@@ -166,16 +155,18 @@ const TITLE_MAX: usize = 60;
 
 /// Lists the problems of the cluster.
 pub(crate) fn troubles(health: &Health) -> Vec<Finding> {
-    let finding = |trouble: Trouble| {
+    let finding = |trouble: Alarm| {
         let what = sentence(&trouble.what);
         let is_title = |(head, _): &(&str, &str)| head.len() <= TITLE_MAX && !head.contains('(');
         let (title, mut happens) = match trouble.cause.split_once(": ").filter(is_title) {
             Some((head, rest)) => (format!("{what}: {head}"), sentence(rest)),
             None => (what, sentence(&trouble.cause)),
         };
-        if trouble.is_urgent && trouble.what.starts_with("store") && health.tolerates.is_none() {
+        let condition = trouble.condition();
+        let outages = [Condition::NoQuorum, Condition::RangeUnavailable, Condition::SomeRangesUnavailable];
+        if outages.contains(&condition) && health.tolerates.is_none() {
             happens.push_str(match serves(health, "dist") {
-                true if trouble.cause.contains(" ranges serve") => {
+                true if condition == Condition::SomeRangesUnavailable => {
                     ". Clients with sessions there are refused, and messages for them too"
                 }
                 true => ". Messages that this store must keep are refused",
@@ -185,7 +176,7 @@ pub(crate) fn troubles(health: &Health) -> Vec<Finding> {
             });
         }
         Finding {
-            grade: if trouble.is_urgent || trouble.what.starts_with(LOSSES_ALARM) { Grade::Bad } else { Grade::Warn },
+            grade: if trouble.is_urgent { Grade::Bad } else { Grade::Warn },
             title,
             since: if trouble.since_millis == 0 { String::new() } else { since(trouble.since_millis) },
             happens: format!("{happens}."),
@@ -235,16 +226,12 @@ mod tests {
 
     #[test]
     fn stores_with_the_same_cause_are_one_problem_with_its_remedies() {
-        let alarm = |what: &str, since_millis| Alarm {
-            what: what.into(),
-            cause: "unavailable: 1 of 3 voters can be reached".into(),
-            to_do: vec!["Start node b".into(), "If it is lost, run `hermod recover`".into()],
-            is_urgent: true,
-            since_millis,
-            ..Alarm::default()
+        let alarm = |store| {
+            let alarm = Condition::NoQuorum.because("unavailable: 1 of 3 voters can be reached".into());
+            alarm.of_store(store).remedies(vec!["Start node b".into(), "If it is lost, run `hermod recover`".into()])
         };
-        let other = Alarm { what: "disk on a".into(), why: "the disk is full".into(), ..Alarm::default() };
-        let alarms = vec![alarm("store dist", 9), other, alarm("store inbox", 7), alarm("store retain", 8)];
+        let other = Alarm::of_older_node("disk on a".into(), "the disk is full".into());
+        let alarms = vec![alarm("dist"), other, alarm("inbox"), alarm("retain")];
         let health = Health { alarms, ..three(["alive", "dead", "dead"], None) };
         let found = troubles(&health);
         assert_eq!(found.len(), 2, "{found:?}");
@@ -279,8 +266,8 @@ mod tests {
         );
         assert_eq!(says(&three(["alive", "dead", "dead"], None)).0, Some(Grade::Bad));
         assert_eq!(says(&three(["alive"; 3], Some(0))).0, Some(Grade::Warn));
-        let alarms = vec![Alarm { what: "lost messages on a".into(), ..Alarm::default() }];
+        let alarms = vec![Condition::MessagesDropped.alarm()];
         let (grade, says) = says(&Health { alarms, ..three(["alive"; 3], Some(1)) });
-        assert!(grade == Some(Grade::Bad) && says.starts_with("Acknowledged messages were dropped."), "{says}");
+        assert!(grade == Some(Grade::Warn) && says.starts_with("Acknowledged messages were dropped."), "{says}");
     }
 }

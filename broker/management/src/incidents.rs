@@ -5,7 +5,7 @@ use crate::ask;
 use crate::cluster::{Cluster, ask_all_ever};
 use crate::findings::{ClientLink, Finding, Grade, since};
 use crate::model::{Event, EventKind, Incidents, ReconnectLoop, UnheardTopic, WaitingQueue};
-use crate::words::{count, duration, grouped, list, moment, now_millis, sentence};
+use crate::words::{count, duration, end_session_command, grouped, list, moment, now_millis, sentence};
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -162,9 +162,13 @@ pub fn titles(incidents: &Incidents) -> Vec<String> {
 
 /// Describes problems of clients. The list begins with the largest problem of each kind, and those with lost messages.
 pub(crate) fn notes(incidents: &Incidents) -> Vec<Finding> {
+    let is_dropping = |queue: &WaitingQueue| {
+        let is_its = |event: &Event| event.tenant == queue.tenant && client_of(event) == queue.client_id;
+        queue.full_in_seconds.is_some() && incidents.lost.events.iter().any(|it| it.is_of_full_queue() && is_its(it))
+    };
     let mut kinds = [
         losses(&incidents.lost.events),
-        incidents.queues.iter().map(|it| (it.percent, of_queue(it))).collect(),
+        incidents.queues.iter().filter(|it| !is_dropping(it)).map(|it| (it.percent, of_queue(it))).collect(),
         incidents.loops.iter().map(|it| (it.count, of_loop(it))).collect(),
         refusals(&incidents.refused.events),
         denials(&incidents.denied.events),
@@ -200,7 +204,7 @@ fn of_queue(it: &WaitingQueue) -> Finding {
         if it.percent >= 100 { "is full".to_owned() } else { format!("will be full in {}", duration(seconds.max(1))) };
     let title = format!("The queue of {client} {when}");
     let happens = format!("It has {messages}, which is {} % of its limit. A full queue drops messages.", it.percent);
-    note(title, String::new(), happens, if it.is_connected { advice("queue_full") } else { advice_for_absent() }, page)
+    note(title, String::new(), happens, &advice_for_queue(it), page)
 }
 
 fn of_loop(it: &ReconnectLoop) -> Finding {
@@ -270,8 +274,7 @@ fn losses(events: &[Event]) -> Vec<Weighted> {
     let of = |(client, lost, first, event): (String, u64, u64, &Event)| {
         let happens = format!("{} were lost: {}.", count(lost, "message"), reason(event));
         let title = format!("{client} loses messages");
-        let to_do = if event.is_of_absent_client() { advice_for_absent() } else { advice(cause_of(event)) };
-        (lost, note(title, since(first), happens, to_do, with_page(event)))
+        (lost, note(title, since(first), happens, &advice_for_loss(event), with_page(event)))
     };
     summed(events, client_of).map(of).collect()
 }
@@ -349,9 +352,30 @@ pub(crate) fn advice_for_end(cause: &str) -> &'static str {
 
 /// Returns advice for a queue that fills up while its client is not connected.
 #[must_use]
-pub fn advice_for_absent() -> &'static str {
-    "The client is offline: start it, or run `hermod client ID --end-session` if it is gone for good. A backend that \
-     must get every message should read a stream (`hermod stream --help`)."
+pub fn advice_for_absent(client: &str, tenant: Option<&str>) -> String {
+    format!(
+        "The client is offline: start it, or run `{}` if it is gone for good. A backend that must get every message \
+         should read a stream (`hermod stream --help`).",
+        end_session_command(client, tenant)
+    )
+}
+
+/// Returns advice for an event about lost messages.
+#[must_use]
+pub fn advice_for_loss(event: &Event) -> String {
+    match event.is_of_absent_client() {
+        true => advice_for_absent(client_of(event), event.tenant.as_deref()),
+        false => advice(cause_of(event)).to_owned(),
+    }
+}
+
+/// Returns advice for a queue that fills up.
+#[must_use]
+pub fn advice_for_queue(queue: &WaitingQueue) -> String {
+    match queue.is_connected {
+        true => advice("queue_full").to_owned(),
+        false => advice_for_absent(&queue.client_id, queue.tenant.as_deref()),
+    }
 }
 
 /// Returns advice for the cause of a lost message, a refused login or an ended connection.

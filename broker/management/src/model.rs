@@ -1,6 +1,7 @@
 //! Data types of the HTTP API. All times are in milliseconds since 1970.
 
 mod access;
+mod alarm;
 mod backup;
 mod bridge;
 mod client;
@@ -19,6 +20,7 @@ mod tenant_clients;
 mod trace;
 
 pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdit};
+pub use alarm::Alarm;
 pub use backup::{Backup, Restore, RestoreEnd, ToRestore};
 pub use bridge::{Bridge, BridgeEdit};
 pub use client::{
@@ -33,10 +35,7 @@ pub use health::{Balancer, Balancers, Copy, Decision, Health, Member, Range};
 pub use history::{HistoryPage, HistorySearch, JournalEnd, JournalPart, OfGoneNodes, Span};
 pub use import::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 pub use message::{Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, TopicLevel};
-pub use node::{
-    Alarm, ClientsToMove, ConfigValue, LOSSES_ALARM, MEMBERS_ALARM, Moment, NodeFigures, NodeList, QUEUES_ALARM,
-    STREAMS_ALARM,
-};
+pub use node::{ClientsToMove, ConfigValue, Moment, NodeFigures, NodeList};
 pub use recovery::{
     Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
     RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,

@@ -27,7 +27,7 @@ use crate::access::{enter, open};
 use crate::ask;
 use crate::findings::{Grade, Verdict, verdict};
 use crate::model::{Health, Missing};
-use crate::words::{clock_of, now_millis, shell};
+use crate::words::{clock_of, now_millis, tenant_option};
 use crate::{Management, Problem};
 use askama::Template;
 use axum::Router;
@@ -354,7 +354,7 @@ impl Management {
         }
         // `hermod pub` gets its tenant from its login.
         if let Some(tenant) = self.tenant().filter(|_| path != "/ui/messages") {
-            terminal = format!("{terminal} --tenant {}", shell(tenant));
+            terminal = format!("{terminal}{}", tenant_option(Some(tenant)));
             program = tenant::with_tenant(&program, "&", tenant);
         }
         let node = self.cluster.nodes().first().map_or_else(String::new, |node| node.name.clone());

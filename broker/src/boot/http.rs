@@ -4,7 +4,7 @@ use super::private;
 use crate::cluster::{Membership, SharedUsers};
 use crate::delivery::node::Node;
 use crate::operators::readiness::Ready;
-use crate::operators::{Nodes, Parts};
+use crate::operators::{Nodes, Parts, probes};
 use crate::services::tokens::OwnToken;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
@@ -16,7 +16,7 @@ use mqtt_transport::Tls;
 use node_config::Loaded;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use telemetry::{ApiState, Encrypt, Gate, LogHandle, Readiness, Token};
+use telemetry::{ApiState, Encrypt, Gate, LogHandle, Token};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -52,7 +52,6 @@ pub(super) fn serve(
     let gate = Arc::new(Gate::new(loaded.api_token.as_ref().and_then(|token| Token::new(token.expose()))));
     let addresses: Vec<SocketAddr> = sockets.iter().map(|(address, _)| *address).collect();
     gate.trust(move |client| addresses.iter().any(|here| is_own_program(client, *here)));
-    let readiness = Arc::clone(ready) as Arc<dyn Readiness>;
     let nodes = Nodes::start(
         Parts {
             node,
@@ -62,7 +61,7 @@ pub(super) fn serve(
             users: Arc::clone(users),
             alone_at: sockets.first().map_or(SocketAddr::from(([127, 0, 0, 1], 0)), |(address, _)| *address),
             mqtt,
-            readiness: Arc::clone(&readiness),
+            ready: Arc::clone(ready),
             logs: logs.clone(),
             own_tokens: if sockets.is_empty() { Vec::new() } else { own_tokens(loaded) },
         },
@@ -78,11 +77,11 @@ pub(super) fn serve(
         let text = change.chars().take(CHANGE_MAX).collect();
         changed.events.record_change(changed.calendar.wall(), tenant, text);
     });
-    let state = ApiState { metrics: Arc::clone(&node.metrics), readiness, logs: Some(logs), gate: Arc::clone(&gate) };
+    let state = ApiState { metrics: Arc::clone(&node.metrics), logs: Some(logs), gate: Arc::clone(&gate) };
     let management = Management::new(nodes, gate);
     let management =
         management::router(Arc::new(management)).layer(from_fn_with_state(ready.supervisor, unless_failed));
-    let router = telemetry::router(Arc::new(state)).merge(management);
+    let router = telemetry::router(Arc::new(state)).merge(probes::router(Arc::clone(ready))).merge(management);
     let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
     base_task::service(
         "HTTP server",

@@ -28,6 +28,9 @@ use tracing::{error, info, warn};
 /// Interval between two log messages with the reason why the node does not accept clients yet.
 const REMIND_EVERY: Duration = Duration::from_secs(5);
 
+/// Conditions of the cluster that can keep any store from starting.
+const KEEP_FROM_JOINING: [Condition; 3] = [Condition::Membership, Condition::UpgradeMissing, Condition::SeedMissing];
+
 /// Parts of a running node that are needed to serve clients and to stop the node.
 pub(crate) struct Running {
     pub(super) ready: Arc<Ready>,
@@ -75,8 +78,8 @@ impl Running {
             while tokio::time::timeout(REMIND_EVERY, &mut ready).await.is_err() {
                 let mut why =
                     self.membership.as_ref().map(|membership| membership.status.problems()).unwrap_or_default();
-                why.retain(|reason| reason.what == "cluster" || reason.what == format!("store {store}"));
-                let why: Vec<_> = why.iter().map(|reason| format!("{}: {}", reason.what, reason.text())).collect();
+                why.retain(|reason| reason.store() == Some(store) || KEEP_FROM_JOINING.contains(&reason.condition()));
+                let why: Vec<_> = why.iter().map(|reason| format!("{}: {}", reason.what, reason.why)).collect();
                 let why =
                     if why.is_empty() { "the replica on this node is catching up".to_owned() } else { why.join("; ") };
                 info!(

@@ -6,10 +6,11 @@
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_types::NodeId;
+use management::Condition;
+use management::model::Alarm;
 use mqtt_auth::AccessDigests;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use telemetry::Reason;
 use tracing::warn;
 
 /// Gossip key of the digests of a node's users and access rules.
@@ -29,7 +30,7 @@ pub(crate) fn publish(cluster: &Cluster, digests: &AccessDigests) {
 
 impl Status {
     /// Returns a note if the live nodes have different users, and one if they have different rules.
-    pub(super) fn access_notes(&self) -> Vec<Reason> {
+    pub(super) fn access_notes(&self) -> Vec<Alarm> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         notes(&shared(&members, &facts), |node| members.get(node).map_or_else(String::new, |it| it.addr.to_string()))
     }
@@ -41,7 +42,7 @@ fn shared(members: &Members, facts: &Facts) -> BTreeMap<NodeId, Value> {
     live.filter_map(|node| Some((node, serde_json::from_slice(facts.get(node, KEY)?).ok()?))).collect()
 }
 
-fn notes(shared: &BTreeMap<NodeId, Value>, address: impl Fn(NodeId) -> String) -> Vec<Reason> {
+fn notes(shared: &BTreeMap<NodeId, Value>, address: impl Fn(NodeId) -> String) -> Vec<Alarm> {
     let mut notes = Vec::new();
     for (key, what, file, risk) in [
         ("users", "users", "auth.usersFile", "a user who was removed on one node may still log in on another"),
@@ -59,7 +60,7 @@ fn notes(shared: &BTreeMap<NodeId, Value>, address: impl Fn(NodeId) -> String) -
                  one. The nodes that agree: {}",
                 groups.join(" | ")
             );
-            notes.push(Reason { what: what.to_owned(), why });
+            notes.push(Condition::AccessDiffers.because(why).of(what.to_owned()));
         }
     }
     notes

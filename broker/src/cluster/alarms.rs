@@ -2,17 +2,20 @@
 
 use super::facts::{decode_pairs, encode_pairs};
 use super::status::Status;
-use base_cluster::Facts;
+use base_cluster::{Cluster, FactError, Facts};
 use base_types::NodeId;
-use management::Condition;
+use management::model::Alarm;
+use management::{Condition, Scope};
+
 use std::sync::Arc;
 use std::time::Duration;
-use telemetry::{Readiness, Reason};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Gossip key of the alarms of a node. A node without alarms shares nothing under this key.
-const KEY: &str = "alarms";
+/// Gossip key of the alarms of a node, as JSON. A node without alarms shares nothing under this key.
+const KEY: &str = "conditions";
+/// Gossip key of the same alarms for nodes before release 0.4.0: subjects and texts, which they show to any caller.
+const OLD_KEY: &str = "alarms";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Gossip key of the condition for which a node accepts no clients. A node that accepts them shares nothing under it.
@@ -25,37 +28,49 @@ pub(crate) fn takes_no_clients(node: NodeId, facts: &Facts) -> Option<Condition>
 }
 
 /// Returns the alarms that a node has reported by gossip.
-pub(super) fn alarms_of(node: NodeId, facts: &Facts) -> Vec<Reason> {
-    let reported = facts.get(node, KEY).cloned().and_then(|bytes| decode_pairs(bytes).ok());
-    reported.unwrap_or_default().into_iter().map(|(what, why)| Reason { what, why }).collect()
+pub(super) fn alarms_of(node: NodeId, facts: &Facts) -> Vec<Alarm> {
+    let typed = facts.get(node, KEY).and_then(|bytes| serde_json::from_slice(bytes).ok());
+    typed.unwrap_or_else(|| {
+        let texts = facts.get(node, OLD_KEY).cloned().and_then(|bytes| decode_pairs(bytes).ok());
+        texts.unwrap_or_default().into_iter().map(|(what, why)| Alarm::of_older_node(what, why)).collect()
+    })
 }
 
-/// Returns the problems that concern only this node, and that it does not report in another way.
-fn own_alarms(readiness: &dyn Readiness) -> Vec<(String, String)> {
-    let mut alarms: Vec<Reason> = readiness.unhealthy();
-    alarms.extend(readiness.not_ready().into_iter().filter(|reason| reason.what == "disk"));
-    // The cluster itself finds the problems of its stores.
-    for warning in readiness.warnings().into_iter().filter(|warning| !warning.what.starts_with("store ")) {
-        if !alarms.iter().any(|alarm| alarm.what == warning.what) {
-            alarms.push(warning);
+/// Returns the alarms of this node that the other nodes can't detect: the first one for each subject.
+pub(crate) fn shared(alarms: Vec<Alarm>) -> Vec<Alarm> {
+    let mut shared: Vec<Alarm> = Vec::new();
+    for alarm in alarms {
+        let is_shared = matches!(alarm.condition().row().scope, Scope::Node | Scope::Clients);
+        if is_shared && !shared.iter().any(|known| known.what == alarm.what) {
+            shared.push(alarm);
         }
     }
-    alarms.into_iter().map(|Reason { what, why }| (what, why)).collect()
+    shared
+}
+
+fn publish(cluster: &Cluster, alarms: &[Alarm]) -> Result<(), FactError> {
+    if alarms.is_empty() {
+        cluster.retract(OLD_KEY);
+        cluster.retract(KEY);
+        return Ok(());
+    }
+    let texts = alarms.iter().cloned().map(Alarm::without_names).map(|alarm| (alarm.what, alarm.why));
+    cluster.publish(OLD_KEY, encode_pairs(texts))?;
+    // Without this key, the other nodes read the texts instead of outdated alarms.
+    cluster.publish(KEY, serde_json::to_vec(alarms).unwrap_or_default()).inspect_err(|_| cluster.retract(KEY))
 }
 
 /// Reports by gossip the alarms of this node, and the nodes that it can't call, until `stop` is cancelled.
-pub(crate) async fn report(status: Arc<Status>, readiness: Arc<dyn Readiness>, stop: CancellationToken) {
-    let (cluster, mut reported, mut unreached) = (&status.cluster, Vec::new(), Vec::new());
+pub(crate) async fn report(status: Arc<Status>, own_alarms: impl Fn() -> Vec<Alarm>, stop: CancellationToken) {
+    let (mut reported, mut unreached) = (Vec::new(), Vec::new());
     while tokio::time::timeout(LOOK_EVERY, stop.cancelled()).await.is_err() {
         status.share_unreached(&mut unreached);
         status.give_up_predecessors();
-        let alarms = own_alarms(&*readiness);
+        let alarms = shared(own_alarms());
         if alarms == reported {
             continue;
         }
-        if alarms.is_empty() {
-            cluster.retract(KEY);
-        } else if let Err(error) = cluster.publish(KEY, encode_pairs(alarms.clone())) {
+        if let Err(error) = publish(&status.cluster, &alarms) {
             warn!(%error, "could not report the alarms of this node to the other nodes for `hermod status`: {error}");
         }
         reported = alarms;

@@ -11,61 +11,18 @@ use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth};
 use base_rpc::{Reach, RefusedBecause};
 use base_types::NodeId;
 use management::Condition;
-use management::words::list;
+use management::model::Alarm;
+use management::words::{list, shell};
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use telemetry::{NodeNames, Reason};
+use telemetry::NodeNames;
 use tracing::warn;
 
-/// A current problem, with its remedy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
-    /// Part of the cluster that has the problem, such as `cluster`, `node hall-2` or `store inbox`.
-    pub(crate) what: String,
-    /// Cause and consequence. The text stays the same while the problem lasts.
-    pub(crate) cause: String,
-    /// Remedies, in the order in which to try them. Each one is a sentence without its full stop.
-    pub(crate) to_do: Vec<String>,
-    /// Some clients are refused, or some messages can't be stored.
-    pub(crate) is_urgent: bool,
-}
-
-impl Finding {
-    pub(super) fn new(what: impl Into<String>, cause: impl Into<String>) -> Self {
-        Self { what: what.into(), cause: cause.into(), to_do: Vec::new(), is_urgent: false }
-    }
-
-    /// Returns cause and remedies as one text.
-    pub(crate) fn text(&self) -> String {
-        [std::slice::from_ref(&self.cause), self.to_do.as_slice()].concat().join(". ")
-    }
-
-    pub(super) fn urgent(self) -> Self {
-        Self { is_urgent: true, ..self }
-    }
-
-    pub(super) fn remedies(self, steps: impl IntoIterator<Item = String>) -> Self {
-        Self { to_do: steps.into_iter().collect(), ..self }
-    }
-
-    /// Names the nodes that the texts mention only by their ids.
-    fn named(self, names: &NodeNames) -> Self {
-        let to_do = self.to_do.iter().map(|step| names.fill(step)).collect();
-        Self { what: names.fill(&self.what), cause: names.fill(&self.cause), to_do, ..self }
-    }
-}
-
-impl From<Reason> for Finding {
-    fn from(Reason { what, why }: Reason) -> Self {
-        Self::new(what, why)
-    }
-}
-
-impl From<Finding> for Reason {
-    fn from(finding: Finding) -> Self {
-        Self { why: finding.text(), what: finding.what }
-    }
+/// Names the nodes that an alarm mentions only by their ids.
+fn named(alarm: Alarm, names: &NodeNames) -> Alarm {
+    alarm.rewritten(&|text| names.fill(text))
 }
 
 /// Gossip key of the nodes that a node can't call, although gossip reports that they are alive. Each one has the cause.
@@ -101,7 +58,7 @@ fn silent_part(problem: &base_kv_balance::Problem) -> Option<u64> {
 
 impl Status {
     /// Returns the problems of the cluster, the worst first.
-    pub(crate) fn problems(&self) -> Vec<Finding> {
+    pub(crate) fn problems(&self) -> Vec<Alarm> {
         let diagnoses: Vec<(&Arc<Control>, Diagnosis)> =
             self.controls.iter().map(|control| (control, self.diagnosis(control))).collect();
         let names = self.names();
@@ -113,11 +70,11 @@ impl Status {
             let is_known = matches!(problem, Problem::NoSeed { .. })
                 && (!has_majority || !refusals.is_empty() || !away.is_empty());
             if !is_known {
-                all.push(Finding::new("cluster", problem.to_string()).urgent());
+                all.push(Condition::Membership.because(problem.to_string()));
             }
         }
         all.extend(refusals);
-        all.extend(log_format::missing_upgrades(self).into_iter().map(|why| Finding::new("cluster", why).urgent()));
+        all.extend(log_format::missing_upgrades(self).into_iter().map(|why| Condition::UpgradeMissing.because(why)));
         all.extend(self.without_room());
         all.extend(self.problems_of_regions());
         all.extend(away);
@@ -125,13 +82,11 @@ impl Status {
         all.extend(self.missing_seeds());
         for control in &self.controls {
             for (node, name, why) in control.all_troubles() {
-                all.push(Finding::new(
-                    format!("balancer {name} of store {} on {}", control.store(), self.shown(node)),
-                    why,
-                ));
+                let what = format!("balancer {name} of store {} on {}", control.store(), self.shown(node));
+                all.push(Condition::BalancerFailed.because(why).of(what));
             }
         }
-        all.into_iter().map(|finding| finding.named(&names)).collect()
+        all.into_iter().map(|finding| named(finding, &names)).collect()
     }
 
     /// Returns the names of all nodes, by their ids.
@@ -141,12 +96,12 @@ impl Status {
 
     /// Returns the problems of the stores. Ranges with the same problem are one finding. Leaves out problems that are
     /// only the consequence of a node that is away ([`Self::away`]).
-    fn of_stores(&self, diagnoses: &[(&Arc<Control>, Diagnosis)], names: &NodeNames) -> Vec<Finding> {
+    fn of_stores(&self, diagnoses: &[(&Arc<Control>, Diagnosis)], names: &NodeNames) -> Vec<Alarm> {
         let away: BTreeSet<NodeId> = self.away_members().into_iter().map(|member| member.run.node).collect();
-        let mut found: Vec<Finding> = Vec::new();
+        let mut found: Vec<Alarm> = Vec::new();
         for (control, diagnosis) in diagnoses {
             let silent = self.silent_ranges(control, diagnosis);
-            found.extend(silent.iter().map(|finding| finding.clone().named(names)));
+            found.extend(silent.iter().map(|finding| named(finding.clone(), names)));
             for problem in &diagnosis.problems {
                 if !silent.is_empty() && silent_part(problem).is_some() {
                     continue;
@@ -160,7 +115,7 @@ impl Status {
                 if is_consequence || control.grows_later(diagnosis, problem).is_some() {
                     continue;
                 }
-                let finding = self.explain(control, problem).named(names);
+                let finding = named(self.explain(control, problem), names);
                 if !found.contains(&finding) {
                     found.push(finding);
                 }
@@ -172,7 +127,7 @@ impl Status {
 
     /// Describes the ranges that store nothing now, if the store is spread over several ranges and others still work.
     /// Ranges with the same cause are one finding.
-    fn silent_ranges(&self, control: &Control, diagnosis: &Diagnosis) -> Vec<Finding> {
+    fn silent_ranges(&self, control: &Control, diagnosis: &Diagnosis) -> Vec<Alarm> {
         let silent = || diagnosis.problems.iter().filter_map(|problem| Some((silent_part(problem)?, problem)));
         let numbers: BTreeSet<u64> = silent().map(|(number, _)| number).collect();
         let parts = diagnosis.ranges.iter().map(|range| range.range.id).filter(|id| *id != 0);
@@ -182,29 +137,29 @@ impl Status {
             return Vec::new();
         }
         let all = serving + numbers.len();
-        let mut causes: Vec<(Finding, Vec<String>)> = Vec::new();
+        let mut causes: Vec<(Alarm, Vec<String>)> = Vec::new();
         for (number, problem) in silent() {
             let finding = self.explain(control, problem);
             let cause = finding.cause.trim_start_matches(&format!("range {number} is ")).to_owned();
-            let finding = Finding { cause, ..finding };
+            let finding = Condition::SomeRangesUnavailable.because(cause).remedies(finding.to_do);
             match causes.iter_mut().find(|(known, _)| *known == finding) {
                 Some((_, ranges)) => ranges.push(number.to_string()),
                 None => causes.push((finding, vec![number.to_string()])),
             }
         }
-        let describe = |(finding, ranges): (Finding, Vec<String>)| {
+        let describe = |(finding, ranges): (Alarm, Vec<String>)| {
             let named = list(&ranges);
             let silent = if ranges.len() == 1 { format!("range {named} is") } else { format!("ranges {named} are") };
             let cause = format!("{serving} of {all} ranges serve: {silent} {}", finding.cause);
-            Finding { cause, ..finding }
+            Condition::SomeRangesUnavailable.because(cause).of_store(control.store()).remedies(finding.to_do)
         };
         causes.into_iter().map(describe).collect()
     }
 
     /// Describes a problem of a store. If nodes are missing only because one of them refuses the other, the text does
     /// not advise to recover from their loss.
-    pub(crate) fn explain(&self, control: &Control, problem: &base_kv_balance::Problem) -> Finding {
-        let finding = Finding::new(format!("store {}", control.store()), problem.cause());
+    pub(crate) fn explain(&self, control: &Control, problem: &base_kv_balance::Problem) -> Alarm {
+        let alarm = |condition: Condition| condition.because(problem.cause()).of_store(control.store());
         match &problem.kind {
             ProblemKind::NoMajority { missing, .. } => {
                 let peers = missing.iter().filter_map(|(_, node, _)| self.rpc.peer(*node));
@@ -215,17 +170,17 @@ impl Status {
                     }
                     None => problem.to_do(),
                 };
-                finding.remedies(to_do).urgent()
+                alarm(Condition::NoQuorum).remedies(to_do)
             }
             ProblemKind::UnderReplicated { missing, .. } => {
                 let members = self.cluster.members().borrow().clone();
                 let is_lost = missing.iter().any(|(_, node, _)| self.known_nodes.is_gone(*node, &members));
-                finding.remedies(is_lost.then(|| self.new_voter()))
+                alarm(Condition::ReplicaProblem).remedies(Vec::from_iter(is_lost.then(|| self.new_voter())))
             }
             ProblemKind::NoLeader | ProblemKind::NotFound { .. } | ProblemKind::NotMade { .. } => {
-                finding.remedies(problem.to_do()).urgent()
+                alarm(Condition::RangeUnavailable).remedies(problem.to_do())
             }
-            _ => finding.remedies(problem.to_do()),
+            _ => alarm(Condition::ReplicaProblem).remedies(problem.to_do()),
         }
     }
 
@@ -258,7 +213,7 @@ impl Status {
 
     /// Returns a finding for each node that does not answer, and for each stopped node whose copies of the data have a
     /// vote.
-    fn away(&self, diagnoses: &[(&Arc<Control>, Diagnosis)]) -> Vec<Finding> {
+    fn away(&self, diagnoses: &[(&Arc<Control>, Diagnosis)]) -> Vec<Alarm> {
         let members = self.cluster.members().borrow().clone();
         let live = members.nodes.values().filter(|member| member.state.is_live());
         let mut others: Vec<String> = live.map(|member| self.shown(member.run.node)).collect();
@@ -293,19 +248,25 @@ impl Status {
                 "Check that the machine runs and can be reached, and start the node. It catches up by itself".to_owned()
             }];
             to_do.push(format!(
-                "If it is gone for good, run `hermod evict {name}`, and start a new node with an empty data directory"
+                "If it is gone for good, run `hermod evict {}`, and start a new node with an empty data directory",
+                shell(&name)
             ));
             if tolerates == 0 {
                 to_do.push(format!("Until then, don't stop {}", list(&others)));
             }
-            Some(Finding::new(format!("node {name}"), format!("{state}: {consequence}")).remedies(to_do))
+            Some(
+                Condition::NodeAway
+                    .because(format!("{state}: {consequence}"))
+                    .of(format!("node {name}"))
+                    .remedies(to_do),
+            )
         };
         self.away_members().into_iter().filter(|member| !self.is_refused(member.run.node)).filter_map(find).collect()
     }
 
     /// Returns a finding for each node that runs, but refuses this one or is refused, unless gossip still connects the
     /// two ([`Self::unreached_pairs`]).
-    fn refusals(&self) -> Vec<Finding> {
+    fn refusals(&self) -> Vec<Alarm> {
         let members = self.cluster.members().borrow().clone();
         let is_live = |node: NodeId| members.get(node).is_some_and(|member| member.state.is_live());
         let mut found = Vec::new();
@@ -313,14 +274,16 @@ impl Status {
             if let Some((because, why)) = peer.refusal() {
                 let cause = format!("the node runs, but can't be called: {why}");
                 let what = format!("node {}", self.shown(peer.run.node));
-                found.push(Finding::new(what, cause).remedies([remedy(because).to_owned()]).urgent());
+                found.push(
+                    Condition::NodeUnreachable.because(cause).of(what).remedies(vec![remedy(because).to_owned()]),
+                );
             }
         }
         found
     }
 
     /// Returns a problem if no node accepts clients, because each one is drained or has reached its connection limit.
-    fn without_room(&self) -> Option<Finding> {
+    fn without_room(&self) -> Option<Alarm> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let live = members.nodes.values().filter(|member| member.state.is_live());
         let reasons: Option<Vec<String>> = live
@@ -328,8 +291,7 @@ impl Status {
             .map(|it| Some(format!("{} is {}", self.shown(it.run.node), takes_no_clients(it.run.node, &facts)?.name())))
             .collect();
         let why = format!("no node accepts clients: {}", reasons.filter(|reasons| !reasons.is_empty())?.join(", "));
-        let to_do = "End a maintenance with `hermod drain NODE --undo`, or raise maxConnections";
-        Some(Finding::new("clients", why).remedies([to_do.to_owned()]).urgent())
+        Some(Condition::NoNodeAccepts.because(why))
     }
 
     /// Shares with the other nodes which live nodes this node can't call. `shared` is what it shared before.
@@ -361,7 +323,7 @@ impl Status {
     }
 
     /// Returns a finding for each pair of live nodes that can't call each other, as one of them reports it.
-    fn unreached_pairs(&self) -> Vec<Finding> {
+    fn unreached_pairs(&self) -> Vec<Alarm> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let is_live = |node: NodeId| members.get(node).is_some_and(|member| member.state.is_live());
         let mut pairs: BTreeMap<[NodeId; 2], String> = BTreeMap::new();
@@ -376,20 +338,19 @@ impl Status {
         }
         let finding = |([a, b], cause): ([NodeId; 2], String)| {
             let what = format!("nodes {} and {}", self.shown(a), self.shown(b));
-            Finding::new(what, format!("can't reach each other, so {cause}")).urgent()
+            Condition::NodeUnreachable.because(format!("can't reach each other, so {cause}")).of(what)
         };
         pairs.into_iter().map(finding).collect()
     }
 
     /// Returns a finding for each configured seed at which no node was ever found.
-    fn missing_seeds(&self) -> Vec<Finding> {
+    fn missing_seeds(&self) -> Vec<Alarm> {
         let known = self.known_nodes.all();
         let is_known = |address| known.values().any(|node| Some(node.addr) == address);
         let missing = self.cluster.missing_seeds().into_iter().filter(|seed| !is_known(seed.address));
         let finding = |seed: base_cluster::MissingSeed| {
             let cause = format!("no node was ever found at the seed {} ({})", seed.name, seed.cause);
-            let to_do = "Start the node there, or remove the address from clusterConfig.seedEndpoints";
-            Finding::new("cluster", cause).remedies([to_do.to_owned()])
+            Condition::SeedMissing.because(cause)
         };
         missing.map(finding).collect()
     }

@@ -4,7 +4,6 @@
 //! reached that index, it has everything that was acknowledged before the request. The node shares these moments by
 //! gossip, with the present time of the same clock. So the lag needs no comparison of two clocks.
 
-use super::findings::Finding;
 use super::shared_settings::{AgreeError, SharedSettings, now_millis};
 use super::status::Status;
 use base_kv::RangeSpec;
@@ -13,8 +12,9 @@ use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState, R
 use base_kv_balance::RangeHealth;
 use base_types::NodeId;
 use futures_util::future::join_all;
-use management::model::{Region, Regions};
-use management::words::list;
+use management::Condition;
+use management::model::{Alarm, Region, Regions};
+use management::words::{list, shell};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -262,19 +262,20 @@ impl Status {
         self.active_region.get().map(|_| self.regions().regions).unwrap_or_default()
     }
 
-    pub(super) fn problems_of_regions(&self) -> Vec<Finding> {
+    pub(super) fn problems_of_regions(&self) -> Vec<Alarm> {
         let Some(Active { name, is_promoting, .. }) = self.active_region.get() else { return Vec::new() };
         let mut found = Vec::new();
         if is_promoting {
-            let finding =
-                Finding::new(format!("region {name}"), "it accepts no clients until its promotion is complete");
-            found.push(finding.remedies([format!("If `hermod region promote {name}` has ended, repeat it")]).urgent());
+            let alarm =
+                Condition::Promoting.because("it accepts no clients until its promotion is complete".to_owned());
+            let to_do = format!("If `hermod region promote {}` has ended, repeat it", shell(&name));
+            found.push(alarm.of(format!("region {name}")).remedies(vec![to_do]));
         }
         let lacking = self.without_region();
         if !lacking.is_empty() {
             let cause = format!("these nodes lack the label {REGION}, so they serve no clients: {}", list(&lacking));
             let to_do = format!("Set {REGION} in their clusterConfig.labels, and restart them");
-            found.push(Finding::new("regions", cause).remedies([to_do]));
+            found.push(Condition::RegionMissing.because(cause).remedies(vec![to_do]));
         }
         let mut standbys = self.regions_in_use();
         standbys.retain(|region| region.state == RegionState::Standby.name());
@@ -286,9 +287,7 @@ impl Status {
                 Some(lag) if lag > LAG_MAX => format!("it is more than {} s behind", LAG_MAX.as_secs()),
                 Some(_) => continue,
             };
-            let to_do =
-                "A new node catches up by itself. Otherwise check the nodes, and the network between the regions";
-            found.push(Finding::new(format!("region {}", region.name), cause).remedies([to_do.to_owned()]));
+            found.push(Condition::StandbyBehind.because(cause).of(format!("region {}", region.name)));
         }
         found
     }
@@ -296,7 +295,7 @@ impl Status {
 
 /// Returns the problem of an active region that the limit for the lag stops, now or soon. The region may know no
 /// standby at all, after an eviction or after its own restart.
-fn lacks_lease(active: &str, standbys: &[Region], limit: Duration) -> Option<Finding> {
+fn lacks_lease(active: &str, standbys: &[Region], limit: Duration) -> Option<Alarm> {
     let follows = |region: &&Region| {
         region.running * 2 > region.nodes && region.lag_millis.is_some_and(|lag| Duration::from_millis(lag) < limit)
     };
@@ -306,5 +305,5 @@ fn lacks_lease(active: &str, standbys: &[Region], limit: Duration) -> Option<Fin
     };
     let cause = format!("it refuses all clients once {standby} has been silent or behind for {} s", limit.as_secs());
     let to_do = format!("If {standby} is not being promoted, `hermod region max-lag off` lets the cluster go on");
-    Some(Finding::new(format!("region {active}"), cause).remedies([to_do]).urgent())
+    Some(Condition::NoLease.because(cause).of(format!("region {active}")).remedies(vec![to_do]))
 }

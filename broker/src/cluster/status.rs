@@ -4,14 +4,13 @@
 use super::alarms::alarms_of;
 use super::control::Control;
 use super::facts::{self, About};
-use super::findings::Finding;
 use super::known_nodes::KnownNodesList;
 use super::landscape::evicted;
 use super::log_format;
 use super::names::Names;
 use super::regions::ActiveRegion;
 use crate::cluster::STORES;
-use base_cluster::{Cluster, EvictError, Member, MemberState, Problem};
+use base_cluster::{Cluster, EvictError, MemberState, Problem};
 use base_kv::Host;
 use base_kv_api::balance::{Liveness, RegionState};
 use base_kv_api::recovery::RecoveryReport;
@@ -19,11 +18,12 @@ use base_kv_api::{KvError, OtherLineage};
 use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage};
 use base_rpc::{Lane, Mesh, Rpc};
 use base_types::{Incarnation, NodeId, NodeRun};
+use management::Condition;
+use management::model::Alarm;
 use management::words::{duration, now_millis};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use telemetry::{Reason, Samples, table};
+use telemetry::{Samples, table};
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -71,37 +71,31 @@ impl Status {
         control.diagnosis_without(|node| self.rpc.is_unreachable(node))
     }
 
-    /// Returns the alarms of all live nodes, such as a full disk. Each names the address of its node. `with_me` says
-    /// whether those of this node are included.
-    pub(crate) fn alarms(&self, with_me: bool) -> Vec<Finding> {
+    /// Returns the alarms of all other live nodes, such as a full disk, each with the name of its node.
+    pub(crate) fn alarms_of_others(&self) -> Vec<(String, Alarm)> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
-        let wanted = members.nodes.values().filter(|it| it.state.is_live() && (with_me || it.run.node != members.me));
-        let of = |member: &Member| {
-            let alarms = alarms_of(member.run.node, &facts).into_iter();
-            let at = self.shown(member.run.node);
-            alarms.map(move |Reason { what, why }| Finding::new(format!("{what} on {at}"), why))
-        };
-        wanted.flat_map(of).collect()
+        let of = |node: NodeId| alarms_of(node, &facts).into_iter().map(move |alarm| (self.shown(node), alarm));
+        members.live_peers().flat_map(|member| of(member.run.node)).collect()
     }
 
     /// Returns notes on what an operator should know although nothing is wrong now: differences between the users and
     /// access rules of the nodes, nodes whose balancers have other options than most nodes
     /// ([`Control::other_settings`]), and Raft groups (ranges) that get more voters after a restart of their leader
     /// ([`Control::grows_later`]).
-    pub(crate) fn notes(&self) -> Vec<Reason> {
+    pub(crate) fn notes(&self) -> Vec<Alarm> {
         let of_store = |control: &Arc<Control>| {
             let diagnosis = self.diagnosis(control);
             let notes = diagnosis.problems.iter().filter_map(|problem| control.grows_later(&diagnosis, problem));
             notes
                 .chain(control.other_settings())
                 .chain(control.waits_for_room())
-                .map(|why| Reason { what: format!("store {}", control.store()), why })
+                .map(|why| Condition::Placement.because(why).of_store(control.store()))
                 .collect::<Vec<_>>()
         };
         let access = self.access_notes().into_iter();
         let regions = self.regions_in_use().into_iter();
         regions
-            .map(|region| Reason { what: format!("region {}", region.name), why: region.to_string() })
+            .map(|region| Condition::RegionState.because(region.to_string()).of(format!("region {}", region.name)))
             .chain(self.recovery())
             .chain(access)
             .chain(self.pair())
@@ -110,32 +104,27 @@ impl Status {
     }
 
     /// Returns a note if a range was recovered from a lost majority within the last day.
-    fn recovery(&self) -> Option<Reason> {
+    fn recovery(&self) -> Option<Alarm> {
         let ranges = self.controls.iter().flat_map(|control| control.diagnosis().ranges);
         let age = now_millis().saturating_sub(ranges.filter_map(|range| range.range.recovered_at()).max()?.0) / 1000;
-        let why = format!(
-            "the cluster was recovered from a lost majority {} ago. `hermod recover --report` says what may be missing",
-            duration(age)
-        );
-        (age < 24 * 3600).then(|| Reason { what: "recovery".to_owned(), why })
+        let why = format!("the cluster was recovered from a lost majority {} ago", duration(age));
+        (age < 24 * 3600).then(|| Condition::Recovered.because(why))
     }
 
     /// Returns a note on how to remove a node if the cluster has only two nodes that vote. Without this preparation,
     /// the other one could store nothing new.
-    fn pair(&self) -> Option<Reason> {
+    fn pair(&self) -> Option<Alarm> {
         let is_pair = |control: &Arc<Control>| {
             let ranges = control.diagnosis().ranges;
             !ranges.is_empty() && ranges.iter().all(|range| range.voters.len() == 2 && range.in_sync == 2)
         };
-        let why = "each of the two nodes needs the other one to store messages; before you remove a node for good, run \
-                   `hermod balancer set ReplicaCntBalancer votersPerRange=1`";
         let all = self.controls.iter().all(is_pair);
-        all.then(|| Reason { what: "cluster".to_owned(), why: why.to_owned() })
+        all.then(|| Condition::TwoVoters.alarm())
     }
 
     /// Returns the reasons why this node can't serve: it has not found the cluster, or a Raft group (range) has lost
     /// its majority.
-    pub(crate) fn keeps_from_serving(&self) -> Vec<Reason> {
+    pub(crate) fn keeps_from_serving(&self) -> Vec<Alarm> {
         // After a recovery, a node may serve although it reaches no other node.
         let diagnoses: Vec<Diagnosis> = self.controls.iter().map(|control| control.diagnosis()).collect();
         let has_majority = |diagnosis: &Diagnosis| {
@@ -145,7 +134,7 @@ impl Status {
         };
         let serves = diagnoses.iter().all(has_majority);
         let me = self.cluster.me().node;
-        let mut of_stores: Vec<Reason> = Vec::new();
+        let mut of_stores: Vec<Alarm> = Vec::new();
         for (control, diagnosis) in self.controls.iter().zip(diagnoses) {
             // This node uses all ranges of a store that is spread over several ones. Those without a majority stop only
             // their own clients.
@@ -159,15 +148,15 @@ impl Status {
             }
             let problems = diagnosis.problems.into_iter();
             let lost = problems.filter(|problem| matches!(problem.kind, ProblemKind::NoMajority { .. }));
-            of_stores.extend(lost.map(|problem| self.explain(control, &problem).into()));
+            of_stores.extend(lost.map(|problem| self.explain(control, &problem)));
         }
         // A store without a majority names the missing nodes already.
         let is_known =
             |problem: &Problem| matches!(problem, Problem::NoSeed { .. }) && (serves || !of_stores.is_empty());
         let problems = self.cluster.problems().into_iter().filter(|problem| !is_known(problem));
-        let problems = problems.map(|problem| problem.to_string()).chain(log_format::missing_upgrades(self));
-        let of_cluster: Vec<Reason> = problems.map(|why| Reason { what: "cluster".to_owned(), why }).collect();
-        of_cluster.into_iter().chain(of_stores).collect()
+        let problems = problems.map(|problem| Condition::Membership.because(problem.to_string()));
+        let upgrades = log_format::missing_upgrades(self).into_iter().map(|why| Condition::UpgradeMissing.because(why));
+        [problems.chain(upgrades).collect(), of_stores].concat()
     }
 
     /// Adds the metrics of the cluster to `out`, the metrics for Prometheus.
@@ -195,14 +184,6 @@ impl Status {
         for region in self.regions_in_use().iter().filter(|region| region.state == RegionState::Standby.name()) {
             let seconds = region.lag_millis.map_or(f64::INFINITY, |lag| lag as f64 / 1000.0);
             out.add(&table::REGION_LAG, &[&region.name], seconds);
-        }
-        let mut problems = BTreeMap::new();
-        for finding in self.problems() {
-            let value = problems.entry((finding.what, finding.to_do.join(". "))).or_insert(1.0);
-            *value = f64::max(*value, if finding.is_urgent { 2.0 } else { 1.0 });
-        }
-        for ((what, remedy), value) in &problems {
-            out.add(&table::PROBLEM, &[what, remedy], *value);
         }
         let packets = self.cluster.packets();
         out.add(&table::CLUSTER_PACKETS, &["out"], packets.sent as f64);

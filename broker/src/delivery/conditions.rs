@@ -2,6 +2,7 @@
 
 use super::lease::Lease;
 use base_types::Clock;
+use management::model::Alarm;
 use management::{Activity, Condition};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,12 +74,13 @@ impl Conditions {
         None
     }
 
-    /// Returns the current conditions, each with its cause.
-    pub(crate) fn all(&self) -> Vec<(Condition, String)> {
+    /// Returns an alarm for each current condition.
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let (bits, causes) = (self.current(), self.causes.borrow());
-        let cause = |condition: Condition| causes.get(&condition).cloned().flatten();
         let current = Condition::ALL.iter().filter(|it| bits & bit(**it) != 0);
-        current.map(|&it| (it, cause(it).unwrap_or_else(|| it.row().text.to_owned()))).collect()
+        current
+            .map(|it| causes.get(it).cloned().flatten().map_or_else(|| it.alarm(), |cause| it.because(cause)))
+            .collect()
     }
 }
 

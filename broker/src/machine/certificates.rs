@@ -2,13 +2,15 @@
 //! certificate ends.
 
 use base_files::Validity;
+use management::Condition;
+use management::model::Alarm;
 use management::words;
 use mqtt_transport::Tls;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use telemetry::{Reason, Samples, table};
+use telemetry::{Samples, table};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -93,27 +95,29 @@ impl Certificates {
     }
 
     /// Returns an alarm for each certificate that ends soon or has ended.
-    pub(crate) fn warnings(&self) -> Vec<Reason> {
+    pub(crate) fn warnings(&self) -> Vec<Alarm> {
         self.warnings_at(now_seconds()).into_values().map(|(_, reason)| reason).collect()
     }
 
-    fn warnings_at(&self, now: i64) -> BTreeMap<&str, (Stage, Reason)> {
+    fn warnings_at(&self, now: i64) -> BTreeMap<&str, (Stage, Alarm)> {
         let warnings = self.0.iter().filter_map(|(port, certificates)| {
             let validity = certificates.validity()?;
-            let (ends, effect) = match Stage::of(validity, now) {
+            let (condition, ends, effect) = match Stage::of(validity, now) {
                 Stage::Valid => return None,
-                Stage::EndsSoon => ("ends", "will refuse"),
-                Stage::Ended => ("has ended", "refuse"),
+                Stage::EndsSoon => (Condition::CertificateExpiring, "ends", "will refuse"),
+                Stage::Ended => (Condition::CertificateExpired, "has ended", "refuse"),
             };
             let millis = |seconds: i64| u64::try_from(seconds).unwrap_or_default().saturating_mul(1000);
             let end = words::date(millis(validity.until));
             let who = if port.starts_with("clusterConfig") { "the other nodes" } else { "clients" };
             let why = format!(
-                "the certificate {} {ends} at {end}: {who} {effect} new connections. Replace the file and its key; the \
-                 node loads them without a restart",
+                "the certificate {} {ends} at {end}: {who} {effect} new connections",
                 certificates.cert_file().display()
             );
-            Some((port.as_str(), (Stage::of(validity, now), Reason { what: format!("certificate of {port}"), why })))
+            Some((
+                port.as_str(),
+                (Stage::of(validity, now), condition.because(why).of(format!("certificate of {port}"))),
+            ))
         });
         warnings.collect()
     }

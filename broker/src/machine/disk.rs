@@ -1,12 +1,14 @@
 //! Watches how full the disk with the data directory is. First the node raises an alarm. Later it refuses to store new
 //! messages, so that clients can free space by reading their queues before the Raft log refuses all writes.
 
+use management::Condition;
+use management::model::Alarm;
 use rustix::fs::statvfs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
-use telemetry::{Reason, Samples, table};
+use telemetry::{Samples, table};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -77,22 +79,21 @@ impl Disk {
     }
 
     /// Returns the alarm about the disk usage for operators, if there is one.
-    pub(crate) fn warning(&self) -> Option<Reason> {
-        let what = match self.stage() {
+    pub(crate) fn warning(&self) -> Option<Alarm> {
+        let (condition, effect) = match self.stage() {
             Stage::Normal => return None,
-            Stage::Alarm => format!("from {} % on, the node refuses to store new messages", self.refuse_percent),
-            Stage::Refusing => "the node refuses to store new messages (reason code 0x97), but still delivers stored \
-                                messages and those with QoS 0"
-                .to_owned(),
-        };
-        let used = self.used_percent();
-        Some(Reason {
-            what: "disk".to_owned(),
-            why: format!(
-                "{used} % of the disk with {} is used: {what}. Free space on it, let clients read their queued messages, or delete retained messages",
-                self.directory.display()
+            Stage::Alarm => {
+                (Condition::DiskFilling, format!("from {} % on, the node refuses to store new messages", self.refuse_percent))
+            }
+            Stage::Refusing => (
+                Condition::DiskRefusing,
+                "the node refuses to store new messages (reason code 0x97), but still delivers stored messages and those \
+                 with QoS 0"
+                    .to_owned(),
             ),
-        })
+        };
+        let (used, directory) = (self.used_percent(), self.directory.display());
+        Some(condition.because(format!("{used} % of the disk with {directory} is used: {effect}")))
     }
 
     /// Adds the metrics of the disk.

@@ -1,9 +1,9 @@
 //! Reports the statistics, alarms, configuration and log filter of this node to operators.
 
 use super::Nodes;
-use super::readiness::{MAINTENANCE, REGION};
-use crate::cluster::Finding;
+use super::readiness::Ready;
 use management::model::{Alarm, ConfigValue, EventKind, NodeFigures};
+use management::{Condition, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,32 +18,21 @@ const STARTS_WITHIN: Duration = Duration::from_secs(30);
 pub(super) struct Reported {
     /// Time at which it began, in milliseconds since 1970.
     since_millis: u64,
-    /// Texts of its events, without their numbers.
-    texts: BTreeSet<String>,
-}
-
-/// Returns whether a problem gets worse in steps, and has another text in each. A disk fills up, and then the node
-/// refuses messages. A certificate ends soon, and then it has ended.
-fn has_steps(what: &str) -> bool {
-    what == "disk" || what.starts_with("certificate of ")
+    /// Conditions that it has had.
+    conditions: BTreeSet<Condition>,
 }
 
 /// Updates the list of reported problems. Returns an event for each problem that began, got worse or ended.
-fn report(
-    reported: &mut BTreeMap<String, Reported>,
-    findings: &[Finding],
-    now_millis: u64,
-) -> Vec<(EventKind, String)> {
+fn report(reported: &mut BTreeMap<String, Reported>, findings: &[Alarm], now_millis: u64) -> Vec<(EventKind, String)> {
     let mut events = Vec::new();
     for finding in findings {
-        let (what, text) = (&finding.what, finding.text());
+        let (what, condition) = (&finding.what, finding.condition());
         let is_new = !reported.contains_key(what);
-        let new = || Reported { since_millis: now_millis, texts: BTreeSet::new() };
+        let new = || Reported { since_millis: now_millis, conditions: BTreeSet::new() };
         let problem = reported.entry(what.clone()).or_insert_with(new);
-        // The used part of a disk changes all the time.
-        let step = text.chars().filter(|c| !c.is_ascii_digit()).collect();
-        if (is_new || has_steps(what)) && problem.texts.insert(step) {
-            events.push((EventKind::AlarmBegan, format!("{what}: {text}")));
+        // The problems of a node get worse in steps: a disk fills up, and then the node refuses messages.
+        if (is_new || condition.row().scope == Scope::Node) && problem.conditions.insert(condition) {
+            events.push((EventKind::AlarmBegan, format!("{what}: {}", finding.why)));
         }
     }
     reported.retain(|what, _| {
@@ -86,62 +75,33 @@ impl Nodes {
         }
     }
 
-    /// Returns all current problems that an operator has to solve, on this node or in the cluster. Problems with the
-    /// same cause appear once.
-    pub(super) fn findings(&self) -> Vec<Finding> {
-        let mut found = self.status.as_ref().map(|status| status.problems()).unwrap_or_default();
-        let of_node = self.readiness.not_ready().into_iter().chain(self.readiness.warnings());
-        // An operator drained this node on purpose.
-        for finding in of_node.filter(|reason| ![MAINTENANCE, REGION].contains(&&*reason.what)).map(Finding::from) {
-            let is_known = |known: &Finding| {
-                // A store without a majority also has no leader.
-                known.text() == finding.cause || known.is_urgent && known.what == finding.what
-            };
-            if !found.iter().any(is_known) {
-                found.push(finding);
-            }
-        }
-        found
+    /// Returns the alarms that other nodes have reported. The subject of each names its node.
+    fn findings_of_others(&self) -> Vec<Alarm> {
+        let all = self.status.as_ref().map(|status| status.alarms_of_others()).unwrap_or_default();
+        all.into_iter().map(|(node, alarm)| on_node(alarm, &node)).collect()
     }
 
-    /// Returns [`Self::findings`], and the problems that name streams. Only callers with a token may see these.
-    fn named_findings(&self) -> Vec<Finding> {
-        [self.findings(), super::streams::findings(&self.node)].concat()
-    }
-
-    /// Returns the alarms that other nodes have reported.
-    fn findings_of_others(&self) -> Vec<Finding> {
-        self.status.as_ref().map(|status| status.alarms(false)).unwrap_or_default()
-    }
-
-    /// Returns the current problems that an operator has to solve, each with the time at which it began.
+    /// Returns the current problems that an operator has to solve, each with the time at which it began. Only callers
+    /// with a token may see them, because they name clients and streams.
     pub(super) fn alarms(&self) -> Vec<Alarm> {
-        self.with_times(self.named_findings().into_iter().chain(self.findings_of_others()).collect())
+        self.with_times([self.ready.problems(self.ready.alarms()), self.findings_of_others()].concat())
     }
 
     /// Adds to each problem the time at which it began; 0 if it is not known.
-    pub(super) fn with_times(&self, findings: Vec<Finding>) -> Vec<Alarm> {
+    pub(super) fn with_times(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         let (since, of_others) = (self.alarms.lock(), self.alarms_of_others.lock());
-        let alarm = |finding: Finding| Alarm {
-            since_millis: since
-                .get(&finding.what)
-                .map(|reported| reported.since_millis)
-                .or_else(|| of_others.get(&finding.what).copied())
-                .unwrap_or_default(),
-            why: finding.text(),
-            what: finding.what,
-            cause: finding.cause,
-            to_do: finding.to_do,
-            is_urgent: finding.is_urgent,
-        };
-        findings.into_iter().map(alarm).collect()
+        for alarm in &mut alarms {
+            let own = since.get(&alarm.what).map(|reported| reported.since_millis);
+            alarm.since_millis = own.or_else(|| of_others.get(&alarm.what).copied()).unwrap_or_default();
+        }
+        alarms
     }
 
     /// Records as events when an alarm begins, gets worse or ends, until `stop` is cancelled. Also ends the packet
     /// traces for which no operator asks any more.
     pub(crate) async fn watch_alarms(self: Arc<Self>, stop: CancellationToken) {
         let started = Instant::now();
-        while !self.readiness.not_ready().is_empty() && started.elapsed() < STARTS_WITHIN {
+        while !Ready::is_ready(&self.ready.alarms()) && started.elapsed() < STARTS_WITHIN {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -151,7 +111,7 @@ impl Nodes {
             self.node.trace.end_old(self.node.clock.now());
             let now = self.node.calendar.wall();
             self.note_alarms_of_others(now.0);
-            let findings = self.named_findings();
+            let findings = self.ready.problems(self.ready.alarms());
             let events = report(&mut self.alarms.lock(), &findings, now.0);
             for (kind, text) in events {
                 self.node.events.record_node(now, kind, text);
@@ -189,6 +149,12 @@ impl Nodes {
     }
 }
 
+/// Adds the name of a node to the subject of its alarm.
+pub(super) fn on_node(alarm: Alarm, node: &str) -> Alarm {
+    let what = format!("{} on {node}", alarm.what);
+    alarm.of(what)
+}
+
 /// Returns a URL without its path and query, which may contain a key.
 fn without_path(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return String::new() };
@@ -199,24 +165,22 @@ fn without_path(url: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use telemetry::Reason;
 
     #[test]
     fn a_disk_that_begins_to_refuse_messages_is_reported_once_more() {
         let mut reported = BTreeMap::new();
-        let mut kinds = |why: Option<&str>| {
-            let findings = why.map(|why| Finding::from(Reason { what: "disk".to_owned(), why: why.to_owned() }));
-            let events = report(&mut reported, findings.as_slice(), 1);
+        let mut kinds = |condition: Option<Condition>| {
+            let events = report(&mut reported, condition.map(Condition::alarm).as_slice(), 1);
             events.into_iter().map(|(kind, _)| kind).collect::<Vec<_>>()
         };
-        assert_eq!(kinds(Some("90 % is used")), [EventKind::AlarmBegan]);
-        assert_eq!(kinds(Some("94 % is used")), []);
-        assert_eq!(kinds(Some("95 % is used: the node refuses messages")), [EventKind::AlarmBegan]);
+        assert_eq!(kinds(Some(Condition::DiskFilling)), [EventKind::AlarmBegan]);
+        assert_eq!(kinds(Some(Condition::DiskFilling)), []);
+        assert_eq!(kinds(Some(Condition::DiskRefusing)), [EventKind::AlarmBegan]);
         // The usage may go up and down.
-        assert_eq!(kinds(Some("94 % is used")), []);
-        assert_eq!(kinds(Some("96 % is used: the node refuses messages")), []);
+        assert_eq!(kinds(Some(Condition::DiskFilling)), []);
+        assert_eq!(kinds(Some(Condition::DiskRefusing)), []);
         assert_eq!(kinds(None), [EventKind::AlarmEnded]);
-        assert_eq!(kinds(Some("90 % is used")), [EventKind::AlarmBegan]);
+        assert_eq!(kinds(Some(Condition::DiskFilling)), [EventKind::AlarmBegan]);
     }
 
     #[test]

@@ -1,51 +1,62 @@
 //! Reads the metrics of the stores at each scrape, and fills the histograms of the Raft log. `counters.rs` has the
 //! label values of the counters.
 
-use crate::cluster::Status;
-use crate::delivery::arrival::ListenerConnections;
+use super::readiness::Ready;
 use crate::delivery::node::Node;
-use crate::machine::certificates::Certificates;
 use crate::records::counters;
 use base_kv::{Host, KvObserver, Role};
-use management::Condition;
+use management::model::Alarm;
+use management::{Condition, Severity};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::{Metrics, Samples, Store, table};
 
 /// Makes each scrape read the metrics of a node's stores, disk, listeners and cluster from now on.
 #[allow(clippy::cast_precision_loss, reason = "Prometheus knows only floats")]
-pub(crate) fn on_scrape(
-    node: &Arc<Node>,
-    host: &Arc<Host>,
-    status: Option<Arc<Status>>,
-    certificates: Arc<Certificates>,
-    listeners: Arc<[Arc<ListenerConnections>]>,
-) {
+pub(crate) fn on_scrape(ready: &Arc<Ready>) {
     // The metrics are part of the node. With strong references here, neither would ever be dropped.
-    let weak = Arc::downgrade(node);
+    let (node, weak) = (&ready.node, Arc::downgrade(&ready.node));
     node.metrics.on_private_scrape(move |out| {
         if let Some(node) = weak.upgrade() {
             super::tenants::read(&node, out);
             super::streams::read(&node, out);
         }
     });
-    let refs = (Arc::downgrade(node), Arc::downgrade(host));
+    let weak = Arc::downgrade(ready);
     node.metrics.on_scrape(move |out| {
-        if let (Some(node), Some(host)) = (refs.0.upgrade(), refs.1.upgrade()) {
-            read_stores(&node, out);
-            out.add(&table::GROUPS_AT_RISK, &[], super::streams::groups_at_risk(&node) as f64);
-            node.disk.read(out);
-            certificates.read(out);
-            for listener in &*listeners {
-                out.add(&table::LISTENER_CONNECTIONS, &[&listener.name], listener.count() as f64);
-            }
-            out.add(&table::DRAINED, &[], f64::from(u8::from(node.conditions.has(Condition::Drained))));
-            read_ranges(&host, out);
-            if let Some(status) = &status {
-                status.read(out);
-            }
+        let Some(ready) = weak.upgrade() else { return };
+        let node = &ready.node;
+        read_stores(node, out);
+        out.add(&table::GROUPS_AT_RISK, &[], super::streams::groups_at_risk(node) as f64);
+        node.disk.read(out);
+        ready.certificates.read(out);
+        for listener in &*ready.listeners {
+            out.add(&table::LISTENER_CONNECTIONS, &[&listener.name], listener.count() as f64);
+        }
+        read_conditions(&ready, out);
+        read_ranges(&ready.host, out);
+        if let Some(status) = &ready.status {
+            status.read(out);
         }
     });
+}
+
+/// Adds the metrics that derive from alarms. They name no client, because `/metrics` needs no token.
+fn read_conditions(ready: &Ready, out: &mut Samples) {
+    let own = ready.alarms();
+    let conditions: BTreeSet<Condition> = own.iter().map(Alarm::condition).collect();
+    out.add(&table::READY, &[], f64::from(u8::from(Ready::is_ready(&own))));
+    out.add(&table::DRAINED, &[], f64::from(u8::from(ready.node.conditions.has(Condition::Drained))));
+    for condition in conditions {
+        out.add(&table::CONDITION, &[condition.name(), condition.row().severity.name()], 1.0);
+    }
+    let problems = ready.problems(own).into_iter().map(Alarm::without_names);
+    let labels: BTreeSet<_> = problems.map(|alarm| (alarm.condition(), alarm.to_do.join(". "), alarm.what)).collect();
+    for (condition, remedy, what) in &labels {
+        let value = if condition.row().severity == Severity::Critical { 2.0 } else { 1.0 };
+        out.add(&table::PROBLEM, &[what, remedy, condition.name()], value);
+    }
 }
 
 /// Adds the metrics of the Raft groups and their log.

@@ -1,5 +1,5 @@
-//! Reports whether a node serves clients, with the reasons if it does not. The HTTP pages `/ready` and `/health` show
-//! the result.
+//! Collects the alarms of this node: the conditions that are set on it, and those that its stores, disk and listeners
+//! show. They decide whether the node is ready and healthy.
 
 use crate::cluster::{STORES, Status};
 use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
@@ -10,20 +10,12 @@ use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
 use base_task::Supervisor;
 use inbox_store::RANGES;
+use management::model::Alarm;
 use management::words::{count, list};
-use management::{Activity, Condition};
+use management::{Activity, Condition, Scope, Severity};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use telemetry::{Readiness, Reason};
 
-/// Part of the node that is not ready while the node is drained. This is no problem, because an operator wants it.
-pub(crate) const MAINTENANCE: &str = "maintenance";
-/// Part of the node that is not ready in a standby region. This is no problem either.
-pub(crate) const REGION: &str = "region";
-/// Part of the node that is not ready until a backup is restored.
-pub(super) const RESTORE: &str = "restore";
-/// Part of the node that is not ready while the node starts or stops.
-pub(super) const CLIENTS: &str = "clients";
 /// Time between two checks whether the node needs a restart.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -56,25 +48,12 @@ impl Ready {
     /// Waits until this node can't go on without a restart.
     pub(crate) async fn failed(&self) -> Failure {
         loop {
-            if let Some(reason) = self.unhealthy().pop() {
+            if let Some(reason) = self.failures(&self.host.stats()).pop() {
                 let restart_helps = self.cast_out.get().is_none_or(|problem| *problem == Problem::Evicted);
                 return Failure { why: reason.why, restart_helps };
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
-    }
-}
-
-impl Ready {
-    /// Returns the conditions of this node that block `/ready`, or the others.
-    fn conditions(&self, blocks_ready: bool) -> Vec<Reason> {
-        let reason = |(condition, cause): (Condition, String)| {
-            let row = condition.row();
-            let why = if row.remedy.is_empty() { cause } else { format!("{cause}. {}", row.remedy) };
-            Reason { what: row.subject.to_owned(), why }
-        };
-        let all = self.node.conditions.all().into_iter();
-        all.filter(|(condition, _)| condition.blocks(Activity::Ready) == blocks_ready).map(reason).collect()
     }
 
     /// Returns the ranges of the sessions that this node can't use now, each with its number and the reason. `stats`
@@ -92,118 +71,135 @@ impl Ready {
 
     /// Returns a warning if this node can't use some of several ranges of the sessions. It still serves all other
     /// clients.
-    fn some_sessions_are_silent(&self) -> Option<Reason> {
-        let silent = if self.node.inbox.is_spread() { self.silent_ranges(&self.host.stats()) } else { Vec::new() };
+    fn some_sessions_are_silent(&self, stats: &HostStats) -> Option<Alarm> {
+        let silent = if self.node.inbox.is_spread() { self.silent_ranges(stats) } else { Vec::new() };
         let (first, why) = silent.first().filter(|_| silent.len() < RANGES)?;
         let numbers: Vec<String> = silent.iter().map(|(number, _)| number.to_string()).collect();
-        let why = format!(
+        let cause = format!(
             "{} of {RANGES} ranges serve: this node refuses the clients whose sessions are in range {}. Range {first}: \
-             {why}. `hermod status` shows what to do",
+             {why}",
             RANGES - silent.len(),
             list(&numbers)
         );
-        Some(Reason { what: format!("store {SESSIONS}"), why })
+        let to_do = vec!["`hermod status` shows what to do".to_owned()];
+        Some(Condition::SomeRangesUnavailable.because(cause).of_store(SESSIONS).remedies(to_do))
     }
-}
 
-impl Readiness for Ready {
-    fn not_ready(&self) -> Vec<Reason> {
+    /// Returns whether no alarm blocks `/ready`.
+    pub(crate) fn is_ready(alarms: &[Alarm]) -> bool {
+        !alarms.iter().any(|alarm| alarm.condition().blocks(Activity::Ready))
+    }
+
+    /// Returns all alarms of this node. Those of clients contain names.
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let stats = self.host.stats();
-        let mut reasons = self.unhealthy();
-        // The node has closed its stores, so all other reasons would be consequences.
+        let mut alarms = self.failures(&stats);
+        // The node has closed its stores, so all other alarms would be consequences.
         if self.supervisor.failure().is_some() {
-            return reasons;
+            return alarms;
         }
-        reasons.extend(self.conditions(true));
+        alarms.extend(self.node.conditions.alarms());
+        alarms.extend(self.of_storage(&stats));
+        if self.limit.is_full() {
+            let cause = format!("this node has {} connections and takes no more", self.limit.max());
+            alarms.push(Condition::Full.because(cause));
+        }
+        // A busy node counts as ready: under load all nodes are busy, and clients would find no node.
+        if let Some(status) = self.status.as_ref().filter(|_| !alarms.is_empty()) {
+            let names = status.names();
+            alarms = alarms.into_iter().map(|alarm| alarm.rewritten(&|text| names.fill(text))).collect();
+        }
+        alarms.extend(self.node.disk.warning());
+        alarms.extend(self.certificates.warnings());
+        for listener in self.listeners.iter().filter(|listener| listener.is_full()) {
+            let cause = format!("it has {} and takes no more", count(listener.count() as u64, "connection"));
+            alarms.push(Condition::ListenerFull.because(cause).of(format!("listener {}", listener.name)));
+        }
+        alarms.extend(self.some_sessions_are_silent(&stats));
+        alarms.extend(self.node.queues.report().warnings.iter().cloned());
+        alarms.extend(self.node.tenants.groups.load().warning());
+        alarms
+    }
+
+    /// Returns the problems that an operator has to solve: those of the cluster and of the streams, and those among
+    /// `own`, the alarms of this node. Problems with the same cause appear once.
+    pub(crate) fn problems(&self, own: Vec<Alarm>) -> Vec<Alarm> {
+        let mut found = self.status.as_ref().map(|status| status.problems()).unwrap_or_default();
+        for alarm in own.into_iter().filter(|alarm| alarm.condition().row().severity >= Severity::Warning) {
+            let is_of_cluster = alarm.condition().row().scope == Scope::Cluster;
+            // A store without a quorum also has no leader.
+            let covers = |known: &Alarm| {
+                is_of_cluster && known.condition() == alarm.condition() || known.is_urgent && known.what == alarm.what
+            };
+            if !found.iter().any(covers) {
+                found.push(alarm);
+            }
+        }
+        found.extend(super::streams::alarms(&self.node));
+        found
+    }
+
+    /// Returns the alarms that only a restart ends.
+    fn failures(&self, stats: &HostStats) -> Vec<Alarm> {
+        let log = stats.failure.clone().map(|why| Condition::LogFailed.because(why));
+        let task = self.supervisor.failure().map(|why| Condition::TaskFailed.because(why.to_string()));
+        let cluster = self.cast_out.get().map(|why| Condition::Excluded.because(why.to_string()));
+        log.into_iter().chain(task).chain(cluster).collect()
+    }
+
+    /// Returns the reasons why this node can't store messages.
+    fn of_storage(&self, stats: &HostStats) -> Vec<Alarm> {
+        let mut alarms = Vec::new();
         if stats.disk_full {
-            let why = format!(
+            alarms.push(Condition::DiskFull.because(format!(
                 "the disk with the data directory has only {} bytes free, so this node stores nothing new; \
-                 connected clients still get messages with QoS 0 and their queued messages. Free space on the disk",
+                 connected clients still get messages with QoS 0 and their queued messages",
                 stats.free_bytes
-            );
-            reasons.push(Reason { what: "disk".to_owned(), why });
+            )));
         }
         // If the disks of all nodes are slow, the leaders stay ready, so that clients find a node.
         let leads = stats.ranges.iter().any(|range| range.role == Role::Leader);
-        let is_slow = stats.slow_disk && self.status.is_some() && !leads;
-        if is_slow {
-            let why = "the disk with the data directory takes more than 2 s to write, so clients of this node wait for \
-                       their acknowledgements. Connect them to another node. Look for a failing disk, or for another \
-                       program that writes much";
-            reasons.push(Reason { what: "disk".to_owned(), why: why.to_owned() });
+        if stats.slow_disk && self.status.is_some() && !leads {
+            // A slow disk is the cause of the other symptoms.
+            alarms.push(Condition::DiskSlow.alarm());
+            return alarms;
         }
-        // A slow disk is the cause of the other symptoms.
-        if let Some(status) = self.status.as_ref().filter(|_| !is_slow) {
-            reasons.extend(status.keeps_from_serving());
-            reasons.extend(status.waits_for_votes());
+        if let Some(status) = &self.status {
+            alarms.extend(status.keeps_from_serving());
+            alarms.extend(status.waits_for_votes().map(|reason| Condition::WaitsForVotes.because(reason.why)));
         }
-        for store in STORES.into_iter().filter(|_| !is_slow) {
-            // While the sessions move to new ranges, only the single one serves them.
-            let is_used = |range: &&RangeStats| range.store == store && (store != SESSIONS || range.range.id == 0);
-            let mut replicas = stats.ranges.iter().filter(is_used).peekable();
-            let what = || format!("store {store}");
-            // The cluster has named the cause and the remedy already.
-            if reasons.iter().any(|reason| reason.what == what()) {
-                continue;
+        for store in STORES {
+            // The cluster may have named the cause and the remedy already.
+            if !alarms.iter().any(|alarm| alarm.store() == Some(store)) {
+                let causes = self.unready(store, stats).into_iter();
+                alarms.extend(causes.map(|cause| Condition::StoreUnready.because(cause).of_store(store)));
             }
-            if store == SESSIONS && self.node.inbox.is_spread() {
-                let silent = self.silent_ranges(&stats);
-                if silent.len() == RANGES {
-                    reasons.extend(silent.into_iter().take(1).map(|(_, why)| Reason { what: what(), why }));
-                }
-                continue;
-            }
-            if store == SESSIONS {
-                match self.node.inbox.serves_without_replica() {
-                    Ok(true) => continue,
-                    Ok(false) => {}
-                    Err(why) => {
-                        reasons.push(Reason { what: what(), why: why.to_owned() });
-                        continue;
-                    }
-                }
-            }
-            if replicas.peek().is_none() {
-                let why = "this node has no replica of the store: the cluster has not created it yet, or this node still copies it from another node";
-                reasons.push(Reason { what: what(), why: why.to_owned() });
-            }
-            reasons.extend(replicas.filter_map(|r| r.unready.clone()).map(|why| Reason { what: what(), why }));
         }
-        if self.limit.is_full() {
-            let why = format!(
-                "this node has {} connections and takes no more; see maxConnections and the limit of open files",
-                self.limit.max()
-            );
-            reasons.push(Reason { what: "connections".to_owned(), why });
-        }
-        // A busy node counts as ready: under load all nodes are busy, and clients would find no node.
-        let Some(status) = self.status.as_ref().filter(|_| !reasons.is_empty()) else { return reasons };
-        let names = status.names();
-        reasons.into_iter().map(|reason| Reason { why: names.fill(&reason.why), ..reason }).collect()
+        alarms
     }
 
-    fn warnings(&self) -> Vec<Reason> {
-        let full = self.listeners.iter().filter(|listener| listener.is_full()).map(|listener| Reason {
-            what: format!("listener {}", listener.name),
-            why: format!(
-                "it has {} and takes no more; see its maxConnections",
-                count(listener.count() as u64, "connection")
-            ),
-        });
-        let sessions = self.some_sessions_are_silent();
-        let of_node = self.node.disk.warning().into_iter().chain(self.certificates.warnings());
-        let of_clients =
-            self.node.queues.report().warnings.clone().into_iter().chain(self.node.tenants.groups.load().warning());
-        of_node.chain(self.conditions(false)).chain(full).chain(sessions).chain(of_clients).collect()
-    }
-
-    fn unhealthy(&self) -> Vec<Reason> {
-        let log = self.host.stats().failure.map(|why| Reason { what: "log".to_owned(), why });
-        let cluster = self.cast_out.get().map(|why| Reason { what: "cluster".to_owned(), why: why.to_string() });
-        let task = self
-            .supervisor
-            .failure()
-            .map(|why| Reason { what: "task".to_owned(), why: format!("{why}; restart this node") });
-        log.into_iter().chain(task).chain(cluster).collect()
+    /// Returns the reasons why this node can't use a store at all.
+    fn unready(&self, store: &str, stats: &HostStats) -> Vec<String> {
+        if store == SESSIONS && self.node.inbox.is_spread() {
+            let silent = self.silent_ranges(stats);
+            let are_all = silent.len() == RANGES;
+            return silent.into_iter().take(usize::from(are_all)).map(|(_, why)| why).collect();
+        }
+        if store == SESSIONS {
+            match self.node.inbox.serves_without_replica() {
+                Ok(true) => return Vec::new(),
+                Ok(false) => {}
+                Err(why) => return vec![why.to_owned()],
+            }
+        }
+        // While the sessions move to new ranges, only the single one serves them.
+        let is_used = |range: &&RangeStats| range.store == store && (store != SESSIONS || range.range.id == 0);
+        let mut replicas = stats.ranges.iter().filter(is_used).peekable();
+        if replicas.peek().is_none() {
+            let why = "this node has no replica of the store: the cluster has not created it yet, or this node still \
+                       copies it from another node";
+            return vec![why.to_owned()];
+        }
+        replicas.filter_map(|replica| replica.unready.clone()).collect()
     }
 }

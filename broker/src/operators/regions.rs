@@ -11,7 +11,7 @@ use base_types::{NodeId, NodeRun};
 use futures_util::future::join_all;
 use inbox_store::Division;
 use management::model::{Named, Promotion, RangeSurvey, Region, Regions, ToRecover};
-use management::words::list;
+use management::words::{list, shell};
 use management::{AskError, ask};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -82,7 +82,8 @@ impl Nodes {
         let status = self.with_regions()?;
         let regions = status.regions();
         if let Some(active) = regions.active.as_ref().filter(|_| regions.is_promoting) {
-            let why = format!("the promotion of {active} is not complete; repeat `hermod region promote {active}`");
+            let why =
+                format!("the promotion of {active} is not complete; repeat `hermod region promote {}`", shell(active));
             return Err(AskError::conflict(why));
         }
         if regions.active == name {
@@ -138,7 +139,8 @@ impl Nodes {
             }
             Some(Active { name: old, .. }) if unavailable(status).is_empty() => {
                 return Err(AskError::conflict(format!(
-                    "{old} still works; `hermod region switch {name}` loses nothing"
+                    "{old} still works; `hermod region switch {}` loses nothing",
+                    shell(name)
                 )));
             }
             Some(_) if region.state == RegionState::Standby.name() => Active {

@@ -2,8 +2,8 @@
 //! keep their majority. A node without a cluster is a cluster of one.
 
 use super::Nodes;
-use super::readiness::{CLIENTS, RESTORE};
-use crate::cluster::{Control, Finding, STORES, is_available, state_name, takes_no_clients};
+use super::figures::on_node;
+use crate::cluster::{Control, STORES, is_available, shared_alarms, state_name, takes_no_clients};
 use crate::services::drain::refusal_without;
 use crate::services::peers::node_id;
 use crate::sessions::SESSIONS;
@@ -15,13 +15,12 @@ use base_kv_api::balance::{Landscape, Liveness, NodeView};
 use base_kv_balance::{RangeHealth, diagnose, replica_json};
 use base_types::NodeId;
 use management::model::{
-    ClusterStatus, EvictedNode, Health, Member, Named, NodeReplicas, NodeStatus, RangeStatus, ReplicaStatus,
+    Alarm, ClusterStatus, EvictedNode, Health, Member, Named, NodeReplicas, NodeStatus, RangeStatus, ReplicaStatus,
     StoreLandscape, StoreStatus, ToEvict, Totals,
 };
-use management::{AskError, NodeName};
+use management::{AskError, Condition, NodeName, Scope};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use telemetry::Reason;
 use tracing::warn;
 
 impl Nodes {
@@ -33,21 +32,10 @@ impl Nodes {
         let of_standby = self.status.as_ref().and_then(|status| status.spare_standby_nodes());
         let tolerates = stores.iter().map(|store| store.tolerates).chain(of_standby).min();
         let tolerates = tolerates.filter(|_| stores.iter().all(is_whole));
-        let (mut problems, mut notes) = match &self.status {
-            Some(status) => {
-                let own = self.readiness.not_ready().into_iter().filter(|it| [RESTORE, CLIENTS].contains(&&*it.what));
-                let problems = status.problems().into_iter().chain(status.alarms(true));
-                (problems.chain(own.map(Finding::from)).collect(), status.notes())
-            }
-            None => (self.findings(), Vec::new()),
-        };
-        problems.extend(super::streams::public_finding(&self.node));
-        notes.extend(self.node.inbox.spreading_percent().map(|percent| Reason {
-            what: format!("store {SESSIONS}"),
-            why: format!("spreading sessions: {percent} %"),
-        }));
-        let warnings = self.node.access.warnings().into_iter();
-        notes.extend(warnings.map(|why| Reason { what: "logins".to_owned(), why: why.to_owned() }));
+        let mut notes = self.status.as_ref().map(|status| status.notes()).unwrap_or_default();
+        let spreading = |percent| Condition::Placement.because(format!("spreading sessions: {percent} %"));
+        notes.extend(self.node.inbox.spreading_percent().map(|percent| spreading(percent).of_store(SESSIONS)));
+        notes.extend(self.node.access.warnings().into_iter().map(|why| Condition::AccessOpen.because(why.to_owned())));
         ClusterStatus {
             env: self.status.as_ref().map(|status| status.env.clone()),
             me: self.me.id.clone(),
@@ -55,9 +43,26 @@ impl Nodes {
             stores,
             tolerates,
             totals: Some(self.totals()),
-            problems: self.with_times(problems),
-            notes: self.with_times(notes.into_iter().map(Finding::from).collect()),
+            problems: self.with_times(self.public_problems()),
+            notes: self.with_times(notes),
         }
+    }
+
+    /// Returns the problems for callers without a token. In a cluster, all nodes give nearly the same answer, because
+    /// it leaves out the local symptoms of the cluster's problems.
+    fn public_problems(&self) -> Vec<Alarm> {
+        let (mut own, mut of_nodes) = (self.ready.alarms(), Vec::new());
+        if let Some(status) = &self.status {
+            let me = status.shown(self.node.run.node);
+            of_nodes.extend(shared_alarms(own).into_iter().map(|alarm| (me.clone(), alarm)));
+            of_nodes.extend(status.alarms_of_others());
+            own = self.node.conditions.alarms();
+            own.retain(|alarm| matches!(alarm.condition().row().scope, Scope::Cluster | Scope::Local));
+        }
+        let mut problems: Vec<Alarm> = self.ready.problems(own).into_iter().map(Alarm::without_names).collect();
+        problems.dedup();
+        problems.extend(of_nodes.into_iter().map(|(node, alarm)| on_node(alarm.without_names(), &node)));
+        problems
     }
 
     /// Returns the state of the cluster for the dashboard.
@@ -210,7 +215,7 @@ impl Nodes {
             let why = problems.filter_map(|problem| match of_cluster {
                 Some((_, control)) if control.grows_later(&diagnosis, problem).is_some() => None,
                 Some((status, control)) => {
-                    Some(format!("range {}: {}", range.range, names.fill(&status.explain(control, problem).text())))
+                    Some(format!("range {}: {}", range.range, names.fill(&status.explain(control, problem).why)))
                 }
                 None => Some(problem.to_string()),
             });

@@ -3,15 +3,14 @@
 mod messages;
 
 use super::Nodes;
-use crate::cluster::Finding;
 use crate::delivery::node::Node;
 use crate::services::errors::{not_changed, refused};
 use crate::services::streams::existing;
 use base_types::{TenantId, WallMs};
 use inbox_store::Catalog;
-use management::AskError;
-use management::model::{self, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker};
-use management::words::list;
+use management::model::{self, Alarm, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker};
+use management::words::{list, shell, tenant_option};
+use management::{AskError, Condition};
 use stream_api::{Group, GroupView, Stage, Start, Stream, StreamView, Wanted};
 use telemetry::{Samples, table};
 
@@ -161,29 +160,27 @@ impl Nodes {
 }
 
 /// Returns an alarm for each stream whose retention will soon remove messages that a group has not read.
-pub(super) fn findings(node: &Node) -> Vec<Finding> {
+pub(super) fn alarms(node: &Node) -> Vec<Alarm> {
     let (catalog, now) = (node.streams.catalog.load(), node.clock.wall());
     let finding = |view: &StreamView| {
         let (stream, at_risk) = (&view.stream, groups(view, now).filter(StreamGroup::is_at_risk));
         let (names, name): (Vec<_>, _) = (at_risk.map(|group| group.name).collect(), &stream.name);
         let tenant = Some(stream.tenant.as_str()).filter(|_| stream.tenant != TenantId::default());
-        let option = tenant.map(|tenant| format!(" --tenant {tenant:?}")).unwrap_or_default();
-        Some(Finding {
-            what: tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}")),
-            cause: match &names[..] {
-                [one] => format!("retention is about to remove messages that the group {one} has not read"),
-                _ => format!("retention is about to remove messages that the groups {} have not read", list(&names)),
-            },
-            to_do: vec![
-                format!("Start its workers, or more of them; `hermod stream show {name}{option}` shows the lag"),
-                format!("Or keep more, with `hermod stream change {name}{option}` and `--keep` or `--max-size`"),
-                format!(
-                    "If nobody needs the group, run `hermod stream delete {name} --group {}{option}`",
-                    names.first()?
-                ),
-            ],
-            is_urgent: false,
-        })
+        let (word, option) = (shell(name.as_str()), tenant_option(tenant));
+        let cause = match &names[..] {
+            [one] => format!("retention is about to remove messages that the group {one} has not read"),
+            _ => format!("retention is about to remove messages that the groups {} have not read", list(&names)),
+        };
+        let to_do = vec![
+            format!("Start its workers, or more of them; `hermod stream show {word}{option}` shows the lag"),
+            format!("Or keep more, with `hermod stream change {word}{option}` and `--keep` or `--max-size`"),
+            format!(
+                "If nobody needs the group, run `hermod stream delete {word} --group {}{option}`",
+                shell(names.first()?)
+            ),
+        ];
+        let what = tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}"));
+        Some(Condition::StreamGroupBehind.because(cause).of(what).remedies(to_do))
     };
     all(&catalog).filter_map(finding).collect()
 }
@@ -192,20 +189,6 @@ pub(super) fn findings(node: &Node) -> Vec<Finding> {
 pub(super) fn groups_at_risk(node: &Node) -> usize {
     let catalog = node.streams.catalog.load();
     all(&catalog).flat_map(|view| groups(view, node.clock.wall())).filter(StreamGroup::is_at_risk).count()
-}
-
-/// Returns one alarm without names in the place of [`findings`], for requests without a token.
-pub(super) fn public_finding(node: &Node) -> Option<Finding> {
-    let groups = Some(groups_at_risk(node)).filter(|groups| *groups > 0)?;
-    Some(Finding {
-        what: model::STREAMS_ALARM.to_owned(),
-        cause: format!(
-            "retention is about to remove messages that {} not read",
-            if groups == 1 { "a group has" } else { "groups have" }
-        ),
-        to_do: vec!["Run `hermod status` with a token, or open the dashboard, to see their names".to_owned()],
-        is_urgent: false,
-    })
 }
 
 /// Adds the metrics of the streams, whose names are private. Only the leader of the routes reports them, so that each

@@ -1,17 +1,15 @@
 //! Finds the queues of persistent sessions that will soon be full, and warns of them and of dropped messages.
-//!
-//! The warnings name no client, because requests without a token get them too. The incidents have the names.
 
 use super::events::{Events, other_tenant};
 use arc_swap::ArcSwap;
 use base_types::{ClientKey, WallMs};
 use inbox_api::QueueFill;
-use management::model::{EventKind, LOSSES_ALARM, MEMBERS_ALARM, QUEUES_ALARM, WaitingQueue};
-use management::words::{count, duration};
-use management::{advice, advice_for_absent};
+use management::model::{Alarm, Event, EventKind, WaitingQueue};
+use management::words::{CLIENT_ID_MAX, count, duration, end_session_command, list, shell};
+use management::{Condition, advice_for_loss, advice_for_queue};
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
-use telemetry::Reason;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 const FULL: u64 = 1_000_000;
 /// Part of its limit from which a queue is watched, in millionths.
@@ -28,9 +26,10 @@ const LOST_MILLIS: u64 = 300_000;
 /// Maximum number of queues that are watched, and that are named.
 const WATCHED_MAX: usize = 10_000;
 const NAMED_MAX: usize = 20;
-
-/// Causes for which a queue drops messages that their publishers take for delivered.
-const ACKNOWLEDGED: [&str; 3] = ["queue_full_oldest", "queue_full_newest", "queue_full"];
+/// Maximum number of clients that an alarm names.
+const IN_ALARM_MAX: usize = 3;
+/// Percentage from which a queue may be the one that has just dropped messages: the next message may not fit.
+const DROPS_FROM: u64 = 90;
 
 /// Latest state of the queues in the ranges that this node leads.
 #[derive(Debug, Default)]
@@ -42,7 +41,7 @@ pub(crate) struct Report {
     pub(crate) named: Vec<WaitingQueue>,
     /// Number of the queues that will soon be full.
     pub(crate) filling: u64,
-    pub(crate) warnings: Vec<Reason>,
+    pub(crate) warnings: Vec<Alarm>,
     /// Number of messages that full queues have dropped, and the time at which it last grew.
     dropped: (u64, Option<WallMs>),
     /// Two earlier fills of each watched queue with their times, the older one first.
@@ -50,7 +49,7 @@ pub(crate) struct Report {
 }
 
 impl Queues {
-    pub(crate) fn report(&self) -> std::sync::Arc<Report> {
+    pub(crate) fn report(&self) -> Arc<Report> {
         self.0.load_full()
     }
 
@@ -94,66 +93,112 @@ impl Queues {
         report.named.sort_by_key(|queue| queue.full_in_seconds.unwrap_or(u64::MAX));
         report.filling = report.named.iter().filter(|queue| queue.full_in_seconds.is_some()).count() as u64;
         report.dropped = if dropped > before.dropped.0 { (dropped, Some(now)) } else { (dropped, before.dropped.1) };
-        let just_now = report.dropped.1.filter(|at| now.since(*at) < LOST_MILLIS).map(|_| Reason {
-            what: LOSSES_ALARM.to_owned(),
-            why: format!("full queues have dropped acknowledged messages. {NAMES}"),
+        let has_dropped = report.dropped.1.is_some_and(|at| now.since(at) < LOST_MILLIS);
+        let lost = events.recent(EventKind::Dropped, calendar.0.saturating_sub(LOST_MILLIS), WATCHED_MAX, |event| {
+            event.is_of_full_queue()
         });
-        let warnings = [of_losses(events, calendar).or(just_now), report.of_filling(), report.of_members()];
-        report.warnings = warnings.into_iter().flatten().collect();
+        report.warnings = report.alarms(&lost, has_dropped);
         report.named.truncate(NAMED_MAX);
         self.0.store(report.into());
     }
 }
 
-const NAMES: &str = "`hermod top` names the clients";
+/// Client id and tenant; `None` for the default tenant.
+type Client<'a> = (&'a str, Option<&'a str>);
+
+fn client_of(queue: &WaitingQueue) -> Client<'_> {
+    (&queue.client_id, queue.tenant.as_deref())
+}
+
+/// Names the first clients, and counts the others.
+fn names(clients: &[Client<'_>]) -> String {
+    let name = |(id, tenant): &Client<'_>| {
+        let id = shell(&id.chars().take(CLIENT_ID_MAX).collect::<String>());
+        tenant.map_or_else(|| id.clone(), |tenant| format!("{id} of tenant {}", shell(tenant)))
+    };
+    let others = clients.len().saturating_sub(IN_ALARM_MAX) as u64;
+    let others = (others > 0).then(|| count(others, "other client"));
+    list(&clients.iter().take(IN_ALARM_MAX).map(name).chain(others).collect::<Vec<_>>())
+}
+
+/// Converts advice into the remedies of an alarm.
+fn remedy(advice: &str) -> Vec<String> {
+    vec![advice.trim_end_matches('.').to_owned()]
+}
 
 impl Report {
-    fn of_filling(&self) -> Option<Reason> {
-        let first = self.named.first()?;
-        let left = first.full_in_seconds?;
-        // The text goes to all nodes whenever it changes.
-        let when = match left {
-            _ if first.percent >= 100 => "is full".to_owned(),
-            ..60 => "will be full within a minute".to_owned(),
-            _ => format!("will be full in about {}", duration(left / 60 * 60)),
+    /// Returns the alarms. A queue that drops messages already gets no second alarm for filling up. `lost` has the
+    /// events about dropped messages, which follow some seconds after `has_dropped`.
+    fn alarms(&self, lost: &[Arc<Event>], has_dropped: bool) -> Vec<Alarm> {
+        let mut losers: BTreeMap<Client<'_>, (u64, &Event)> = BTreeMap::new();
+        for event in lost {
+            let client = (event.client_id.as_deref().unwrap_or_default(), event.tenant.as_deref());
+            losers.entry(client).or_insert((0, event)).0 += event.count;
+        }
+        let is_unreported = has_dropped && losers.is_empty();
+        let drops = |queue: &&WaitingQueue| {
+            losers.contains_key(&client_of(queue)) || is_unreported && queue.percent >= DROPS_FROM
         };
-        let queues = match self.filling {
-            1 => format!("the queue of a session {when}"),
-            many => format!("the queues of {many} sessions fill up. The first {when}"),
-        };
-        let are_connected = 2 * self.named.iter().filter(|queue| queue.is_connected).count() > self.named.len();
-        let to_do = if are_connected { advice("queue_full") } else { advice_for_absent() };
-        Some(Reason {
-            what: QUEUES_ALARM.to_owned(),
-            why: format!("{queues}. A full queue drops messages. {to_do} {NAMES}"),
-        })
+        let (dropping, filling): (Vec<_>, Vec<_>) =
+            self.named.iter().filter(|queue| queue.full_in_seconds.is_some()).partition(drops);
+        let unreported = is_unreported.then(|| of_unreported_losses(dropping.first().copied()));
+        [of_losses(losers).or(unreported), of_filling(&filling), self.of_members()].into_iter().flatten().collect()
     }
 
-    fn of_members(&self) -> Option<Reason> {
+    fn of_members(&self) -> Option<Alarm> {
         let absent: Vec<_> = self.named.iter().filter(|queue| queue.is_absent_member).collect();
+        let (id, tenant) = client_of(absent.first()?);
         let messages = count(absent.iter().map(|queue| queue.messages).sum(), "message");
-        let why = format!(
-            "{} of shared subscriptions keep {messages} from the other members. Start the clients, or pass their messages \
-             on with `hermod client ID --end-session`. The workers of a stream need neither. {NAMES}",
-            count(absent.len() as u64, "absent member"),
+        let clients = names(&absent.iter().map(|queue| client_of(queue)).collect::<Vec<_>>());
+        let cause = match absent.len() {
+            1 => format!("the absent member {clients} keeps {messages} from the other members"),
+            _ => format!("the absent members {clients} keep {messages} from the other members"),
+        };
+        let to_do = format!(
+            "Start the client, or pass its messages on with `{}`. The workers of a stream need neither",
+            end_session_command(id, tenant)
         );
-        let why = if absent.len() == 1 { why.replacen(" keep ", " keeps ", 1) } else { why };
-        (!absent.is_empty()).then(|| Reason { what: MEMBERS_ALARM.to_owned(), why })
+        Some(Condition::AbsentMember.because(cause).remedies(vec![to_do]))
     }
 }
 
-fn of_losses(events: &Events, now: WallMs) -> Option<Reason> {
-    let lost = events.recent(EventKind::Dropped, now.0.saturating_sub(LOST_MILLIS), WATCHED_MAX, |event| {
-        event.event == EventKind::Dropped && event.cause.as_deref().is_some_and(|cause| ACKNOWLEDGED.contains(&cause))
-    });
-    lost.first()?;
-    let are_absent = 2 * lost.iter().filter(|event| event.is_of_absent_client()).count() >= lost.len();
-    let to_do = if are_absent { advice_for_absent() } else { advice("queue_full") };
-    let clients = lost.iter().map(|event| (&event.tenant, &event.client_id)).collect::<BTreeSet<_>>().len();
-    let (clients, messages) = (count(clients as u64, "client"), lost.iter().map(|event| event.count).sum());
-    let messages = count(messages, "acknowledged message");
-    let why = format!("the full queues of {clients} have dropped {messages} in the last five minutes. {to_do} {NAMES}");
-    Some(Reason { what: LOSSES_ALARM.to_owned(), why })
+fn of_filling(queues: &[&WaitingQueue]) -> Option<Alarm> {
+    let first = queues.first()?;
+    // The text goes to all nodes whenever it changes.
+    let when = match first.full_in_seconds? {
+        _ if first.percent >= 100 => "is full".to_owned(),
+        ..60 => "will be full in less than a minute".to_owned(),
+        left => format!("will be full in about {}", duration(left / 60 * 60)),
+    };
+    let clients = names(&queues.iter().map(|queue| client_of(queue)).collect::<Vec<_>>());
+    let cause = match queues.len() {
+        1 => format!("the queue of {clients} {when}. A full queue drops messages"),
+        _ => format!("the queues of {clients} fill up. The first {when}. A full queue drops messages"),
+    };
+    Some(Condition::QueueFilling.because(cause).remedies(remedy(&advice_for_queue(first))))
+}
+
+/// Returns the alarm for clients that have lost messages, each with their number and its newest event.
+fn of_losses(losers: BTreeMap<Client<'_>, (u64, &Event)>) -> Option<Alarm> {
+    let mut losers = Vec::from_iter(losers);
+    losers.sort_by_key(|(_, (count, _))| Reverse(*count));
+    let (_, (_, worst)) = losers.first()?;
+    let messages = count(losers.iter().map(|(_, (count, _))| count).sum(), "acknowledged message");
+    let clients = names(&losers.iter().map(|(client, _)| *client).collect::<Vec<_>>());
+    let cause = match losers.len() {
+        1 => format!("the full queue of {clients} has dropped {messages} in the last five minutes"),
+        _ => format!("the full queues of {clients} have dropped {messages} in the last five minutes"),
+    };
+    Some(Condition::MessagesDropped.because(cause).remedies(remedy(&advice_for_loss(worst))))
+}
+
+fn of_unreported_losses(full: Option<&WaitingQueue>) -> Alarm {
+    let text = Condition::MessagesDropped.row().text;
+    let Some(queue) = full else {
+        return Condition::MessagesDropped.because(text.to_owned()).remedies(remedy("`hermod top` names the clients"));
+    };
+    let cause = format!("{text}. The queue of {} is at its limit", names(&[client_of(queue)]));
+    Condition::MessagesDropped.because(cause).remedies(remedy(&advice_for_queue(queue)))
 }
 
 #[cfg(test)]
@@ -192,6 +237,31 @@ mod tests {
     }
 
     #[test]
+    fn a_queue_that_drops_messages_has_one_alarm_that_names_its_client() {
+        let queue = |id: &str| WaitingQueue {
+            client_id: id.to_owned(),
+            percent: 100,
+            full_in_seconds: Some(0),
+            ..WaitingQueue::default()
+        };
+        let report = Report { named: vec![queue("old meter")], ..Report::default() };
+        let event = serde_json::json!({
+            "atMillis": 1, "node": "a", "event": "dropped", "clientId": "old meter", "count": 7, "text": "",
+        });
+        let lost = [Arc::new(serde_json::from_value::<Event>(event).unwrap())];
+        for lost in [&lost[..], &[]] {
+            let [alarm] = &report.alarms(lost, true)[..] else { panic!("not one alarm") };
+            assert!(
+                alarm.condition() == Condition::MessagesDropped && alarm.cause.contains("'old meter'"),
+                "{alarm:?}"
+            );
+        }
+        let report = Report { named: vec![queue("old meter"), queue("pump")], ..Report::default() };
+        let [_, filling] = &report.alarms(&lost, true)[..] else { panic!("not two alarms") };
+        assert!(filling.why.contains("`hermod client pump --end-session`"), "{filling:?}");
+    }
+
+    #[test]
     fn a_queue_that_grows_slowly_or_no_longer_is_none() {
         assert_eq!(warnings(60, false, &[60, 61, 62]), ["", "", ""]);
         let found = warnings(120, false, &[88, 90, 90, 90]);
@@ -201,9 +271,6 @@ mod tests {
     #[test]
     fn messages_for_an_absent_member_are_a_warning_after_a_minute() {
         let found = warnings(60, true, &[2, 2]);
-        assert!(
-            found[0].is_empty() && found[1].starts_with("1 absent member of shared subscriptions keeps 200"),
-            "{found:?}"
-        );
+        assert!(found[0].is_empty() && found[1].starts_with("the absent member writer keeps 200"), "{found:?}");
     }
 }

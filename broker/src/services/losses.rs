@@ -122,11 +122,13 @@ fn is_absent(node: &Node, client: &ClientKey, cause: &str) -> bool {
 }
 
 fn log(node: &Node, client: &ClientKey, cause: &'static str, count: u64) {
-    let advice =
-        if is_absent(node, client, cause) { management::advice_for_absent() } else { management::advice(cause) };
     let (name, why) = (client.client.as_str(), lost_because(cause));
     let lost = words::count(count, "message");
     let tenant = (client.tenant != TenantId::default()).then(|| client.tenant.as_str());
+    let advice = match is_absent(node, client, cause) {
+        true => management::advice_for_absent(name, tenant),
+        false => management::advice(cause).to_owned(),
+    };
     // The publisher decides whether messages wait and how long, so these losses are no fault.
     if matches!(cause, "offline_qos0" | "expired") {
         info!(client = name, tenant, cause, count, "client {name:?} lost {lost}: {why}");

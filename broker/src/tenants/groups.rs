@@ -4,8 +4,9 @@
 
 use base_types::NodeId;
 use bytestring::ByteString;
+use management::Condition;
+use management::model::Alarm;
 use std::collections::{BTreeMap, BTreeSet};
-use telemetry::Reason;
 
 /// Label of a node that names its group.
 pub(crate) const LABEL: &str = "group";
@@ -35,7 +36,7 @@ impl Groups {
     }
 
     /// Returns the alarm for operators if the clients of a tenant have no node.
-    pub(crate) fn warning(&self) -> Option<Reason> {
+    pub(crate) fn warning(&self) -> Option<Alarm> {
         let why = match self.unserved.first()? {
             Some(group) => format!(
                 "no node with the label {LABEL}={group:?} accepts clients, so tenants with this NodeGroup can't connect; \
@@ -47,7 +48,7 @@ impl Groups {
                     .to_owned()
             }
         };
-        Some(Reason { what: "groups of nodes".to_owned(), why })
+        Some(Condition::GroupUnserved.because(why))
     }
 
     /// Returns the address of a node in a group. `number` chooses one of several.

@@ -1,4 +1,4 @@
-//! HTTP routes for health, readiness, metrics and the log filter: `/health`, `/ready`, `/metrics` and `/log/level`.
+//! HTTP routes for metrics and the log filter: `/metrics` and `/log/level`.
 
 mod gate;
 mod server;
@@ -38,39 +38,19 @@ macro_rules! audit {
 /// Maximum length of a request body, in bytes.
 const MAX_BODY: usize = 4096;
 
-/// A problem because of which a node is not ready, not healthy, or needs attention soon.
+/// A problem because of which a node is not ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reason {
-    /// Part of the node or cluster that has the problem, for example `disk`, `cluster`, or `store inbox` for the store
-    /// of persistent sessions.
+    /// Part of the node or cluster that has the problem.
     pub what: String,
     /// Cause of the problem, and how to solve it.
     pub why: String,
 }
 
-/// Health and readiness of a node. Its methods are called often and must not block.
-pub trait Readiness: Send + Sync {
-    /// Returns the reasons why the node can't serve clients now; an empty list if it is ready.
-    fn not_ready(&self) -> Vec<Reason>;
-
-    /// Returns problems that an operator should solve before they get worse. `/ready` and `/health` list these
-    /// problems, but return the same HTTP status as without them.
-    fn warnings(&self) -> Vec<Reason> {
-        Vec::new()
-    }
-
-    /// Returns problems that only a restart of the node can solve; normally an empty list.
-    fn unhealthy(&self) -> Vec<Reason> {
-        Vec::new()
-    }
-}
-
-/// Data for the HTTP routes of health, metrics and the log filter.
+/// Data for the HTTP routes of metrics and the log filter.
 pub struct ApiState {
     /// Metrics for `/metrics`.
     pub metrics: Arc<Metrics>,
-    /// Health and readiness of the node, with the reasons and warnings that `/ready` and `/health` show.
-    pub readiness: Arc<dyn Readiness>,
     /// Log filter for `/log/level`; `None` if this process does not log.
     pub logs: Option<LogHandle>,
     /// Checks whether the caller may change the log filter.
@@ -83,42 +63,14 @@ impl fmt::Debug for ApiState {
     }
 }
 
-/// Returns the HTTP routes `/health`, `/ready`, `/metrics` and `/log/level`. They can be merged with other routes or
+/// Returns the HTTP routes `/metrics` and `/log/level`. They can be merged with other routes or
 /// passed to [`serve`].
 pub fn router(state: Arc<ApiState>) -> Router {
     Router::new()
-        .route("/health", get(health))
-        .route("/ready", get(ready))
         .route("/metrics", get(metrics))
         .route("/log/level", get(log_level).put(set_log_level))
         .layer(DefaultBodyLimit::max(MAX_BODY))
         .with_state(state)
-}
-
-async fn health(State(state): State<Arc<ApiState>>) -> Response {
-    report("healthy", &state.readiness.unhealthy(), &state.readiness.warnings())
-}
-
-async fn ready(State(state): State<Arc<ApiState>>) -> Response {
-    report("ready", &state.readiness.not_ready(), &state.readiness.warnings())
-}
-
-/// Returns a response with status 200 if `reasons` is empty. Otherwise, the response has status 503 and contains the
-/// reasons why the node is not ready or not healthy.
-fn report(good: &str, reasons: &[Reason], warnings: &[Reason]) -> Response {
-    let listed = |reasons: &[Reason]| -> Vec<Value> {
-        reasons.iter().map(|reason| json!({ "what": reason.what, "why": reason.why })).collect()
-    };
-    let mut body = json!({ "status": good });
-    let mut status = StatusCode::OK;
-    if !reasons.is_empty() {
-        status = StatusCode::SERVICE_UNAVAILABLE;
-        body = json!({ "status": format!("not {good}"), "reasons": listed(reasons) });
-    }
-    if !warnings.is_empty() {
-        body["warnings"] = listed(warnings).into();
-    }
-    json(status, &body)
 }
 
 async fn metrics(
@@ -130,7 +82,6 @@ async fn metrics(
     if state.gate.open(Role::View, peer, &headers).is_ok() {
         state.metrics.add_private(&mut samples);
     }
-    samples.add(&table::READY, &[], if state.readiness.not_ready().is_empty() { 1.0 } else { 0.0 });
     if let Some(logs) = &state.logs {
         samples.add(&table::LOG_LINES_DROPPED, &[], logs.dropped() as f64);
     }

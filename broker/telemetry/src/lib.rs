@@ -1,4 +1,4 @@
-//! Metrics, logs and health of a node, and the HTTP server that shows them.
+//! Metrics and logs of a node, and the HTTP server that shows them.
 //!
 //! This crate doesn't depend on the broker. Code that counts events holds a [`ShardMetrics`] or [`NodeMetrics`]. Code
 //! that knows a current value registers a callback with [`Metrics::on_scrape`]. [`table`] defines the name and the
@@ -21,8 +21,8 @@ pub mod table;
 pub use counter::{Causes, Counter, Family, Level};
 pub use histogram::{Histogram, Histograms, Spread};
 pub use http::{
-    AUDIT, ApiState, Caller, Denied, Encrypt, Gate, Holder, LoginFuture, LongResponse, Readiness, Reason, Role, Stream,
-    Token, Tokens, cookie_with, login_of, router, serve,
+    AUDIT, ApiState, Caller, Denied, Encrypt, Gate, Holder, LoginFuture, LongResponse, Reason, Role, Stream, Token,
+    Tokens, cookie_with, login_of, router, serve,
 };
 pub use label::{Label, Layer, PacketKind, ProtocolVersion, Store};
 pub use logs::{EVENTS, LogConfig, LogError, LogFormat, LogHandle, NodeNames, init_logs};

@@ -233,9 +233,10 @@ metrics! {
             the node stops storing new messages.";
         DISK_WRITABLE [], Gauge, "hermod_disk_writable", "1",
             "1 if this node can write to its Raft log; 0 after a failed write or while the disk is full.";
-        PROBLEM ["what", "remedy"], Gauge, "hermod_problem", "1",
-            "Cluster-level problems with their remedies: 2 if clients are affected now, otherwise 1. Unlike `hermod \
-            status`, this omits node alarms, such as filling queues.";
+        PROBLEM ["what", "remedy", "condition"], Gauge, "hermod_problem", "1",
+            "Problems of the cluster and of this node, with their remedies: 2 if clients are affected now, otherwise 1.";
+        CONDITION ["condition", "severity"], Gauge, "hermod_condition", "1",
+            "1 for each current condition of this node. The severity `planned` marks a drained or standby node.";
         DRAINED [], Gauge, "hermod_drained", "1",
             "1 while this node is drained (`hermod drain`) and refuses clients, otherwise 0.";
         QUEUES_FILLING [], Gauge, "hermod_queues_filling", "sessions",

@@ -7,14 +7,12 @@ use axum::body::{Body, Bytes};
 use axum::extract::Extension;
 use axum::routing::get;
 use futures_util::stream;
-use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::{
-    ApiState, BuildInfo, Gate, LogConfig, LogFormat, LogHandle, LongResponse, Metrics, Readiness, Reason, Token,
-    init_logs, router, serve,
+    ApiState, BuildInfo, Gate, LogConfig, LogFormat, LogHandle, LongResponse, Metrics, Token, init_logs, router, serve,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -22,18 +20,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-#[derive(Default)]
-struct Node(Mutex<Vec<Reason>>);
-
-impl Readiness for Node {
-    fn not_ready(&self) -> Vec<Reason> {
-        self.0.lock().clone()
-    }
-}
-
 struct Server {
     addr: SocketAddr,
-    node: Arc<Node>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -41,21 +29,18 @@ struct Server {
 impl Server {
     async fn start(logs: Option<LogHandle>, token: Option<&str>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (addr, node, stop) = (listener.local_addr().unwrap(), Arc::<Node>::default(), CancellationToken::new());
+        let (addr, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
         let gate = Arc::new(Gate::new(token.and_then(Token::new)));
         gate.trust(|address| address.ip().is_loopback());
-        let state = Arc::new(ApiState {
-            metrics: Metrics::new(BuildInfo { version: "1.2.3", commit: "abc" }),
-            readiness: node.clone(),
-            logs,
-            gate,
-        });
+        let state =
+            Arc::new(ApiState { metrics: Metrics::new(BuildInfo { version: "1.2.3", commit: "abc" }), logs, gate });
         let router = router(state)
+            .route("/ready", get(async || "ready"))
             .route("/stream", get(|| async { Body::from_stream(stream::pending::<Result<Bytes, Infallible>>()) }))
             .route("/long", get(async |Extension(long): Extension<LongResponse>| half_minutes(Some(long))))
             .route("/too-long", get(async || half_minutes(None)));
         let task = tokio::spawn(serve(vec![listener], None, router, stop.clone()));
-        Self { addr, node, stop, task }
+        Self { addr, stop, task }
     }
 
     async fn connect(&self) -> TcpStream {
@@ -97,30 +82,11 @@ fn status(response: &str) -> &str {
 }
 
 #[tokio::test]
-async fn ready_says_why_not() {
-    let server = Server::start(None, None).await;
-    assert!(server.get("/ready").await.ends_with("{\"status\":\"ready\"}\n"));
-    server.node.0.lock().push(Reason { what: "store inbox".into(), why: "no leader".into() });
-    let response = server.get("/ready").await;
-    assert_eq!(status(&response), "503");
-    let (_, body) = response.split_once("\r\n\r\n").unwrap();
-    let body: serde_json::Value = serde_json::from_str(body).unwrap();
-    assert_eq!(body["reasons"][0]["what"], "store inbox");
-    assert_eq!(body["reasons"][0]["why"], "no leader");
-    assert_eq!(
-        status(&server.get("/health").await),
-        "200",
-        "a node that is not ready must still be healthy, so that it is not restarted"
-    );
-}
-
-#[tokio::test]
 async fn metrics_are_text_of_prometheus() {
     let server = Server::start(None, None).await;
     let response = server.get("/metrics").await;
     assert_eq!(status(&response), "200");
     assert!(response.contains("content-type: text/plain; version=0.0.4"), "{response}");
-    assert!(response.contains("\nhermod_ready 1\n"), "{response}");
     assert!(response.contains("\nhermod_build_info{version=\"1.2.3\",commit=\"abc\"} 1\n"), "{response}");
 }
 
@@ -221,7 +187,7 @@ async fn probes_and_scrapes_are_answered_while_many_pages_are_open() {
         assert!(page.read(&mut [0; 1000]).await.unwrap() > 0);
         pages.push(page);
     }
-    for path in ["/health", "/ready", "/metrics"] {
+    for path in ["/ready", "/metrics"] {
         assert_eq!(status(&server.get(path).await), "200", "{path}");
     }
     let refused = server.get("/stream").await;

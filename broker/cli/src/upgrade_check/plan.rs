@@ -2,9 +2,9 @@
 
 use super::changes::{self, Change, Release};
 use base_kv_api::NEWEST_LOG_FORMAT;
-use management::combine;
 use management::model::{ClusterStatus, NodeStatus, RangeStatus};
-use management::words::list;
+use management::words::{list, shell};
+use management::{Condition, combine};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ impl Plan {
         let next = next_node(status, &live, program);
         let mut reasons = of_problems(status);
         // Nodes of later releases than 0.1.0 report a node that is away as a problem, with its remedies.
-        let is_known = |node: &&NodeStatus| !reasons.iter().any(|reason: &Advice| reason.what.contains(name(node)));
+        let is_known = |node: &&NodeStatus| !status.problems.iter().any(|it| it.what == format!("node {}", name(node)));
         let of_nodes: Vec<Advice> = status.nodes.iter().filter(is_known).filter_map(of_node).collect();
         reasons.extend(of_nodes);
         reasons.extend(of_versions(&live, program));
@@ -85,9 +85,9 @@ fn next_node<'a>(status: &ClusterStatus, live: &[&'a NodeStatus], program: &str)
     old.min_by_key(|&node| (leaders().filter(|leader| **leader == node.member.id).count(), name(node)))
 }
 
-/// Returns the problems that the cluster itself reports.
+/// Returns the problems that the cluster reports, except those of individual clients. Each real fleet has some.
 fn of_problems(status: &ClusterStatus) -> Vec<Advice> {
-    let problems = combine(&status.problems).into_iter();
+    let problems = combine(&status.problems).into_iter().filter(|problem| !problem.is_of_clients());
     problems
         .map(|problem| Advice { what: format!("{}: {}", problem.what, problem.cause), to_do: problem.to_do })
         .collect()
@@ -97,18 +97,18 @@ fn of_problems(status: &ClusterStatus) -> Vec<Advice> {
 fn of_node(node: &NodeStatus) -> Option<Advice> {
     let name = name(node);
     let start = || "Start it, and run `hermod upgrade-check` again when it is ready".to_owned();
-    let evict = || format!("If it never returns, run `hermod evict {name}`");
+    let evict = || format!("If it never returns, run `hermod evict {}`", shell(name));
     let again = || "Run `hermod upgrade-check` again in some seconds".to_owned();
     match &*node.member.state {
         _ if node.evicted => None,
         "dead" => Some(Advice::new(format!("node {name} does not answer"), [start(), evict()])),
         "left" => Some(Advice::new(format!("node {name} was shut down"), [start(), evict()])),
         "suspect" => Some(Advice::new(format!("node {name} has not answered for a moment"), [again()])),
-        _ if node.takes_no_clients.as_deref() == Some("drained") => Some(Advice::new(
+        _ if node.takes_no_clients.as_deref() == Some(Condition::Drained.name()) => Some(Advice::new(
             format!("node {name} is drained"),
             [
                 "If its upgrade is under way, start it with the new program".to_owned(),
-                format!("Otherwise run `hermod drain {name} --undo`"),
+                format!("Otherwise run `hermod drain {} --undo`", shell(name)),
             ],
         )),
         _ if node.draining => Some(Advice::new(format!("node {name} is being stopped"), [start()])),
@@ -208,7 +208,7 @@ fn steps(status: &ClusterStatus, node: &NodeStatus) -> Advice {
     let name = name(node);
     let prepare = match interrupts(status, node) {
         true => "Copy its data directory if you may want to go back (docs/backups.md)".to_owned(),
-        false => format!("`hermod drain {name}` moves its clients and Raft leaderships to other nodes"),
+        false => format!("`hermod drain {}` moves its clients and Raft leaderships to other nodes", shell(name)),
     };
     Advice::new(
         format!("upgrade node {name}"),

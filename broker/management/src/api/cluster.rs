@@ -7,8 +7,8 @@ use crate::Problem;
 use crate::access::{Administrator, Viewer};
 use crate::ask;
 use crate::model::{
-    Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus, CreatedArchives, DeletedArchive,
-    EvictedNode, ImportedPart, Named, Recovered, Recoveries, STREAMS_ALARM, StoreBalancers, StoreStatus, Stores,
+    Alarm, Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus, CreatedArchives,
+    DeletedArchive, EvictedNode, ImportedPart, Named, Recovered, Recoveries, StoreBalancers, StoreStatus, Stores,
 };
 use axum::Json;
 use axum::body::Bytes;
@@ -78,15 +78,16 @@ pub(super) fn routes() -> [Route; 20] {
     ]
 }
 
-/// Returns the state of the cluster. Only a caller with the role `view` learns which streams have a problem.
+/// Returns the state of the cluster. Only a caller with the role `view` learns which clients and streams have a
+/// problem.
 async fn status(
     viewer: Result<Viewer, Problem>,
     State(management): State<Arc<Management>>,
 ) -> Result<Json<ClusterStatus>, Problem> {
     let mut status = management.ask_here(ask::Cluster).await?;
-    if let Some(at) = status.problems.iter().position(|it| it.what == STREAMS_ALARM).filter(|_| viewer.is_ok()) {
-        let named = management.ask_here(ask::Alarms).await?.into_iter().filter(|it| it.what.starts_with("stream "));
-        status.problems.splice(at..=at, named);
+    if viewer.is_ok() && status.problems.iter().any(Alarm::is_of_clients) {
+        status.problems.retain(|alarm| !alarm.is_of_clients());
+        status.problems.extend(management.ask_here(ask::Alarms).await?.into_iter().filter(Alarm::is_of_clients));
     }
     Ok(Json(status))
 }

@@ -209,6 +209,14 @@ impl Event {
     /// End of the text about a full queue whose client is not connected.
     pub const WHILE_OFFLINE: &str = " while the client was offline";
 
+    /// Returns whether this event is about messages that a full queue has dropped, although their publishers got an
+    /// acknowledgement.
+    #[must_use]
+    pub fn is_of_full_queue(&self) -> bool {
+        let causes = ["queue_full_oldest", "queue_full_newest", "queue_full"];
+        self.event == EventKind::Dropped && self.cause.as_deref().is_some_and(|cause| causes.contains(&cause))
+    }
+
     /// Returns whether this event is about a full queue whose client is not connected.
     #[must_use]
     pub fn is_of_absent_client(&self) -> bool {

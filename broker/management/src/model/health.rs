@@ -2,6 +2,7 @@
 //! tolerates.
 
 use super::Alarm;
+use crate::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -25,6 +26,13 @@ pub struct Health {
     /// Hints for operators that are no problems now, such as different users on the nodes.
     #[serde(default)]
     pub notes: Vec<Alarm>,
+}
+
+impl Health {
+    /// Returns whether one of the alarms has this condition.
+    pub(crate) fn has(&self, condition: Condition) -> bool {
+        self.alarms.iter().any(|alarm| alarm.condition() == condition)
+    }
 }
 
 /// A node of the cluster.

@@ -1,4 +1,4 @@
-//! Data types for nodes: statistics, alarms and configuration.
+//! Data types for nodes: statistics and configuration.
 
 use super::Missing;
 use schemars::JsonSchema;
@@ -85,38 +85,6 @@ pub struct NodeList {
     pub nodes: Vec<NodeFigures>,
     /// Nodes that didn't answer.
     pub missing: Vec<Missing>,
-}
-
-/// Beginning of [`Alarm::what`] if full queues have dropped acknowledged messages.
-pub const LOSSES_ALARM: &str = "lost messages";
-/// Beginning of [`Alarm::what`] if queues will soon be full.
-pub const QUEUES_ALARM: &str = "queues";
-/// Beginning of [`Alarm::what`] if messages wait for absent members of shared subscriptions.
-pub const MEMBERS_ALARM: &str = "shared subscriptions";
-/// Subject of the alarm without names that stands for the alarms of all streams, in answers that need no token.
-pub const STREAMS_ALARM: &str = "streams";
-
-/// A current problem that needs an operator.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct Alarm {
-    /// Part of the node or cluster that has the problem, for example `disk`, `cluster`, or `store inbox` for the store
-    /// of persistent sessions.
-    pub what: String,
-    /// Cause of the problem, and how to solve it.
-    pub why: String,
-    /// Cause of the problem alone.
-    #[serde(default)]
-    pub cause: String,
-    /// Remedies, in the order in which to try them.
-    #[serde(default)]
-    pub to_do: Vec<String>,
-    /// Whether some clients are refused now, or some messages can't be stored.
-    #[serde(default)]
-    pub is_urgent: bool,
-    /// Time at which this node first noticed the problem, in milliseconds since 1970.
-    #[serde(default)]
-    pub since_millis: u64,
 }
 
 /// A configuration setting with its current value.

@@ -4,7 +4,7 @@ use super::chart::{Chart, Series};
 use super::{Failure, Frame, InTenant, Visitor, show as page};
 
 use crate::findings::{ClientLink, Finding, Grade};
-use crate::incidents::{self, advice, advice_for_absent, named, notes};
+use crate::incidents::{self, advice, advice_for_loss, named, notes};
 use crate::model::{Combined, Incidents, Span, UnheardTopic};
 use crate::words::{count, filters, now_millis};
 use askama::Template;
@@ -23,7 +23,7 @@ struct Cause {
     /// Name of each client, its page, and its number of lost messages.
     clients: Vec<(String, ClientLink, u64)>,
     others: u64,
-    advice: &'static str,
+    advice: String,
 }
 
 #[derive(Template)]
@@ -92,8 +92,7 @@ fn cause(name: String, count: u64, lost: &Combined) -> Cause {
     let others = clients.len().saturating_sub(CLIENTS) as u64 + more;
     clients.truncate(CLIENTS);
     let worst = lost.events.iter().filter(|event| event.cause.as_ref() == Some(&name)).max_by_key(|event| event.count);
-    let advice =
-        if worst.is_some_and(|event| event.is_of_absent_client()) { advice_for_absent() } else { advice(&name) };
+    let advice = worst.map_or_else(|| advice(&name).to_owned(), advice_for_loss);
     Cause { says: in_words(&name), advice, name, count, clients, others }
 }
 

@@ -4,11 +4,9 @@ use super::chart::{Chart, Series};
 use super::cluster::{NodeRow, node_rows};
 use super::{Failure, Frame, InTenant, Visitor, show as page, unexpected};
 use crate::findings::{self, Finding, Grade, Verdict, hints, troubles, verdict};
-use crate::model::{
-    Health, Incidents, LOSSES_ALARM, MEMBERS_ALARM, Moment, NodeFigures, QUEUES_ALARM, Span, Tenant, Totals,
-};
+use crate::model::{Health, Incidents, Moment, NodeFigures, Span, Tenant, Totals};
 use crate::words::{count, grouped, now_millis, per_second, size};
-use crate::{Management, Problem, ask, incidents};
+use crate::{Condition, Management, Problem, ask, incidents};
 use askama::Template;
 use axum::extract::Query;
 use axum::http::StatusCode;
@@ -81,7 +79,7 @@ pub(super) async fn show(
     let figures = management.nodes_now().await;
     frame.missing = unexpected(figures.missing, &health);
     let incidents = incidents::collect(&*management.cluster).await;
-    let mut notes = [hints(&health), incidents::notes(&incidents)].concat();
+    let mut notes = [hints(&health), incidents::notes(&without_alarms(incidents.clone(), &health))].concat();
     let more_notes = cut(&mut notes, &incidents);
     let mut copies = worst(&health);
     copies.sort_by_key(|there| !there);
@@ -120,6 +118,17 @@ async fn of_tenant(management: &Management, visitor: &Visitor, tenant: &str) -> 
     Ok(TenantOverview { frame, tenant: tenant.to_owned(), usage, notes, more_notes })
 }
 
+/// Removes the problems of queues that an alarm shows already.
+fn without_alarms(mut incidents: Incidents, health: &Health) -> Incidents {
+    let is_dropping = health.has(Condition::MessagesDropped);
+    incidents.lost.events.retain(|event| !(is_dropping && event.is_of_full_queue()));
+    incidents.queues.retain(|queue| match queue.full_in_seconds {
+        Some(_) => !is_dropping && !health.has(Condition::QueueFilling),
+        None => !health.has(Condition::AbsentMember),
+    });
+    incidents
+}
+
 /// Keeps the first notes, and returns the number of problems that the page then lacks.
 fn cut(notes: &mut Vec<Finding>, incidents: &Incidents) -> u64 {
     let combined = [&incidents.lost, &incidents.refused, &incidents.denied];
@@ -153,7 +162,6 @@ fn tiles(
     (lost, span): (u64, Span),
 ) -> [Tile; 6] {
     let sum = |of: fn(&NodeFigures) -> u64| nodes.iter().map(of).sum();
-    let has = |what: &str| health.alarms.iter().any(|alarm| alarm.what.starts_with(what));
     let tile = |name, value, below: &str, link| Tile { name, value, below: below.to_owned(), link, class: "" };
     let stored = moments.last().and_then(|moment| moment.stored_most_millis);
     // Only the leaders count sessions and their messages.
@@ -164,17 +172,11 @@ fn tiles(
         tile("Messages in", grouped(totals.received_per_second), "per second", "/ui/topics"),
         tile("Messages out", grouped(totals.sent_per_second), "per second", "/ui/clients?order=gets"),
         Tile {
-            class: if has(QUEUES_ALARM) || has(MEMBERS_ALARM) { "warn" } else { "" },
+            class: if health.has(Condition::QueueFilling) || health.has(Condition::AbsentMember) { "warn" } else { "" },
             ..tile("Queued", of_sessions(|it| it.waiting_messages), "messages", "/ui/clients?order=waiting")
         },
         Tile {
-            class: if has(LOSSES_ALARM) {
-                "bad"
-            } else if lost > 0 {
-                "warn"
-            } else {
-                ""
-            },
+            class: if lost > 0 || health.has(Condition::MessagesDropped) { "warn" } else { "" },
             ..tile("Lost", grouped(lost), &format!("in the last {}", span.name()), "/ui/dropped")
         },
         match stored {

@@ -73,7 +73,7 @@ pub(super) async fn enforce(node: &Node, status: &Status) {
         sleep(if status.active_region.max_lag().is_some() { CHECK_EVERY } else { LOOK_EVERY }).await;
         let has_ended = node.conditions.has(Condition::NoLease);
         match (std::mem::replace(&mut had_ended, has_ended), has_ended) {
-            (false, true) => warn!("{}. {}", Condition::NoLease.row().text, Condition::NoLease.row().remedy),
+            (false, true) => warn!("{}", Condition::NoLease.alarm().why),
             (true, false) => info!("this node no longer waits for a standby region"),
             _ => {}
         }

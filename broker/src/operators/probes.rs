@@ -1,0 +1,66 @@
+//! The HTTP routes `/health` and `/ready`, for load balancers and supervisors. They need no API token.
+
+use super::readiness::Ready;
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use management::Activity;
+use management::model::Alarm;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+pub(crate) fn router(ready: Arc<Ready>) -> Router {
+    Router::new()
+        .route("/health", get(async |State(ready): State<Arc<Ready>>| respond(Activity::Health, &ready)))
+        .route("/ready", get(async |State(ready): State<Arc<Ready>>| respond(Activity::Ready, &ready)))
+        .with_state(ready)
+}
+
+fn respond(activity: Activity, ready: &Ready) -> Response {
+    let (status, body) = report(activity, &ready.alarms());
+    (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
+}
+
+/// Returns status 503 with the alarms that block `activity`, or else 200. Alarms that block neither probe are warnings.
+fn report(activity: Activity, alarms: &[Alarm]) -> (StatusCode, Value) {
+    let listed = |activity, blocks: bool| -> Vec<Value> {
+        let wanted = alarms.iter().filter(|alarm| alarm.condition().blocks(activity) == blocks);
+        let public = wanted.cloned().map(Alarm::without_names);
+        public.map(|alarm| json!({ "what": alarm.what, "why": alarm.why, "condition": alarm.condition() })).collect()
+    };
+    let good = if activity == Activity::Health { "healthy" } else { "ready" };
+    let (reasons, warnings) = (listed(activity, true), listed(Activity::Ready, false));
+    let (status, mut body) = match reasons.is_empty() {
+        true => (StatusCode::OK, json!({ "status": good })),
+        false => (StatusCode::SERVICE_UNAVAILABLE, json!({ "status": format!("not {good}"), "reasons": reasons })),
+    };
+    if !warnings.is_empty() {
+        body["warnings"] = warnings.into();
+    }
+    (status, body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use management::Condition;
+
+    #[test]
+    fn a_node_that_is_not_ready_says_why_and_stays_healthy() {
+        assert_eq!(report(Activity::Ready, &[]), (StatusCode::OK, json!({"status": "ready"})));
+        let alarms = [Condition::StoreUnready.because("no leader".to_owned()).of_store("inbox")];
+        let reasons = json!([{"what": "store inbox", "why": "no leader", "condition": "store_unready"}]);
+        let body = json!({"status": "not ready", "reasons": reasons});
+        assert_eq!(report(Activity::Ready, &alarms), (StatusCode::SERVICE_UNAVAILABLE, body));
+        assert_eq!(report(Activity::Health, &alarms), (StatusCode::OK, json!({"status": "healthy"})));
+    }
+
+    #[test]
+    fn a_warning_names_no_client() {
+        let (status, body) = report(Activity::Ready, &[Condition::QueueFilling.because("meter-7".to_owned())]);
+        assert_eq!((status, &body["warnings"][0]["what"]), (StatusCode::OK, &json!("queues")));
+        assert!(!body.to_string().contains("meter-7"), "{body}");
+    }
+}
