@@ -184,13 +184,20 @@ impl Running {
 
     /// Waits until the stores of this node are up to date, then accepts clients. Returns the URLs for clients.
     pub(crate) async fn serve(&mut self) -> Vec<String> {
-        self.wait_for_stores().await;
-        self.users.wait_until_current().await;
-        self.resume_sessions().await;
+        let (urls, mut listeners) = self.listeners();
+        let ready = Arc::clone(&self.ready);
+        let started = async {
+            self.wait_for_stores().await;
+            self.users.wait_until_current().await;
+            self.resume_sessions().await;
+        };
+        select(pin!(started), pin!(listeners.refuse_while_starting(&ready))).await;
+        self.node.conditions.set(Condition::StartingWithoutQuorum, false);
         self.node.conditions.set(Condition::Starting, false);
         self.start_cleanup();
         self.stop_serving_when_excluded();
-        self.accept_clients()
+        listeners.accept();
+        urls
     }
 
     /// Stops the node. If a store would lose its Raft majority without the node, first waits until enough other nodes

@@ -9,6 +9,7 @@ pub(crate) mod conditions;
 pub(crate) mod confirmation;
 pub(crate) mod connections;
 pub(crate) mod detach;
+pub(crate) mod gate;
 pub(crate) mod latest_connections;
 mod lease;
 pub(crate) mod live;

@@ -2,6 +2,7 @@
 //! simulates the client connections, and calls the stores for them.
 
 use crate::delivery::confirmation;
+use crate::delivery::gate::Permit;
 use crate::delivery::node::{ClientLimits, Node, NodeParts};
 use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routes::OwnRoutes;
@@ -116,7 +117,7 @@ impl Broker {
         let of_client = Publication::in_order(&tenant, &message, ConnectionOrder::default());
         let publication = Publication { path: DeliveryPath::default(), origin, ..of_client };
         let nothing = || Box::pin(std::future::ready(Ok(Vec::new()))) as InboxFuture<_>;
-        match self.0.publish(publication, &mut Receivers::default(), &mut AtOnce(&self.0)) {
+        match self.0.publish(&Permit::unchecked(), publication, &mut Receivers::default(), &mut AtOnce(&self.0)) {
             Ok(mut dispatched) => dispatched.commits.take_queued().unwrap_or_else(nothing),
             Err(DiskFull) => Box::pin(std::future::ready(Err(InboxError::Unavailable { cause: DISK_FULL.to_owned() }))),
         }

@@ -6,7 +6,7 @@ mod device;
 pub(crate) use device::{Device, clean, persistent, publish};
 
 use crate::boot::listener::{self, Acceptor, ConnectionRate};
-use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
+use crate::delivery::arrival::{BridgeArrival, BridgeLogin, ConnectionLimit, ListenerConnections};
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::{ClientLimits, Node, NodeParts};
 use crate::delivery::routes::OwnRoutes;
@@ -20,25 +20,27 @@ use async_trait::async_trait;
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient};
 use base_rpc::MemHub;
-use base_types::{Chain, Clock, Incarnation, NodeId, NodeRun, SystemClock, WallMs};
+use base_types::{Chain, Clock, Incarnation, NodeId, NodeRun, SystemClock, TenantId, WallMs};
 use bytes::Bytes;
 use dist_worker::{DistCoproc, DistWorker};
 use futures_util::FutureExt;
 use inbox_api::WillFate;
 use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore, RANGES, RangeParts};
 use mqtt_auth::{Access, AccessConfig};
-use mqtt_codec::{Connect, ReasonCode};
+use mqtt_codec::{Connect, Packet, ReasonCode, Version};
 use mqtt_session::Settings;
 use mqtt_transport::{HandshakeLimit, Kind, ProxyPolicy, Setup};
 use parking_lot::Mutex;
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use telemetry::{BuildInfo, Metrics};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -365,6 +367,21 @@ impl Cluster {
 
     pub(crate) async fn connect(&self, node: usize, connect: Connect) -> Device {
         Device::connect(self.members[node].at, connect).await
+    }
+
+    /// Connects as a bridge that runs in a node does.
+    pub(crate) async fn connect_bridge(&self, node: usize, id: &'static str) -> Device {
+        let (own, stream) = UnixStream::pair().unwrap();
+        [&own, &stream].into_iter().for_each(|end| end.set_nonblocking(true).unwrap());
+        let login = Box::new(BridgeLogin { tenant: TenantId::default(), queue: Settings::default().queue_limits() });
+        let connections = Arc::new(ListenerConnections::new("bridges".into(), 0));
+        let permit = ConnectionLimit::new(1, OutputMemory::new(1 << 20)).admit(&connections).unwrap();
+        self.members[node].node.shards[0].send(ShardCommand::BridgeArrival(BridgeArrival { stream, login, permit }));
+        // A device only reads and writes, which works on any socket.
+        let own = TcpStream::from_std(OwnedFd::from(own).into()).unwrap();
+        let mut device = Device::begin_on(own, persistent(Version::V5, id)).await;
+        assert!(matches!(device.answer().await, Some(Packet::ConnAck(ack)) if !ack.reason_code.is_error()));
+        device
     }
 }
 

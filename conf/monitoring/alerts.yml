@@ -13,7 +13,7 @@ groups:
           description: "All nodes are down, drained or not ready. Start the nodes. `hermod status` on any of them names the cause and the remedy."
 
       - alert: HermodClientsAffected
-        expr: max by (what, remedy) (hermod_problem{condition!~"log_failed|task_failed|excluded|disk_full|disk_refusing|certificate_expired"}) == 2
+        expr: max by (what, remedy) (hermod_problem{condition!~"log_failed|task_failed|excluded|starting_without_quorum|disk_full|disk_refusing|certificate_expired"}) == 2
         for: 30s
         labels: { severity: critical }
         annotations:

@@ -2,7 +2,8 @@
 //! commands, in the dashboard, on the page `/ready` and in the metrics for alerts.
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net, STORES};
-use hermod_tests::{http, wait_until};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, http, wait_until};
 use serde_json::Value;
 use std::io;
 use std::time::Duration;
@@ -38,6 +39,19 @@ fn reads(wanted: &str, mut look: impl FnMut() -> io::Result<String>) -> io::Resu
     });
     found.map_err(|error| io::Error::other(format!("{error}: {seen}")))?;
     Ok(seen)
+}
+
+#[test]
+fn a_node_that_starts_without_a_quorum_refuses_clients_until_it_has_one() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    (0..3).try_for_each(|node| cluster.kill(node))?;
+    cluster.launch(0)?;
+    let (to, connect) = (cluster.mqtt(0), Connect::clean(Level::V5, "meter"));
+    wait_until("the node refuses the client", LIMIT, || Ok(Client::refused(to, &connect).is_ok_and(|it| it == 0x88)))?;
+    reads("starting_without_quorum", || Ok(page(&cluster, 0, "/ready")?.1))?;
+    cluster.launch(1)?;
+    wait_until("the node accepts the client", LIMIT, || Ok(Client::connect(to, &connect).is_ok()))
 }
 
 #[test]

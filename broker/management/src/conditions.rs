@@ -78,6 +78,9 @@ pub struct Row {
     pub blocks: &'static [Activity],
     /// Reason code in CONNACK, if the condition blocks [`Activity::Connect`].
     pub reason_code: ReasonCode,
+    /// Whether the node closes the connection without sending this CONNACK. Some clients never retry after a refusal,
+    /// but all of them retry after a closed connection.
+    pub omits_connack: bool,
     /// Cause and consequence. The code that detects the condition may have a more specific text.
     pub text: &'static str,
     /// Remedy without its full stop; empty if it depends on the cause.
@@ -88,7 +91,7 @@ pub struct Row {
 
 const fn row(subject: &'static str, severity: Severity, scope: Scope, text: &'static str) -> Row {
     let reason_code = ReasonCode::ServerUnavailable;
-    Row { subject, severity, scope, blocks: &[], reason_code, text, remedy: "", alert: None }
+    Row { subject, severity, scope, blocks: &[], reason_code, omits_connack: false, text, remedy: "", alert: None }
 }
 
 impl Row {
@@ -98,6 +101,10 @@ impl Row {
 
     const fn reason_code(self, reason_code: ReasonCode) -> Self {
         Self { reason_code, ..self }
+    }
+
+    const fn omits_connack(self) -> Self {
+        Self { omits_connack: true, ..self }
     }
 
     const fn remedy(self, remedy: &'static str) -> Self {
@@ -159,8 +166,13 @@ conditions! {
     Excluded "excluded" => row("cluster", Critical, Node, "the cluster has excluded this node")
         .blocks(&[Health, Ready])
         .alert("HermodNotReady");
+    StartingWithoutQuorum "starting_without_quorum" =>
+        row("clients", Critical, Local, "this node accepts no clients, because it has found no quorum since its start")
+        .blocks(&[Ready, Connect])
+        .alert("HermodNotReady");
     Starting "starting" => row("clients", Warning, Local, "this node accepts no clients, because it is still starting")
         .blocks(&[Ready, Connect, Publish])
+        .omits_connack()
         .alert("HermodNotReady");
     Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")
         .blocks(&[Ready])

@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -30,6 +31,39 @@ const REMIND_EVERY: Duration = Duration::from_secs(5);
 
 /// Conditions of the cluster that can keep any store from starting.
 const KEEP_FROM_JOINING: [Condition; 3] = [Condition::Membership, Condition::UpgradeMissing, Condition::SeedMissing];
+
+/// Time for which connections to a starting node wait in the kernel's queue. Most starts take less.
+const START_GRACE: Duration = Duration::from_secs(8);
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Sockets for clients on which this node accepts no connections yet.
+pub(super) struct Listeners {
+    waiting: Vec<(TcpListener, Acceptor)>,
+    stop: CancellationToken,
+}
+
+impl Listeners {
+    /// Accepts connections on all sockets from now on.
+    pub(super) fn accept(&mut self) {
+        for (socket, acceptor) in self.waiting.drain(..) {
+            let name = Arc::clone(&acceptor.setup.listener);
+            if let Err(error) = listener::start(socket, acceptor, self.stop.clone()) {
+                error!(%error, "the listener {name} accepts no clients, because the event loop can't watch its socket");
+            }
+        }
+    }
+
+    /// Turns clients away if the start takes longer than [`START_GRACE`], so that they try another node. Never returns.
+    pub(super) async fn refuse_while_starting(&mut self, ready: &Ready) {
+        tokio::time::sleep(START_GRACE).await;
+        loop {
+            let lacks_quorum = ready.status.as_ref().is_some_and(|status| !status.keeps_from_serving().is_empty());
+            ready.node.conditions.set(Condition::StartingWithoutQuorum, lacks_quorum);
+            self.accept();
+            tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
+        }
+    }
+}
 
 /// Parts of a running node that are needed to serve clients and to stop the node.
 pub(crate) struct Running {
@@ -145,21 +179,17 @@ impl Running {
         });
     }
 
-    /// Accepts clients on all sockets. Returns the URLs of the sockets, with the names that listeners have.
-    pub(super) fn accept_clients(&mut self) -> Vec<String> {
+    /// Takes the sockets for clients. Also returns their URLs, with the names that listeners have.
+    pub(super) fn listeners(&mut self) -> (Vec<String>, Listeners) {
         let rate = Arc::new(ConnectionRate::new(self.connections_per_sec, self.node.clock.now()));
-        let mut urls = Vec::new();
+        let (mut urls, mut waiting) = (Vec::new(), Vec::new());
         for MqttSocket { socket, setup, connections, url, name } in self.sockets.drain(..) {
             urls.push(name.map_or_else(|| url.clone(), |name| format!("{url} ({name})")));
             let shards = Arc::clone(&self.node.shards);
             let (limit, metrics) = (self.limit.clone(), Arc::clone(&self.node.metrics));
-            let acceptor = Acceptor { setup, connections, shards, limit, rate: Arc::clone(&rate), metrics };
-            let name = Arc::clone(&acceptor.setup.listener);
-            if let Err(error) = listener::start(socket, acceptor, self.stop_accepting.clone()) {
-                error!(%error, "the listener {name} accepts no clients, because the event loop can't watch its socket");
-            }
+            waiting.push((socket, Acceptor { setup, connections, shards, limit, rate: Arc::clone(&rate), metrics }));
         }
-        urls
+        (urls, Listeners { waiting, stop: self.stop_accepting.clone() })
     }
 
     /// Hands the Raft leadership of all stores over to other nodes. If a store would lose its majority without this

@@ -7,7 +7,11 @@ use management::{Activity, Condition};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::watch;
+
+/// Time after which a waiting task checks the lease again, whose changes wake nobody.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const _: () = assert!(Condition::ALL.len() <= u64::BITS as usize, "each condition needs a bit");
 
@@ -74,6 +78,14 @@ impl Conditions {
         None
     }
 
+    /// Waits until `is_true` returns true for this set.
+    pub(crate) async fn until(&self, is_true: impl Fn(&Self) -> bool) {
+        let mut changes = self.causes.subscribe();
+        while !is_true(self) {
+            drop(tokio::time::timeout(LEASE_POLL_INTERVAL, changes.changed()).await);
+        }
+    }
+
     /// Returns an alarm for each current condition.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let (bits, causes) = (self.current(), self.causes.borrow());
@@ -88,7 +100,6 @@ impl Conditions {
 mod tests {
     use super::*;
     use base_types::SystemClock;
-    use std::time::Duration;
 
     #[test]
     fn the_first_condition_that_blocks_an_activity_is_reported() {

@@ -33,7 +33,6 @@
 mod repairs;
 
 use self::repairs::{Lineages, Repairs};
-use super::wills::FRESH_WAIT;
 use crate::delivery::node::Node;
 use base_kv_api::RangeClient;
 use base_types::{ClientKey, Clock};
@@ -51,6 +50,8 @@ use tokio_util::sync::CancellationToken;
 /// Maximum age of a confirmation. So a message reaches all subscriptions that were acknowledged at least 50 ms before
 /// it.
 pub(crate) const BOUND: Duration = Duration::from_millis(50);
+/// Maximum time for which a message waits for a confirmation. Then it is refused; a will stays stored.
+pub(crate) const FRESH_WAIT: Duration = Duration::from_secs(8);
 /// Time between two requests for a confirmation while messages arrive.
 const EVERY: Duration = Duration::from_millis(20);
 /// Maximum number of simultaneous requests. More than one is needed only if the round trip to the Raft leaders takes

@@ -230,6 +230,11 @@ impl OpenPublishes {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
+    #[cfg(test)]
+    pub(crate) fn count(&self) -> usize {
+        self.messages.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn is_high(&self) -> bool {
         self.exceeds(1)
     }

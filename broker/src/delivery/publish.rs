@@ -10,6 +10,7 @@
 
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::commits::{Commit, Commits};
+use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::node::Node;
@@ -127,13 +128,15 @@ pub(crate) fn as_answer(message: &Message) -> Arc<Message> {
 }
 
 impl Node {
-    /// Publishes a message. `receivers` is memory for the list of its receivers, which callers reuse.
+    /// Publishes a message that has passed the gate. `receivers` is memory for the list of its receivers, which callers
+    /// reuse.
     ///
     /// # Errors
     /// Fails if the message needs space on a full disk. A message with QoS 0 is not refused: it reaches only the
     /// connected receivers then.
     pub(crate) fn publish(
         self: &Arc<Self>,
+        _: &Permit,
         publication: Publication<'_>,
         receivers: &mut Receivers,
         courier: &mut impl Courier,

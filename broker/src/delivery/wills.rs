@@ -5,6 +5,7 @@
 //! ignores it.
 
 use crate::delivery::commits::Commits;
+use crate::delivery::gate::{Entrance, Permit};
 use crate::delivery::node::Node;
 use crate::delivery::publish::{AtOnce, DiskFull, Publication, Reach};
 use crate::delivery::routing::Receivers;
@@ -33,10 +34,6 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 
 /// Minimum number of remembered wills above which the outdated ones are removed.
 const TIDY_ABOVE: usize = 16 * 1024;
-
-/// Maximum time for which a will waits until this node has confirmed that it knows all subscription routes. If this
-/// takes longer, the will is not published now, but when its store reports it again.
-pub(crate) const FRESH_WAIT: Duration = Duration::from_secs(8);
 
 /// Waiting time after a failed command that queues or retains a will, before the command is repeated.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -143,10 +140,13 @@ async fn publish_will(
         return Ok(Outcome::NotDue);
     }
     let delete = async || {
-        let deletion = Will { node, inbox, version, message: Arc::clone(&will.message) }.queue(&[]);
+        let (tenant, message) = (inbox.tenant.clone(), Arc::clone(&will.message));
+        let origin = Origin::Will { inbox: inbox.clone(), version };
+        let deletion = node.inbox.insert(Insert { tenant, message, receivers: Vec::new(), origin, chain: None });
         deletion.await.map(|_| Outcome::Published)
     };
-    if !node.tenants.settings(&inbox.tenant).enabled {
+    let tenant = node.tenants.find(&inbox.tenant);
+    if !tenant.settings().enabled {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
     }
@@ -158,9 +158,9 @@ async fn publish_will(
     }
     let expires_at = will.expiry_secs.map(|secs| node.clock.wall().plus_secs(u64::from(secs)));
     let message = Arc::new(Message { expires_at, ..(*will.message).clone() });
-    // Like each message with QoS 1 or 2, the will must reach all subscriptions that are committed.
-    node.confirm_routes().await?;
-    let will = Will { node, inbox, version, message };
+    let permit = node.permit(Entrance::Will, &tenant, &message).await;
+    let permit = permit.map_err(|why| InboxError::Unavailable { cause: why.to_string() })?;
+    let will = Will { node, inbox, version, message, permit };
     if node.other_nodes.is_in_cluster() {
         will.publish_in_cluster().await?;
     } else {
@@ -175,13 +175,14 @@ struct Will<'a> {
     inbox: &'a ClientKey,
     version: SessionVersion,
     message: Arc<Message>,
+    permit: Permit,
 }
 
 impl Will<'_> {
     /// Publishes the will through the store of the retained messages first, because that store knows whether the will
     /// is outdated: the client may have connected to another node and published something newer there.
     async fn publish_in_cluster(&self) -> Result<(), InboxError> {
-        let Self { node, inbox, version, message } = self;
+        let Self { node, inbox, version, message, .. } = self;
         let reach = match node.retain.publish_will(&inbox.tenant, Arc::clone(message), (*version).into()).await {
             Ok(()) => Some(Reach::Others),
             // An earlier leader of the persistent sessions has published the will, and stopped before it could queue
@@ -250,7 +251,8 @@ impl Will<'_> {
     fn publish(&self, reach: Reach<'_>, receivers: &mut Receivers) -> Result<Commits, InboxError> {
         let will = Publication::in_order(&self.inbox.tenant, &self.message, self.version.into());
         let publication = Publication { reach, origin: self.origin(), ..will };
-        let published = self.node.publish(publication, receivers, &mut AtOnce(self.node)).map(|it| it.commits);
+        let published =
+            self.node.publish(&self.permit, publication, receivers, &mut AtOnce(self.node)).map(|it| it.commits);
         published.map_err(|DiskFull| InboxError::Unavailable { cause: "the disk is full".to_owned() })
     }
 

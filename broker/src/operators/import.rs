@@ -1,7 +1,8 @@
 //! Adds sessions and retained messages of another broker to the stores.
 
 use super::Nodes;
-use super::messages::publish_message;
+use super::messages::{check_conditions, publish_message};
+use crate::delivery::gate::Entrance;
 use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
@@ -53,6 +54,7 @@ impl Nodes {
         let sessions = data.sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
         let sessions: Vec<ImportedSession> = sessions.collect::<Result<_, _>>()?;
 
+        check_conditions(&self.node, Entrance::Import).await?;
         let retained = join_all(retained.iter().map(|message| self.node.retain.import(tenant, message)));
         retained.await.into_iter().collect::<Result<(), _>>().map_err(not_retained)?;
         let sessions = join_all(sessions.into_iter().map(|session| self.node.inbox.import(session)));
@@ -67,7 +69,7 @@ impl Nodes {
             })?;
         }
         for message in published {
-            publish_message(&self.node, tenant, message).await?;
+            publish_message(&self.node, Entrance::Import, tenant, message).await?;
         }
         Ok(ImportResult { left_out, is_unfinished: false })
     }

@@ -3,12 +3,15 @@
 
 use super::clients::live_subscriptions;
 use crate::delivery::commits::Commit;
+use crate::delivery::gate::{Entrance, NotAdmitted};
 use crate::delivery::live::SessionRef;
 use crate::delivery::node::Node;
 use crate::delivery::publish::{AtOnce, DiskFull, Publication};
 use crate::delivery::routing::Receivers as Found;
 use crate::records::events::EventClient;
 use crate::services::errors::not_retained;
+use crate::tenants::Tenant;
+use crate::tenants::quotas::Shortage;
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, WallMs,
 };
@@ -17,7 +20,6 @@ use bytestring::ByteString;
 use dist_worker::api::Matches;
 use futures_util::future::join_all;
 use management::AskError;
-use management::Condition;
 use management::model::{
     Payload, Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, State, TopicLevel,
 };
@@ -185,6 +187,7 @@ pub(super) fn newest(node: &Node) -> ConnectionOrder {
 /// Deletes the retained messages that match a filter, and returns their number. Current subscribers are not notified.
 pub(super) async fn delete_retained(node: &Node, tenant: &TenantId, filter: &str) -> Result<usize, AskError> {
     let filter = parse_filter(filter).map_err(AskError::Refused)?;
+    check_conditions(node, Entrance::Http).await?;
     let (mut after, mut deleted) = (None, 0);
     loop {
         let page = node.retain.matches(tenant, &filter, after.as_ref(), DELETED_AT_ONCE);
@@ -229,38 +232,48 @@ fn message(node: &Node, tenant: &TenantId, publish: Publish) -> Result<Message, 
     Ok(Message { topic, payload, qos, retain: publish.retain, properties: Bytes::new(), expires_at, publisher: None })
 }
 
-/// Refuses a message for which a tenant has no room. Otherwise a tenant's token would be a way around its quotas.
-fn check_room(node: &Node, id: &TenantId, message: &Message, may_be_queued: bool) -> Result<(), AskError> {
-    let tenant = node.tenants.find(id);
-    if !tenant.settings().enabled {
-        return Err(AskError::conflict(format!("the tenant {:?} is disabled, so it takes no messages", id.as_str())));
-    }
-    let of_queues = tenant.queue_shortage().filter(|_| may_be_queued);
-    let Some(shortage) = node.shortage(&tenant, of_queues, message) else { return Ok(()) };
-    let who = EventClient { tenant: Some(id), topic: message.topic.as_str(), ..EventClient::default() };
-    node.report_shortage(&tenant, shortage, who, format_args!("refused a message from the HTTP API"));
-    Err(AskError::conflict(shortage.text()))
+fn check_enabled(node: &Node, tenant: &TenantId) -> Result<(), AskError> {
+    let why = || format!("the tenant {:?} is disabled, so it takes no messages", tenant.as_str());
+    node.tenants.settings(tenant).enabled.then_some(()).ok_or_else(|| AskError::conflict(why()))
+}
+
+/// Refuses a request that stores messages while a condition of this node blocks that.
+pub(super) async fn check_conditions(node: &Node, entrance: Entrance) -> Result<(), AskError> {
+    node.check_conditions(entrance).await.map_err(|closed| AskError::Failed(closed.to_string()))
+}
+
+/// Reports a message for which its tenant has no room, and returns the error.
+fn over_quota(node: &Node, tenant: &Tenant, shortage: Shortage, message: &Message) -> AskError {
+    let who = EventClient { tenant: Some(&tenant.id), topic: message.topic.as_str(), ..EventClient::default() };
+    node.report_shortage(tenant, shortage, who, format_args!("refused a message from the HTTP API"));
+    AskError::conflict(shortage.text())
 }
 
 /// Publishes a message of an operator. Returns whether any client subscribes to the topic.
 pub(crate) async fn publish(node: &Arc<Node>, tenant: &TenantId, publish: Publish) -> Result<bool, AskError> {
     let message = Arc::new(message(node, tenant, publish)?);
-    check_room(node, tenant, &message, true)?;
-    publish_message(node, tenant, message).await
+    check_enabled(node, tenant)?;
+    publish_message(node, Entrance::Http, tenant, message).await
 }
 
 /// Publishes a message that no connected client has sent. Returns whether any client subscribes to the topic.
-pub(super) async fn publish_message(
+pub(crate) async fn publish_message(
     node: &Arc<Node>,
+    entrance: Entrance,
     tenant: &TenantId,
     message: Arc<Message>,
 ) -> Result<bool, AskError> {
-    node.check_message(&message)?;
+    let account = node.tenants.find(tenant);
+    let permit = node.permit(entrance, &account, &message).await.map_err(|why| match why {
+        NotAdmitted::Closed(closed) => AskError::Failed(closed.to_string()),
+        NotAdmitted::Shortage(shortage) => over_quota(node, &account, shortage, &message),
+    })?;
+    check_disk(node, &message)?;
     let mut routed = Matches::default();
     node.dist.matches(tenant, &message.topic, &mut routed);
     let has_subscribers = !routed.is_empty() || !node.live_read().subscribers(tenant, &message.topic).is_empty();
     let publication = Publication::in_order(tenant, &message, newest(node));
-    let published = node.publish(publication, &mut Found::default(), &mut AtOnce(node));
+    let published = node.publish(&permit, publication, &mut Found::default(), &mut AtOnce(node));
     for commit in published.map_err(|DiskFull| disk_full())?.commits {
         match commit {
             Commit::Queued(queued) => _ = queued.await.map_err(|error| AskError::Failed(error.to_string()))?,
@@ -274,23 +287,19 @@ pub(super) async fn publish_message(
 /// subscribers don't receive it.
 pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> Result<(), AskError> {
     let message = message(node, tenant, Publish { retain: true, ..publish })?;
-    node.check_message(&message)?;
-    check_room(node, tenant, &message, false)?;
+    check_enabled(node, tenant)?;
+    check_conditions(node, Entrance::Http).await?;
+    let account = node.tenants.find(tenant);
+    if let Some(shortage) = node.shortage(&account, None, &message) {
+        return Err(over_quota(node, &account, shortage, &message));
+    }
+    check_disk(node, &message)?;
     node.retain.retain(tenant, Arc::new(message), newest(node)).await.map_err(not_retained)
 }
 
-impl Node {
-    /// Refuses a message while another region may have taken over, and one that must be retained while the disk is too
-    /// full.
-    fn check_message(&self, message: &Message) -> Result<(), AskError> {
-        if self.conditions.has(Condition::NoLease) {
-            return Err(AskError::Failed(Condition::NoLease.row().text.to_owned()));
-        }
-        if message.retain && !message.payload.is_empty() && self.disk.refuses() {
-            return Err(disk_full());
-        }
-        Ok(())
-    }
+/// Refuses a message that must be retained while the disk is too full.
+fn check_disk(node: &Node, message: &Message) -> Result<(), AskError> {
+    if message.retain && !message.payload.is_empty() && node.disk.refuses() { Err(disk_full()) } else { Ok(()) }
 }
 
 fn disk_full() -> AskError {

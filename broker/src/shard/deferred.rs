@@ -8,10 +8,10 @@ use super::Shard;
 use super::connection::Conn;
 use super::outcome::Known;
 use super::publish::{Batch, ShardCourier};
-use super::unrouted::FRESH_WAIT;
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::commits::{self, Commits};
-use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
+use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT, FRESH_WAIT};
+use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::Target;
 use crate::delivery::publish::{Publication, Reach};
@@ -43,6 +43,7 @@ pub(super) struct Deferred {
     /// Persistent sessions to which the message was routed before the delay. Empty unless the path is ordered.
     known: Arc<BTreeSet<ClientId>>,
     path: DeliveryPath,
+    permit: Permit,
 }
 
 /// Stored session, the identifier by which its store recognizes the connection, and a packet id that is stored there.
@@ -97,6 +98,7 @@ impl Shard {
         inbound: Option<PacketId>,
         message: &Arc<Message>,
         path: DeliveryPath,
+        permit: Permit,
     ) -> Option<Box<Deferred>> {
         let owner = batch.owner.clone()?;
         batch.conn.borrow_mut().rare().publishing.deferred += 1;
@@ -111,6 +113,7 @@ impl Shard {
             nodes: std::mem::take(&mut batch.receivers.nodes),
             known: Arc::new(std::mem::take(&mut batch.receivers.known)),
             path,
+            permit,
         }))
     }
 
@@ -130,7 +133,7 @@ impl Shard {
             let retained = is_retained.then(|| self.node.retain.retain(&tenant, message, source.connection));
             return retained.map(commits::Commit::Retained).into_iter().collect();
         }
-        let Deferred { owner: (client, _), tenant, message, source, live, nodes, known, path, .. } = deferred;
+        let Deferred { owner: (client, _), tenant, message, source, live, nodes, known, path, permit, .. } = deferred;
         let (at, mut receivers) = (self.moment(), Receivers::connected(live, nodes));
         // The client may have connected again and published a newer message. Other nodes check this for their own
         // sessions.
@@ -153,7 +156,7 @@ impl Shard {
             is_traced: false,
         };
         let mut courier = ShardCourier { shard: self, conn, at, source, share: None };
-        self.node.publish(publication, &mut receivers, &mut courier).map(|it| it.commits).unwrap_or_default()
+        self.node.publish(&permit, publication, &mut receivers, &mut courier).map(|it| it.commits).unwrap_or_default()
     }
 
     /// Deletes the stored packet id of a message that the publisher gets an error for. The error ends the exchange, so

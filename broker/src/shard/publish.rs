@@ -8,6 +8,7 @@ use super::topic_order::TopicOrder;
 use super::turns::Share;
 use super::{Moment, Shard};
 use crate::delivery::batch::BatchTarget;
+use crate::delivery::gate::{NotAdmitted, Pass, Permit};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::publish::{Courier, DiskFull, Publication, Reach};
@@ -92,8 +93,7 @@ pub(super) struct Batch<'a> {
     pub(super) at: Moment,
     /// Share of the client's tenant.
     pub(super) share: Rc<Share>,
-    /// Reason why the tenant may queue no messages for persistent sessions, if there is one.
-    pub(super) queue_shortage: Option<Shortage>,
+    pass: Pass,
     /// Stored session of the client, if it has one, and the identifier by which its store recognizes this connection.
     pub(super) owner: Option<(ClientKey, SessionVersion)>,
     pub(super) source: PublisherConnection,
@@ -114,19 +114,26 @@ pub(super) struct Batch<'a> {
 
 impl Shard {
     /// Routes the messages that arrived in one read from the client's socket, in order. A message that must not be lost
-    /// waits until this node has confirmed that it knows all subscription routes.
+    /// waits until the gate is open.
     pub(super) fn route(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, mut published: Vec<Published>) {
-        if self.must_confirm_routes(&conn.borrow(), at.now) {
+        let pass = self.pass(&conn.borrow(), at.now, at.now);
+        if pass.closed().is_some() || self.must_wait(&conn.borrow()) {
             self.wait_for_routes(conn, at.now, &mut published);
         }
         if !published.is_empty() {
-            self.route_as_owner(conn, at, published);
+            self.route_as_owner(conn, at, pass, published);
         }
     }
 
     /// Publishes messages with the subscription routes that this node knows now.
-    pub(super) fn route_now(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, published: Vec<Published>) {
-        let mut batch = self.begin_batch(conn, at);
+    pub(super) fn route_now(
+        self: &Rc<Self>,
+        conn: &Rc<RefCell<Conn>>,
+        at: Moment,
+        pass: Pass,
+        published: Vec<Published>,
+    ) {
+        let mut batch = self.begin_batch(conn, at, pass);
         let count = published.len();
         batch.receivers.begin_batch(count > 1);
         for published in published {
@@ -149,13 +156,13 @@ impl Shard {
         self.acknowledge_now(conn, at, done);
     }
 
-    fn begin_batch<'a>(&'a self, conn: &'a Rc<RefCell<Conn>>, at: Moment) -> Batch<'a> {
+    fn begin_batch<'a>(&'a self, conn: &'a Rc<RefCell<Conn>>, at: Moment, pass: Pass) -> Batch<'a> {
         let conn_ref = conn.borrow();
         Batch {
             conn,
             at,
             share: Rc::clone(&conn_ref.turn.share),
-            queue_shortage: conn_ref.identity.tenant.queue_shortage(),
+            pass,
             owner: conn_ref.inbox(),
             source: conn_ref.source(at.now),
             receivers: self.receivers.borrow_mut(),
@@ -211,21 +218,13 @@ impl Shard {
         {
             return batch.done.push((op, PublishOutcome::DiskIsFull));
         }
-        if let Some(shortage) = self.node.shortage(&batch.share.tenant, batch.queue_shortage, &message) {
-            let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };
-            self.report_shortage(&batch.conn.borrow(), shortage, action, message.topic.as_str());
-            if let Some(op) = op {
-                // Queues and disks get room again, so their outcome makes a bridge wait instead of dropping the
-                // message. Before 5.0, only that outcome leaves the message unanswered.
-                let is_lasting = matches!(shortage, Shortage::Quota(Quota::RetainTopics | Quota::RetainBytes));
-                let is_told = is_lasting && batch.conn.borrow().session.version() == Some(Version::V5);
-                self.lacks_space_for(batch.conn, Some(message));
-                let refused = PublishOutcome::Refused(ReasonCode::QuotaExceeded);
-                return batch.done.push((op, if is_told { refused } else { PublishOutcome::TenantIsFull }));
-            }
-            self.count_dropped(counters::TENANT_QUOTA, 1);
-            Arc::make_mut(&mut message).retain = false;
-        }
+        let permit = match batch.pass.admit(&self.node, &batch.share.tenant, &message) {
+            Ok(permit) => permit,
+            Err(why) => match self.not_admitted(batch, op, &mut message, why) {
+                Some(permit) => permit,
+                None => return,
+            },
+        };
         let path = self.choose_path(batch, &message);
         let is_deferred = Self::must_defer(batch, inbound);
         let bytes = message.cost();
@@ -242,7 +241,7 @@ impl Shard {
         };
         let share = batch.competes.then_some(&*batch.share);
         let mut courier = ShardCourier { shard: self, conn: batch.conn, at: batch.at, source: batch.source, share };
-        let dispatched = match self.node.publish(publication, &mut batch.receivers, &mut courier) {
+        let dispatched = match self.node.publish(&permit, publication, &mut batch.receivers, &mut courier) {
             Ok(dispatched) => dispatched,
             Err(DiskFull) => {
                 self.lacks_space_for(batch.conn, None);
@@ -270,11 +269,41 @@ impl Shard {
             batch.done.extend(op.map(|op| (op, PublishOutcome::Accepted { receivers })));
             return;
         }
-        let deferred = if is_deferred { Self::defer(batch, inbound, &message, path) } else { None };
+        let deferred = if is_deferred { Self::defer(batch, inbound, &message, path, permit) } else { None };
         self.node.open.enter(bytes);
         batch.committing_weight += weight;
         let traced = is_traced.then_some(message);
         batch.committing.push(Committing { op, bytes, dispatched, deferred, traced, load: None });
+    }
+
+    /// Refuses a message that got no permit. A message with QoS 0 gets a permit instead, but is not retained.
+    #[cold]
+    fn not_admitted(
+        self: &Rc<Self>,
+        batch: &mut Batch<'_>,
+        op: Option<OpId>,
+        message: &mut Arc<Message>,
+        why: NotAdmitted,
+    ) -> Option<Permit> {
+        let NotAdmitted::Shortage(shortage) = why else {
+            batch.done.extend(op.map(|op| (op, PublishOutcome::Failed(ReasonCode::ServerBusy))));
+            return None;
+        };
+        let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };
+        self.report_shortage(&batch.conn.borrow(), shortage, action, message.topic.as_str());
+        let Some(op) = op else {
+            self.count_dropped(counters::TENANT_QUOTA, 1);
+            Arc::make_mut(message).retain = false;
+            return batch.pass.admit(&self.node, &batch.share.tenant, message).ok();
+        };
+        // Queues and disks get room again, so their outcome makes a bridge wait instead of dropping the message. Before
+        // 5.0, only that outcome leaves the message unanswered.
+        let is_lasting = matches!(shortage, Shortage::Quota(Quota::RetainTopics | Quota::RetainBytes));
+        let is_told = is_lasting && batch.conn.borrow().session.version() == Some(Version::V5);
+        self.lacks_space_for(batch.conn, Some(Arc::clone(message)));
+        let refused = PublishOutcome::Refused(ReasonCode::QuotaExceeded);
+        batch.done.push((op, if is_told { refused } else { PublishOutcome::TenantIsFull }));
+        None
     }
 
     /// Records that clients of this node get messages from this connection. From then on, the node drops late messages

@@ -7,6 +7,7 @@ use super::publish::Published;
 use super::write::OUTBOX_HIGH;
 use super::{Moment, Shard};
 use crate::records::counters;
+use crate::records::refusals::Reason;
 use mqtt_codec::Packet;
 use mqtt_session::{Action, CloseReason, Delivery, Event};
 use std::collections::VecDeque;
@@ -111,6 +112,11 @@ impl Shard {
     }
 
     fn send_packet(&self, conn: &mut Conn, at: Moment, packet: &Packet) {
+        if let (Packet::ConnAck(_), Some(Reason::Condition(condition))) = (packet, conn.report.refusal)
+            && condition.row().omits_connack
+        {
+            return;
+        }
         self.metrics.packets_sent[counters::kind(packet)].inc();
         if let (Packet::ConnAck(connack), Some(version)) = (packet, conn.session.version())
             && !connack.reason_code.is_error()

@@ -7,7 +7,7 @@ use super::retained::Cursor;
 use super::streams::Opening;
 use super::subscribe_order::{SubscribeOrder, Turn};
 use super::takeover::taken_over;
-use super::unrouted::FRESH_WAIT;
+use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;

@@ -1,9 +1,11 @@
-//! Delays messages until there is a *confirmation* that this node knows all subscription routes, see
-//! [`Confirmation`](crate::delivery::confirmation::Confirmation).
+//! Delays messages until the [gate](crate::delivery::gate) is open: no condition blocks them, and there is a
+//! *confirmation* that this node knows all subscription routes.
 
 use super::connection::Conn;
 use super::publish::Published;
 use super::{Moment, Shard};
+use crate::delivery::confirmation::FRESH_WAIT;
+use crate::delivery::gate::{Closed, Entrance, Pass};
 use crate::records::counters;
 use base_types::{Message, QoS};
 use inbox_api::WillFate;
@@ -12,14 +14,11 @@ use mqtt_session::{Event, PublishOutcome};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tracing::debug;
 
 /// Maximum number of QoS 0 messages of a connection that wait for a confirmation. Further ones are dropped.
 const UNROUTED_MAX: usize = 256;
-
-/// Maximum time for which a message waits for a confirmation. Then the message is refused.
-pub(super) const FRESH_WAIT: Duration = Duration::from_secs(8);
 
 impl Conn {
     pub(super) fn has_unrouted(&self) -> bool {
@@ -28,13 +27,16 @@ impl Conn {
 }
 
 impl Shard {
-    /// Returns whether messages must wait for a confirmation. They also wait if there was none for some time, for
-    /// example because this process was suspended: the client may have connected to another node meanwhile.
-    pub(super) fn must_confirm_routes(&self, conn: &Conn, now: Instant) -> bool {
-        // A call of `is_confirmed` also requests the next confirmation.
-        !self.node.confirmation.is_confirmed(now)
-            || conn.attachment.verified != self.node.confirmation.resumed()
-            || conn.has_unrouted()
+    /// Returns a pass for messages of a client that arrived at `since`. Also requests the next confirmation.
+    #[inline]
+    pub(super) fn pass(&self, conn: &Conn, now: Instant, since: Instant) -> Pass {
+        self.node.pass(Entrance::Mqtt, &conn.identity.tenant, now, since)
+    }
+
+    /// Returns whether messages must wait although the gate is open: behind earlier ones, or because there was no
+    /// confirmation for some time. This process may have been suspended, and the client may be on another node now.
+    pub(super) fn must_wait(&self, conn: &Conn) -> bool {
+        conn.attachment.verified != self.node.confirmation.resumed() || conn.has_unrouted()
     }
 
     /// Moves messages out of `published` that must wait for a confirmation: those that must not be lost, and those that
@@ -79,16 +81,18 @@ impl Shard {
             let first = conn.borrow().publishing().and_then(|it| it.unrouted.front()).map(|(since, _)| *since);
             let Some(first) = first else { return };
             let fresh = async {
-                self.node.confirmation.wait(&*self.node.clock, first).await;
+                self.node.until_open(Entrance::Mqtt, first).await;
                 self.ask_owner(&conn).await;
             };
             let fresh = tokio::time::timeout(FRESH_WAIT, fresh).await.is_ok();
             let at = self.moment();
+            let pass = self.pass(&conn.borrow(), at.now, first);
             let (waited, is_last) = {
                 let mut conn = conn.borrow_mut();
                 let unrouted = &mut conn.rare().publishing.unrouted;
-                let covered =
-                    |(since, _): &(Instant, Published)| !fresh || self.node.confirmation.covers(at.now, *since);
+                let covered = |(since, _): &(Instant, Published)| {
+                    !fresh || pass.closed().is_none() && self.node.confirmation.covers(at.now, *since)
+                };
                 let count = unrouted.iter().take_while(|waiting| covered(waiting)).count();
                 let waited: Vec<_> = unrouted.drain(..count).map(|(_, published)| published).collect();
                 waited.iter().for_each(|next| self.node.unrouted.leave(next.message.cost()));
@@ -98,7 +102,12 @@ impl Shard {
                 }
                 (waited, unrouted.is_empty())
             };
-            self.route_waited(&conn, at, fresh, waited);
+            self.route_waited(
+                &conn,
+                at,
+                if fresh { Ok(pass) } else { Err(pass.closed().unwrap_or(Closed::Unconfirmed)) },
+                waited,
+            );
             if is_last {
                 // A SUBSCRIBE may have waited for these messages.
                 conn.borrow_mut().wake_if_needed();
@@ -107,7 +116,13 @@ impl Shard {
         }
     }
 
-    fn route_waited(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, fresh: bool, mut waited: Vec<Published>) {
+    fn route_waited(
+        self: &Rc<Self>,
+        conn: &Rc<RefCell<Conn>>,
+        at: Moment,
+        pass: Result<Pass, Closed>,
+        mut waited: Vec<Published>,
+    ) {
         if !conn.borrow().is_open() || !conn.borrow().session.is_connected() {
             // Messages with QoS 1 and 2 are not acknowledged, so the client sends them again. Without the session, a
             // repeated QoS 2 message could not be recognized. A client that publishes with QoS 0 may disconnect at
@@ -117,14 +132,11 @@ impl Shard {
                 return;
             }
         }
-        if fresh {
-            self.route_as_owner(conn, at, waited);
-            return;
-        }
-        debug!(
-            client = ?conn.borrow().session.client_id(), count = waited.len(),
-            "refused messages of a client: no leader confirmed in time that this node knows all subscription routes"
-        );
+        let closed = match pass {
+            Ok(pass) => return self.route_as_owner(conn, at, pass, waited),
+            Err(closed) => closed,
+        };
+        debug!(client = ?conn.borrow().session.client_id(), count = waited.len(), "refused messages of a client: {closed}");
         let count = waited.len();
         let refused: Vec<_> = waited.into_iter().filter_map(|next| next.op).collect();
         self.count_dropped(counters::UNAVAILABLE, (count - refused.len()) as u64);
@@ -134,9 +146,15 @@ impl Shard {
 
     /// Routes messages unless another connection has taken over the session. The new connection is then responsible for
     /// the messages of the client.
-    pub(super) fn route_as_owner(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, published: Vec<Published>) {
+    pub(super) fn route_as_owner(
+        self: &Rc<Self>,
+        conn: &Rc<RefCell<Conn>>,
+        at: Moment,
+        pass: Pass,
+        published: Vec<Published>,
+    ) {
         if self.is_owner(conn) {
-            self.route_now(conn, at, published);
+            self.route_now(conn, at, pass, published);
         } else {
             // Messages with QoS 1 and 2 are not lost: the client sends them again.
             let lost = published.iter().filter(|next| next.op.is_none()).count();

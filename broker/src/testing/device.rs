@@ -48,9 +48,12 @@ pub(crate) struct Device {
 impl Device {
     /// Connects to a node and sends a CONNECT without waiting for the CONNACK.
     pub(crate) async fn begin(to: SocketAddr, connect: Connect) -> Self {
+        Self::begin_on(TcpStream::connect(to).await.unwrap(), connect).await
+    }
+
+    pub(super) async fn begin_on(stream: TcpStream, connect: Connect) -> Self {
         let mut decoder = Decoder::new(Role::Client, 1 << 20);
         decoder.set_version(connect.version);
-        let stream = TcpStream::connect(to).await.unwrap();
         let (version, incoming, messages) = (connect.version, BytesMut::new(), VecDeque::new());
         let mut device = Self { stream, decoder, version, incoming, messages, session_present: false };
         device.send(Packet::Connect(Box::new(connect))).await;
