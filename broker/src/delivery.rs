@@ -8,6 +8,7 @@ pub(crate) mod commits;
 pub(crate) mod conditions;
 pub(crate) mod confirmation;
 pub(crate) mod connections;
+mod controls;
 pub(crate) mod detach;
 pub(crate) mod gate;
 pub(crate) mod latest_connections;
@@ -33,3 +34,5 @@ pub(crate) mod tasks;
 pub(crate) mod wills;
 #[cfg(test)]
 mod without_replica_test;
+
+pub(crate) use controls::NotStored;

@@ -1,7 +1,6 @@
 //! Reads users, access rules and certificates again when their files change.
 
 use crate::cluster::publish_access_files;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::machine::certificates::Certificates;
 use base_cluster::Cluster;
@@ -34,9 +33,7 @@ pub(super) async fn follow_users(mut ended: watch::Receiver<()>, node: Arc<Node>
             () = stop.cancelled() => return,
             ended = ended.changed() => if ended.is_err() { return },
         }
-        for shard in node.shards.iter() {
-            shard.send(ShardCommand::AccessChanged);
-        }
+        node.recheck_access();
         // Each shard checks all its clients, so a script that removes many users must not cause a check for each.
         tokio::time::sleep(CHECK_AT_MOST_EVERY).await;
     }
@@ -85,9 +82,7 @@ pub(super) async fn reload_files(
         // If one of the two files has a mistake, the other one may have changed nevertheless.
         if !matches!(reloaded, Ok(false)) {
             share();
-            for shard in node.shards.iter() {
-                shard.send(ShardCommand::AccessChanged);
-            }
+            node.recheck_access();
         }
         certificates.reload();
     }

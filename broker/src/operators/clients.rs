@@ -2,7 +2,6 @@
 //! persistent session.
 
 use crate::delivery::live::{Connected, Flow};
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId};
@@ -17,7 +16,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use telemetry::Label;
-use tokio::sync::oneshot;
 
 /// Maximum number of sessions that one search for clients checks. The next search continues after the last client id
 /// that was checked.
@@ -331,17 +329,8 @@ fn add_session(view: &mut ClientView, inbox: &InboxView, is_here: bool) {
 
 /// Returns the subscriptions of a client without a persistent session.
 pub(super) async fn live_subscriptions(node: &Node, tenant: &TenantId, client: &Connected) -> Vec<Subscription> {
-    let (answer, filters) = oneshot::channel();
-    let Some(shard) = node.shards.get(usize::from(client.session.shard)) else { return Vec::new() };
-    shard.send(ShardCommand::Filters { session: client.session, answer });
-    let mut filters = filters.await.unwrap_or_default();
-    filters.sort();
-    let live = node.live_read();
-    let found = filters.into_iter().filter_map(|text| {
-        let filter = SubscriptionFilter::parse(&ByteString::from(text.into_string())).ok()?;
-        Some(subscription(&filter, live.options(tenant, &filter, client.session)?))
-    });
-    found.collect()
+    let found = node.live_subscriptions(tenant, client.session).await;
+    found.into_iter().map(|(filter, options)| subscription(&filter, options)).collect()
 }
 
 fn subscription(filter: &SubscriptionFilter, options: SubscriptionOptions) -> Subscription {

@@ -1,7 +1,6 @@
 //! Ends connections and persistent sessions of clients when an operator requests it.
 
 use super::clients::id;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, TenantId, WallMs};
 use futures_util::future::join_all;
@@ -11,7 +10,6 @@ use management::words::count;
 use mqtt_codec::ReasonCode;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// Maximum number of persistent sessions that are ended at the same time.
@@ -27,16 +25,8 @@ pub(super) async fn disconnect(node: &Node, tenant: &TenantId, client_ids: Vec<S
     let mut ended = Vec::new();
     let mut ending = Vec::new();
     for client in client_ids {
-        let Some(session) = id(tenant, &client).and_then(|id| node.registry.find(&id)) else { continue };
-        let Some(shard) = node.shards.get(usize::from(session.shard)) else { continue };
-        let (done, over) = oneshot::channel();
-        shard.send(ShardCommand::Kick {
-            session,
-            reason: ReasonCode::AdministrativeAction,
-            will: WillFate::Publish,
-            done: Some(done),
-        });
-        ending.push(over);
+        let Some(session) = id(tenant, &client).and_then(|id| node.connection_of(&id)) else { continue };
+        ending.push(node.disconnect_and_notify(session, ReasonCode::AdministrativeAction, WillFate::Publish));
         ended.push(client);
     }
     drop(timeout(ENDS_WITHIN, join_all(ending)).await);
@@ -113,7 +103,7 @@ async fn end(node: Arc<Node>, inbox: ClientKey, asleep_since: Option<WallMs>) ->
     }
     let (by, since) = match asleep_since {
         Some(_) => (NO_NODE, 1),
-        None => (node.run, node.client_connections.stamp(node.clock.wall()).0),
+        None => (node.run, node.next_connection_number()),
     };
     let limits = node.tenants.settings(&inbox.tenant).queue_limits();
     let attach = Attach {

@@ -117,7 +117,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
     ] {
         out.add(&table::DROPPED, &[cause], count as f64);
     }
-    let mut subscriptions = node.live_read().subscription_count();
+    let mut subscriptions = node.live_subscription_count();
     if inboxes.leads {
         subscriptions += inboxes.subscriptions;
     }

@@ -2,19 +2,15 @@
 //! retained messages.
 
 use super::clients::live_subscriptions;
-use crate::delivery::commits::Commit;
+use crate::delivery::NotStored;
 use crate::delivery::gate::{Entrance, NotAdmitted};
 use crate::delivery::live::SessionRef;
 use crate::delivery::node::Node;
-use crate::delivery::publish::{AtOnce, DiskFull, Publication};
-use crate::delivery::routing::Receivers as Found;
 use crate::records::events::EventClient;
 use crate::services::errors::not_retained;
 use crate::tenants::Tenant;
 use crate::tenants::quotas::Shortage;
-use base_types::{
-    ClientId, ClientKey, ConnectionOrder, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, WallMs,
-};
+use base_types::{ClientId, ClientKey, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName};
 use bytes::Bytes;
 use bytestring::ByteString;
 use dist_worker::api::Matches;
@@ -49,7 +45,7 @@ fn matches(filter: &str, topic: &TopicName) -> bool {
 /// this topic.
 pub(super) async fn live_receivers(node: &Node, tenant: &TenantId, topic: &str) -> Receivers {
     let Ok(topic) = TopicName::new(topic.to_owned()) else { return Receivers::default() };
-    let sessions: BTreeSet<SessionRef> = node.live_read().subscribers(tenant, &topic);
+    let sessions: BTreeSet<SessionRef> = node.live_subscribers(tenant, &topic);
     let is_cut = sessions.len() > RECEIVERS_MAX;
     let mut receivers = Vec::new();
     if !sessions.is_empty() {
@@ -177,13 +173,6 @@ fn count_levels(node: &Node, tenant: &TenantId, under: &str, max: usize) -> Opti
     Some(levels.into_iter().map(|(name, level)| TopicLevel { name, ..level }).collect())
 }
 
-/// Returns the connection number for a message that an operator publishes or deletes. It is larger than the numbers of
-/// all client connections that this node knows, so the message counts as newer than those of clients.
-pub(super) fn newest(node: &Node) -> ConnectionOrder {
-    let after = WallMs(node.retain.newest_stamp().saturating_add(1));
-    ConnectionOrder { incarnation: 0, number: node.client_connections.stamp(node.clock.wall().max(after)).0 }
-}
-
 /// Deletes the retained messages that match a filter, and returns their number. Current subscribers are not notified.
 pub(super) async fn delete_retained(node: &Node, tenant: &TenantId, filter: &str) -> Result<usize, AskError> {
     let filter = parse_filter(filter).map_err(AskError::Refused)?;
@@ -192,7 +181,7 @@ pub(super) async fn delete_retained(node: &Node, tenant: &TenantId, filter: &str
     loop {
         let page = node.retain.matches(tenant, &filter, after.as_ref(), DELETED_AT_ONCE);
         let page = page.map_err(not_retained)?;
-        let from = newest(node);
+        let from = node.newest_order();
         let deletions = page.iter().map(|message| {
             // Without a publisher, so that the store does not reject the next message of the same connection.
             let (payload, publisher) = (Bytes::new(), None);
@@ -269,18 +258,11 @@ pub(crate) async fn publish_message(
         NotAdmitted::Shortage(shortage) => over_quota(node, &account, shortage, &message),
     })?;
     check_disk(node, &message)?;
-    let mut routed = Matches::default();
-    node.dist.matches(tenant, &message.topic, &mut routed);
-    let has_subscribers = !routed.is_empty() || !node.live_read().subscribers(tenant, &message.topic).is_empty();
-    let publication = Publication::in_order(tenant, &message, newest(node));
-    let published = node.publish(&permit, publication, &mut Found::default(), &mut AtOnce(node));
-    for commit in published.map_err(|DiskFull| disk_full())?.commits {
-        match commit {
-            Commit::Queued(queued) => _ = queued.await.map_err(|error| AskError::Failed(error.to_string()))?,
-            Commit::Retained(retained) => retained.await.map_err(not_retained)?,
-        }
-    }
-    Ok(has_subscribers)
+    node.publish_and_store(permit, tenant, message).await.map_err(|error| match error {
+        NotStored::DiskFull => disk_full(),
+        NotStored::Queues(error) => AskError::Failed(error.to_string()),
+        NotStored::Retained(error) => not_retained(error),
+    })
 }
 
 /// Stores a message of an operator as the retained message of its topic, or deletes it if the payload is empty. Current
@@ -294,7 +276,7 @@ pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> 
         return Err(over_quota(node, &account, shortage, &message));
     }
     check_disk(node, &message)?;
-    node.retain.retain(tenant, Arc::new(message), newest(node)).await.map_err(not_retained)
+    node.retain.retain(tenant, Arc::new(message), node.newest_order()).await.map_err(not_retained)
 }
 
 /// Refuses a message that must be retained while the disk is too full.

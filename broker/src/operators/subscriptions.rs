@@ -2,7 +2,6 @@
 
 use super::clients::id;
 use crate::delivery::detach;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::records::events::EventClient;
 use crate::tenants::quotas::{Quota, Shortage};
@@ -26,7 +25,7 @@ pub(super) async fn change(
     qos: Option<u8>,
 ) -> Option<Result<(), NotChanged>> {
     let id = id(tenant, client)?;
-    let here = node.registry.find(&id);
+    let here = node.connection_of(&id);
     if here.is_none() && (!node.inbox.leads_session(&id) || node.inbox.holder(&id).is_some()) {
         return None;
     }
@@ -46,16 +45,9 @@ pub(super) async fn change(
             .await;
         return Some(changed.unwrap_or_else(|error| Err(NotChanged::failed(error))));
     };
-    let (answer, may) = oneshot::channel();
-    node.shards.get(usize::from(session.shard))?.send(ShardCommand::ChangeSubscription {
-        session,
-        filter,
-        options,
-        answer,
-    });
-    Some(match may.await {
-        Ok(changed) => changed.map_err(|reason| refused(reason, node.subscribe_denied)),
-        Err(_) => Err(NotChanged::failed("the client is just connecting or disconnecting: try again")),
+    Some(match node.change_subscription(session, filter, options).await {
+        Some(changed) => changed.map_err(|reason| refused(reason, node.subscribe_denied)),
+        None => Err(NotChanged::failed("the client is just connecting or disconnecting: try again")),
     })
 }
 
@@ -113,7 +105,7 @@ async fn of_sleeper(
         owner,
         adopts: Adopts::Anybodys,
         node: node.run,
-        since: node.client_connections.stamp(node.clock.wall()).0,
+        since: node.next_connection_number(),
         will: None,
         limits: view.limits,
         expected: Some(view.summary.version),
@@ -149,7 +141,7 @@ mod tests {
     async fn sleeping(cluster: &Cluster, client: &'static str) {
         let (node, inbox) = (&cluster.members[0].node, id(&TenantId::default(), client).unwrap());
         drop(cluster.connect(0, persistent(Version::V5, client)).await);
-        let is_released = || node.inbox.holder(&inbox).is_none() && node.registry.find(&inbox).is_none();
+        let is_released = || node.inbox.holder(&inbox).is_none() && node.connection_of(&inbox).is_none();
         until("the session has no connection", is_released).await;
     }
 
@@ -207,7 +199,7 @@ mod tests {
         assert!(changed.as_ref().is_err_and(|error| format!("{error:?}").contains("try again")), "{changed:?}");
         member.to_inboxes.release().await;
         drop(device);
-        until("the client is gone", || member.node.registry.find(&inbox).is_none()).await;
+        until("the client is gone", || member.node.connection_of(&inbox).is_none()).await;
         assert!(member.node.live_read().filters().is_empty());
     }
 }

@@ -1,6 +1,6 @@
 //! Shows the tenants to operators, as a list and as metrics, and deletes the data of one.
 
-use super::{Nodes, ending, messages};
+use super::{Nodes, ending};
 use crate::delivery::node::Node;
 use crate::services::errors::{not_agreed, refused};
 use crate::tenants::Tenant;
@@ -40,7 +40,7 @@ async fn delete_retained(node: &Node, tenant: &TenantId) -> Result<(), AskError>
     let mut after = None;
     loop {
         let (topics, from) =
-            (node.retain.topics(tenant, after.as_ref(), AT_ONCE).map_err(failed)?, messages::newest(node));
+            (node.retain.topics(tenant, after.as_ref(), AT_ONCE).map_err(failed)?, node.newest_order());
         let Some(last) = topics.last().cloned() else { return Ok(()) };
         let deletions = topics.into_iter().map(|topic| {
             let (payload, properties, qos) = (Bytes::new(), Bytes::new(), QoS::AtMostOnce);

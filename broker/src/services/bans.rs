@@ -1,7 +1,6 @@
 //! Changes the bans that all nodes share, and applies them to this node.
 
 use crate::cluster::SharedSettings;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::records::events::other_tenant;
 use crate::services::errors::{not_agreed, refused};
@@ -78,7 +77,7 @@ impl SharedBans {
             entries.mark_unchanged();
             self.node.bans.replace(self.all());
             // Each shard (a thread that serves connections) disconnects those of its clients that are banned now.
-            self.node.shards.iter().for_each(|shard| shard.send(ShardCommand::AccessChanged));
+            self.node.recheck_access();
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = entries.changed() => if changed.is_err() { return },

@@ -1,7 +1,6 @@
 //! Sends events, such as lost messages and alarms, to subscribers of `$SYS/events/…` and to a webhook.
 
 use crate::delivery::node::Node;
-use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::events::News;
 use base_http::{Client, HttpError, Method, StatusCode, Url, authority};
 use base_types::{Message, QoS, TenantId, TopicName};
@@ -34,7 +33,6 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Publishes each event to `$SYS/events/KIND` with QoS 0, until `stop` is cancelled.
 pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
     let mut events = node.events.listen();
-    let mut receivers = Receivers::default();
     loop {
         let mut next = tokio::select! {
             () = stop.cancelled() => return,
@@ -51,7 +49,7 @@ pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
                 Ok(event) if !event.has_tenant && node.tenants.are_several() => {}
                 Ok(event) if unheard.as_ref() == Some(&(event.tenant.clone(), event.event)) => {}
                 Ok(event) => {
-                    if !publish(&node, &event, &mut receivers) {
+                    if !publish(&node, &event) {
                         unheard = Some((event.tenant.clone(), event.event));
                     }
                 }
@@ -69,11 +67,11 @@ pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
 }
 
 /// Publishes an event to its subscribers. Returns false if there are none.
-fn publish(node: &Arc<Node>, event: &Event, receivers: &mut Receivers) -> bool {
+fn publish(node: &Arc<Node>, event: &Event) -> bool {
     let Ok(topic) = TopicName::new(format!("$SYS/events/{}", event.event.name())) else { return false };
     // Clients learn only what happens in their own tenant.
     let tenant = event.tenant.clone().and_then(|tenant| TenantId::new(tenant).ok()).unwrap_or_default();
-    let mut message = Message {
+    let message = Message {
         topic,
         payload: Bytes::new(),
         qos: QoS::AtMostOnce,
@@ -82,13 +80,7 @@ fn publish(node: &Arc<Node>, event: &Event, receivers: &mut Receivers) -> bool {
         expires_at: None,
         publisher: None,
     };
-    node.receivers(&tenant, &message, None, DeliveryPath::default(), &node.live_read(), receivers);
-    let is_heard = receivers.count() > 0;
-    if is_heard {
-        message.payload = serde_json::to_vec(event).unwrap_or_default().into();
-        node.deliver_everywhere(&tenant, &Arc::new(message), &mut receivers.live, &receivers.nodes);
-    }
-    is_heard
+    node.announce(&tenant, message, &|| serde_json::to_vec(event).unwrap_or_default().into())
 }
 
 /// Posts events to the URL of the webhook as JSON arrays, until `stop` is cancelled.

@@ -8,7 +8,6 @@
 
 use crate::cluster::Membership;
 use crate::cluster::takes_no_clients;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::services::peers;
 use base_types::{ClientKey, WallMs};
@@ -210,10 +209,7 @@ fn send_away(node: &Node, began: WallMs, max: u64) -> Vec<ClientKey> {
     let rest = max - chosen.len();
     chosen.extend(old().filter(|(_, client)| client.version != Version::V5).take(rest));
     for (_, client) in &chosen {
-        if let Some(shard) = node.shards.get(usize::from(client.session.shard)) {
-            let (reason, will) = (ReasonCode::UseAnotherServer, WillFate::Defer { secs: DEFERRED_SECS });
-            shard.send(ShardCommand::Kick { session: client.session, reason, will, done: None });
-        }
+        node.disconnect(client.session, ReasonCode::UseAnotherServer, WillFate::Defer { secs: DEFERRED_SECS });
     }
     chosen.into_iter().map(|(id, _)| id).collect()
 }

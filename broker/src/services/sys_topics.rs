@@ -2,7 +2,6 @@
 //! clients of each get only the statistics of their own tenant.
 
 use crate::delivery::node::Node;
-use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::tenants::Tenant;
 use crate::tenants::quotas::Quota;
 use crate::tenants::usage::Traffic;
@@ -76,7 +75,6 @@ impl Node {
 /// Publishes the `$SYS/broker/…` values until `stop`, and keeps them for later subscribers.
 pub(crate) async fn run_sys(node: Arc<Node>, cluster: Option<Cluster>, stop: CancellationToken) {
     let mut topics = SysTopics::default();
-    let mut receivers = Receivers::default();
     let mut last = node.clock.now();
     loop {
         let now = node.clock.now();
@@ -86,8 +84,7 @@ pub(crate) async fn run_sys(node: Arc<Node>, cluster: Option<Cluster>, stop: Can
         for id in node.directory.tenants() {
             let sys = node.sys_messages(&node.tenants.find(&id));
             for message in &sys {
-                node.receivers(&id, message, None, DeliveryPath::default(), &node.live_read(), &mut receivers);
-                node.deliver_from_outside(message, &mut receivers.live);
+                node.announce_here(&id, message);
             }
         }
         last = now;

@@ -1,7 +1,6 @@
 //! Bridge that this node runs: its task, its state, and the age of its queue.
 
 use crate::delivery::arrival::{BridgeArrival, BridgeLogin, ConnectionLimit, ListenerConnections};
-use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::node::Node;
 use crate::records::counters::BRIDGE_LEFT_OUT;
 use inbox_api::{FullPolicy, QueueLimits};
@@ -13,7 +12,6 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
@@ -40,7 +38,7 @@ impl Running {
     pub(super) fn start(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) -> Self {
         let (stop, fault) =
             (CancellationToken::new(), Arc::new(Mutex::new(Some(("connecting".to_owned(), Instant::now())))));
-        let runtime = node.shards.last().and_then(ShardHandle::runtime).unwrap_or_else(Handle::current);
+        let runtime = node.bridge_runtime();
         let work = keep_running(Arc::clone(node), definition.clone(), limit.clone(), Arc::clone(&fault), stop.clone());
         base_task::critical("bridge").long_lived().spawn_on(&runtime, work);
         Self { definition: definition.clone(), fault, queue: (0, 0), ends: VecDeque::new(), _stop: stop.drop_guard() }
@@ -125,9 +123,8 @@ fn pipe(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) -> P
         let (own, stream) = UnixStream::pair()?;
         [&own, &stream].into_iter().try_for_each(|end| end.set_nonblocking(true))?;
         let login = Box::new(BridgeLogin { tenant: tenant.clone(), queue });
-        let (shard, permit) =
-            node.shards.last().zip(limit.admit(&connections).ok()).ok_or(io::ErrorKind::ConnectionRefused)?;
-        shard.send(ShardCommand::BridgeArrival(BridgeArrival { stream, login, permit }));
+        let permit = limit.admit(&connections).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        node.connect_bridge(BridgeArrival { stream, login, permit });
         tokio::net::UnixStream::from_std(own)
     })
 }
