@@ -1,6 +1,7 @@
 //! Checker of the fault laboratory and of the durability test: compares the acknowledgements of a cluster with the
 //! messages that its clients received. Each file below `checker/` checks one kind of events.
 
+mod anomaly;
 mod event;
 mod loss;
 mod retained;
@@ -63,8 +64,8 @@ impl Checker {
         let findings = &mut self.findings;
         findings.seconds = at as f64 / 1e9;
         match event {
-            Event::Sent(message) => self.streams.sent(message, findings),
-            Event::Repeated(message) => self.streams.repeated(message),
+            Event::Sent(message) => self.streams.sent(at, message, findings),
+            Event::Repeated(message) => self.streams.repeated(at, message),
             Event::Acked(message, node) => {
                 if self.isolated.contains(&node) && at > self.isolated_at + ISOLATION_GRACE {
                     findings.split += 1;
@@ -79,8 +80,8 @@ impl Checker {
                     self.session_lost(Holder::Sink(sink));
                 }
             }
-            Event::Delivered(delivery) => self.streams.delivered(&delivery, self.rollback.is_some(), findings),
-            Event::Released { sink, packet_id } => self.streams.released(sink, packet_id),
+            Event::Delivered(delivery) => self.streams.delivered(at, &delivery, findings),
+            Event::Released { sink, packet_id } => self.streams.released(at, sink, packet_id),
             Event::Foreign { sink, what } => {
                 findings.phantom += 1;
                 findings
@@ -93,7 +94,7 @@ impl Checker {
             }
             Event::RollbackBegins => self.rollback = Some(Rollback::default()),
             Event::Emptied(holder) => self.rollback.iter_mut().for_each(|rollback| rollback.emptied.push(holder)),
-            Event::RollbackEnds(loss) => self.end_rollback(&loss),
+            Event::RollbackEnds(loss) => self.end_rollback(at, &loss),
             Event::Isolated(nodes) => (self.isolated, self.isolated_at) = (nodes, at),
             Event::Set { slot, version, clear } => self.retained.set(slot, version, clear),
             Event::SetAcked { slot, version } => self.retained.acked(at, slot, version),
@@ -108,7 +109,8 @@ impl Checker {
             Event::Switched { slot } => self.subscriptions.changed(at, slot),
             Event::SwitchUnknown { slot } => self.subscriptions.unknown(at, slot),
             Event::Probed { slot, reached } => self.subscriptions.probed(slot, reached, findings),
-            Event::WillsDeferred => self.wills.excuse(),
+            Event::WillsDeferred => self.wills.defer(),
+            Event::WillScheduled { will } => self.wills.scheduled(will),
             Event::WillSet { will } => self.wills.set(at, will),
             Event::WillEnds { will, clean } => self.wills.client_ended(at, will, clean),
             Event::WillSeen { will, repeated } => self.wills.seen(at, will, repeated),
@@ -122,6 +124,9 @@ impl Checker {
                     self.stuck(format!("client id {client} has no connection left"));
                 }
             }
+        }
+        if self.rollback.is_none() {
+            self.streams.judge_anomalies(&mut self.findings);
         }
     }
 
@@ -140,14 +145,14 @@ impl Checker {
     }
 
     /// Stops expecting the writes that the rollback has announced as lost. All other writes are still owed.
-    fn end_rollback(&mut self, loss: &Loss) {
+    fn end_rollback(&mut self, at: u64, loss: &Loss) {
         let Some(Rollback { missed, emptied }) = self.rollback.take() else { return };
         // P1: a session may be gone with its range. A client that is back before the restore finds none either, but is
         // still owed the messages in the backup.
-        for holder in missed.into_iter().filter(|holder| !loss.served_empty && !emptied.contains(holder)) {
-            self.session_lost(holder);
+        for holder in missed.iter().filter(|holder| !loss.served_empty && !emptied.contains(holder)) {
+            self.session_lost(*holder);
         }
-        self.streams.roll_back(&loss.sessions, &emptied);
+        self.streams.roll_back(at, loss, &emptied, &missed);
         self.retained.roll_back(&loss.retained);
         self.subscriptions.roll_back(if emptied.contains(&Holder::Subscriptions) {
             &(0..u64::MAX)
@@ -224,6 +229,7 @@ impl Checker {
     /// Checks everything that can only be judged at the end of a run, and returns all violations and counts.
     #[must_use]
     pub fn finish(mut self) -> Findings {
+        self.streams.judge_anomalies(&mut self.findings);
         self.streams.judge(&mut self.findings);
         self.wills.judge(&mut self.findings);
         self.findings.unknown = self.findings.published - self.findings.acknowledged;

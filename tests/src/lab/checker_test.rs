@@ -150,6 +150,65 @@ fn older_retained_messages_subscriptions_and_wills_are_owed_after_a_rollback() {
 }
 
 #[test]
+fn a_rollback_may_repeat_only_the_deliveries_of_its_period() {
+    let again = [
+        Event::Connected { sink: 0, session_present: true },
+        Event::Delivered(Delivery { dup: true, ..delivery(0, 1, 3) }),
+        Event::Released { sink: 0, packet_id: delivery(0, 1, 3).packet_id },
+    ];
+    let during = |period| [clean(), rollback(period, again.clone())].concat();
+    let after = |period| [clean(), rollback(period, []), again.to_vec()].concat();
+    for events in [during(0..SECOND), after(0..SECOND)] {
+        assert_eq!(judge(events).violations(), 0);
+    }
+    // The last two are recoveries that report no loss.
+    for events in [during(LATER), after(LATER), during(0..0), after(0..0)] {
+        assert_only("QoS 2 duplicates", events);
+    }
+    assert_only("QoS 2 duplicates", [after(0..SECOND), again.to_vec()].concat());
+}
+
+#[test]
+fn a_rollback_may_take_a_retry_for_a_new_message() {
+    let (before, again) = (clean(), Event::Delivered(Delivery { packet_id: 999, ..delivery(0, 1, 3) }));
+    let period = || before.len() as u64..SECOND;
+    let retried = rollback(period(), [Event::Repeated(message(1, 3)), again.clone()]);
+    assert_eq!(judge([before.clone(), retried].concat()).violations(), 0);
+    assert_only("QoS 2 duplicates", [before.clone(), rollback(period(), [again])].concat());
+}
+
+#[test]
+fn a_rollback_keeps_the_order_unless_it_adds_to_a_new_session_or_forks() {
+    let late = Event::Delivered(delivery(1, 0, 0));
+    let before = without(clean(), &late);
+    let ending = |loss, meanwhile: &[Event]| {
+        [&before[..], &[Event::RollbackBegins], meanwhile, &[late.clone(), Event::RollbackEnds(loss)]].concat()
+    };
+    let loss = || Loss::of_period(LATER);
+    assert_only("reordered", ending(loss(), &[]));
+    assert_only("reordered", [before.clone(), rollback(LATER, []), vec![late.clone()]].concat());
+    let early =
+        |sink| ending(Loss { served_empty: true, ..loss() }, &[Event::Connected { sink, session_present: false }]);
+    assert_only("reordered", early(0));
+    assert_eq!(judge(early(1)).violations(), 0);
+    assert_eq!(judge(ending(Loss { is_forked: true, ..loss() }, &[])).violations(), 0);
+}
+
+#[test]
+fn a_deferred_will_must_be_scheduled() {
+    let will = |clean| vec![Event::WillSet { will: 0 }, Event::WillEnds { will: 0, clean: Some(clean) }];
+    let scheduled = || vec![Event::WillScheduled { will: 0 }];
+    for deferral in [vec![Event::WillsDeferred], rollback(SECOND..2 * SECOND, [])] {
+        assert_only("lost", [will(false), deferral.clone()].concat());
+        assert_eq!(judge([will(false), deferral.clone(), scheduled()].concat()).violations(), 0);
+        assert_only("lost", [deferral, will(false), scheduled()].concat());
+    }
+    assert_only("phantom", [will(true), vec![Event::WillsDeferred], scheduled()].concat());
+    let seen = vec![Event::WillSeen { will: 0, repeated: false }, Event::WillsDeferred];
+    assert_only("QoS 2 duplicates", [will(false), seen, scheduled()].concat());
+}
+
+#[test]
 fn older_stream_messages_are_owed_unless_their_partition_is_lost() {
     for (partition, lost) in [(0, 0), (1, 1)] {
         let mut checker = checker();

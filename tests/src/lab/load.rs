@@ -340,9 +340,14 @@ impl Load {
         self.checker.see(self.now(), Seen::Fault);
     }
 
-    /// Records that the wills that are due may wait for longer than the run.
-    pub fn excuse_wills(&mut self) {
+    /// Records that the wills so far may wait for ten minutes.
+    pub(super) fn defer_wills(&mut self) {
         self.checker.see(self.now(), Seen::WillsDeferred);
+    }
+
+    /// Records that the cluster has scheduled a will for the next ten minutes.
+    pub(super) fn will_is_scheduled(&mut self, will: usize) {
+        self.checker.see(self.now(), Seen::WillScheduled { will });
     }
 
     /// Records which node was asked to stop; `None` once it has ended.

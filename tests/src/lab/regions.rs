@@ -282,8 +282,9 @@ impl Regions<'_> {
         check(archives["archives"].as_array().is_some_and(|all| !all.is_empty()), "east has no archive")?;
         served(load)?;
         // P5: a region that is only cut off acknowledges messages until it learns of the promotion.
-        let until = if fate == RegionFate::Cut { load.now() } else { promoted };
-        load.end_rollback(Loss::of_period(since..until), TIMEOUT)?;
+        let is_forked = fate == RegionFate::Cut;
+        let until = if is_forked { load.now() } else { promoted };
+        load.end_rollback(Loss { is_forked, ..Loss::of_period(since..until) }, TIMEOUT)?;
         // A will would be between the two messages, or right behind them.
         let mut witness = Client::connect(self.cluster.mqtt(west), &witness)?;
         check(witness.session_present() && witness.publish("drill/end", "", 1, false)? == 0, "a session is lost")?;

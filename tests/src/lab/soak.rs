@@ -18,6 +18,7 @@ mod site;
 mod steps;
 mod streams;
 mod tenants;
+mod wills;
 
 pub use catalog::Theme;
 pub use shrink::shrink;
@@ -89,6 +90,7 @@ impl SoakPlan {
         bridge::check(site)?;
         site.until_healthy()?;
         access::check(site)?;
-        site.check_takeover()
+        site.check_takeover()?;
+        wills::report_scheduled(site)
     }
 }

@@ -45,7 +45,8 @@ pub enum Event {
     },
     /// A fault began or ended. Raft leaders may change, and sessions may move to other nodes.
     Fault,
-    /// Nodes are lost, and a restore, a recovery or a promotion follows. Missing sessions are judged when it ends.
+    /// Nodes are lost, and a restore, a recovery or a promotion follows. Missing sessions, duplicates and the order of
+    /// messages are judged when it ends.
     RollbackBegins,
     /// The rollback has announced that the range with this state has lost all its data.
     Emptied(Holder),
@@ -143,8 +144,13 @@ pub enum Event {
         /// Whether the connection ended with DISCONNECT; `None` if it is unknown whether the DISCONNECT arrived.
         clean: Option<bool>,
     },
-    /// The wills that are due may wait for longer than the run, because their clients were sent to another region.
+    /// The wills so far may wait for ten minutes, because their clients were sent to another region.
     WillsDeferred,
+    /// At the end of the run, the cluster stores a will that it has scheduled for the next ten minutes.
+    WillScheduled {
+        /// Number of the will.
+        will: usize,
+    },
     /// A will reached a subscriber.
     WillSeen {
         /// Number of the will.

@@ -20,7 +20,9 @@ pub struct Loss {
     pub emptied: Vec<u64>,
     /// Whether clients could connect to the new cluster before the restore, and so found no session at first.
     pub served_empty: bool,
-    /// Whether pending wills wait for ten minutes, as they do after a restore or a promotion.
+    /// Whether the old region served clients at the same time as the promoted one.
+    pub is_forked: bool,
+    /// Whether pending wills wait for ten minutes, as they do after a restore or a promotion. They are still owed.
     pub defers_wills: bool,
 }
 

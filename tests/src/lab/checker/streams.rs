@@ -1,11 +1,11 @@
 //! Checks the messages from publishers to subscribers: finds lost, duplicate and reordered messages, messages that
 //! nobody published for the subscriber (phantoms), and lost sessions.
 
+use super::anomaly::{Anomaly, AnomalyKind, Exchange, PastRollback};
 use super::event::{Delivery, Message, Sink, SinkKind, Source};
-use super::loss::Holder;
+use super::loss::{Holder, Loss};
 use crate::lab::findings::Findings;
-use std::collections::{HashMap, HashSet};
-use std::ops::Range;
+use std::collections::HashMap;
 
 /// Messages that each publisher has sent and each subscriber has received so far.
 #[derive(Debug, Default)]
@@ -13,8 +13,9 @@ pub(super) struct Streams {
     publishers: Vec<Publisher>,
     subscribers: Vec<Subscriber>,
     faults: u32,
-    /// Number of restores and lossy recoveries so far. Messages from before the last one may come again, in any order.
-    rollbacks: u32,
+    rollbacks: Vec<PastRollback>,
+    /// Anomalies that are not judged yet. Those during a rollback wait until it has announced its loss.
+    anomalies: Vec<Anomaly>,
 }
 
 #[derive(Debug)]
@@ -34,9 +35,11 @@ struct Fate {
     may_be_lost: bool,
     /// Whether the stream partition with the message was lost.
     lost_partition: bool,
-    repeated: bool,
+    sent: u64,
+    /// Time of the publisher's latest retry.
+    retried: Option<u64>,
     /// Number of rollbacks before the message was sent.
-    rollbacks: u32,
+    rollbacks: usize,
 }
 
 #[derive(Debug)]
@@ -44,14 +47,14 @@ struct Subscriber {
     sink: Sink,
     known: bool,
     /// Number of the rollback, from 1, that last announced the loss of the session; 0 if none has.
-    lost_in: u32,
+    lost_in: usize,
     /// Number of the first message of each publisher that the subscriber must get, if it came later.
     due_from: Vec<u64>,
     connection: u32,
     seen: HashMap<usize, Vec<Option<Seen>>>,
     highest: HashMap<(usize, u64), u64>,
-    /// Packet ids of QoS 2 messages that the subscriber has accepted and that PUBREL has not released yet.
-    unreleased: HashSet<u16>,
+    /// QoS 2 messages that the subscriber has accepted and that PUBREL has not released yet, by packet id.
+    unreleased: HashMap<u16, Message>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,12 +62,37 @@ struct Seen {
     connection: u32,
     faults: u32,
     packet_id: u16,
+    exchange: Exchange,
 }
 
 impl Subscriber {
     fn has(&self, message: Message) -> bool {
         let seen = self.seen.get(&message.publisher).and_then(|seen| seen.get(message.number as usize));
         seen.is_some_and(Option::is_some)
+    }
+
+    /// Returns the latest delivery of a message.
+    fn latest(&mut self, message: Message) -> &mut Option<Seen> {
+        let (seen, number) = (self.seen.entry(message.publisher).or_default(), message.number as usize);
+        seen.resize(seen.len().max(number + 1), None);
+        &mut seen[number]
+    }
+
+    /// Records the first delivery of a message. Returns the number of a later one that has arrived before it, unless
+    /// that is allowed.
+    fn overtaken_by(&mut self, Message { publisher, number }: Message, source: Source, fate: Fate) -> Option<u64> {
+        let highest = self.highest.entry((publisher, number % source.topics.max(1))).or_insert(number);
+        let last = std::mem::replace(highest, number.max(*highest));
+        let excused = match self.sink.kind {
+            SinkKind::Persistent => false,
+            // P1 covers only streams that exist. An older message can reach a new stream as a retry.
+            SinkKind::Workers | SinkKind::Reader => number < self.due_from[publisher],
+            // P1 stores nothing for a clean session, which may have missed the message the first time.
+            SinkKind::Live => fate.retried.is_some(),
+            // P2 orders messages for one subscriber, not among the members of a shared subscription.
+            SinkKind::Member(_) => true,
+        };
+        (number < last && !excused && source.qos > 0).then_some(last)
     }
 }
 
@@ -86,7 +114,7 @@ impl Streams {
             connection: 0,
             seen: HashMap::new(),
             highest: HashMap::new(),
-            unreleased: HashSet::new(),
+            unreleased: HashMap::new(),
         });
         self.subscribers.len() - 1
     }
@@ -96,10 +124,10 @@ impl Streams {
         self.faults += 1;
     }
 
-    /// Records the end of a rollback. P1 lets it lose the messages that were acknowledged in the announced `period`,
-    /// and all earlier ones in the `emptied` sessions and partitions.
-    pub(super) fn roll_back(&mut self, period: &Range<u64>, emptied: &[Holder]) {
-        self.rollbacks += 1;
+    /// Records the end of a rollback. P1 lets it lose the messages that were acknowledged in the announced period, and
+    /// all earlier ones in the `emptied` sessions and partitions. The clients in `missed` have found no session.
+    pub(super) fn roll_back(&mut self, at: u64, loss: &Loss, emptied: &[Holder], missed: &[Holder]) {
+        let (period, mut restarted) = (loss.sessions.clone(), Vec::new());
         for (number, publisher) in self.publishers.iter_mut().enumerate() {
             let is_emptied = emptied.contains(&Holder::Partition(number));
             for fate in &mut publisher.fates {
@@ -109,23 +137,29 @@ impl Streams {
         }
         for (sink, subscriber) in self.subscribers.iter_mut().enumerate() {
             if emptied.contains(&Holder::Sink(sink)) {
-                subscriber.lost_in = self.rollbacks;
+                subscriber.lost_in = self.rollbacks.len() + 1;
+            }
+            if emptied.contains(&Holder::Sink(sink)) || missed.contains(&Holder::Sink(sink)) {
+                restarted.push(sink);
+            }
+            // P3: the broker may never release the packet ids of the QoS 2 exchanges that it has forgotten.
+            if !period.is_empty() {
+                subscriber.unreleased.clear();
             }
         }
-        // The broker may have forgotten the open QoS 2 exchanges.
-        self.subscribers.iter_mut().for_each(|subscriber| subscriber.unreleased.clear());
+        self.rollbacks.push(PastRollback { period, ended: at, is_forked: loss.is_forked, restarted });
     }
 
-    pub(super) fn sent(&mut self, message: Message, findings: &mut Findings) {
+    pub(super) fn sent(&mut self, at: u64, message: Message, findings: &mut Findings) {
         let fates = &mut self.publishers[message.publisher].fates;
         debug_assert_eq!(fates.len() as u64, message.number, "each publisher numbers its messages without gaps");
-        fates.push(Fate { rollbacks: self.rollbacks, ..Fate::default() });
+        fates.push(Fate { sent: at, rollbacks: self.rollbacks.len(), ..Fate::default() });
         findings.published += 1;
     }
 
-    pub(super) fn repeated(&mut self, message: Message) {
+    pub(super) fn repeated(&mut self, at: u64, message: Message) {
         if let Some(fate) = self.fate(message) {
-            fate.repeated = true;
+            fate.retried = Some(at);
         }
     }
 
@@ -155,17 +189,22 @@ impl Streams {
         std::mem::replace(&mut subscriber.known, true) && !session_present && has_session
     }
 
-    pub(super) fn released(&mut self, sink: usize, packet_id: u16) {
-        self.subscribers[sink].unreleased.remove(&packet_id);
+    pub(super) fn released(&mut self, at: u64, sink: usize, packet_id: u16) {
+        let subscriber = &mut self.subscribers[sink];
+        if let Some(message) = subscriber.unreleased.remove(&packet_id)
+            && let Some(seen) = subscriber.latest(message)
+        {
+            seen.exchange.stored = Some(at);
+        }
     }
 
-    pub(super) fn delivered(&mut self, delivery: &Delivery, is_rolling_back: bool, findings: &mut Findings) {
+    /// Records a delivery. [`Self::judge_anomalies`] counts it as a violation if it is a duplicate or out of order.
+    pub(super) fn delivered(&mut self, at: u64, delivery: &Delivery, findings: &mut Findings) {
         let Delivery { sink, message, qos, dup, packet_id } = *delivery;
         let subscriber = &mut self.subscribers[sink];
-        let (publisher, kind) = (&self.publishers[message.publisher], subscriber.sink.kind);
-        let (is_once, granted) =
-            (publisher.source.qos == 2, if kind.reads_stream() { 1 } else { publisher.source.qos });
-        let Some(fate) = publisher
+        let (source, kind) = (self.publishers[message.publisher].source, subscriber.sink.kind);
+        let granted = if kind.reads_stream() { 1 } else { source.qos };
+        let Some(fate) = self.publishers[message.publisher]
             .fates
             .get(message.number as usize)
             .copied()
@@ -175,81 +214,56 @@ impl Streams {
             findings.example("phantom", || format!("nobody published this message for the subscriber: {delivery:?}"));
             return;
         };
-        let seen = subscriber.seen.entry(message.publisher).or_default();
-        if seen.len() <= message.number as usize {
-            seen.resize(message.number as usize + 1, None);
-        }
-        let now = Seen { connection: subscriber.connection, faults: self.faults, packet_id };
-        let before = seen[message.number as usize].replace(now);
-        let swallowed = qos == 2 && !subscriber.unreleased.insert(packet_id);
-        // P3 lets a rollback deliver messages again, even with QoS 2, and P2 lets restored messages arrive last.
-        if is_rolling_back || fate.rollbacks < self.rollbacks {
-            findings.delivered += u64::from(before.is_none());
-            return;
-        }
-        let Some(before) = before else {
-            if swallowed {
-                findings.phantom += 1;
-                findings.example("phantom", || format!("the packet id still belongs to another message: {delivery:?}"));
+        let holder = if qos == 2 { subscriber.unreleased.insert(packet_id, message) } else { None };
+        let holder = holder.and_then(|holder| *subscriber.latest(holder));
+        let exchange = Exchange { delivered: at, stored: (qos < 2).then_some(at) };
+        let now = Seen { connection: subscriber.connection, faults: self.faults, packet_id, exchange };
+        let before = subscriber.latest(message).replace(now);
+        let mut suspect = |kind, what: &str, earlier: Option<Seen>| {
+            let after = earlier.map_or(String::new(), |earlier| format!(" after {earlier:?}"));
+            let description = format!("{what}: {delivery:?} at {:.3} s{after}", at as f64 / 1e9);
+            let earlier = earlier.filter(|it| it.connection != now.connection).map(|it| it.exchange);
+            self.anomalies.push(Anomaly { kind, description, sink, sent: fate.sent, retried: fate.retried, earlier });
+        };
+        let Some(previous) = before else {
+            if holder.is_some() {
+                suspect(AnomalyKind::HeldPacketId, "the packet id still belongs to another message", holder);
             }
             findings.delivered += 1;
-            self.first(delivery, fate, findings);
+            if let Some(last) = subscriber.overtaken_by(message, source, fate) {
+                suspect(AnomalyKind::Reordered, &format!("this message arrived after message {last}"), None);
+            }
             return;
         };
         // P3: a stream delivers at least once, without DUP.
         if kind.reads_stream() {
-            if kind == SinkKind::Reader && is_once && before.connection == now.connection {
-                findings.qos2_duplicates += 1;
-                findings.example("QoS 2 duplicates", || format!("twice in the stream: {delivery:?}"));
+            if kind == SinkKind::Reader && source.qos == 2 && previous.connection == now.connection {
+                suspect(AnomalyKind::Qos2Duplicate, "twice in the stream", before);
             }
             return;
         }
         // If the previous session ended with its connection, an equal packet id is a coincidence.
-        let same_session = subscriber.sink.kind != SinkKind::Live || before.connection == now.connection;
-        if qos > 0 && before.packet_id == packet_id && same_session && !dup && (swallowed || qos == 1) {
-            findings.missing_dup += 1;
-            findings.example("missing DUP", || format!("message repeated without DUP: {delivery:?} after {before:?}"));
+        let same_session = kind != SinkKind::Live || previous.connection == now.connection;
+        if qos > 0 && previous.packet_id == packet_id && same_session && !dup && (holder.is_some() || qos == 1) {
+            suspect(AnomalyKind::MissingDup, "message repeated without DUP", before);
         }
         // P3 allows a QoS 1 duplicate as a redelivery, or after the publisher has retried.
-        let explained = before.connection != now.connection || before.faults != now.faults || fate.repeated;
-        if swallowed || (qos == 1 && explained) {
+        let explained =
+            previous.connection != now.connection || previous.faults != now.faults || fate.retried.is_some();
+        if holder.is_some() || (qos == 1 && explained) {
             findings.explained_duplicates += 1;
-        } else if qos == 2 && subscriber.sink.kind == SinkKind::Live {
-            findings.qos2_live_duplicates += 1;
-            findings.example("QoS 2 duplicates, live", || format!("delivered twice: {delivery:?} after {before:?}"));
+        } else if qos == 2 && kind == SinkKind::Live {
+            suspect(AnomalyKind::Qos2LiveDuplicate, "delivered twice", before);
         } else if qos == 2 {
-            findings.qos2_duplicates += 1;
-            findings.example("QoS 2 duplicates", || format!("delivered twice: {delivery:?} after {before:?}"));
+            suspect(AnomalyKind::Qos2Duplicate, "delivered twice", before);
         } else {
-            findings.unexplained_duplicates += 1;
-            findings
-                .example("unexplained duplicates", || format!("repeated without cause: {delivery:?} after {before:?}"));
+            suspect(AnomalyKind::Qos1Duplicate, "repeated without cause", before);
         }
     }
 
-    /// Checks the order of a message that reached a subscriber for the first time.
-    fn first(&mut self, delivery: &Delivery, fate: Fate, findings: &mut Findings) {
-        let Message { publisher, number } = delivery.message;
-        let subscriber = &mut self.subscribers[delivery.sink];
-        let topic = number % self.publishers[publisher].source.topics.max(1);
-        let highest = subscriber.highest.entry((publisher, topic)).or_insert(number);
-        let behind = number < *highest;
-        let last = std::mem::replace(highest, number.max(*highest));
-        // P1 stores nothing for a clean session, which may have missed the message the first time. P2 orders messages
-        // for one subscriber, not among the members of a shared subscription.
-        let excused = match subscriber.sink.kind {
-            SinkKind::Persistent => false,
-            // Messages from before the stream existed may be repeated into it.
-            SinkKind::Workers | SinkKind::Reader => {
-                number < subscriber.due_from[publisher] || self.publishers[publisher].source.qos == 0
-            }
-            SinkKind::Live => fate.repeated,
-            SinkKind::Member(_) => true,
-        };
-        if behind && !excused && delivery.qos > 0 {
-            findings.reordered += 1;
-            findings.example("reordered", || format!("this message arrived after message {last}: {delivery:?}"));
-        }
+    /// Counts the duplicate and reordered deliveries that no past rollback excuses.
+    pub(super) fn judge_anomalies(&mut self, findings: &mut Findings) {
+        self.anomalies.drain(..).for_each(|anomaly| anomaly.judge(&self.rollbacks, findings));
     }
 
     /// Returns the number of acknowledged messages that have not arrived.
@@ -311,7 +325,7 @@ impl Streams {
     }
 
     /// Returns the messages of a publisher that a session must get, if it was last lost in the rollback `lost_in`.
-    fn due_from(&self, publisher: usize, lost_in: u32) -> impl Iterator<Item = Message> {
+    fn due_from(&self, publisher: usize, lost_in: usize) -> impl Iterator<Item = Message> {
         let is_due = move |fate: &Fate| fate.acked.is_some() && !fate.may_be_lost && fate.rollbacks >= lost_in;
         let fates = self.publishers[publisher].fates.iter().enumerate().filter(move |(_, fate)| is_due(fate));
         fates.map(move |(number, _)| Message { publisher, number: number as u64 })

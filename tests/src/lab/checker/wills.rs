@@ -8,9 +8,6 @@ use std::collections::BTreeMap;
 /// some time to delete the will on its disk, and P1 covers only acknowledged requests.
 const UNSETTLED: u64 = 3_000_000_000;
 
-/// Nanoseconds for which a will may be pending after its connection has ended, for example with its node.
-const PENDING: u64 = 30_000_000_000;
-
 /// State of each will, by its number.
 #[derive(Debug, Default)]
 pub(super) struct Wills(BTreeMap<usize, Will>);
@@ -29,13 +26,22 @@ struct Will {
     /// Number of rollbacks that may have undone the publication.
     repeats: u32,
     may_be_lost: bool,
+    /// Whether the will may wait for ten minutes ("Wills" in `docs/promises.md`).
+    may_wait: bool,
+    /// Whether the will may wait, and the cluster has scheduled it for a time after the run.
+    is_scheduled: bool,
 }
 
 impl Will {
-    /// Returns whether the will must still be published: the connection of its client ended without DISCONNECT, and no
-    /// subscriber has received the will.
+    /// Returns how often the will was published or will be.
+    fn publications(&self) -> u32 {
+        self.seen + u32::from(self.is_scheduled)
+    }
+
+    /// Returns whether the will must still be published: the connection of its client ended without DISCONNECT, and the
+    /// will is neither received nor scheduled.
     fn is_due(&self) -> bool {
-        self.set && !self.may_be_lost && self.seen == 0 && self.ended == Some(Some(false))
+        self.set && !self.may_be_lost && self.publications() == 0 && self.ended == Some(Some(false))
     }
 }
 
@@ -54,8 +60,7 @@ impl Wills {
             if will.set_at >= period.end {
                 continue;
             }
-            // P1 keeps a pending will, but a restore or a promotion publishes it only after the run has ended.
-            will.may_be_lost |= loss.defers_wills && (will.ended.is_none() || will.ended_at + PENDING > period.start);
+            will.may_wait |= loss.defers_wills;
             // P1 lets the period lose a DISCONNECT, and P3 lets its messages come again.
             if will.ended == Some(Some(true)) && will.ended_at + UNSETTLED > period.start {
                 will.ended = Some(None);
@@ -75,14 +80,19 @@ impl Wills {
         left.filter(|will| will.ended_at + UNSETTLED > at).for_each(|will| will.ended = Some(None));
     }
 
-    /// Stops waiting for the wills that are due. P1 keeps them, but they wait for ten minutes after a region switch.
-    pub(super) fn excuse(&mut self) {
-        self.0.values_mut().filter(|will| will.is_due()).for_each(|will| will.ended = Some(None));
+    /// Lets the wills so far wait for ten minutes.
+    pub(super) fn defer(&mut self) {
+        self.0.values_mut().for_each(|will| will.may_wait = true);
+    }
+
+    pub(super) fn scheduled(&mut self, will: usize) {
+        let will = self.0.entry(will).or_default();
+        will.is_scheduled = will.may_wait;
     }
 
     pub(super) fn seen(&mut self, at: u64, will: usize, repeated: bool) {
         let will = self.0.entry(will).or_default();
-        will.seen_at = at;
+        (will.seen_at, will.is_scheduled) = (at, false);
         will.seen += u32::from(!repeated || will.seen == 0);
     }
 
@@ -94,9 +104,10 @@ impl Wills {
     pub(super) fn judge(&self, findings: &mut Findings) {
         for (number, will) in &self.0 {
             findings.looked_up += 1;
-            if will.seen > 1 + will.repeats {
+            let (times, is) = (will.publications(), if will.is_scheduled { "will be" } else { "was" });
+            if times > 1 + will.repeats {
                 findings.qos2_duplicates += 1;
-                findings.example("QoS 2 duplicates", || format!("will {number} was published {} times", will.seen));
+                findings.example("QoS 2 duplicates", || format!("will {number} {is} published {times} times"));
             }
             match will.ended {
                 _ if will.is_due() => {
@@ -104,9 +115,9 @@ impl Wills {
                     let [from, to] = [will.set_at, will.ended_at].map(|at| at as f64 / 1e9);
                     findings.example("lost", || format!("will {number} was never published ({from:.3} to {to:.3} s)"));
                 }
-                Some(Some(true)) | None if will.set && will.seen > 0 => {
+                Some(Some(true)) | None if will.set && times > 0 => {
                     findings.phantom += 1;
-                    findings.example("phantom", || format!("will {number} was published without a cause"));
+                    findings.example("phantom", || format!("will {number} {is} published without a cause"));
                 }
                 _ => {}
             }

@@ -41,7 +41,10 @@ pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     if !site.step.is("max-lag", "off") {
         site.insist(&["region", "max-lag", "off"])?;
     }
-    remove(site, &old)
+    remove(site, &old)?;
+    // The old nodes have sent their clients away, at the latest when they stopped.
+    site.load.defer_wills();
+    Ok(())
 }
 
 /// Loses the active region or the link to it, and promotes the standby. The old nodes may return as a standby.
@@ -107,6 +110,7 @@ fn take_over(site: &mut Site<'_>, old: &[usize]) -> io::Result<Loss> {
     if has_switched {
         // The votes had moved before the cut, so nothing may be lost.
         site.insist(&["region", "max-lag", "off"])?;
+        site.load.defer_wills();
         return Ok(Loss::default());
     }
     let (is_cut, is_limited) = (!site.step.is("loss", "killed"), !site.step.is("max-lag", "off"));
@@ -135,7 +139,6 @@ fn remove(site: &mut Site<'_>, nodes: &[usize]) -> io::Result<()> {
     )?;
     site.give_up(nodes);
     site.until_served("only a standby region was stopped")?;
-    site.load.excuse_wills();
     let names: Vec<String> = nodes.iter().map(|node| site.names[*node].clone()).collect();
     site.load.direct_to(&site.members);
     names.iter().try_for_each(|name| site.insist_unless(&["evict", name], &["no node has the name"]))
