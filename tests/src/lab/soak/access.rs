@@ -1,7 +1,7 @@
 //! Model of users, API tokens, bans and quotas. Each confirmed change must hold at every node (P14).
 
 use super::site::{Site, TIMEOUT};
-use super::tenants::{NEIGHBOUR, PASSWORD, add_user, request};
+use super::tenants::{NEIGHBOUR, PASSWORD, add_user, login, request};
 use crate::lab::cluster::Cluster;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
@@ -14,7 +14,8 @@ use std::{io, thread};
 
 /// Time within which a node that accepts clients must know all changes.
 const SPREADS: Duration = Duration::from_secs(10);
-const QUOTA: &str = "TotalConnections";
+/// Quota that the run sets to 1. A single client can exceed it.
+const QUOTA: &str = "TotalTransientSubscriptions";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Subject {
@@ -29,6 +30,7 @@ struct Entry {
     subject: Subject,
     /// Login, token name, client id or tenant.
     name: String,
+    /// Password or API token. After concurrent additions, the tokens separated by spaces, of which one must work.
     secret: String,
     /// `None` after an unconfirmed change. Then the nodes only have to agree.
     exists: Option<bool>,
@@ -57,17 +59,13 @@ impl Model {
         let user = |name| json!([{"name": name, "password": PASSWORD, "isRandom": true}]);
         ask(&format!("POST /api/v1/users/import?tenant={NEIGHBOUR}"), user("device"))?;
         ask("POST /api/v1/users/import", user("initial"))?;
+        ask("POST /api/v1/users/import?tenant=initial", user("device"))?;
         ask("POST /api/v1/bans", json!({"kind": "client", "value": "initial"}))?;
-        ask("PUT /api/v1/tenants", json!({"name": "initial", "settings": {QUOTA: 50}}))?;
+        ask("PUT /api/v1/tenants", json!({"name": "initial", "settings": {QUOTA: 1}}))?;
         let token = ask("POST /api/v1/tokens", json!({"name": "initial", "role": "view"}))?;
         let token = token["token"].as_str().unwrap_or_default();
         let all = [(Subject::User, PASSWORD), (Subject::Token, token), (Subject::Ban, ""), (Subject::Quota, "")];
         Ok(Self(all.map(|(subject, secret)| Entry::new(subject, "initial", secret, Some(true), 0)).into()))
-    }
-
-    /// P14 lets a restore or a promotion undo the changes in its announced period.
-    pub(super) fn roll_back(&mut self, period: &Range<u64>) {
-        self.0.iter_mut().filter(|entry| period.contains(&entry.changed_at)).for_each(|entry| entry.exists = None);
     }
 
     /// Describes the first entry that is wrong at one of the nodes, given by their MQTT and HTTP addresses.
@@ -110,23 +108,57 @@ impl Entry {
             }
             Subject::Ban => admits(Connect::clean(Level::V5, &self.name)).map(|admits| !admits),
             Subject::Token => {
-                let bearer = format!("Bearer {}", self.secret);
-                match http(api, "GET /api/v1/bans", &[("Authorization", &bearer)], "", SPREADS)?.0 {
-                    200 => Ok(true),
-                    401 | 403 => Ok(false),
-                    status => Err(unclear(status)),
+                let mut accepted = 0;
+                for token in self.secret.split(' ') {
+                    match http(api, "GET /api/v1/bans", &[("Authorization", &format!("Bearer {token}"))], "", SPREADS)?
+                        .0
+                    {
+                        200 => accepted += 1,
+                        401 | 403 => {}
+                        status => return Err(unclear(status)),
+                    }
                 }
+                if accepted > 1 { Err(unclear(200)) } else { Ok(accepted == 1) }
             }
-            Subject::Quota => match request(api, &format!("GET /api/v1/tenants/{}", self.name), &Value::Null) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-                tenant => Ok(tenant?["quotas"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .any(|it| it["name"] == QUOTA && it["limit"] == 50)),
+            Subject::Quota => match (limits_subscriptions(mqtt, &self.name)?, shows_quota(api, &self.name)?) {
+                (limits, shows) if limits == shows => Ok(limits),
+                (limits, _) => {
+                    let wrong = if limits { "enforces but does not show" } else { "shows but does not enforce" };
+                    Err(io::Error::other(format!("{} {wrong} the quota of {}", api.ip(), self.name)))
+                }
             },
         }
     }
+}
+
+/// Returns whether the quota of a tenant refuses one of two subscriptions. The subscriptions of the previous probe may
+/// still count, so that both are refused.
+fn limits_subscriptions(mqtt: SocketAddr, tenant: &str) -> io::Result<bool> {
+    let mut client = login(mqtt, tenant, Connect::clean(Level::V5, &format!("probe-{}", mqtt.ip())))?;
+    let codes = [client.subscribe("first", 0)?, client.subscribe("second", 0)?];
+    client.disconnect()?;
+    match codes {
+        [0, 0] => Ok(false),
+        [0 | 0x97, 0x97] => Ok(true),
+        _ => Err(io::Error::other(format!("{} answers two subscriptions of {tenant} with {codes:x?}", mqtt.ip()))),
+    }
+}
+
+/// Returns whether the API shows the quota of a tenant.
+fn shows_quota(api: SocketAddr, tenant: &str) -> io::Result<bool> {
+    let tenant = request(api, &format!("GET /api/v1/tenants/{tenant}"), &Value::Null)?;
+    Ok(tenant["quotas"].as_array().into_iter().flatten().any(|it| it["name"] == QUOTA && it["limit"] == 1))
+}
+
+/// Forgets the changes in the announced period of a restore or a promotion, which P14 lets it undo.
+pub(super) fn roll_back(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<()> {
+    let mut tenants = Vec::new();
+    for entry in site.access.0.iter_mut().filter(|entry| period.contains(&entry.changed_at)) {
+        entry.exists = None;
+        tenants.extend((entry.subject == Subject::Quota).then(|| entry.name.clone()));
+    }
+    // The user with whom a quota is probed may be lost too.
+    tenants.iter().try_for_each(|tenant| add_user(site, tenant))
 }
 
 /// Probes every entry at every member.
@@ -158,20 +190,31 @@ fn confirmations(site: &mut Site<'_>, command: &str) -> io::Result<Vec<String>> 
 
 pub(super) fn add(site: &mut Site<'_>) -> io::Result<()> {
     let (subject, name) = (subject(site), site.fresh_name());
+    if subject == Subject::Quota {
+        add_user(site, &name)?;
+    }
     let command = match subject {
         Subject::User => format!("user add --generate {name}"),
         Subject::Token => format!("token add {name} --role view"),
         Subject::Ban => format!("ban add client {name}"),
-        Subject::Quota => format!("tenant set {name} {QUOTA}=50"),
+        Subject::Quota => format!("tenant set {name} {QUOTA}=1"),
     };
     let outputs = confirmations(site, &command)?;
     if outputs.is_empty() && matches!(subject, Subject::Ban | Subject::Quota) {
         site.access.0.push(Entry::new(subject, &name, "", None, site.load.now()));
     }
-    for output in outputs {
-        let secret = output.split_whitespace().max_by_key(|word| word.len()).unwrap_or_default();
-        site.access.0.push(Entry::new(subject, &name, secret, Some(true), site.load.now()));
-    }
+    let secrets = outputs.iter().filter_map(|output| output.split_whitespace().max_by_key(|word| word.len()));
+    let secrets: Vec<_> = secrets.collect();
+    let entry = |secret: &str, exists| Entry::new(subject, &name, secret, exists, site.load.now());
+    let is_doubled = site.step.is("how", "repeated") || site.step.is("how", "twice");
+    // A new token replaces the one with the same name, even if its command fails to confirm that.
+    let entries = match (subject, &secrets[..]) {
+        (Subject::Token, [_, _]) if site.step.is("how", "twice") => vec![entry(&secrets.join(" "), Some(true))],
+        (Subject::Token, [old, new]) => vec![entry(old, Some(false)), entry(new, Some(true))],
+        (Subject::Token, [only]) if is_doubled && site.was_disturbed_lately() => vec![entry(only, None)],
+        _ => secrets.iter().map(|secret| entry(secret, Some(true))).collect(),
+    };
+    site.access.0.extend(entries);
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Backups, restores and recoveries. Each tells the checker the loss that the product has announced, and no more.
 
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::{bridge, setup, tenants};
+use super::{access, bridge, setup, tenants};
 use crate::lab::checker::Loss;
 use serde_json::Value;
 use std::io;
@@ -70,7 +70,7 @@ pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
     site.arguments = arguments;
     // Without `awaitRestore`, the new nodes acknowledge messages for subscribers of which they don't know yet.
     let period = since..if awaits { lost } else { site.load.now() };
-    site.access.roll_back(&period);
+    access::roll_back(site, &period)?;
     end_rollback(site, Loss { served_empty: !awaits, ..Loss::of_period(period) }, "the backup is restored")?;
     site.holds_fault = false;
     Ok(())

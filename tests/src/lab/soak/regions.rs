@@ -1,5 +1,6 @@
 //! Regions in a run. The cluster moves to three new nodes of another region, which stays the active one.
 
+use super::access;
 use super::disasters::end_rollback;
 use super::site::{Site, TIMEOUT};
 use super::tenants::ask;
@@ -54,7 +55,7 @@ pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
         site.pass(Duration::from_secs(3))?;
         lose(site, &old)?;
         let loss = take_over(site, &old)?;
-        site.access.roll_back(&loss.sessions);
+        access::roll_back(site, &loss.sessions)?;
         end_rollback(site, loss, "the standby region is promoted")?;
         let marker = format!("promoted/{}", site.fresh_name());
         ask(
