@@ -15,6 +15,8 @@ use std::{io, thread};
 
 /// Time within which messages must arrive, and counters and alarms must show a drop.
 const SETTLES: Duration = Duration::from_secs(15);
+/// Number of messages that are published over one connection.
+const BATCH: usize = 20;
 
 /// Messages of one tenant on the topic `data`.
 #[derive(Clone)]
@@ -31,7 +33,7 @@ pub(super) fn dropped(apis: &[SocketAddr]) -> u64 {
     let metrics: String =
         apis.iter().filter_map(|api| http_get(*api, "/metrics", SETTLES).ok()).map(|it| it.1).collect();
     let counters = metrics.lines().filter(|line| line.starts_with("hermod_messages_dropped_total{"));
-    // These causes count messages that nobody is owed, and would hide a real loss.
+    // These causes count messages that P1 owes to nobody, and would hide a real loss.
     let unrelated = ["node_away", "session_ended", "offline_qos0", "unavailable"];
     counters
         .filter(|line| !unrelated.iter().any(|cause| line.contains(cause)))
@@ -57,6 +59,18 @@ impl Ledger {
 
     /// Publishes `count` messages of `bytes` each, and returns how many were acknowledged.
     pub(super) fn publish(
+        &mut self,
+        site: &mut Site<'_>,
+        topic: &'static str,
+        count: u64,
+        bytes: usize,
+    ) -> io::Result<usize> {
+        // The time limit of a request applies to a whole batch, so it must not depend on `count`.
+        let batches = (0..count).step_by(BATCH).map(|done| (count - done).min(BATCH as u64));
+        batches.map(|count| self.publish_batch(site, topic, count, bytes)).sum()
+    }
+
+    fn publish_batch(
         &mut self,
         site: &mut Site<'_>,
         topic: &'static str,
