@@ -55,10 +55,8 @@ impl Kind {
     }
 }
 
-/// Ways to run the main command of an action; see `commands.rs`.
+/// Ways to run the main command of an action, or the one that its option `command` names; see `commands.rs`.
 pub(super) const HOW: Choice = ("how", &["once", "interrupted", "repeated", "twice", "cut-off", "cut-off-and-lost"]);
-/// The same for a command that runs while the cluster has no node to spare.
-const HOW_IN_OUTAGE: Choice = ("how", HOW.1.split_at(4).0);
 /// Sabotage that the checker must notice. The generator never draws it.
 pub(super) const PLANT: Choice = ("plant", &["none", "empty-restore", "dropped-retained", "minority-acks"]);
 const SUBJECT: Choice = ("what", &["user", "token", "ban", "quota"]);
@@ -85,7 +83,12 @@ pub(super) static CLUSTER: Kind = Kind {
 pub(super) static KINDS: &[Kind] = &[
     action("wait", Maintenance, maintenance::wait, &[("seconds", &["5", "1", "15"])]),
     action("add-nodes", Maintenance, maintenance::add_nodes, &[("count", &["1", "2"]), ("wait", &["0", "12"])]),
-    action("remove-nodes", Maintenance, maintenance::remove_nodes, &[("count", &["1", "2"]), HOW]),
+    action(
+        "remove-nodes",
+        Maintenance,
+        maintenance::remove_nodes,
+        &[("count", &["1", "2"]), ("command", &["drain", "evict"]), HOW],
+    ),
     action(
         "replace-disks",
         Maintenance,
@@ -106,16 +109,21 @@ pub(super) static KINDS: &[Kind] = &[
         "restore-cluster",
         Disasters,
         disasters::restore_cluster,
-        &[("nodes", &["3", "4", "5"]), ("await", &["yes", "no"]), HOW_IN_OUTAGE],
+        &[("nodes", &["3", "4", "5"]), ("await", &["yes", "no"]), HOW],
     ),
-    action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone"]), HOW_IN_OUTAGE]),
+    action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone"]), HOW]),
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
-    action("move-tenant", Access, tenants::export_delete_restore, &[HOW]),
+    action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
     action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),
-    action("restore-stream", Streams, streams::restore, &[("pipe", &["whole", "broken"])]),
+    action(
+        "restore-stream",
+        Streams,
+        streams::restore,
+        &[("pipe", &["whole", "broken"]), ("command", &["create", "delete"]), HOW],
+    ),
     action(
         "fill-queue",
         Queues,
@@ -128,12 +136,12 @@ pub(super) static KINDS: &[Kind] = &[
         bridge::queue_messages,
         &[("mqtt", &["5.0", "3.1.1"]), ("message", &["fits", "oversized"]), HOW],
     ),
-    action("switch-region", Regions, regions::switch, &[MAX_LAG, HOW]),
+    action("switch-region", Regions, regions::switch, &[MAX_LAG, ("command", &["switch", "max-lag"]), HOW]),
     action(
         "promote-region",
         Regions,
         regions::promote,
-        &[("loss", &["killed", "cut", "cut-in-switch"]), ("old", &["returns", "gone"]), MAX_LAG, HOW_IN_OUTAGE],
+        &[("loss", &["killed", "cut", "cut-in-switch"]), ("old", &["returns", "gone"]), MAX_LAG, HOW],
     ),
     fault("kill", FaultKind::Kill),
     fault("power-cut", FaultKind::PowerCut),

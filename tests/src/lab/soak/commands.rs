@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// Time after which the operator interrupts a command at a cut-off node.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// The same for a recovery or a promotion, which can succeed there.
+const PATIENCE_TO_FORK: Duration = Duration::from_secs(10);
 
 /// Whether a command has succeeded, and its output.
 pub(super) type Outcome = (bool, String);
@@ -72,7 +74,14 @@ impl Site<'_> {
                 let (first, second) = (self.spawn("first", arguments)?, self.spawn("second", arguments)?);
                 vec![self.outcome(first)?, self.outcome(second)?]
             }
-            "cut-off" | "cut-off-and-lost" => vec![self.without_fault(|site| site.run_cut_off(arguments))?],
+            // The cluster can't be healthy before its restore or promotion.
+            _ if self.cuts_off() && self.load.checker().is_rolling_back() => vec![self.run_cut_off(arguments)?],
+            _ if self.cuts_off() => self.without_fault(|site| {
+                let outcome = site.run_cut_off(arguments)?;
+                site.until_healthy()?;
+                site.load.direct_to(&site.members);
+                Ok(vec![outcome])
+            })?,
             _ => vec![self.run(arguments)?],
         };
         for (is_success, output) in &outcomes {
@@ -88,12 +97,34 @@ impl Site<'_> {
         if self.attempt(arguments)?.is_empty() { self.insist_unless(arguments, done) } else { Ok(()) }
     }
 
+    /// Like [`Self::carry_out`] if the option `command` of the step is `name`, and otherwise like
+    /// [`Self::insist_unless`].
+    pub(super) fn carry_out_as(&mut self, name: &str, arguments: &[&str], done: &[&str]) -> io::Result<()> {
+        if self.step.is("command", name) {
+            self.carry_out(arguments, done)
+        } else {
+            self.insist_unless(arguments, done)
+        }
+    }
+
+    /// Returns whether the step sends its command to a node that is cut off.
+    pub(super) fn cuts_off(&self) -> bool {
+        self.step.get("how").starts_with("cut-off")
+    }
+
     fn run_cut_off(&mut self, arguments: &[&str]) -> io::Result<Outcome> {
+        self.outlast_fault()?;
         let node = self.draw_working()?;
+        let may_fork = matches!(arguments, ["recover", ..] | ["region", "promote", ..]);
+        if may_fork {
+            // P5 lets the node continue with a history of its own, so the operator moves the clients away first.
+            self.load.direct_to(&self.members.iter().copied().filter(|other| *other != node).collect::<Vec<_>>());
+            self.load.break_connections();
+        }
         self.strike(FaultKind::Isolation, node, TIMEOUT)?;
         self.pass(self.tolerable(Duration::from_secs(8)))?;
         let command = self.cluster.command_as("cut-off", node, arguments)?;
-        let outcome = self.interrupt(command, PATIENCE)?;
+        let outcome = self.interrupt(command, if may_fork { PATIENCE_TO_FORK } else { PATIENCE })?;
         let is_lost = self.step.is("how", "cut-off-and-lost");
         if is_lost {
             self.note(format!("  host {} loses its disk", node + 1));
@@ -104,7 +135,6 @@ impl Site<'_> {
         if is_lost {
             self.launch(node)?;
         }
-        self.until_healthy()?;
         Ok(outcome)
     }
 }

@@ -78,7 +78,13 @@ pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
 
 /// Loses most nodes, and recovers with one command on any survivor, or with `RecoveryBalancer`. Then the lost nodes
 /// return, or new ones replace them.
+///
+/// At a cut-off node, the operator only believes that the others are lost. Their quorum never stops working, so P5 lets
+/// their data win, and nothing may be lost.
 pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
+    if site.cuts_off() {
+        return site.attempt(&["recover", "--yes"]).map(drop);
+    }
     let is_planted = site.setup.is("plant", "dropped-retained");
     let lost = site.draw_members(site.members.len() / 2 + 1);
     let failed = lose(site, &lost)?;

@@ -58,7 +58,8 @@ impl FaultKind {
             Self::Hang => site.cluster.resume(node)?,
             Self::Isolation | Self::CutLink => {
                 site.load.isolate(&[]);
-                (0..site.names.len()).for_each(|other| site.cluster.net().mend(node, other));
+                let reachable = (0..site.names.len()).filter(|other| !site.unreachable.contains(other));
+                reachable.for_each(|other| site.cluster.net().mend(node, other));
             }
             Self::FullDisk | Self::NearlyFullDisk => site.cluster.disk(node)?.free()?,
             Self::SlowDisk => {}

@@ -30,14 +30,17 @@ pub(super) fn remove_nodes(site: &mut Site<'_>) -> io::Result<()> {
     }
     let nodes = site.draw_members(site.step.number("count").min(site.members.len() - NODES.0));
     let names: Vec<String> = nodes.iter().map(|node| site.names[*node].clone()).collect();
-    site.attempt(&["drain", &names[0]])?;
+    if site.step.is("command", "drain") {
+        site.attempt(&["drain", &names[0]])?;
+    }
     for command in ["drain", "can-stop"] {
         names.iter().try_for_each(|name| site.insist(&[command, name]))?;
     }
     site.stop(&nodes)?;
     site.give_up(&nodes);
     site.until_served("`drain` and `can-stop` said yes")?;
-    names.iter().try_for_each(|name| site.insist(&["evict", name]))
+    site.carry_out_as("evict", &["evict", &names[0]], &["no node has the name"])?;
+    names[1..].iter().try_for_each(|name| site.insist(&["evict", name]))
 }
 
 /// Replaces nodes by empty ones, each as soon as all nodes are ready.

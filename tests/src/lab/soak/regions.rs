@@ -38,10 +38,8 @@ fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
 pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     let Some(old) = add_standby(site)? else { return Ok(()) };
     site.load.fault();
-    site.carry_out(&["region", "switch", site.region], &[])?;
-    if !site.step.is("max-lag", "off") {
-        site.insist(&["region", "max-lag", "off"])?;
-    }
+    site.carry_out_as("switch", &["region", "switch", site.region], &[])?;
+    site.carry_out_as("max-lag", &["region", "max-lag", "off"], &[])?;
     remove(site, &old)?;
     // The old nodes have sent their clients away, at the latest when they stopped.
     site.load.defer_wills();
@@ -67,6 +65,7 @@ pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
         if site.step.is("old", "gone") {
             site.kill(&old)?;
         }
+        site.unreachable.clear();
         old.iter().for_each(|one| site.members.iter().for_each(|other| site.cluster.net().mend(*one, *other)));
         if site.step.is("old", "returns") {
             site.take_back(&old)?;
@@ -94,6 +93,7 @@ fn lose(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
     site.note("  the link between the regions is cut");
     site.give_up(old);
     site.cluster.net().cut(old, &site.members);
+    site.unreachable = old.to_vec();
     Ok(())
 }
 
@@ -122,7 +122,11 @@ fn take_over(site: &mut Site<'_>, old: &[usize]) -> io::Result<Loss> {
         site.load.break_connections();
     }
     let before = site.load.now();
-    site.carry_out(&["region", "promote", site.region, "--yes"], &[IS_ACTIVE])?;
+    let promote = ["region", "promote", site.region, "--yes"];
+    // A node that was promoted alone takes the promotion with it when it loses its disk.
+    if site.attempt(&promote)?.is_empty() || site.step.is("how", "cut-off-and-lost") {
+        site.insist_unless(&promote, &[IS_ACTIVE])?;
+    }
     // With `max-lag`, the old region may serve while the command waits, but not afterwards.
     site.load.isolate(old);
     let until = if is_cut && is_limited { site.load.now() } else { before };

@@ -49,6 +49,8 @@ pub(super) struct Site<'n> {
     pub(super) names: Vec<String>,
     /// Names of the nodes whose disks are gone for good.
     pub(super) gone: Vec<String>,
+    /// Hosts of a region to which the link is cut.
+    pub(super) unreachable: Vec<usize>,
     /// Latest backup, and the time of the clients at which it began.
     pub(super) backup: Option<(String, u64)>,
     /// Whether a fault that is due has to wait, because the manual demands that the nodes run.
@@ -111,6 +113,7 @@ impl<'n> Site<'n> {
             members,
             names: (1..=net.hosts()).map(|host| format!("node{host}")).collect(),
             gone: Vec::new(),
+            unreachable: Vec::new(),
             backup: None,
             holds_fault: false,
             neighbours: Vec::new(),

@@ -90,12 +90,12 @@ pub(super) fn restore(site: &mut Site<'_>) -> io::Result<()> {
     site.without_fault(|site| {
         let mut ledger = Ledger::open(site)?;
         let (tenant, breaks) = (ledger.tenant.clone(), site.step.is("pipe", "broken"));
-        site.insist(&create(&tenant, "50MB"))?;
+        site.carry_out_as("create", &create(&tenant, "50MB"), &[])?;
         // The command sends the backup in large parts, and one of them has to arrive before the pipe breaks.
         ledger.publish(site, "data", if breaks { 150 } else { 10 }, 60_000)?;
         let file = site.fresh_file();
         site.insist(&["backup", "create", &file, "--tenant", &tenant])?;
-        site.insist_unless(&["stream", "delete", "side", "--yes", "--tenant", &tenant], &["no stream"])?;
+        site.carry_out_as("delete", &["stream", "delete", "side", "--yes", "--tenant", &tenant], &["no stream"])?;
         let (bytes, node) = (fs::metadata(&file)?.len() * if breaks { 3 } else { 4 } / 4, site.draw_working()?);
         let mut pipe = site.cluster.net().command(node, Path::new("sh"));
         let restore = format!("restore - --only streams:side --tenant {tenant} --config node{}.yml", node + 1);

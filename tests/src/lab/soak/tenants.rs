@@ -58,20 +58,16 @@ pub(super) fn connect_neighbours(site: &Site<'_>) -> Vec<TcpStream> {
     site.members.iter().filter_map(connect).collect()
 }
 
-/// Deletes the moved tenant, unless the cluster has nothing of it.
-fn delete(site: &mut Site<'_>) -> io::Result<()> {
-    site.insist_unless(&["tenant", "delete", MOVED, "--yes"], &["has no clients, no data and no settings"])
-}
-
 /// Gives a tenant sessions with the client ids of the default tenant. Exports, deletes and restores it.
 pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
+    let (delete, is_absent) = (["tenant", "delete", MOVED, "--yes"], ["has no clients, no data and no settings"]);
     // An earlier step may have left data.
-    delete(site)?;
+    site.insist_unless(&delete, &is_absent)?;
     let ids = site.without_fault(fill)?;
     let file = site.fresh_file();
     site.insist(&["backup", "create", &file, "--tenant", MOVED])?;
-    delete(site)?;
-    site.carry_out(&["restore", &file, "--tenant", MOVED], &[])?;
+    site.carry_out_as("delete", &delete, &is_absent)?;
+    site.carry_out_as("restore", &["restore", &file, "--tenant", MOVED], &[])?;
     site.without_fault(|site| {
         site.insist(&["tenant", "unset", MOVED, "Enabled"])?;
         for id in ids {
