@@ -4,9 +4,10 @@
 //! [`certificates`], [`private_key`], [`public_keys`] and [`revocation_lists`] read PEM files. [`validity`] says when a
 //! certificate ends, and [`subject`] whose it is. Errors name the line of a mistake. They never quote the content of a
 //! file, because it may be a key or a password. [`replace`] writes a file so that a crash leaves either the old or the
-//! new content.
+//! new content. [`Draft`] does the same for a file that several processes may write at once.
 
 mod credentials;
+mod draft;
 mod pem;
 mod replace;
 mod text;
@@ -14,6 +15,7 @@ mod x509;
 pub mod yaml;
 
 pub use credentials::{CredentialError, certificates, private_key, public_keys, revocation_lists};
+pub use draft::Draft;
 pub use pem::PemError;
 pub use replace::replace;
 pub use text::{FileError, TextError, decode, read};

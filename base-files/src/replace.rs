@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use std::path::Path;
 
 /// Writes a file so that a crash leaves either the old or the new content, never a part. Only the owner may read the
-/// file. Blocks until the content is on disk.
+/// file. Blocks until the content is on disk. The caller must be the only writer in the directory; otherwise, use
+/// [`Draft`](crate::Draft).
 ///
 /// # Errors
 /// Fails when the disk is full or faulty, or the folder is missing or read-only.
@@ -21,7 +22,11 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&new, path)?;
-    // The rename survives a crash only once the folder has been synced as well.
+    sync_directory_of(path)
+}
+
+/// Syncs the directory of a file, without which a rename does not survive a crash.
+pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(folder)?.sync_all()
 }

@@ -4,6 +4,7 @@ use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
 use hermod_tests::{Client, Message, Node, wait_until};
+use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::net::SocketAddr;
@@ -442,5 +443,45 @@ fn a_backup_goes_through_a_pipe_and_a_cut_one_fails_until_it_is_repeated_whole()
         }
     }
     assert_eq!(orders(&new)?, ["open"]);
+    Ok(())
+}
+
+#[test]
+fn two_backups_to_one_file_at_once_leave_one_complete_backup() -> io::Result<()> {
+    let ((mut slow, _), other) = (backed_up_pump()?, Node::start_default()?);
+    let scratch = TempDir::new()?;
+    let file = scratch.path().join("backup").display().to_string();
+    slow.daemon().signal(Signal::STOP)?;
+    let first = slow.command(&["backup", "create", &file])?.stderr(Stdio::piped()).spawn()?;
+    wait_until("the first backup has begun", LIMIT, || fs::exists(format!("{file}.part")))?;
+    let second = other.run(&["backup", "create", &file]);
+    slow.daemon().signal(Signal::CONT)?;
+    let (first, (is_second_done, why)) = (first.wait_with_output()?, second?);
+    assert!(!is_second_done && why.contains("another process is writing this file"), "{why}");
+    assert!(first.status.success(), "{first:?}");
+    assert!(run(&other, &["backup", "check", &file])?.contains("1 session with 1 waiting message"));
+    assert_eq!(fs::read_dir(scratch.path())?.count(), 1);
+    Ok(())
+}
+
+#[test]
+fn commands_that_write_one_file_at_once_all_succeed_and_touch_no_other_file() -> io::Result<()> {
+    let (node, scratch) = (Node::start_default()?, TempDir::new()?);
+    let path = |name: &str| scratch.path().join(name).display().to_string();
+    fs::write(path("report.new"), "unrelated")?;
+    let mut commands = Vec::new();
+    for user in 0..8 {
+        let add = ["user", "add", &user.to_string(), "--generate", "--file", &path("users")];
+        for arguments in [&add[..], &["support", &path("report.json")]] {
+            commands.push(node.command(arguments)?.stdout(Stdio::null()).spawn()?);
+        }
+    }
+    for mut command in commands {
+        assert!(command.wait()?.success());
+    }
+    assert_eq!(fs::read_to_string(path("users"))?.lines().count(), 8);
+    serde_json::from_slice::<serde_json::Value>(&fs::read(path("report.json"))?)?;
+    assert_eq!(fs::read_to_string(path("report.new"))?, "unrelated");
+    assert_eq!(fs::read_dir(scratch.path())?.count(), 3);
     Ok(())
 }

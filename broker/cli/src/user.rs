@@ -283,7 +283,8 @@ fn describe(user: &UserView) -> String {
 
 fn add_to_file(file: &Path, new: &NewPassword) -> Result<(), CliError> {
     let name = &new.user.name;
-    let mut users = match Users::read(file) {
+    // An existing user is refused before the password is asked for.
+    let users = match Users::read(file) {
         Err(UsersError::Read(FileError::Io(error))) if error.kind() == io::ErrorKind::NotFound => Users::default(),
         other => other.map_err(in_file(file))?,
     };
@@ -291,29 +292,32 @@ fn add_to_file(file: &Path, new: &NewPassword) -> Result<(), CliError> {
         return Err(in_file(file)(UsersError::Exists(name.clone())));
     }
     let New { hash, generated } = new_password(new)?;
-    edit(file, &mut users, |users| users.add(name, &hash))?;
+    Users::edit(file, |users| users.add(name, &hash)).map_err(in_file(file))?;
     output::line(format_args!("added {name:?} to {}{generated}", file.display()))
 }
 
 fn change_in_file(file: &Path, new: &NewPassword) -> Result<(), CliError> {
     let name = &new.user.name;
-    let mut users = Users::read(file).map_err(in_file(file))?;
-    if users.hash(name).is_none() {
-        return Err(in_file(file)(UsersError::Missing(name.clone())));
-    }
+    require_in_file(file, name)?;
     let New { hash, generated } = new_password(new)?;
-    edit(file, &mut users, |users| users.change(name, &hash))?;
+    Users::edit(file, |users| users.change(name, &hash)).map_err(in_file(file))?;
     output::line(format_args!("changed the password of {name:?} in {}{generated}", file.display()))
 }
 
 fn remove_from_file(file: &Path, name: &str) -> Result<(), CliError> {
-    let mut users = Users::read(file).map_err(in_file(file))?;
-    edit(file, &mut users, |users| users.remove(name))?;
+    require_in_file(file, name)?;
+    let users = Users::edit(file, |users| users.remove(name)).map_err(in_file(file))?;
     output::line(format_args!("removed {name:?} from {}", file.display()))?;
     if users.is_empty() {
         output::warn(format_args!("{} has no users now, so nobody can log in", file.display()));
     }
     Ok(())
+}
+
+/// Fails unless a users file exists and has this user.
+fn require_in_file(file: &Path, name: &str) -> Result<(), CliError> {
+    let users = Users::read(file).map_err(in_file(file))?;
+    users.hash(name).map(drop).ok_or_else(|| in_file(file)(UsersError::Missing(name.to_owned())))
 }
 
 /// Hash of a new password.
@@ -338,14 +342,6 @@ fn new_password(new: &NewPassword) -> Result<New, CliError> {
         HashCost::default()
     };
     Ok(New { hash: hash_password(password, cost)?, generated: String::new() })
-}
-
-fn edit(
-    file: &Path,
-    users: &mut Users,
-    change: impl FnOnce(&mut Users) -> Result<(), UsersError>,
-) -> Result<(), CliError> {
-    change(users).and_then(|()| users.write(file)).map_err(in_file(file))
 }
 
 fn in_file(path: &Path) -> impl Fn(UsersError) -> CliError {

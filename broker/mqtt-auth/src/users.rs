@@ -3,7 +3,7 @@
 use crate::accounts::Accounts;
 use crate::mosquitto::MosquittoHash;
 use crate::password::{PasswordError, check_hash};
-use base_files::FileError;
+use base_files::{Draft, FileError};
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
@@ -109,22 +109,33 @@ impl Users {
     /// # Errors
     /// Returns an error when the file can't be written; the existing one then stays unchanged.
     pub fn write(&self, path: &Path) -> Result<(), UsersError> {
-        // If the path is a symbolic link, the link stays and its target is replaced.
-        let path = &std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        Ok(self.write_draft(begin_draft(path)?, path)?)
+    }
+
+    /// Reads a users file, changes it, and writes it like [`Self::write`]. Returns the new users. A missing file counts
+    /// as empty. Concurrent edits wait for each other, so that none is lost.
+    ///
+    /// # Errors
+    /// Returns an error when the file can't be read or written, or when `change` fails; the file then stays unchanged.
+    pub fn edit(path: &Path, change: impl FnOnce(&mut Self) -> Result<(), UsersError>) -> Result<Self, UsersError> {
+        let draft = begin_draft(path)?;
+        let mut users = if path.try_exists()? { Self::read(path)? } else { Self::default() };
+        change(&mut users)?;
+        users.write_draft(draft, path)?;
+        Ok(users)
+    }
+
+    fn write_draft(&self, draft: Draft, path: &Path) -> io::Result<()> {
+        if let Ok(before) = path.metadata() {
+            keep_owner(draft.file(), &before)?;
+            draft.file().set_permissions(before.permissions())?;
+        }
         let mut text = self.lines.join("\n");
         if !text.is_empty() {
             text.push('\n');
         }
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push(format!(".{}.tmp", std::process::id()));
-        let temporary = Path::new(&temporary);
-        let before = std::fs::metadata(path).ok();
-        let outcome = write_new(temporary, &text, before.as_ref()).and_then(|()| std::fs::rename(temporary, path));
-        if outcome.is_err() {
-            // Removes the incomplete temporary file of the failed attempt.
-            let _ = std::fs::remove_file(temporary);
-        }
-        Ok(outcome?)
+        draft.file().write_all(text.as_bytes())?;
+        draft.complete()
     }
 
     /// Returns the hash of a user's password.
@@ -208,18 +219,9 @@ impl Accounts for Users {
     }
 }
 
-fn write_new(path: &Path, text: &str, like: Option<&Metadata>) -> io::Result<()> {
-    let mut options = std::fs::OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(path)?;
-    if let Some(like) = like {
-        keep_owner(&file, like)?;
-        file.set_permissions(like.permissions())?;
-    }
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
+/// Begins to replace a users file. If the path is a symbolic link, the link stays and its target is replaced.
+fn begin_draft(path: &Path) -> io::Result<Draft> {
+    Draft::begin(&path.canonicalize().unwrap_or_else(|_| path.to_owned()))
 }
 
 /// Sets the owner and group of a new file to those of the file that it replaces, so that the broker can still read it

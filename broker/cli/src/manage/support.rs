@@ -2,8 +2,10 @@
 
 use super::{Access, output};
 use crate::CliError;
+use base_files::Draft;
 use clap::Args;
 use serde_json::{Value, json};
+use std::io::Write;
 use std::path::PathBuf;
 
 /// Parts of a report: their names, and the HTTP paths that return them.
@@ -54,7 +56,10 @@ impl SupportArgs {
             Ok(metrics) => metrics.lines().collect(),
             Err(error) => Value::String(error.to_string()),
         };
-        let written = base_files::replace(&self.file, format!("{report:#}\n").as_bytes());
+        let written = Draft::begin(&self.file).and_then(|draft| {
+            draft.file().write_all(format!("{report:#}\n").as_bytes())?;
+            draft.complete()
+        });
         written.map_err(CliError::io(format!("cannot write {}", self.file.display())))?;
         output::line(format_args!(
             "wrote {}; it contains client ids, user names and IP addresses, but no secrets",

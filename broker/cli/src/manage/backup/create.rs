@@ -5,16 +5,16 @@ use super::file::{Progress, unusable};
 use crate::node::Node;
 use crate::{CliError, output};
 use backup_file::{Block, Difference, Earlier, FileError, Head, Parser, Totals, Writer, records};
+use base_files::Draft;
 use base_types::TenantId;
 use management::model::Backup;
 use management::words::{list, size};
 use serde_json::json;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::IsTerminal;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Number of bytes after which they are written to the disk. With more of them at once, a node on the same disk would
 /// have to wait.
@@ -29,12 +29,7 @@ struct Target {
 
 enum Place {
     Output,
-    /// File with another name, which gets its own name when it is complete.
-    File {
-        part: PathBuf,
-        file: File,
-        unsynced: usize,
-    },
+    File { draft: Draft, unsynced: usize },
 }
 
 impl Target {
@@ -47,55 +42,39 @@ impl Target {
             }
             return Ok(Self { place: Place::Output, bytes: 0 });
         }
-        if path.exists() {
-            let why = "a file with this name exists already; choose another name, or remove the file";
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
-        }
-        let mut part = path.as_os_str().to_owned();
-        part.push(".part");
-        let part = PathBuf::from(part);
-        // The file of an interrupted backup is replaced. It may have been readable for others.
-        match fs::remove_file(&part) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)?;
-        Ok(Self { place: Place::File { part, file, unsynced: 0 }, bytes: 0 })
+        let draft = Draft::try_begin(path);
+        // This check comes second, because another backup may be complete just before the draft begins.
+        refuse_existing(path)?;
+        Ok(Self { place: Place::File { draft: draft?, unsynced: 0 }, bytes: 0 })
     }
 
     /// Makes the backup survive a power cut, and gives the file its name.
-    fn complete(&self, path: &Path) -> io::Result<()> {
-        let Place::File { part, file, .. } = &self.place else {
+    fn complete(self, path: &Path) -> io::Result<()> {
+        let Place::File { draft, .. } = self.place else {
             io::stdout().lock().flush()?;
             let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
             return if output.metadata()?.is_file() { output.sync_all() } else { Ok(()) };
         };
-        file.sync_all()?;
-        fs::rename(part, path)?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        refuse_existing(path)?;
+        draft.complete()
     }
+}
 
-    /// Removes the file of a backup that has failed.
-    fn discard(&self) {
-        if let Place::File { part, .. } = &self.place
-            && let Err(error) = fs::remove_file(part)
-        {
-            output::warn(format_args!("the incomplete backup {} can't be removed: {error}", part.display()));
-        }
-    }
+fn refuse_existing(path: &Path) -> io::Result<()> {
+    let why = "a file with this name exists already; choose another name, or remove the file";
+    if path.exists() { Err(io::Error::new(io::ErrorKind::AlreadyExists, why)) } else { Ok(()) }
 }
 
 impl Write for Target {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.place {
             Place::Output => io::stdout().lock().write_all(bytes)?,
-            Place::File { file, unsynced, .. } => {
-                file.write_all(bytes)?;
+            Place::File { draft, unsynced } => {
+                draft.file().write_all(bytes)?;
                 *unsynced += bytes.len();
                 if *unsynced >= SYNC_EVERY {
                     *unsynced = 0;
-                    file.sync_data()?;
+                    draft.file().sync_data()?;
                 }
             }
         }
@@ -124,11 +103,9 @@ pub(super) fn create(
     let failed = || CliError::io(format!("cannot write the backup to {}", path.display()));
     let earlier = since.map(|since| read_earlier(since, path)).transpose()?;
     let mut target = Target::open(path).map_err(failed())?;
-    let written = receive(node, &mut target, earlier, tenant, with_streams).and_then(|received| {
-        target.complete(path).map_err(failed())?;
-        Ok(received)
-    });
-    let (head, totals) = written.inspect_err(|_| target.discard())?;
+    let (head, totals) = receive(node, &mut target, earlier, tenant, with_streams)?;
+    let bytes = target.bytes;
+    target.complete(path).map_err(failed())?;
     if !head.unconfirmed.is_empty() {
         output::warn(format_args!(
             "{} did not answer. After a restore, clients of this node may get some messages again that they had \
@@ -141,7 +118,7 @@ pub(super) fn create(
         output::warn(format_args!("the tenant {name:?} has no data; compare its name with `hermod tenants`"));
     }
     let name = if path == Path::new("-") { "standard output".to_owned() } else { full_name(path) };
-    let (Totals { sessions, messages, retained, .. }, bytes) = (totals, target.bytes);
+    let Totals { sessions, messages, retained, .. } = totals;
     let backup = Backup { id: head.id, name, at_millis: head.at_millis, bytes, sessions, messages, retained };
     // The backup is complete, so this is no failure.
     if tenant.is_none()
@@ -274,7 +251,17 @@ mod tests {
         let again = Target::open(&path).map(drop).unwrap_err();
         assert_eq!(again.kind(), io::ErrorKind::AlreadyExists);
         let other = folder.path().join("b");
-        Target::open(&other).unwrap().discard();
+        drop(Target::open(&other).unwrap());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_backup_does_not_replace_a_file_that_has_appeared_meanwhile() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        let target = Target::open(&path).unwrap();
+        fs::write(&path, "other").unwrap();
+        assert_eq!(target.complete(&path).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&path).unwrap(), b"other");
     }
 }
