@@ -17,6 +17,7 @@ use self::retry::{attempts, refused, repeat};
 use crate::command::{self, KnownSource};
 use crate::coproc::InboxHandle;
 use crate::ledger::TenantUsage;
+use crate::limits::TenantLimits;
 use crate::remote::follow::{Follower, fetch_from_leader};
 use crate::reply;
 use crate::schema::subscription::Due;
@@ -31,7 +32,7 @@ use inbox_api::{
     Attach, AttachError, Attached, Commit, DEFERRED_SECS, Detach, DropCause, Entry, InboxError, InboxFuture,
     InboxListener, InboxStats, InboxSummary, InboxView, SessionVersion,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -56,6 +57,8 @@ pub(crate) struct SessionRange {
     /// Number of the range, which the numbers of new sessions contain. `None` if all sessions are in one range.
     pub(crate) number: Option<u8>,
     pub(crate) queues: Arc<QueueReader>,
+    /// Current queue limits of the tenants; `None` until the broker sets them.
+    pub(crate) limits: RwLock<Option<Arc<TenantLimits>>>,
     attaching: Attaching,
     pub(crate) abandoned: Arc<Abandoned>,
     /// Number of the next call of `attach` or `commit`. The numbers order these calls.
@@ -107,6 +110,7 @@ impl SessionRange {
             deadline,
             number,
             queues,
+            limits: RwLock::default(),
             attaching: Attaching::default(),
             abandoned,
             calls: AtomicU64::new(1),

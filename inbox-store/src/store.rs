@@ -13,6 +13,7 @@ use self::insert::Spreader;
 use self::ranges::{Place, Ranges};
 use crate::coproc::InboxHandle;
 use crate::ledger::TenantUsage;
+use crate::limits::TenantLimits;
 use crate::range::SessionRange;
 use crate::split::dispatch::Split;
 use base_kv_api::{MutateError, RangeClient, RangeId};
@@ -156,8 +157,19 @@ impl InboxStore {
 
     /// Sets the listener for events of persistent sessions, see [`InboxHandle::listen`].
     pub fn listen(&self, listener: Arc<dyn InboxListener>) {
-        let spread = self.spread.iter().flat_map(|spread| spread.ranges.all());
-        self.whole.all().iter().chain(spread).for_each(|range| range.listen(Arc::clone(&listener)));
+        self.all_ranges().for_each(|range| range.listen(Arc::clone(&listener)));
+    }
+
+    /// Sets the current queue limits of the tenants. They apply to the messages that this node queues from now on, in
+    /// existing sessions too, as far as [`QueueLimits::updated`](inbox_api::QueueLimits::updated) allows.
+    pub fn set_limits(&self, limits: TenantLimits) {
+        let limits = Arc::new(limits);
+        self.all_ranges().for_each(|range| *range.limits.write() = Some(Arc::clone(&limits)));
+    }
+
+    /// Returns the ranges of both divisions.
+    fn all_ranges(&self) -> impl Iterator<Item = &Arc<SessionRange>> {
+        self.whole.all().iter().chain(self.spread.iter().flat_map(|spread| spread.ranges.all()))
     }
 
     /// Makes the timer task of the sessions check at once whether a task is due. Call this after the clock was moved.
@@ -489,7 +501,13 @@ impl InboxStore {
         for range in self.ranges().all().iter().filter(|range| range.leads() && range.stored_messages() > 0) {
             let mut next = Some(0);
             while let Some(from) = next {
-                next = range.shared().state.lock().queues(from, 1024, millionths, &mut found);
+                next = range.shared().state.lock().queues(
+                    from,
+                    1024,
+                    millionths,
+                    |tenant| range.limits_of(tenant),
+                    &mut found,
+                );
                 tokio::task::yield_now().await;
             }
         }

@@ -14,4 +14,4 @@ pub const OLDEST_LOG_FORMAT: u32 = 2;
 
 /// Newest format of replicated commands that this release can read. Raise this number by one when you add the first new
 /// command after a release. Further new commands before the next release share the number.
-pub const NEWEST_LOG_FORMAT: u32 = 4;
+pub const NEWEST_LOG_FORMAT: u32 = 5;

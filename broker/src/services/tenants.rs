@@ -10,6 +10,7 @@ use crate::services::errors::{not_agreed, refused};
 use crate::tenants::groups::{Groups, LABEL};
 use base_cluster::Cluster;
 use base_types::TenantId;
+use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;
 use mqtt_session::Settings;
@@ -146,6 +147,10 @@ impl TenantSettings {
         let all = || own.values().chain([&self.node.tenants.defaults]);
         *named_groups = all().filter_map(|settings| settings.node_group.clone()).collect();
         self.node.tenants.configure(&own);
+        self.node.inbox.set_limits(TenantLimits {
+            defaults: self.node.tenants.defaults.queue_limits(),
+            own: own.iter().map(|(id, settings)| (id.clone(), settings.queue_limits())).collect(),
+        });
         self.update_groups(&named_groups);
         self.node.shards.iter().for_each(|shard| shard.send(ShardCommand::AccessChanged));
     }

@@ -56,6 +56,15 @@ pub struct QueueLimits {
     pub when_full: FullPolicy,
 }
 
+impl QueueLimits {
+    /// Returns the limits of an existing queue after its tenant's limits have changed to `new`. No limit shrinks,
+    /// because the queue would have to drop messages that it has already accepted.
+    #[must_use]
+    pub fn updated(self, new: Self) -> Self {
+        Self { messages: self.messages.max(new.messages), bytes: self.bytes.max(new.bytes), when_full: new.when_full }
+    }
+}
+
 /// Policy for a new message when the queue is full. Each dropped message is counted and reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FullPolicy {

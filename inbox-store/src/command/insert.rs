@@ -2,16 +2,18 @@
 
 use super::spread::{Source, put_source, read_source};
 use super::{INSERT, begin, put_numbers, put_version, read_list, read_packet_id, read_version};
-use crate::schema::inbox::{read_u32, tenant_id};
+use crate::schema::inbox::{decode_policy, encode_policy, read_u32, tenant_id};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{Message, PacketId, QoS, TenantId, WallMs};
 use bytes::{BufMut, Bytes, BytesMut};
-use inbox_api::{InboxReceiver, Insert, Origin, SessionVersion};
+use inbox_api::{InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
 
 /// Decoded command that queues a message for persistent sessions ([`Insert`]).
 #[derive(Clone, Debug)]
 pub(crate) struct InsertCommand {
     pub(crate) tenant: TenantId,
+    /// Queue limits of the tenant on the proposing node. `None` before [`LIMITS_FORMAT`].
+    pub(crate) limits: Option<QueueLimits>,
     pub(crate) origin: CommandOrigin,
     pub(crate) receivers: Vec<Receiver>,
     pub(crate) cost: u64,
@@ -95,6 +97,11 @@ pub(super) fn content_tag(message: &Message) -> u32 {
 /// of its receivers ([`Span`]). The number of its source is then 5.
 pub(crate) const SPAN_FORMAT: u32 = 3;
 
+/// First format version of the Raft log in which an insert command can contain the queue limits of its tenant.
+pub(crate) const LIMITS_FORMAT: u32 = 5;
+/// Marks queue limits, which precede the source of the message. No kind of source has this number.
+const LIMITS: u8 = 7;
+
 const RECEIVER_QOS: u8 = 0b0011;
 const RECEIVER_RETAIN: u8 = 0b0100;
 const RECEIVER_IDENTIFIERS: u8 = 0b1000;
@@ -104,9 +111,15 @@ const RECEIVER_SPARES: u8 = 0b1_0000;
 
 /// Encodes a command that queues a message for some of its receivers, or for all of them. `origin` is the source that
 /// the command changes. `span` says for a QoS 2 message which receivers these are. It may be set only if all nodes can
-/// read [`SPAN_FORMAT`].
-pub(crate) fn insert(insert: &Insert, receivers: &[InboxReceiver], origin: &Origin, span: Option<Span>) -> Bytes {
-    let mut out = begin_insert(insert, receivers);
+/// read [`SPAN_FORMAT`], and `limits` only if they can read [`LIMITS_FORMAT`].
+pub(crate) fn insert(
+    insert: &Insert,
+    receivers: &[InboxReceiver],
+    origin: &Origin,
+    span: Option<Span>,
+    limits: Option<QueueLimits>,
+) -> Bytes {
+    let mut out = begin_insert(insert, receivers, limits);
     match origin {
         Origin::None => out.put_u8(0),
         Origin::Inbound { version, packet_id, has_other_receivers, .. } => {
@@ -138,17 +151,29 @@ pub(crate) fn insert(insert: &Insert, receivers: &[InboxReceiver], origin: &Orig
 
 /// Encodes a command that queues a message for some of its receivers, or for all of them. The message comes from a
 /// session that may be in another range. `span` says which receivers these are.
-pub(crate) fn insert_from(insert: &Insert, receivers: &[InboxReceiver], source: &Source, span: Span) -> Bytes {
-    let mut out = begin_insert(insert, receivers);
+pub(crate) fn insert_from(
+    insert: &Insert,
+    receivers: &[InboxReceiver],
+    source: &Source,
+    span: Span,
+    limits: Option<QueueLimits>,
+) -> Bytes {
+    let mut out = begin_insert(insert, receivers, limits);
     out.put_u8(6);
     put_source(&mut out, source);
     put_span(&mut out, span);
     finish_insert(out, insert, receivers, true)
 }
 
-fn begin_insert(insert: &Insert, receivers: &[InboxReceiver]) -> BytesMut {
+fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], limits: Option<QueueLimits>) -> BytesMut {
     let mut out = begin(INSERT, 300 + 24 * receivers.len() + insert.message.encoded_len_max());
     put_prefixed(&mut out, insert.tenant.as_str().as_bytes());
+    if let Some(limits) = limits {
+        out.put_u8(LIMITS);
+        put_varint(&mut out, limits.messages);
+        put_varint(&mut out, limits.bytes);
+        out.put_u8(encode_policy(limits.when_full));
+    }
     out
 }
 
@@ -186,7 +211,13 @@ fn finish_insert(mut out: BytesMut, insert: &Insert, receivers: &[InboxReceiver]
 
 pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
     let tenant = tenant_id(r.prefixed()?)?;
-    let origin = match r.u8()? {
+    let (mut kind, mut limits) = (r.u8()?, None);
+    if kind == LIMITS {
+        let (messages, bytes) = (r.varint()?, r.varint()?);
+        limits = Some(QueueLimits { messages, bytes, when_full: r.u8().and_then(decode_policy)? });
+        kind = r.u8()?;
+    }
+    let origin = match kind {
         0 => CommandOrigin::Nothing,
         kind @ (1 | 4 | 5) => {
             let (version, packet_id) = (read_version(&mut r)?, read_packet_id(&mut r)?);
@@ -221,7 +252,7 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
         0 => None,
         at => Some(WallMs(at)),
     };
-    Ok(InsertCommand { tenant, origin, receivers, cost, expires_at, body: r.rest() })
+    Ok(InsertCommand { tenant, limits, origin, receivers, cost, expires_at, body: r.rest() })
 }
 
 #[cfg(test)]
@@ -256,7 +287,7 @@ mod tests {
             origin: Origin::None,
             chain: None,
         };
-        let bytes = insert(&request, &request.receivers, &request.origin, None);
+        let bytes = insert(&request, &request.receivers, &request.origin, None, Some(crate::testing::LIMITS));
         let Ok(Command::Insert(read)) = Command::decode(bytes.clone()) else { panic!("expected an insert") };
         assert!(bytes.as_ptr_range().contains(&read.body.as_ptr()));
         assert_eq!(Message::decode(read.body), Ok(message));
@@ -270,5 +301,6 @@ mod tests {
             subscription_identifiers: vec![1, 70_000],
         };
         assert_eq!(read.receivers, [want]);
+        assert_eq!(read.limits, Some(crate::testing::LIMITS));
     }
 }

@@ -4,9 +4,9 @@ use super::SessionRange;
 use super::retry::refused;
 use crate::command::{self, KnownSource, Source, Span};
 use crate::reply::{self, Assigned, Numbered};
-use base_types::{Chain, Message, PacketId};
+use base_types::{Chain, Message, PacketId, TenantId};
 use bytes::Bytes;
-use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion};
+use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion};
 use std::sync::atomic::Ordering;
 
 /// Number of receivers in one command if a message has very many, so that no command occupies the replicas for long.
@@ -32,18 +32,26 @@ impl SessionRange {
             // them.
             Origin::Will { .. } | Origin::Left { .. } => usize::MAX,
         };
+        let limits = self.limits_of(&insert.tenant);
         self.in_parts(insert, receivers_max, |insert, part, span| {
             // Without the span, the first command stores the packet id. With this id, the others would look like
             // repetitions.
             let origin = if counts || span.after == 0 { &insert.origin } else { &Origin::None };
-            command::insert(insert, part, origin, counts.then_some(span))
+            command::insert(insert, part, origin, counts.then_some(span), limits)
         })
     }
 
     /// Queues a message that comes from a session in another range. `origin` of the insert is ignored.
     pub(crate) fn insert_from(&self, insert: Insert, source: Source) -> InboxFuture<Vec<InsertOutcome>> {
         let usual = (insert.message.cost() / 64).clamp(USUAL_RECEIVERS, RECEIVERS_MAX);
-        self.in_parts(insert, usual, |insert, part, span| command::insert_from(insert, part, &source, span))
+        let limits = self.limits_of(&insert.tenant);
+        self.in_parts(insert, usual, |insert, part, span| command::insert_from(insert, part, &source, span, limits))
+    }
+
+    /// Returns the current queue limits of a tenant, or `None` while some node can't read commands that carry them.
+    pub(crate) fn limits_of(&self, tenant: &TenantId) -> Option<QueueLimits> {
+        let limits = self.limits.read().as_ref()?.of(tenant);
+        self.range.may_write(command::LIMITS_FORMAT).then_some(limits)
     }
 
     /// Sends one command for each part of the receivers that `command` encodes.

@@ -3,6 +3,7 @@
 use super::SessionRange;
 use super::read_disk::EXPIRED_PER_READ;
 use crate::corrupt;
+use crate::limits;
 use crate::schema::will;
 use crate::state::subscriptions;
 use crate::tail::Page;
@@ -20,6 +21,7 @@ pub(super) fn view(
     max: usize,
 ) -> Result<Option<InboxView>, KvError> {
     let Some(mut view) = store.handle.shared.state.lock().outline(inbox) else { return Ok(None) };
+    view.limits = limits::effective(inbox, view.limits, store.limits_of(&inbox.tenant));
     let version = view.summary.version;
     store.range.read(&mut |keys| {
         view.subscriptions = subscriptions(version.incarnation, keys)?;

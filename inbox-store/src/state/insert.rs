@@ -4,6 +4,7 @@ use super::State;
 use crate::command::{CommandOrigin, InsertCommand, Receiver};
 use crate::inbox::{Inbox, NewEntry};
 use crate::ledger::Ledger;
+use crate::limits;
 use crate::reply;
 use crate::schema::body::{self, BodyId};
 use crate::schema::entry::{EntryBody, EntryHead};
@@ -79,7 +80,7 @@ impl State {
                 outcomes.push(InsertOutcome::NoInbox);
                 continue;
             };
-            let outcome = make_room(inbox, insert.cost, receiver.spares, cx.stamped, &mut self.ledger, space)?;
+            let outcome = make_room(inbox, insert, receiver.spares, cx.stamped, &mut self.ledger, space)?;
             outcomes.push(outcome);
             if !matches!(outcome, InsertOutcome::Stored | InsertOutcome::Dropped(DropCause::QueueFullOldest)) {
                 continue;
@@ -192,20 +193,24 @@ fn recent(seq: u64, receiver: &Receiver, message: Arc<Message>, cost: u64, body:
 /// `spares` is false if the command is of an older release, see [`Receiver::spares`].
 fn make_room(
     inbox: &mut Inbox,
-    cost: u64,
+    insert: &InsertCommand,
     spares: bool,
     now: WallMs,
     ledger: &mut Ledger,
     space: &mut dyn KvSpace,
 ) -> Result<InsertOutcome, KvError> {
-    let limits = inbox.record.limits;
+    let cost = insert.cost;
     let full = |inbox: &Inbox| {
-        let messages = inbox.queue.messages;
+        let (messages, limits) = (inbox.queue.messages, inbox.record.limits);
         // A message that is larger than the limit still fits into an empty queue.
         messages >= limits.messages || (messages > 0 && inbox.queue.bytes.saturating_add(cost) > limits.bytes)
     };
     if !full(inbox) {
         return Ok(InsertOutcome::Stored);
+    }
+    let limits = limits::effective(&inbox.id, inbox.record.limits, insert.limits);
+    if std::mem::replace(&mut inbox.record.limits, limits) != limits {
+        inbox.save_record(space);
     }
     let removed = expired_make_room(inbox, full, now, ledger, space)?;
     let mut dropped = 0;

@@ -7,12 +7,13 @@ use crate::inbox::Inbox;
 use crate::index::KnownSessions;
 use crate::ledger::Ledger;
 use crate::ledger::TenantUsage;
+use crate::limits;
 use crate::schema::ended::RemainingQueue;
 use crate::schema::inbox::Holder;
 use crate::tail::Page;
 use base_types::{ClientId, ClientKey, NodeRun, PacketId, TenantId, WallMs};
 use bytestring::ByteString;
-use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, QueueFill, SessionVersion};
+use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, QueueFill, QueueLimits, SessionVersion};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,10 +138,18 @@ impl State {
 
     /// Examines `max` sessions from the number `from` on, and adds the queues that are filled to `millionths`, or wait
     /// for an absent member of a shared subscription. Returns the number of the next session.
-    pub(crate) fn queues(&self, from: u64, max: usize, millionths: u64, into: &mut Vec<QueueFill>) -> Option<u64> {
+    pub(crate) fn queues(
+        &self,
+        from: u64,
+        max: usize,
+        millionths: u64,
+        limits_of: impl Fn(&TenantId) -> Option<QueueLimits>,
+        into: &mut Vec<QueueFill>,
+    ) -> Option<u64> {
         let mut sessions = self.inboxes.range(from..);
         for (_, inbox) in sessions.by_ref().take(max).filter(|(_, inbox)| inbox.queue.messages > 0) {
-            let (part, limits) = (|used: u64, of: u64| used.saturating_mul(1_000_000) / of.max(1), inbox.record.limits);
+            let limits = limits::effective(&inbox.id, inbox.record.limits, limits_of(&inbox.id.tenant));
+            let part = |used: u64, of: u64| used.saturating_mul(1_000_000) / of.max(1);
             let used = part(inbox.queue.messages, limits.messages).max(part(inbox.queue.bytes, limits.bytes));
             let is_member = inbox.subscriptions.shared > 0;
             if used >= millionths || is_member && matches!(inbox.record.holder, Holder::DetachedAt(_)) {

@@ -480,7 +480,7 @@ impl World {
                 (insert.message, insert.origin) = (Arc::new(message), origin);
                 let want = self.model.insert(&insert, now).map_err(|()| InboxError::Fenced);
                 let got = reply::read_outcomes(
-                    self.apply(command::insert(&insert, &insert.receivers, &insert.origin, None)),
+                    self.apply(command::insert(&insert, &insert.receivers, &insert.origin, None, None)),
                     insert.receivers.len(),
                 );
                 assert_eq!(got, want);
@@ -823,7 +823,7 @@ fn a_run_of_acknowledged_messages_is_removed_together() {
     let version = reply::read_attached(attached).unwrap().version.unwrap();
     for n in 0..10 {
         let insert = crate::testing::insert(&[n], vec![to("a", version.incarnation)]);
-        world.apply(command::insert(&insert, &insert.receivers, &insert.origin, None));
+        world.apply(command::insert(&insert, &insert.receivers, &insert.origin, None, None));
     }
     let bytes = world.state().stats().queued_bytes;
     let keys = Counted { keys: world.replicas.space(), gets: Cell::new(0) };

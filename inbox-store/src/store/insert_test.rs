@@ -1,6 +1,8 @@
 //! Tests of QoS 2 messages from clients with persistent sessions: each receiver gets a message once, whatever fails.
 
 use super::store_test::{Node, payloads};
+use crate::TenantLimits;
+use crate::command::LIMITS_FORMAT;
 use crate::range::USUAL_RECEIVERS;
 use crate::testing::{LIMITS, attach, inbox, insert, to};
 use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT};
@@ -136,4 +138,32 @@ async fn while_older_releases_run_one_command_has_all_receivers_of_a_message() {
     range.lost.store(0, Ordering::Relaxed);
     let repeated = node.store.insert(from_publisher(publisher, b"x", &receivers)).await.unwrap();
     assert_eq!(repeated, vec![InsertOutcome::Repeated; MANY]);
+}
+
+/// Returns how many messages a session with a limit of 2 holds after each step. A step changes the limit of the tenant,
+/// and queues 4 messages.
+async fn queued_after_changes(log_format: u32, client: &str, steps: [u64; 3]) -> Vec<u64> {
+    let (node, _) = Node::restricted(log_format);
+    let version = node.attach(Attach { limits: QueueLimits { messages: 2, ..LIMITS }, ..attach(client, 100) }).await;
+    let mut queued = Vec::new();
+    for messages in steps {
+        node.store.set_limits(TenantLimits { defaults: QueueLimits { messages, ..LIMITS }, own: [].into() });
+        for _ in 0..4 {
+            node.store.insert(insert(b"x", vec![to(client, version.incarnation)])).await.unwrap();
+        }
+        queued.push(node.store.stored_messages());
+    }
+    queued
+}
+
+#[tokio::test]
+async fn a_raised_limit_applies_to_an_existing_queue_and_a_lowered_one_drops_nothing() {
+    assert_eq!(queued_after_changes(LIMITS_FORMAT, "c", [2, 5, 1]).await, [2, 5, 5]);
+}
+
+#[tokio::test]
+async fn a_queue_keeps_its_limit_while_older_releases_run_or_if_it_belongs_to_a_bridge() {
+    assert_eq!(queued_after_changes(LIMITS_FORMAT - 1, "c", [2, 5, 1]).await, [2, 2, 2]);
+    let bridge = format!("{}cloud", base_types::ClientId::BRIDGE);
+    assert_eq!(queued_after_changes(LIMITS_FORMAT, &bridge, [2, 5, 1]).await, [2, 2, 2]);
 }
