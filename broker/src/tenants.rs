@@ -49,7 +49,7 @@ impl Tenant {
         Arc::new(tenant)
     }
 
-    /// Returns the settings in force. A connection keeps those of its CONNECT, except for the quotas.
+    /// Returns the settings in force. A connection keeps some of those of its CONNECT ([`Settings::updated`]).
     pub(crate) fn settings(&self) -> Guard<Arc<Settings>> {
         self.settings.load()
     }

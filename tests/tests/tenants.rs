@@ -417,3 +417,46 @@ fn only_a_cluster_with_several_tenants_shows_their_list_and_a_deleted_tenant_has
     );
     Ok(())
 }
+
+#[test]
+fn a_raised_queue_limit_applies_to_an_offline_session_at_once() -> io::Result<()> {
+    let mut node = node("tenants: {acme: {SessionInboxSize: 3}}\n")?;
+    let mut sleeper = Client::connect(node.mqtt(), &stored("acme", "sleeper"))?;
+    sleeper.subscribe("queue", 1)?;
+    sleeper.disconnect()?;
+    let publish = |node: &Node, mut numbers: std::ops::Range<u32>| {
+        let mut publisher = Client::connect(node.mqtt(), &live("acme", "publisher"))?;
+        numbers.try_for_each(|number| publisher.publish("queue", &number.to_string(), 1, false).map(drop))
+    };
+    publish(&node, 0..3)?;
+    assert!(node.run(&["tenant", "set", "acme", "SessionInboxSize=10"])?.0);
+    let shown = node.ask("GET /api/v1/clients/sleeper?tenant=acme", &[], "")?.1;
+    assert_eq!(serde_json::from_str::<Value>(&shown)?["waitingMax"], 10, "{shown}");
+    publish(&node, 3..6)?;
+    // A lowered limit waits for the next CONNECT, so that it drops nothing.
+    assert!(node.run(&["tenant", "unset", "acme", "SessionInboxSize"])?.0);
+    node.daemon().kill()?;
+    node.restart()?;
+    publish(&node, 6..8)?;
+    let mut sleeper = Client::connect(node.mqtt(), &stored("acme", "sleeper"))?;
+    (0..8).try_for_each(|number| sleeper.message().map(|it| assert_eq!(it.payload, number.to_string())))
+}
+
+#[test]
+fn changed_limits_apply_to_connected_clients_unless_they_were_agreed_at_connect() -> io::Result<()> {
+    let node = node("tenants: {acme: {MaxTopicFiltersPerInbox: 1}}\n")?;
+    let set = |values: &[&str]| node.run(&[&["tenant", "set", "acme"], values].concat()).map(|it| assert!(it.0));
+    let mut client = Client::connect(node.mqtt(), &live("acme", "a"))?;
+    assert_eq!([client.subscribe("one", 2)?, client.subscribe("two", 2)?], [2, QUOTA_EXCEEDED]);
+    set(&["MaxTopicFiltersPerInbox=2", "MaximumQoS=0"])?;
+    wait_until("the raised limit applies", Duration::from_secs(30), || Ok(client.subscribe("two", 2)? == 2))?;
+
+    // This message costs a pause of more than an hour in each direction, which ends with the limits.
+    set(&["InBoundBandWidth=1", "OutBoundBandWidth=1"])?;
+    client.publish("one", &"x".repeat(5000), 0, false)?;
+    set(&["InBoundBandWidth=0", "OutBoundBandWidth=0", "MsgPubPerSec=1"])?;
+    wait_until("the client is disconnected", Duration::from_secs(30), || {
+        Ok(client.publish("other", "x", 1, false).is_err())
+    })?;
+    wait_until("the rate is the cause", LIMIT, || Ok(node.log().contains("more messages per second")))
+}

@@ -1,6 +1,6 @@
 //! Handles CONNECT, CONNACK (5.0 §3.1, §3.2) and authentication (§4.12).
 
-use crate::inbound::{Delayed, IdSet, Rate};
+use crate::inbound::{Delayed, IdSet};
 use crate::keep_alive::KeepAlive;
 use crate::outbound::{AliasesOut, InboxReader, Window};
 use crate::reason::{self, Fault, Restriction};
@@ -325,9 +325,6 @@ impl Session {
         let keep_alive = settings.keep_alive(self.is_v5(), connecting.keep_alive);
         let silence = if self.is_v5() { 0 } else { settings.max_silence_seconds };
         self.keep_alive = KeepAlive::connected(now, keep_alive).capped(silence);
-        if settings.msg_pub_per_sec > 0 {
-            self.inbound.rate = Some(Box::new(Rate::new(now, settings.msg_pub_per_sec)));
-        }
         let bridge_limit = if self.is_bridge { BRIDGE_SENDING_MAXIMUM } else { u16::MAX };
         let limit = connecting.receive_maximum.min(settings.sending_maximum).min(bridge_limit);
         self.window = Window::new(attached.first_seq.max(1), limit);

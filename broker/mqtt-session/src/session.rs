@@ -175,7 +175,7 @@ impl Session {
     }
 
     /// Replaces the settings by those of the client's tenant, which only the login tells. Call this before the outcome
-    /// of the authentication.
+    /// of the authentication. After that, pass only the result of [`Settings::updated`].
     pub fn use_settings(&mut self, settings: Arc<Settings>) {
         self.settings = settings;
     }

@@ -70,6 +70,33 @@ impl Settings {
         }
     }
 
+    /// Returns the settings for a connection that has these ones, after those of its tenant have changed to `new`. The
+    /// connection keeps what was agreed at CONNECT, because MQTT has no way to announce a change.
+    #[must_use]
+    pub fn updated(&self, new: &Self) -> Self {
+        let queue = self.queue_limits().updated(new.queue_limits());
+        Self {
+            max_keep_alive_seconds: self.max_keep_alive_seconds,
+            min_keep_alive_seconds: self.min_keep_alive_seconds,
+            max_silence_seconds: self.max_silence_seconds,
+            max_session_expiry_seconds: self.max_session_expiry_seconds,
+            min_session_expiry_seconds: self.min_session_expiry_seconds,
+            force_transient: self.force_transient,
+            max_user_payload_bytes: self.max_user_payload_bytes,
+            retain_enabled: self.retain_enabled,
+            wildcard_subscription_enabled: self.wildcard_subscription_enabled,
+            subscription_identifier_enabled: self.subscription_identifier_enabled,
+            shared_subscription_enabled: self.shared_subscription_enabled,
+            maximum_qos: self.maximum_qos,
+            max_topic_alias: self.max_topic_alias,
+            receiving_maximum: self.receiving_maximum,
+            sending_maximum: self.sending_maximum,
+            session_inbox_size: u32::try_from(queue.messages).unwrap_or(u32::MAX),
+            session_inbox_bytes: queue.bytes,
+            ..new.clone()
+        }
+    }
+
     /// Returns whether a topic name or filter is within the limits for its length, its levels and the length of each
     /// level. A topic that is shorter than the smallest limit cannot exceed any of them, so nothing else is checked.
     pub(crate) fn allows_topic(&self, topic: &str) -> bool {

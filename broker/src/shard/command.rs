@@ -1,6 +1,7 @@
 //! Executes the commands that a shard receives from other threads.
 
 use super::deliver::Frames;
+use super::quotas::UpdatedSettings;
 use super::{Conn, Shard};
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
@@ -109,13 +110,15 @@ impl Shard {
     }
 
     /// Ends the connections of clients that an operator has banned, whose tenant is disabled, or that the access rules
-    /// no longer allow to connect.
+    /// no longer allow to connect. Applies the current rules and settings to the others.
     fn end_unauthorized(self: &Rc<Self>) {
+        let mut settings = UpdatedSettings::new();
         for conn in self.connections() {
             let reason = self.reason_to_leave(&mut conn.borrow_mut());
             match reason {
                 Some(reason) => self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard }),
                 None => {
+                    self.update_settings(&conn, &mut settings);
                     self.end_pause(&mut conn.borrow_mut());
                     self.apply_rules_to_streams(&mut conn.borrow_mut());
                     let has_room = self.drop_denied(&mut conn.borrow_mut());

@@ -103,6 +103,10 @@ impl Identity {
         self.coverage == Coverage::Whole || self.permissions.may_receive(topic)
     }
 
+    pub(super) fn is_logged_in(&self) -> bool {
+        self.accepted.is_some() || self.principal.is_some()
+    }
+
     pub(super) fn key(&self) -> Option<ClientKey> {
         let Principal { tenant, client, .. } = self.principal.as_ref()?;
         Some(ClientKey { tenant: tenant.clone(), client: client.clone() })
@@ -252,9 +256,8 @@ impl Shard {
     pub(super) fn find_ban(&self, conn: &Conn, client: Option<&ClientId>) -> Option<BanKind> {
         let client = client.or(conn.session.client_id()).map_or("", |client| client.as_str());
         let mut users = [&*conn.identity.user, conn.identity.sent_user.as_deref().unwrap_or_default()];
-        let is_logged_in = conn.identity.accepted.is_some() || conn.identity.principal.is_some();
         // Another tenant may have a client or a user with this name, and only the login tells the tenant.
-        let client = if is_logged_in || !self.node.access.has_tenants() {
+        let client = if conn.identity.is_logged_in() || !self.node.access.has_tenants() {
             client
         } else {
             users = ["", ""];

@@ -1,12 +1,50 @@
-//! Applies the quotas of a tenant to its connections.
+//! Applies the settings and quotas of a tenant to its connections.
 
 use super::Shard;
 use super::connection::Conn;
 use super::throttle::Throttle;
 use crate::records::events::EventClient;
 use crate::tenants::quotas::Shortage;
+use base_types::TenantId;
+use mqtt_session::Settings;
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Settings of connections that differ from those of their tenants. Connections with equal settings share them.
+pub(super) type UpdatedSettings = HashMap<TenantId, Vec<Arc<Settings>>>;
 
 impl Shard {
+    /// Applies the current settings of its tenant to a connection, as far as [`Settings::updated`] allows.
+    pub(super) fn update_settings(&self, shared: &Rc<RefCell<Conn>>, known: &mut UpdatedSettings) {
+        let conn = &mut *shared.borrow_mut();
+        let (old, current) = (conn.session.settings(), conn.identity.tenant.settings());
+        if !conn.identity.is_logged_in() || std::ptr::eq(old, &**current) {
+            return;
+        }
+        let new = old.updated(&current);
+        let is_input_changed = old.in_bound_band_width != new.in_bound_band_width;
+        let is_output_changed = old.out_bound_band_width != new.out_bound_band_width;
+        let known = known.entry(conn.identity.tenant.id.clone()).or_default();
+        let equal = [&*current].into_iter().chain(&*known).find(|settings| ***settings == new).cloned();
+        conn.session.use_settings(equal.unwrap_or_else(|| {
+            let new = Arc::new(new);
+            known.push(Arc::clone(&new));
+            new
+        }));
+        // A pause that the old limit has caused can last for hours.
+        if is_input_changed {
+            conn.input.throttle = Throttle::default();
+            conn.wake();
+        }
+        if is_output_changed {
+            conn.output.throttle = Throttle::default();
+            conn.wake();
+            self.mark_dirty(shared, conn);
+        }
+    }
+
     /// Ends a pause of reading if the quota that caused it was changed.
     pub(super) fn end_pause(&self, conn: &mut Conn) {
         let (now, has_own_limit) = (self.node.clock.now(), conn.session.settings().in_bound_band_width > 0);

@@ -92,8 +92,8 @@ enum TenantCommand {
     },
     /// Change a tenant's settings or quotas on all nodes
     ///
-    /// These values override the configuration files. Quotas and `Enabled` apply immediately; other settings apply the
-    /// next time a client connects.
+    /// These values override the configuration files. They apply immediately, except that a lowered queue limit and the
+    /// values agreed at CONNECT, such as MaximumQoS, apply the next time a client connects.
     Set {
         /// Name of the tenant
         name: String,

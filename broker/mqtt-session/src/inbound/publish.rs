@@ -1,6 +1,6 @@
 //! Handles PUBLISH and PUBREL from the client (5.0 §3.3, §4.3).
 
-use super::{AliasesIn, EarlierUse, PendingAck, Waiting};
+use super::{AliasesIn, EarlierUse, PendingAck, Rate, Waiting};
 use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, TENANT_IS_FULL};
 use crate::session::{Phase, Session};
 use crate::{Action, OpId, PublishOutcome};
@@ -18,9 +18,8 @@ impl Session {
         publish: Publish,
         out: &mut Vec<Action>,
     ) -> Result<(), Fault> {
-        if let Some(rate) = &mut self.inbound.rate
-            && !rate.take(now, self.settings.msg_pub_per_sec)
-        {
+        let limit = self.settings.msg_pub_per_sec;
+        if limit > 0 && !self.inbound.rate.get_or_insert_with(|| Box::new(Rate::new(now, limit))).take(now, limit) {
             return Err(Fault::restricted(
                 Restriction::MessageRate,
                 "the client published more messages per second than allowed",
