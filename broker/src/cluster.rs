@@ -39,6 +39,7 @@ pub(crate) use certificates::NodeCertificates;
 pub(crate) use clock::{follow as follow_clocks, serve as serve_clock};
 pub(crate) use control::Control;
 pub(crate) use dead_nodes::run_dead_nodes;
+pub(crate) use facts::is_draining;
 pub(crate) use history_events::{Home, describe_member, log_recovery, range_recovered};
 pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};

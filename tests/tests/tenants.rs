@@ -169,6 +169,53 @@ fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
 }
 
 #[test]
+fn no_quota_refuses_clients_that_fail_over() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    run(&cluster, 0, "tenant set acme TotalConnections=4 TotalTransientSubscriptions=4")?;
+    let connect_all = |cluster: &Cluster<'_>, node: usize| -> io::Result<Vec<Client>> {
+        let connect = |id| Client::connect(cluster.mqtt(node), &live("acme", id));
+        let mut clients = ["a", "b", "c", "d"].into_iter().map(connect).collect::<io::Result<Vec<_>>>()?;
+        for client in &mut clients {
+            // A store may be electing a leader, which is no matter of the quota.
+            wait_until("the client has subscribed", LIMIT, || {
+                let code = client.subscribe("t", 0)?;
+                assert_ne!(code, QUOTA_EXCEEDED, "node {node}");
+                Ok(code == 0)
+            })?;
+        }
+        Ok(clients)
+    };
+    let until_counted = |cluster: &Cluster<'_>| {
+        let is_counted = |node| {
+            let shown = show(cluster, node, "acme")?;
+            io::Result::Ok(shown["clients"] == 4 && shown["subscriptions"] == 4)
+        };
+        (0..3).try_for_each(|node| wait_until("all nodes have counted the clients", LIMIT, || is_counted(node)))
+    };
+    let _half_open = connect_all(&cluster, 0)?;
+    until_counted(&cluster)?;
+    let on_hanging_node = connect_all(&cluster, 1)?;
+    until_counted(&cluster)?;
+    cluster.stop(1)?;
+    let clients = connect_all(&cluster, 2);
+    cluster.resume(1)?;
+    drop((clients?, on_hanging_node));
+    cluster.wait_whole(LIMIT)?;
+    wait_until("the clients have left", LIMIT, || Ok(show(&cluster, 0, "acme")?["clients"] == 0))?;
+
+    let _on_killed_node = connect_all(&cluster, 2)?;
+    until_counted(&cluster)?;
+    run(&cluster, 0, "tenant set acme TotalConnectPerSecond=1")?;
+    cluster.kill(2)?;
+    let mut clients = connect_all(&cluster, 0)?;
+    assert_eq!(Client::refused(cluster.mqtt(1), &live("acme", "new"))?, QUOTA_EXCEEDED, "the quota still holds");
+    assert_eq!(clients[0].subscribe("more", 0)?, QUOTA_EXCEEDED);
+    Ok(())
+}
+
+#[test]
 fn the_rates_of_a_tenant_are_limited_for_all_its_clients_together() -> io::Result<()> {
     let node = node("tenants: {acme: {TotalConnectPerSecond: 2}, slow: {TotalInboundBytesPerSecond: 20000}}\n")?;
     let (began, mut accepted) = (Instant::now(), 0);

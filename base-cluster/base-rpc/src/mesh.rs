@@ -63,6 +63,8 @@ impl Service {
     pub(crate) const RELAYED: Self = Self(12);
     /// `base-kv`: time that the called node waits for the answers to its heartbeats.
     pub const LINKS: Self = Self(13);
+    /// `broker`: current number of a tenant's clients and their subscriptions on the called node.
+    pub const RECOUNT: Self = Self(14);
 }
 
 /// Reason why a call to another node has no reply.

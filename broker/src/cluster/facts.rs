@@ -4,6 +4,7 @@
 //! Each encoded value begins with the version of its format. Only the number of voters has no version. A value that
 //! can't be decoded counts as missing.
 
+use base_cluster::Facts;
 use base_kv_api::balance::{ReplicaView, Role};
 use base_kv_api::{FIRST_LOG_FORMAT, RangeId, ReplicaId};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
@@ -69,6 +70,11 @@ pub(crate) struct About {
     pub(crate) api: String,
     /// The node is about to stop, or was taken out for maintenance.
     pub(crate) draining: bool,
+}
+
+/// Returns whether a node has announced that it is being drained or stopped.
+pub(crate) fn is_draining(facts: &Facts, node: NodeId) -> bool {
+    facts.get(node, ABOUT).and_then(|bytes| About::decode(bytes.clone()).ok()).is_some_and(|about| about.draining)
 }
 
 impl About {

@@ -12,6 +12,7 @@
 //! have moved on.
 
 mod receive;
+mod recount;
 #[cfg(test)]
 mod remote_test;
 mod unconfirmed;
@@ -28,6 +29,7 @@ use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use receive::Receiver;
+use recount::Responder;
 use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -73,6 +75,7 @@ impl OtherNodes {
         let (alive, known, arrived, latest) = Default::default();
         let remote = Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, node: OnceLock::new() });
         remote.mesh.serve(Service::LIVE, Arc::new(Receiver(Arc::downgrade(&remote))));
+        remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
         remote
     }
 

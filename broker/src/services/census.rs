@@ -1,12 +1,13 @@
 //! Counts what each tenant uses on this node once a second, shares it by gossip, and adds the figures of the other
 //! nodes.
 
+use crate::cluster::is_draining;
 use crate::delivery::node::Node;
 use crate::tenants::Tenant;
 use crate::tenants::quotas::Quota;
 use crate::tenants::usage::Figures;
 use base_cluster::Cluster;
-use base_types::{NodeId, TenantId};
+use base_types::{NodeId, NodeRun, TenantId};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -38,19 +39,22 @@ struct Census {
     cluster: Option<Cluster>,
     keys: [String; PARTS],
     parts: HashMap<(NodeId, usize), Part>,
+    /// Other nodes that are being drained or stopped.
+    draining: Vec<NodeRun>,
 }
 
 /// Takes a census each second, until `stop`.
 pub(super) async fn run(node: Arc<Node>, cluster: Option<Cluster>, stop: CancellationToken) {
     let keys = std::array::from_fn(|part| format!("tenant-usage/{part}"));
     let mut last = node.clock.now();
-    let mut census = Census { node, cluster, keys, parts: HashMap::new() };
+    let mut census = Census { node, cluster, keys, parts: HashMap::new(), draining: Vec::new() };
     loop {
         let now = census.node.clock.now();
         census.take(now.duration_since(std::mem::replace(&mut last, now)));
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(COUNT_EVERY) => {}
+            () = census.follow_drains() => {}
         }
     }
 }
@@ -70,10 +74,39 @@ fn decode(shared: &[u8]) -> Vec<(TenantId, Figures)> {
 }
 
 impl Census {
+    fn serves(&self, node: NodeRun) -> bool {
+        self.node.other_nodes.is_reachable(node) && !self.draining.contains(&node)
+    }
+
+    fn expect_failovers(&self, tenants: &[Arc<Tenant>]) {
+        let now = self.node.clock.now();
+        tenants.iter().for_each(|tenant| tenant.expect_failovers(&|node| self.serves(node), now));
+    }
+
+    /// Notices at once when a node begins to drain, because its clients may arrive before the next census. Never
+    /// returns.
+    async fn follow_drains(&mut self) {
+        if let Some(cluster) = self.cluster.clone() {
+            let mut facts = cluster.facts();
+            facts.mark_changed();
+            while facts.changed().await.is_ok() {
+                let (members, facts) = (cluster.members().borrow().clone(), facts.borrow().clone());
+                let peers = members.live_peers().map(|member| member.run);
+                let draining: Vec<_> = peers.filter(|run| is_draining(&facts, run.node)).collect();
+                if draining != self.draining {
+                    self.draining = draining;
+                    self.expect_failovers(&self.node.tenants.all());
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
     fn take(&mut self, passed: Duration) {
         self.count_stored();
         self.add_other_nodes();
         let tenants = self.node.tenants.all();
+        self.expect_failovers(&tenants);
         let (mut changed, mut connected, mut in_use, mut stored) = ([false; PARTS], 0, 0, 0);
         for tenant in &tenants {
             let (has_changed, all) = tenant.complete_census(passed);
@@ -129,7 +162,8 @@ impl Census {
         let Some(cluster) = &self.cluster else { return };
         let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
         let mut before = std::mem::take(&mut self.parts);
-        for node in members.live_peers().map(|member| member.run.node) {
+        for run in members.live_peers().map(|member| member.run) {
+            let (node, is_leaving) = (run.node, !self.serves(run));
             for (index, shared) in self.keys.iter().enumerate().filter_map(|(i, key)| Some((i, facts.get(node, key)?)))
             {
                 let same = before.remove(&(node, index)).filter(|part| part.shared == *shared);
@@ -138,7 +172,7 @@ impl Census {
                     // The totals of a tenant that has left must not keep it in use.
                     let tenants = &self.node.tenants;
                     let tenant = if figures.is_in_use() { Some(tenants.find(id)) } else { tenants.known(id) };
-                    tenant.inspect(|tenant| tenant.meter.tally().next_others.add(figures));
+                    tenant.inspect(|tenant| tenant.meter.tally().next_others.add(run, is_leaving, figures));
                 }
                 self.parts.insert((node, index), part);
             }

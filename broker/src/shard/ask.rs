@@ -1,16 +1,19 @@
 //! Delays what a client wants to publish and subscribe to until a service has decided about it
-//! ([`Answers`](mqtt_auth::Answers)). Meanwhile nothing is read from this client, and all others are served.
+//! ([`Answers`](mqtt_auth::Answers)), or until the subscriptions of its tenant are recounted. Meanwhile nothing is read
+//! from this client, and all others are served.
 
 use super::connection::Conn;
 use super::publish::Published;
 use super::{Moment, Shard};
-use base_types::{Message, WallMs};
+use crate::tenants::Tenant;
+use base_types::{Message, SubscriptionFilter, WallMs};
 use futures_util::future::join_all;
 use mqtt_auth::{Action, Principal};
 use mqtt_session::{OpId, SubscribeEntry};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use stream_api::Subscription;
 
 /// Requests of a client that wait for the decision of a service, in their order.
@@ -25,6 +28,8 @@ pub(super) struct Asking {
 pub(super) enum Asked {
     Publish(Published),
     Subscribe(OpId, Vec<SubscribeEntry>),
+    /// Needs no decision, but must not overtake a SUBSCRIBE.
+    Unsubscribe(OpId, Vec<SubscriptionFilter>),
 }
 
 impl Asked {
@@ -32,6 +37,7 @@ impl Asked {
         let subscribe = |filter, entry: &SubscribeEntry| Action::Subscribe { filter, qos: entry.options.qos };
         match self {
             Self::Publish(published) => vec![publishing(&published.message)],
+            Self::Unsubscribe(..) => Vec::new(),
             Self::Subscribe(_, entries) => {
                 let filters = entries.iter().map(|entry| subscribe(entry.filter.to_text(), entry));
                 filters.chain(entries.iter().filter_map(|entry| Some(subscribe(stream_right(entry)?, entry)))).collect()
@@ -60,8 +66,10 @@ impl Conn {
     /// wait for earlier ones.
     pub(super) fn may_publish(&self, message: &Message) -> Option<bool> {
         let Some(client) = &self.identity.principal else { return Some(false) };
-        let Some(answers) = client.answers() else { return Some(true) };
-        if self.is_asking() { None } else { answers.known(client, &publishing(message)) }
+        if self.is_asking() {
+            return None;
+        }
+        client.answers().map_or(Some(true), |answers| answers.known(client, &publishing(message)))
     }
 }
 
@@ -94,6 +102,11 @@ impl Shard {
             };
             let Some((actions, client)) = next else { break };
             let mut allowed = ask(&client, &actions).await;
+            let tenant = self.tenant_to_recount(&conn.borrow());
+            let recount = match tenant {
+                Some(tenant) => Some(self.node.other_nodes.recount(&tenant, &client.client).await),
+                None => None,
+            };
             let at = self.moment();
             let request = conn.borrow_mut().rare().asking.requests.pop_front();
             match request {
@@ -105,7 +118,13 @@ impl Shard {
                     of_streams.zip(rights).for_each(|((allowed, _), has_right)| *allowed &= has_right);
                     // Nobody would remove the subscriptions of a connection that has ended meanwhile.
                     if conn.session.is_connected() {
-                        self.subscribe_decided(&mut conn, op, entries, &allowed);
+                        self.subscribe_decided(&mut conn, op, entries, &allowed, recount);
+                    }
+                }
+                Some(Asked::Unsubscribe(op, filters)) => {
+                    let mut conn = conn.borrow_mut();
+                    if conn.session.is_connected() {
+                        self.unsubscribe_now(&mut conn, op, filters);
                     }
                 }
                 None => break,
@@ -117,6 +136,12 @@ impl Shard {
         conn.session.progress(now);
         self.schedule(&mut conn, now);
         conn.wake_if_needed();
+    }
+
+    /// Returns the tenant of a client whose next request is a SUBSCRIBE that needs a recount.
+    fn tenant_to_recount(&self, conn: &Conn) -> Option<Arc<Tenant>> {
+        let Asked::Subscribe(_, entries) = conn.rare.as_ref()?.asking.requests.front()? else { return None };
+        self.needs_recount(conn, entries).then(|| Arc::clone(&conn.identity.tenant))
     }
 
     fn publish_decided(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, published: Published, allowed: &[bool]) {
@@ -141,7 +166,6 @@ mod tests {
     };
     use mqtt_codec::{Packet, Version};
     use retain_store::RetainConfig;
-    use std::sync::Arc;
     use tokio::sync::Semaphore;
 
     /// Service that allows everything, but answers only once it has a permit.

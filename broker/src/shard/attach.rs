@@ -10,7 +10,8 @@ use crate::delivery::live::SessionRef;
 use crate::delivery::routing::DeliveryPath;
 use crate::records::refusals::Reason;
 use crate::tenants::admission::{Admission, Applicant};
-use crate::tenants::quotas::Shortage;
+use crate::tenants::quotas::{Quota, Shortage};
+use crate::tenants::usage::Recount;
 use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
 use futures_util::FutureExt;
@@ -19,6 +20,7 @@ use mqtt_auth::{Permissions, Principal, UserName};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{AttachRequest, Event, SubscribeEntry};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 use tracing::debug;
 
@@ -57,6 +59,19 @@ struct Claimed {
     older: Option<SessionRef>,
 }
 
+/// Reason why the client id was not registered for a connection.
+enum Unclaimed {
+    Refused(ReasonCode),
+    /// The tenant is at its connection quota by the last census, which may still count this client elsewhere.
+    NeedsRecount,
+}
+
+impl From<ReasonCode> for Unclaimed {
+    fn from(reason: ReasonCode) -> Self {
+        Self::Refused(reason)
+    }
+}
+
 impl Conn {
     /// Returns the key of the client's stored session, and the identifier by which its store recognizes this
     /// connection.
@@ -91,17 +106,29 @@ impl Shard {
         }
         let service = conn.identity.principal.clone().filter(|client| client.answers().is_some());
         let Some((client, will)) = service.zip(request.will.as_ref().map(|will| publishing(&will.message))) else {
-            return self.take_session(conn, id, request, true);
+            return self.take_session(conn, id, request, true, None);
         };
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
             let may_have_will = ask(&client, &[will]).await == [true];
-            if let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_open()) {
-                let events = shard.take_session(&mut conn.borrow_mut(), id, request, may_have_will);
-                events.into_iter().for_each(|event| shard.dispatch_to(&conn, event));
-            }
+            shard.take_session_later(me, id, request, may_have_will, None);
         });
         Vec::new()
+    }
+
+    /// Calls [`Self::take_session`] after a wait, if the connection is still open.
+    fn take_session_later(
+        self: &Rc<Self>,
+        me: SessionRef,
+        id: ClientKey,
+        request: AttachRequest,
+        may_have_will: bool,
+        recount: Option<Recount>,
+    ) {
+        if let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) {
+            let events = self.take_session(&mut conn.borrow_mut(), id, request, may_have_will, recount);
+            events.into_iter().for_each(|event| self.dispatch_to(&conn, event));
+        }
     }
 
     /// Takes over the session of a client, whose will a service has allowed if `may_have_will`. Returns the outcome for
@@ -112,10 +139,19 @@ impl Shard {
         id: ClientKey,
         request: AttachRequest,
         may_have_will: bool,
+        recount: Option<Recount>,
     ) -> Vec<Event> {
-        let claimed = match self.claim(conn, &id, &request, may_have_will) {
+        let claimed = match self.claim(conn, &id, &request, may_have_will, recount) {
             Ok(claimed) => claimed,
-            Err(reason) => return vec![Event::Attached(Err(reason))],
+            Err(Unclaimed::Refused(reason)) => return vec![Event::Attached(Err(reason))],
+            Err(Unclaimed::NeedsRecount) => {
+                let (me, shard, tenant) = (conn.me, Rc::clone(self), Arc::clone(&conn.identity.tenant));
+                self.spawn_for(me, async move {
+                    let recount = shard.node.other_nodes.recount(&tenant, &id.client).await;
+                    shard.take_session_later(me, id, request, may_have_will, Some(recount));
+                });
+                return Vec::new();
+            }
         };
         let ends_with_connection = request.expiry_secs == 0;
         let limits = conn.identity.bridge.as_ref().map(|bridge| bridge.queue);
@@ -179,33 +215,39 @@ impl Shard {
         id: &ClientKey,
         request: &AttachRequest,
         may_have_will: bool,
-    ) -> Result<Claimed, ReasonCode> {
+        recount: Option<Recount>,
+    ) -> Result<Claimed, Unclaimed> {
         if id.client.is_bridge() && conn.identity.bridge.is_none() {
             conn.report.refusal = Some(Reason::IdOfBridge);
-            return Err(ReasonCode::ClientIdentifierNotValid);
+            return Err(ReasonCode::ClientIdentifierNotValid.into());
         }
         let permissions = conn.identity.permissions(&self.node.access);
         let will = request.will.as_ref().map(|will| &will.message);
         if !permissions.may_connect() {
             conn.report.refusal = Some(Reason::ConnectDenied);
-            return Err(ReasonCode::NotAuthorized);
+            return Err(ReasonCode::NotAuthorized.into());
         }
         let may_publish = |will: &Message| permissions.may_publish(&will.topic, will.qos, will.retain);
         if !may_have_will || will.is_some_and(|will| !may_publish(will)) {
             conn.report.refusal = Some(Reason::WillDenied);
-            return Err(ReasonCode::NotAuthorized);
+            return Err(ReasonCode::NotAuthorized.into());
         }
         let is_stored = request.expiry_secs > 0 || request.will.is_some();
         let (tenant, now) = (&conn.identity.tenant, self.node.clock.now());
         let is_here = || self.node.registry.find(id).is_some();
-        let admission = match tenant.admit(&self.node.inbox, Applicant { id, is_stored, is_here: &is_here }, now) {
+        let is_reachable = |node| self.node.other_nodes.is_reachable(node);
+        let applicant = Applicant { id, is_stored, is_here: &is_here, recount, is_reachable: &is_reachable };
+        let admission = match tenant.admit(&self.node.inbox, applicant, now) {
             Ok(admission) => admission,
+            Err(Quota::Connections) if recount.is_none() && self.node.other_nodes.is_in_cluster() => {
+                return Err(Unclaimed::NeedsRecount);
+            }
             Err(quota) => {
                 // The end of the connection is logged with this reason.
                 let shortage = Shortage::Quota(quota);
                 tenant.count_refusal(shortage, now);
                 conn.report.refusal = Some(Reason::Quota { setting: shortage.setting(), text: shortage.text() });
-                return Err(ReasonCode::QuotaExceeded);
+                return Err(ReasonCode::QuotaExceeded.into());
             }
         };
         let principal = conn.identity.principal.as_ref();
@@ -216,7 +258,7 @@ impl Shard {
         let stamp = self.node.client_connections.stamp(self.node.clock.wall().max(after));
         let Ok(older) = self.node.registry.claim(id.clone(), conn.me, &owner, adopts, stamp) else {
             conn.report.refusal = Some(Reason::OtherUser);
-            return Err(ReasonCode::ClientIdentifierNotValid);
+            return Err(ReasonCode::ClientIdentifierNotValid.into());
         };
         if self.node.other_nodes.is_in_cluster() {
             self.node.client_connections.tell(ClientConnection { id: id.clone(), user: owner.clone(), stamp });

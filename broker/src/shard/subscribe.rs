@@ -12,6 +12,7 @@ use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use crate::tenants::quotas::{Quota, Shortage};
+use crate::tenants::usage::Recount;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::Attached;
@@ -89,11 +90,22 @@ struct ToStream {
 
 impl Shard {
     pub(super) fn subscribe(self: &Rc<Self>, conn: &mut Conn, op: OpId, entries: Vec<SubscribeEntry>) {
-        if conn.identity.principal.as_ref().is_some_and(|client| client.answers().is_some()) {
+        let has_service = conn.identity.principal.as_ref().is_some_and(|client| client.answers().is_some());
+        if has_service || conn.is_asking() || self.needs_recount(conn, &entries) {
             self.ask_first(conn, Asked::Subscribe(op, entries));
         } else {
-            self.subscribe_decided(conn, op, entries, &[]);
+            self.subscribe_decided(conn, op, entries, &[], None);
         }
+    }
+
+    /// Returns whether new subscriptions would exceed their quota by the last census, which may still count those of
+    /// the client's previous connection.
+    pub(super) fn needs_recount(&self, conn: &Conn, entries: &[SubscribeEntry]) -> bool {
+        let (tenant, max) = (&conn.identity.tenant, conn.identity.tenant.transient_subscriptions_max(None));
+        max < u64::MAX
+            && !conn.session.has_inbox()
+            && self.node.other_nodes.is_in_cluster()
+            && self.node.live_read().subscriptions_of(&tenant.id) + entries.len() as u64 > max
     }
 
     /// Adds subscriptions after a service has decided about each of them, in the order of `entries`. Without a service,
@@ -104,6 +116,7 @@ impl Shard {
         op: OpId,
         entries: Vec<SubscribeEntry>,
         allowed: &[bool],
+        recount: Option<Recount>,
     ) {
         let (granted, outcomes) = self.check_filters(conn, entries, allowed);
         let is_stored = conn.session.has_inbox();
@@ -127,7 +140,7 @@ impl Shard {
                 self.open_stream(conn, index, &entry, is_new)
             };
             let streams = streams.into_iter().map(open).collect();
-            self.subscribe_live(conn, request, streams);
+            self.subscribe_live(conn, request, streams, recount);
         }
     }
 
@@ -228,7 +241,13 @@ impl Shard {
         }
     }
 
-    fn subscribe_live(self: &Rc<Self>, conn: &mut Conn, request: Request, streams: Vec<ToStream>) {
+    fn subscribe_live(
+        self: &Rc<Self>,
+        conn: &mut Conn,
+        request: Request,
+        streams: Vec<ToStream>,
+        recount: Option<Recount>,
+    ) {
         let Request { me, op, mut turn, granted, mut outcomes } = request;
         let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
         let members_max = conn.session.settings().max_shared_group_members as usize;
@@ -236,7 +255,7 @@ impl Shard {
         let Some(principal) = &conn.identity.principal else { return };
         let filters = &mut conn.subscriptions.filters;
         let mut added = Vec::with_capacity(granted.len());
-        let (quota, mut over_quota) = (conn.identity.tenant.transient_subscriptions_max(), Vec::new());
+        let (quota, mut over_quota) = (conn.identity.tenant.transient_subscriptions_max(recount), Vec::new());
         let committed = {
             let mut live = self.node.live_write();
             let mut routes = Vec::with_capacity(granted.len());

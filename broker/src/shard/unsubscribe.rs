@@ -1,6 +1,7 @@
 //! Handles UNSUBSCRIBE: removes subscriptions and their routes.
 
 use super::Shard;
+use super::ask::Asked;
 use super::connection::Conn;
 use super::subscribe_order::Turn;
 use super::takeover::taken_over;
@@ -15,6 +16,14 @@ use tracing::debug;
 
 impl Shard {
     pub(super) fn unsubscribe(self: &Rc<Self>, conn: &mut Conn, op: OpId, filters: Vec<SubscriptionFilter>) {
+        if conn.is_asking() {
+            self.ask_first(conn, Asked::Unsubscribe(op, filters));
+        } else {
+            self.unsubscribe_now(conn, op, filters);
+        }
+    }
+
+    pub(super) fn unsubscribe_now(self: &Rc<Self>, conn: &mut Conn, op: OpId, filters: Vec<SubscriptionFilter>) {
         let is_stored = conn.session.has_inbox();
         let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
         let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();

@@ -1,11 +1,13 @@
 //! Quotas: limits for all clients of a tenant together, in the whole cluster.
 //!
 //! A node knows the usage of the others from the last census, so a tenant can exceed a quota by what it adds in about a
-//! second. Quotas are checked before a command is proposed, never when a store applies it.
+//! second. Quotas are checked before a command is proposed, never when a store applies it. Connections and
+//! subscriptions are recounted before they are refused (`delivery/remote/recount.rs`), so that a failover never is.
 
 use super::Tenant;
+use super::admission::Displaced;
 use super::rate::Rate;
-use super::usage::Tally;
+use super::usage::{Recount, Tally};
 use base_types::{Message, TopicFilter};
 use mqtt_session::Settings;
 use parking_lot::Mutex;
@@ -128,6 +130,7 @@ impl Shortage {
 #[derive(Debug, Default)]
 pub(super) struct Limits {
     pub(super) connects: Rate,
+    pub(super) displaced: Mutex<Displaced>,
     inbound: Rate,
     /// Number of new sessions that are not counted among the stored ones yet.
     pub(super) admitted: AtomicU64,
@@ -184,9 +187,11 @@ impl Tenant {
         has_room
     }
 
-    /// Returns how many subscriptions without a persistent session the tenant may have on this node.
-    pub(crate) fn transient_subscriptions_max(&self) -> u64 {
-        let left = |limit: u64| limit.saturating_sub(self.meter.tally().others.sum[Quota::TransientSubscriptions]);
+    /// Returns how many subscriptions without a persistent session the tenant may have on this node. Without a
+    /// `recount`, the last census gives the usage of the other nodes.
+    pub(crate) fn transient_subscriptions_max(&self, recount: Option<Recount>) -> u64 {
+        let counted = || self.meter.tally().others.sum[Quota::TransientSubscriptions];
+        let left = |limit: u64| limit.saturating_sub(recount.map_or_else(counted, |it| it.others.subscriptions));
         Quota::TransientSubscriptions.limit(&self.settings()).map_or(u64::MAX, left)
     }
 

@@ -2,6 +2,7 @@
 
 use super::Tenant;
 use super::quotas::Quota;
+use base_types::NodeRun;
 use crossbeam_utils::CachePadded;
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::{AddAssign, Index, IndexMut};
@@ -107,10 +108,37 @@ pub(crate) struct ShardCounters {
     pub(crate) busy_nanos: Counter,
 }
 
+/// Usage of a tenant that ends with the connections of its clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Clients {
+    pub(crate) connections: u64,
+    /// Subscriptions of clean sessions.
+    pub(crate) subscriptions: u64,
+}
+
+/// Usage of a tenant on other nodes, as they have reported it just now rather than in the last census.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Recount {
+    pub(crate) others: Clients,
+    /// Whether one of these nodes still has a connection of the client that caused the recount.
+    pub(crate) has_client: bool,
+}
+
+/// Clients of a tenant on another node.
+#[derive(Debug)]
+pub(super) struct OnNode {
+    pub(super) node: NodeRun,
+    pub(super) clients: Clients,
+    /// Whether the node has failed or is being drained, so that its clients are expected on other nodes.
+    pub(super) is_leaving: bool,
+}
+
 /// Figures of the other nodes.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Others {
     pub(crate) sum: Figures,
+    /// Nodes on which the tenant has clients.
+    pub(super) nodes: Vec<OnNode>,
     /// Number of nodes at which clients have connected in the last second, and from whose clients they have read.
     pub(super) connecting: u64,
     pub(super) reading: u64,
@@ -119,7 +147,10 @@ pub(crate) struct Others {
 }
 
 impl Others {
-    pub(crate) fn add(&mut self, node: &Figures) {
+    pub(crate) fn add(&mut self, run: NodeRun, is_leaving: bool, node: &Figures) {
+        let clients =
+            Clients { connections: node[Quota::Connections], subscriptions: node[Quota::TransientSubscriptions] };
+        self.nodes.extend((clients.connections > 0).then_some(OnNode { node: run, clients, is_leaving }));
         self.overlap |= self.sum.ranges & node.ranges != 0;
         self.sum += node;
         self.sum.ranges |= node.ranges;
@@ -172,6 +203,15 @@ impl Meter {
 }
 
 impl Tenant {
+    pub(crate) fn connections_here(&self) -> u64 {
+        self.meter.connections.load(Ordering::Relaxed)
+    }
+
+    /// Returns the clients on another node at the last census.
+    pub(crate) fn clients_on(&self, node: NodeRun) -> Clients {
+        self.meter.tally().others.nodes.iter().find(|on| on.node == node).map(|on| on.clients).unwrap_or_default()
+    }
+
     /// Completes a census that comes `passed` after the one before. Returns whether the figures of this node have
     /// changed, and those of the cluster.
     pub(crate) fn complete_census(&self, passed: Duration) -> (bool, Figures) {
@@ -180,7 +220,7 @@ impl Tenant {
         let rate = |now: u64, before: u64| (now.saturating_sub(before).saturating_mul(1000)).div_ceil(millis);
         let (connects, read_bytes) = (meter.sum(|it| &it.connects), meter.sum(|it| &it.read_bytes));
         let mut own = std::mem::take(&mut tally.next_own);
-        own[Quota::Connections] = meter.connections.load(Ordering::Relaxed);
+        own[Quota::Connections] = self.connections_here();
         own[Quota::ConnectRate] = rate(connects, tally.connects);
         own[Quota::InboundRate] = rate(read_bytes, tally.read_bytes);
         own[Traffic::Received] = meter.sum(|it| &it.received);
@@ -211,7 +251,7 @@ impl Tenant {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base_types::TenantId;
+    use base_types::{Incarnation, NodeId, TenantId};
     use std::sync::Arc;
 
     #[test]
@@ -222,9 +262,10 @@ mod tests {
             figures[Quota::SessionBytes] = bytes;
             figures
         };
+        let node = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
         let census = |own, others: [(u64, u64); 2]| {
             tenant.meter.tally().next_own = counted(own);
-            others.iter().for_each(|other| tenant.meter.tally().next_others.add(&counted(*other)));
+            others.iter().for_each(|other| tenant.meter.tally().next_others.add(node, false, &counted(*other)));
             tenant.complete_census(Duration::from_secs(1)).1[Quota::SessionBytes]
         };
         assert_eq!(census((0b01, 10), [(0b10, 50), (0, 0)]), 60);
