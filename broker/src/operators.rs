@@ -238,8 +238,10 @@ impl Nodes {
             Import(data) => self.import(tenant, data).await?,
 
             CommitAll => backups.commit_all().await?,
-            OpenSessions { backup } => backups.open_sessions(backup, false).await?,
-            OpenSessionsAndStreams { backup } => backups.open_sessions(backup, true).await?,
+            OpenSessions { backup } => backups.open_sessions(backup, None, false).await?,
+            OpenSessionsAndStreams { backup } => backups.open_sessions(backup, None, true).await?,
+            SessionReplicas => backups.session_replicas(),
+            OpenReplicas { backup, ranges, with_streams } => backups.open_sessions(backup, Some(ranges), with_streams).await?,
             ReadSessions { backup, number } => backups.read_sessions(&backup, number).await?,
             LastBackup => backups.last_backup(),
             RecordBackup(backup) => backups.record_backup(backup).await?,
@@ -313,8 +315,11 @@ impl management::Cluster for Nodes {
         call(&*membership.rpc, member.run.node, &question).await
     }
 
-    async fn back_up(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
-        self.services.backups.begin_backup(with_streams).await
+    async fn back_up(
+        &self,
+        options: management::model::BackupOptions,
+    ) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+        self.services.backups.begin_backup(options).await
     }
 
     async fn restore(&self, run: &str, records: Bytes) -> Result<(), AskError> {

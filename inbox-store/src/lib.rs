@@ -52,6 +52,7 @@ mod transfer;
 mod testing;
 
 pub use crate::transfer::archive::{ArchivedPart, archived_parts};
+pub use crate::transfer::calls::RangeChoice;
 pub use crate::transfer::export::{Exported, export_queues};
 pub use config::InboxConfig;
 pub use coproc::{InboxCoproc, InboxHandle};

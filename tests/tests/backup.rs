@@ -485,3 +485,64 @@ fn commands_that_write_one_file_at_once_all_succeed_and_touch_no_other_file() ->
     assert_eq!(fs::read_dir(scratch.path())?.count(), 3);
     Ok(())
 }
+
+/// Gives eight sessions, one in each of eight ranges, a waiting message, which is retained too.
+fn fill_meters(cluster: &Cluster<'_>) -> io::Result<Vec<String>> {
+    let names: Vec<String> = (0..8).map(|number| format!("meter-{number}")).collect();
+    for name in &names {
+        let subscribe = || persistent(cluster.mqtt(0), name)?.subscribe("orders", 1);
+        wait_until("the client has a session", LIMIT, || Ok(subscribe().is_ok_and(|code| code == 1)))?;
+    }
+    assert_eq!(guest(cluster.mqtt(0))?.publish("orders", "waiting", 1, true)?, 0);
+    Ok(names)
+}
+
+#[test]
+fn a_survivor_is_backed_up_without_quorum_also_after_a_restart() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let path = |name: &str| scratch.path().join(name).display().to_string();
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, &scratch.path().join("nodes"), LIMIT)?;
+    let names = fill_meters(&cluster)?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    let (code, text) = cluster.run(0, &["backup", "create", &path("regular")])?;
+    assert!(code == Some(1) && text.contains("--without-quorum"), "{text}");
+    assert!(cluster.run(0, &["recover", "--dry-run"])?.1.contains("--without-quorum"));
+    let (code, text) = cluster.run(0, &["backup", "create", &path("first"), "--without-quorum"])?;
+    assert!(code == Some(0) && text.contains("may be stale") && text.contains("8 sessions with 8"), "{text}");
+    assert_eq!(cluster.ask(0, "GET /api/v1/backup/last", "")?.1, "null");
+    cluster.kill(0)?;
+    cluster.launch(0)?;
+    let second = ["backup", "create", &path("second"), "--without-quorum"];
+    wait_until("the restarted node is backed up", LIMIT, || Ok(cluster.run(0, &second)?.0 == Some(0)))?;
+    cluster.kill(0)?;
+
+    let new = Node::start_default()?;
+    assert!(run(&new, &["backup", "list", &path("")])?.contains("(without quorum)"));
+    let checked = run(&new, &["backup", "check", &path("second")])?;
+    assert!(checked.contains("may be stale") && !checked.contains("a complete backup"), "{checked}");
+    assert!(run(&new, &["restore", &path("second")])?.contains("may be stale"));
+    assert_eq!(new.metric("hermod_retained_messages")?, 1.0);
+    names
+        .iter()
+        .try_for_each(|name| persistent(new.mqtt(), name)?.message().map(|it| assert_eq!(it.payload, "waiting")))
+}
+
+#[test]
+fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lacks() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let file = scratch.path().join("backup").display().to_string();
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path(), LIMIT)?;
+    wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
+    fill_meters(&cluster)?;
+    let has = |cluster: &Cluster<'_>, node: usize, range: u64| {
+        cluster.ranges(node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with(&format!("{range}@"))))
+    };
+    let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| has(&cluster, *node, 8));
+    lost.iter().try_for_each(|node| cluster.kill(*node))?;
+    let kept = (8..16).filter(|range| left.iter().any(|node| has(&cluster, *node, *range))).count();
+    let (code, text) = cluster.run(left[0], &["backup", "create", &file, "--without-quorum"])?;
+    assert!(code == Some(0) && text.contains(&format!("backed up {kept} sessions")), "{kept}: {text}");
+    assert!(text.contains(&format!("in {} session range", 8 - kept)) && text.contains(" (8"), "{text}");
+    Ok(())
+}

@@ -9,7 +9,8 @@ use std::fmt;
 use std::fmt::Write;
 
 /// Remedy for a majority that is lost for good.
-const RECOVER: &str = "run `hermod recover --dry-run`, which shows what may be lost, and then `hermod recover`, on a node that still runs";
+const RECOVER: &str = "run `hermod recover --dry-run`, which shows what may be lost, and then `hermod recover`, on a node that still runs. \
+    Before that, save the surviving data with `hermod backup create FILE --without-quorum`";
 
 impl Problem {
     /// Returns the cause of the problem, without the name of the range. It is the same for all ranges with the same

@@ -77,6 +77,13 @@ pub struct Head {
     /// Nodes that did not confirm in time that they have stored all acknowledgements of their clients. After a restore,
     /// these clients may get some messages again that they had acknowledged just before the backup.
     pub unconfirmed: Vec<String>,
+    /// Whether the backup was made without quorum. It may then lack acknowledged writes, even from long before
+    /// `at_millis`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub without_quorum: bool,
+    /// Numbers of the session ranges that a backup without quorum lacks, because none of their replicas was reachable.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_ranges: Vec<u64>,
     /// Earlier backups that this one needs, because it contains only what differs from the first of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<Needed>,

@@ -16,8 +16,8 @@ mod tenants;
 mod watch;
 
 pub use access::{BanArgs, TokenArgs};
-pub(crate) use backup::name_last_backup;
 pub use backup::{BackupArgs, RestoreArgs};
+pub(crate) use backup::{advise_backup_without_quorum, name_last_backup};
 pub use bridges::BridgesArgs;
 pub use clients::{ClientArgs, ClientsArgs, SessionsArgs};
 pub use complete::{CompletionsArgs, ManualArgs};

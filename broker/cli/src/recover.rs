@@ -29,6 +29,7 @@ use std::fmt::Write as _;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod recover --dry-run           shows all replicas, and how many writes may be lost
+  hermod backup create survivor.backup --without-quorum
   hermod recover --store inbox --yes
   hermod recover --report            shows earlier recoveries")]
 pub struct RecoverArgs {
@@ -77,10 +78,12 @@ pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
     if !args.json && lost.is_empty() && stuck == 0 {
         output::line("nothing to recover")?;
     }
+    if !lost.is_empty() && (agreed || !args.json) {
+        manage::advise_backup_without_quorum(&node);
+    }
     if lost.is_empty() || args.dry_run || (args.json && !agreed) {
         return Ok(lost.is_empty() && stuck == 0);
     }
-    manage::name_last_backup(&node);
     // The ranges with a replica don't wait for the answer about those that would lose all their data.
     let (empty, surviving): (Vec<_>, Vec<_>) = lost.into_iter().partition(|range| range.has_no_replica);
     let (mut done, mut is_whole) = (Recoveries::default(), Ok(stuck == 0));

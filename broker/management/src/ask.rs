@@ -185,6 +185,17 @@ questions! {
         /// Number of the backup.
         backup: String,
     } -> Vec<usize>;
+    /// Requests the node's replicas of the sessions, for a backup without quorum. Nodes of release 0.3.0 refuse it.
+    SessionReplicas -> Vec<SessionReplica>;
+    /// Like [`OpenSessions`], for the node's replicas of certain ranges, whether it leads them or not.
+    OpenReplicas {
+        /// Number of the backup.
+        backup: String,
+        /// Numbers of the ranges.
+        ranges: Vec<u64>,
+        /// Whether to include the streams in these ranges.
+        with_streams: bool,
+    } -> Vec<usize>;
     /// Requests a block of such a snapshot. The answer is the block in base64, or `None` after the last one.
     ReadSessions {
         /// Number of the backup.

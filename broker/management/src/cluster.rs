@@ -1,7 +1,7 @@
 //! Trait with which this crate sends operators' requests to the nodes, and a function that sends one request to all
 //! nodes.
 
-use crate::model::{Missing, OfGoneNodes};
+use crate::model::{BackupOptions, Missing, OfGoneNodes};
 use crate::{Ask, Problem, Question, ask};
 use async_trait::async_trait;
 use axum::body::Bytes;
@@ -107,8 +107,8 @@ pub trait Cluster: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns an error when the backup can't begin.
-    async fn back_up(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
-        let _ = with_streams;
+    async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+        let _ = options;
         Err(AskError::Refused("this node makes no backups".to_owned()))
     }
 

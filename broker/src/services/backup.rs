@@ -13,6 +13,8 @@
 //!    one. The retained messages are read after the sessions, when all nodes have committed the retained part of each
 //!    message that is in a queue. Messages that were retained in between are added to the queues that lack them
 //!    ([`Late`]).
+//!
+//! These rules need a quorum in every range. Without one, [`survivors`] saves what is left.
 
 mod convert;
 mod elsewhere;
@@ -20,6 +22,7 @@ mod late;
 mod pace;
 mod restore;
 mod streams;
+mod survivors;
 
 use crate::cluster::SharedUsers;
 use crate::cluster::{Membership, SharedSettings};
@@ -33,18 +36,19 @@ use crate::services::streams::StreamService;
 use crate::services::tenants::TenantSettings;
 use crate::services::tokens::Tokens;
 use backup_file::{Head, Record, SettingKind, Writer};
+use base_kv::Host;
 use base_kv_api::{KvError, Visit};
 use base_types::Message;
 use bytes::Bytes;
 use convert::record;
 use elsewhere::{Elsewhere, Exports};
 use futures_util::future::{join, join_all};
-use inbox_store::SessionSnapshot;
+use inbox_store::{RangeChoice, SessionSnapshot};
 use late::Late;
 use management::AskError;
 use management::Condition;
 use management::ask;
-use management::model::Backup;
+use management::model::{Backup, BackupOptions};
 use mqtt_auth::{ClusterUsers, PasswordError, random_password};
 use pace::Pace;
 use retain_store::RetainedSnapshot;
@@ -70,6 +74,7 @@ const TRY_AGAIN: Duration = Duration::from_millis(250);
 /// Shared settings about backups, and the backups for which this node reads data.
 pub(crate) struct Backups {
     node: Arc<Node>,
+    host: Arc<Host>,
     membership: Option<Arc<Membership>>,
     /// Name of the cluster in the head of a backup.
     cluster: String,
@@ -97,6 +102,7 @@ impl Backups {
     ) -> Self {
         Self {
             node: Arc::clone(parts.node),
+            host: Arc::clone(parts.host),
             membership: parts.membership.cloned(),
             cluster: parts.membership.map_or(parts.name, |membership| &membership.status.env).to_owned(),
             users: Arc::clone(parts.users),
@@ -146,14 +152,19 @@ async fn commit_all(node: &Node) -> Result<u64, AskError> {
 
 impl Backups {
     /// Begins a backup, and returns the blocks of its file as they are read.
-    pub(crate) async fn begin_backup(&self, with_streams: bool) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+    pub(crate) async fn begin_backup(
+        &self,
+        options: BackupOptions,
+    ) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
         if self.node.conditions.has(Condition::Restoring) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
         let turn = Arc::clone(&self.turn).try_lock_owned();
         let turn = turn.map_err(|_| AskError::conflict("this node is making another backup already"))?;
+        let without_quorum = options.without_quorum.unwrap_or(false);
         let source = Source {
             node: Arc::clone(&self.node),
+            host: Arc::clone(&self.host),
             membership: self.membership.clone(),
             users: self.users.users.clone(),
             settings: [
@@ -163,7 +174,8 @@ impl Backups {
             ]
             .map(|(kind, settings)| (kind, Arc::clone(settings))),
             cluster: self.cluster.clone(),
-            with_streams: with_streams && self.node.inbox.streams().are_known(),
+            with_streams: options.streams.unwrap_or(true) && self.node.inbox.streams().are_known(),
+            without_quorum,
             runtime: Handle::current(),
         };
         let (parts, mut blocks) = mpsc::channel(BLOCKS_WAITING);
@@ -176,8 +188,15 @@ impl Backups {
             return Ok(blocks);
         }
         let why = blocks.recv().await.and_then(Result::err).map(|error| error.to_string());
+        let remedy = match without_quorum {
+            true => "Try another node",
+            false => {
+                "`hermod status` names the ranges that don't serve. If their quorum is lost, add `--without-quorum` \
+                      to back up what the reachable nodes have"
+            }
+        };
         Err(AskError::Failed(format!(
-            "the backup can't begin: {}. A backup needs all ranges; `hermod status` names those that don't serve",
+            "the backup can't begin: {}. {remedy}",
             why.unwrap_or_else(|| "the node stops, or has logged an internal error".to_owned())
         )))
     }
@@ -230,12 +249,14 @@ async fn commit_everywhere(node: &Node, membership: Option<&Arc<Membership>>) ->
 /// Data of the cluster, as this node has it.
 struct Source {
     node: Arc<Node>,
+    host: Arc<Host>,
     membership: Option<Arc<Membership>>,
     users: ClusterUsers,
     settings: [(SettingKind, Arc<SharedSettings>); 3],
     /// Name of the cluster, or of this node if it runs alone.
     cluster: String,
     with_streams: bool,
+    without_quorum: bool,
     runtime: Handle,
 }
 
@@ -244,13 +265,15 @@ impl Source {
     fn run(&self, begin: oneshot::Sender<()>, parts: &mpsc::Sender<io::Result<Bytes>>) {
         let mut begin = Some(begin);
         let until = Instant::now() + BEGINS_WITHIN;
-        let mut written = self.try_run(&mut begin, parts);
+        let try_run = if self.without_quorum { Self::try_without_quorum } else { Self::try_run };
+        let mut written = try_run(self, &mut begin, parts);
         while begin.is_some() && Instant::now() < until {
             std::thread::sleep(TRY_AGAIN);
-            written = self.try_run(&mut begin, parts);
+            written = try_run(self, &mut begin, parts);
         }
         let why = match written {
             Ok(true) => return,
+            Ok(false) if self.without_quorum => "a node could not read its replicas of the sessions".to_owned(),
             Ok(false) => "too many retained messages change at the same time, or a range of the sessions has no \
                           leader; try again later"
                 .to_owned(),
@@ -279,7 +302,7 @@ impl Source {
             // If the sessions are in several ranges, each one is read on the node that leads it.
             let (ranges, has_all) = node.inbox.replicas();
             let by_leaders = ranges > 1 || !has_all;
-            node.inbox.snapshot(by_leaders, &mut |sessions| {
+            node.inbox.snapshot(if by_leaders { RangeChoice::Led } else { RangeChoice::All }, &mut |sessions| {
                 let mut elsewhere = Elsewhere::default();
                 if by_leaders {
                     elsewhere =

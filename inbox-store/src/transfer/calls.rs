@@ -4,13 +4,24 @@ use crate::range::{DueWill, SessionRange};
 use crate::store::InboxStore;
 use crate::streams::transfer;
 use crate::transfer::export::{Exported, export_sessions};
-use crate::{ArchivedPart, ImportedSession};
+use crate::{ArchivedPart, Division, ImportedSession};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::ClientKey;
 use futures_util::future::join_all;
 use inbox_api::{InboxError, InboxFuture};
 use std::fmt;
 use std::sync::Arc;
+
+/// Ranges that a snapshot of the sessions covers.
+#[derive(Clone, Copy, Debug)]
+pub enum RangeChoice<'a> {
+    /// All ranges.
+    All,
+    /// The ranges that this node leads.
+    Led,
+    /// The ranges with these numbers, see [`Division::ranges`](crate::Division::ranges).
+    Numbered(&'a [u64]),
+}
 
 /// Sessions of some ranges at one moment.
 pub struct SessionSnapshot<'a> {
@@ -70,17 +81,23 @@ impl InboxStore {
         (ranges.len(), ranges.iter().all(|range| range.has_replica()))
     }
 
-    /// Calls `with` with a snapshot of the sessions: of all, or of those in the ranges that this node leads. The
-    /// snapshot does not change while `with` reads it, however long that takes.
+    /// Calls `with` with a snapshot of the sessions in some ranges. The snapshot does not change while `with` reads it,
+    /// however long that takes.
     ///
     /// # Errors
     /// When the storage engine fails, when this node has no replica of a range, or when `with` returns an error.
     pub fn snapshot(
         &self,
-        only_led: bool,
+        choice: RangeChoice<'_>,
         with: &mut dyn FnMut(&SessionSnapshot<'_>) -> Result<(), KvError>,
     ) -> Result<(), KvError> {
-        let wanted = self.ranges().all().iter().enumerate().filter(|(_, range)| !only_led || range.leads());
+        let wanted = self.ranges().all().iter().enumerate().filter(|(_, range)| match choice {
+            RangeChoice::All => true,
+            RangeChoice::Led => range.leads(),
+            RangeChoice::Numbered(numbers) => {
+                numbers.contains(&range.number.map_or(0, |index| Division::Spread.ranges().start() + u64::from(index)))
+            }
+        });
         view(&wanted.collect::<Vec<_>>(), &SessionSnapshot { first: None }, with)
     }
 

@@ -2,7 +2,7 @@
 
 use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
-use crate::{DueWill, Exported, ImportedSession, ImportedState};
+use crate::{DueWill, Exported, ImportedSession, ImportedState, RangeChoice};
 use base_kv_api::Visit;
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions};
 use inbox_api::{AttachError, Entry};
@@ -93,7 +93,7 @@ async fn an_imported_session_that_expires_leaves_the_messages_of_its_shared_grou
 /// Returns all that a backup of a node contains.
 fn exported(node: &Node) -> Vec<Exported> {
     let mut parts = Vec::new();
-    let read = node.store.snapshot(true, &mut |sessions| {
+    let read = node.store.snapshot(RangeChoice::Led, &mut |sessions| {
         assert_eq!(sessions.ranges(), [0]);
         sessions.each(true, &mut |part| {
             parts.push(part);

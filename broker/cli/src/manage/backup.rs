@@ -11,7 +11,7 @@ use super::table::{Table, shown};
 use super::{Access, output, read};
 use crate::CliError;
 use crate::node::Node;
-use backup_file::{FileError, Glance, Totals, glance};
+use backup_file::{FileError, Glance, Head, Totals, glance};
 use base_types::TenantId;
 use clap::{Args, Subcommand};
 use management::model::Backup;
@@ -32,6 +32,7 @@ use std::path::{Path, PathBuf};
   hermod backup create /var/backups/hermod/monday.backup
   hermod backup create /var/backups/hermod/tuesday.backup --since /var/backups/hermod/monday.backup
   hermod backup create - | ssh vault 'cat > monday.backup'
+  hermod backup create survivor.backup --without-quorum
   hermod backup list /var/backups/hermod
   hermod backup check monday.backup")]
 pub struct BackupArgs {
@@ -57,6 +58,10 @@ enum BackupCommand {
         /// Exclude streams and their consumer group positions
         #[arg(long)]
         no_streams: bool,
+        /// Back up what the reachable nodes have, even if the cluster has lost quorum, for example before `hermod
+        /// recover`. Such a backup may be stale or incomplete
+        #[arg(long)]
+        without_quorum: bool,
     },
     /// List the backups in a directory
     ///
@@ -81,15 +86,20 @@ impl BackupArgs {
     /// not complete.
     pub fn run(&self) -> Result<(), CliError> {
         match &self.command {
-            BackupCommand::Create { file, since, tenant, no_streams } => {
-                create::create(&self.access.node()?, file, since.as_deref(), tenant.as_ref(), !no_streams)
+            BackupCommand::Create { file, since, tenant, no_streams, without_quorum } => {
+                let options = [(no_streams, "streams=false"), (without_quorum, "withoutQuorum=true")];
+                let query: Vec<_> =
+                    options.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect();
+                create::create(&self.access.node()?, file, since.as_deref(), tenant.as_ref(), &query.join("&"))
             }
             BackupCommand::List { directory } => self.list(directory),
             BackupCommand::Check { file } => {
                 let (head, totals) = file::check(file)?;
+                warn_of_gaps(&head);
                 output::line(format_args!(
-                    "{} is a complete backup of {} from {}: {}",
+                    "{} is {} backup of {} from {}: {}",
                     file.display(),
+                    if head.without_quorum { "an undamaged" } else { "a complete" },
                     shown(&head.cluster),
                     date(head.at_millis),
                     content(&totals)
@@ -129,7 +139,7 @@ impl BackupArgs {
             };
             table.row([
                 name,
-                date(head.at_millis),
+                date(head.at_millis) + if head.without_quorum { " (without quorum)" } else { "" },
                 head.cluster,
                 head.release,
                 size(bytes),
@@ -165,13 +175,41 @@ fn content(totals: &Totals) -> String {
     list(&parts)
 }
 
+/// Warns of what a backup may lack, if it was made without quorum.
+fn warn_of_gaps(head: &Head) {
+    if head.without_quorum {
+        output::warn(
+            "this backup was made without quorum, so it may be stale or incomplete: it can lack acknowledged messages \
+             and changes, and contain messages that were already delivered",
+        );
+    }
+    if !head.missing_ranges.is_empty() {
+        let numbers: Vec<_> = head.missing_ranges.iter().map(u64::to_string).collect();
+        output::warn(format_args!(
+            "this backup lacks all sessions and stream partitions in {} ({}), of which no replica was reachable",
+            count(numbers.len() as u64, "session range"),
+            list(&numbers)
+        ));
+    }
+}
+
 /// Names the last backup of the cluster, or says that there is none, before data may be lost. A node of an earlier
 /// release knows nothing about backups.
 pub(crate) fn name_last_backup(node: &Node) {
+    note_last_backup(node, "There is no backup of this cluster; `hermod backup create FILE` makes one.");
+}
+
+/// Like [`name_last_backup`], for a cluster that has lost quorum.
+pub(crate) fn advise_backup_without_quorum(node: &Node) {
+    note_last_backup(node, "There is no regular backup of this cluster.");
+    output::note("Before you recover, save the surviving data with `hermod backup create FILE --without-quorum`.");
+}
+
+fn note_last_backup(node: &Node, if_none: &str) {
     let Ok(answer) = node.get("/api/v1/backup/last") else { return };
     match read::<Option<Backup>>(answer) {
         Ok(Some(backup)) => output::note(described(&backup, now_millis())),
-        Ok(None) => output::note("There is no backup of this cluster; `hermod backup create FILE` makes one."),
+        Ok(None) => output::note(if_none),
         Err(_) => {}
     }
 }

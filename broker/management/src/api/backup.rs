@@ -5,7 +5,7 @@ use super::{Management, Parameters, Role};
 use crate::Problem;
 use crate::access::Administrator;
 use crate::ask;
-use crate::model::{Backup, Restore, RestoreEnd, ToRestore};
+use crate::model::{Backup, BackupOptions, Restore, RestoreEnd, ToRestore};
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
@@ -22,7 +22,7 @@ pub(super) fn routes() -> [Route; 6] {
     let create = "Makes a backup of the cluster; the response is the file";
     let part = "Adds records of a backup to the cluster; the request body is the content of blocks in the file";
     [
-        Route::new(GET, "/backup", Administer, create).handler(back_up).query::<Content>(),
+        Route::new(GET, "/backup", Administer, create).handler(back_up).query::<BackupOptions>(),
         Route::new(GET, "/backup/last", View, "Shows the last backup of the cluster").ask(ask::LastBackup),
         Route::new(POST, "/backup/last", Administer, "Records that a backup was written to a file").take(
             async |management, caller, backup: Backup| {
@@ -58,21 +58,14 @@ struct OneRestore {
     run: String,
 }
 
-/// Content of a backup.
-#[derive(Debug, Deserialize, JsonSchema)]
-struct Content {
-    /// Whether the backup has the streams, as it has by default.
-    streams: Option<bool>,
-}
-
 /// Sends a backup. The connection stays open as long as the client takes it.
 async fn back_up(
     Administrator(caller): Administrator,
     State(management): State<Arc<Management>>,
-    Parameters(Content { streams }): Parameters<Content>,
+    Parameters(options): Parameters<BackupOptions>,
     long: Option<Extension<LongResponse>>,
 ) -> Result<Response, Problem> {
-    let mut parts = management.cluster.back_up(streams.unwrap_or(true)).await?;
+    let mut parts = management.cluster.back_up(options).await?;
     audit!(management.gate, &caller, {}, "began a backup of the cluster");
     let stream = poll_fn(move |context| {
         long.iter().for_each(|Extension(long)| long.goes_on());

@@ -23,6 +23,30 @@ pub struct Backup {
     pub retained: u64,
 }
 
+/// Options of a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupOptions {
+    /// Whether the backup has the streams, as it has by default.
+    pub streams: Option<bool>,
+    /// Whether to read the reachable replicas without quorum. Such a backup may be stale or incomplete.
+    pub without_quorum: Option<bool>,
+}
+
+/// Progress of a node's replica of a session range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SessionReplica {
+    /// Number of the range.
+    pub range: u64,
+    /// Epoch of the range, which every recovery increases.
+    pub epoch: u64,
+    /// Whether the replica has no fault.
+    pub works: bool,
+    /// Index of the last Raft log entry that the replica has applied.
+    pub applied: u64,
+}
+
 /// Request to restore a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]

@@ -13,6 +13,7 @@ use base_kv_api::{KvError, Visit};
 use base_types::NodeId;
 use base64ct::{Base64, Encoding};
 use futures_util::future::join_all;
+use inbox_store::RangeChoice;
 use management::AskError;
 use management::ask;
 use parking_lot::Mutex;
@@ -58,16 +59,24 @@ fn absent() -> AskError {
 }
 
 impl Backups {
-    /// Makes a snapshot of the sessions in the ranges that this node leads, for a backup that another node makes.
-    /// Returns the indices of these ranges.
-    pub(crate) async fn open_sessions(&self, backup: String, with_streams: bool) -> Result<Vec<usize>, AskError> {
-        self.node.inbox.linearize().await.map_err(|error| AskError::Failed(error.to_string()))?;
+    /// Makes a snapshot of the sessions in the ranges that this node leads, for a backup that another node makes. With
+    /// `replicas`, reads the ranges with these numbers instead, without quorum. Returns the indices of the ranges.
+    pub(crate) async fn open_sessions(
+        &self,
+        backup: String,
+        replicas: Option<Vec<u64>>,
+        with_streams: bool,
+    ) -> Result<Vec<usize>, AskError> {
+        if replicas.is_none() {
+            self.node.inbox.linearize().await.map_err(|error| AskError::Failed(error.to_string()))?;
+        }
         let (out, blocks) = mpsc::channel(2);
         let (begin, begun) = oneshot::channel();
         let node = Arc::clone(&self.node);
         base_task::isolated("backup").spawn_blocking(move || {
             let mut begin = Some(begin);
-            let read = node.inbox.snapshot(true, &mut |sessions| {
+            let choice = replicas.as_deref().map_or(RangeChoice::Led, RangeChoice::Numbered);
+            let read = node.inbox.snapshot(choice, &mut |sessions| {
                 begin.take().into_iter().for_each(|begin| _ = begin.send(sessions.ranges()));
                 let (mut pace, mut block) = (Pace::default(), Vec::new());
                 let mut send = |block: &mut Vec<u8>| {
@@ -150,7 +159,28 @@ impl Elsewhere {
             };
             (!ranges.is_empty()).then_some((member.run.node, ranges))
         });
-        let nodes: Vec<_> = join_all(opened).await.into_iter().flatten().collect();
+        Self::keeping(membership, backup, join_all(opened).await.into_iter().flatten().collect())
+    }
+
+    /// Lets other nodes make snapshots of their replicas of the `chosen` ranges. Returns `None` if one of them fails.
+    pub(super) async fn open_replicas(
+        membership: Option<&Arc<Membership>>,
+        backup: &str,
+        with_streams: bool,
+        chosen: BTreeMap<NodeId, Vec<u64>>,
+    ) -> Option<Self> {
+        let Some(membership) = membership else { return Some(Self::default()) };
+        let opened = chosen.into_iter().map(async |(node, ranges)| {
+            let (count, question) =
+                (ranges.len(), ask::OpenReplicas { backup: backup.to_owned(), ranges, with_streams });
+            let opened = peers::ask(&*membership.rpc, node, question).await.ok()?;
+            (opened.len() == count).then_some((node, opened))
+        });
+        Some(Self::keeping(membership, backup, join_all(opened).await.into_iter().collect::<Option<_>>()?))
+    }
+
+    /// Keeps the snapshots that `nodes` have made.
+    fn keeping(membership: &Arc<Membership>, backup: &str, nodes: Vec<(NodeId, Vec<usize>)>) -> Self {
         let keeper = CancellationToken::new();
         let keeping = keep(Arc::clone(membership), nodes.iter().map(|(node, _)| *node).collect(), backup.to_owned());
         base_task::isolated("backup").spawn(keeper.clone().run_until_cancelled_owned(keeping));

@@ -15,6 +15,7 @@ const MESSAGES_MAX: usize = 5000;
 const BYTES_MAX: usize = 16 << 20;
 
 /// Messages that were retained while a backup began.
+#[derive(Default)]
 pub(super) struct Late {
     messages: BTreeMap<(TenantId, String), Arc<Message>>,
     /// Session whose parts are being read, with the messages that its queue may lack.

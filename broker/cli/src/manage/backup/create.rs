@@ -1,7 +1,7 @@
 //! `hermod backup create`: writes the backup that a node sends to a file.
 
-use super::content;
 use super::file::{Progress, unusable};
+use super::{content, warn_of_gaps};
 use crate::node::Node;
 use crate::{CliError, output};
 use backup_file::{Block, Difference, Earlier, FileError, Head, Parser, Totals, Writer, records};
@@ -88,7 +88,8 @@ impl Write for Target {
 }
 
 /// Makes a backup. With `since`, it contains only what differs from that earlier backup. With `tenant`, it contains
-/// only the data of this tenant, and does not count as the last backup of the cluster.
+/// only the data of this tenant, and does not count as the last backup of the cluster; nor does a backup without
+/// quorum. `query` has the options for the node.
 ///
 /// # Errors
 /// Fails if the node can't be reached or refuses the request, if the earlier backup is damaged, or if the file can't be
@@ -98,14 +99,15 @@ pub(super) fn create(
     path: &Path,
     since: Option<&Path>,
     tenant: Option<&TenantId>,
-    with_streams: bool,
+    query: &str,
 ) -> Result<(), CliError> {
     let failed = || CliError::io(format!("cannot write the backup to {}", path.display()));
     let earlier = since.map(|since| read_earlier(since, path)).transpose()?;
     let mut target = Target::open(path).map_err(failed())?;
-    let (head, totals) = receive(node, &mut target, earlier, tenant, with_streams)?;
+    let (head, totals) = receive(node, &mut target, earlier, tenant, query)?;
     let bytes = target.bytes;
     target.complete(path).map_err(failed())?;
+    warn_of_gaps(&head);
     if !head.unconfirmed.is_empty() {
         output::warn(format_args!(
             "{} did not answer. After a restore, clients of this node may get some messages again that they had \
@@ -122,6 +124,7 @@ pub(super) fn create(
     let backup = Backup { id: head.id, name, at_millis: head.at_millis, bytes, sessions, messages, retained };
     // The backup is complete, so this is no failure.
     if tenant.is_none()
+        && !head.without_quorum
         && let Err(error) = node.post("/api/v1/backup/last", &json!(backup))
     {
         output::warn(format_args!("the cluster does not know of this backup: {error}"));
@@ -175,7 +178,7 @@ fn receive(
     target: &mut Target,
     earlier: Option<Earlier>,
     tenant: Option<&TenantId>,
-    with_streams: bool,
+    query: &str,
 ) -> Result<(Head, Totals), CliError> {
     let unwritten = || CliError::io("cannot write the backup");
     let (mut parser, mut progress) = (Parser::default(), Progress::new("backed up", 0));
@@ -204,7 +207,7 @@ fn receive(
     };
     // An error on this machine ends the download.
     let mut own = None;
-    let sent = node.download(if with_streams { "/api/v1/backup" } else { "/api/v1/backup?streams=false" }, |data| {
+    let sent = node.download(format!("/api/v1/backup?{query}").trim_end_matches('?'), |data| {
         take(data).map_err(|error| {
             own = Some(error);
             String::new()

@@ -1,9 +1,9 @@
 //! `hermod restore`: brings a backup, or a part of it, into a running cluster.
 
 use super::super::{Access, escape, read};
-use super::content;
 use super::file::{check, is_stream, read_all};
 use super::only::Only;
+use super::{content, warn_of_gaps};
 use crate::node::Node;
 use crate::{CliError, output};
 use backup_file::{Block, Head, Record, Totals, records};
@@ -119,6 +119,7 @@ impl RestoreArgs {
 
     /// Begins the restore of a backup, and returns its number.
     fn begin(&self, node: &Node, head: Head) -> Result<String, CliError> {
+        warn_of_gaps(&head);
         let tenant = self.tenant.iter().map(|tenant| format!("tenant:{}", tenant.as_str()));
         let only = self.only.iter().map(|part| part.text().to_owned()).chain(tenant).collect();
         let wanted = ToRestore { backup: head.id, at_millis: head.at_millis, only };

@@ -1,0 +1,122 @@
+//! Makes a backup without quorum, from the replicas that can still be reached.
+//!
+//! Nothing is committed or confirmed first, so none of the rules of a regular backup hold: a replica may lack
+//! acknowledged writes, and each range is read at a moment of its own. The head of the backup says so.
+
+use super::elsewhere::Elsewhere;
+use super::late::Late;
+use super::{Backups, Blocks, Source, failed, random_number};
+use crate::delivery::node::Node;
+use crate::services::peers;
+use crate::sessions::SESSIONS;
+use backup_file::{Head, Writer};
+use base_kv::Host;
+use base_kv_api::KvError;
+use base_types::NodeId;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use inbox_store::RangeChoice;
+use management::ask;
+use management::model::SessionReplica;
+use std::collections::BTreeMap;
+use std::io;
+use tokio::sync::{mpsc, oneshot};
+
+impl Backups {
+    /// Returns the replicas of the sessions on this node, for a backup that another node makes.
+    pub(crate) fn session_replicas(&self) -> Vec<SessionReplica> {
+        own_replicas(&self.node, &self.host)
+    }
+}
+
+/// Returns this node's replicas that have data, of the ranges in which the sessions are now.
+fn own_replicas(node: &Node, host: &Host) -> Vec<SessionReplica> {
+    let is_in_use = |range: u64| node.inbox.division().is_some_and(|division| division.ranges().contains(&range));
+    let replicas = host.replicas(SESSIONS).into_iter().filter(|it| it.applied > 0 && is_in_use(it.range.id));
+    replicas
+        .map(|it| SessionReplica {
+            range: it.range.id,
+            epoch: it.range.epoch,
+            works: it.fault.is_none(),
+            applied: it.applied,
+        })
+        .collect()
+}
+
+/// Chooses the most advanced replica of each range. Returns the ranges to read on each node, and those without a
+/// replica. Among equals, the last one in `replicas` wins.
+fn choose(
+    ranges: impl Iterator<Item = u64>,
+    replicas: &[(NodeId, SessionReplica)],
+) -> (BTreeMap<NodeId, Vec<u64>>, Vec<u64>) {
+    let (mut chosen, mut missing) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+    for range in ranges {
+        let candidates = replicas.iter().filter(|(_, replica)| replica.range == range);
+        match candidates.max_by_key(|(_, replica)| (replica.epoch, replica.works, replica.applied)) {
+            Some((node, _)) => chosen.entry(*node).or_default().push(range),
+            None => missing.push(range),
+        }
+    }
+    (chosen, missing)
+}
+
+impl Source {
+    /// Returns the replicas of the sessions on all nodes that respond, those on this node last.
+    async fn reachable_replicas(&self) -> Vec<(NodeId, SessionReplica)> {
+        let mut found = Vec::new();
+        if let Some(membership) = &self.membership {
+            let members = membership.cluster.members().borrow().clone();
+            let asked = members.live_peers().map(async |member| {
+                let replicas = peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await;
+                (member.run.node, replicas.unwrap_or_default())
+            });
+            found = join_all(asked).await;
+        }
+        found.push((self.node.run.node, own_replicas(&self.node, &self.host)));
+        found.into_iter().flat_map(|(node, replicas)| replicas.into_iter().map(move |it| (node, it))).collect()
+    }
+
+    /// Like [`Source::try_run`], without quorum. Returns false if a node could not open the replicas chosen for it.
+    pub(super) fn try_without_quorum(
+        &self,
+        begin: &mut Option<oneshot::Sender<()>>,
+        parts: &mpsc::Sender<io::Result<Bytes>>,
+    ) -> Result<bool, KvError> {
+        let (node, id) = (&self.node, random_number().map_err(failed)?);
+        let division = node.inbox.division().ok_or_else(|| failed("this node has found no replica of the sessions"))?;
+        let (mut chosen, missing_ranges) = choose(division.ranges(), &self.runtime.block_on(self.reachable_replicas()));
+        let own = chosen.remove(&node.run.node).unwrap_or_default();
+        let opening = Elsewhere::open_replicas(self.membership.as_ref(), &id, self.with_streams, chosen);
+        let Some(elsewhere) = self.runtime.block_on(opening) else { return Ok(false) };
+        let head = Head { without_quorum: true, missing_ranges, ..self.head(id, node.clock.wall().0, Vec::new()) };
+        let mut is_written = false;
+        node.inbox.snapshot(RangeChoice::Numbered(&own), &mut |sessions| {
+            // The sessions may have just moved to other ranges.
+            if sessions.ranges().len() != own.len() {
+                return Ok(());
+            }
+            node.retain.snapshot(&mut |retained| {
+                is_written = true;
+                begin.take().into_iter().for_each(|begin| _ = begin.send(()));
+                let mut writer = Writer::begin(Blocks::to(parts), &head).map_err(failed)?;
+                self.write_settings(&mut writer).map_err(failed)?;
+                self.write(&mut writer, retained, sessions, &elsewhere, Late::default())?;
+                writer.finish().map(drop).map_err(failed)
+            })
+        })?;
+        Ok(is_written)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_range_is_read_from_the_most_advanced_replica_of_its_latest_epoch() {
+        let on = |node, range, epoch, applied| (NodeId(node), SessionReplica { range, epoch, works: true, applied });
+        let replicas = [on(1, 8, 1, 90), on(2, 8, 1, 80), on(1, 9, 1, 90), on(2, 9, 2, 5), on(1, 0, 1, 7)];
+        let chosen = BTreeMap::from([(NodeId(1), vec![8]), (NodeId(2), vec![9])]);
+        assert_eq!(choose(8..=10, &replicas), (chosen, vec![10]));
+    }
+}
