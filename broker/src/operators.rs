@@ -38,6 +38,7 @@ use base_task::{isolated, service};
 use base_types::{NodeRun, TenantId};
 use bytes::Bytes;
 use figures::Reported;
+use management::model::{BackupOptions, Restored};
 use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
 use node_config::{InForce, Loaded};
@@ -315,14 +316,11 @@ impl management::Cluster for Nodes {
         call(&*membership.rpc, member.run.node, &question).await
     }
 
-    async fn back_up(
-        &self,
-        options: management::model::BackupOptions,
-    ) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+    async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
         self.services.backups.begin_backup(options).await
     }
 
-    async fn restore(&self, run: &str, records: Bytes) -> Result<(), AskError> {
+    async fn restore(&self, run: &str, records: Bytes) -> Result<Option<Restored>, AskError> {
         self.services.backups.restore_records(run, records).await
     }
 }

@@ -54,6 +54,7 @@ mod testing;
 pub use crate::transfer::archive::{ArchivedPart, archived_parts};
 pub use crate::transfer::calls::RangeChoice;
 pub use crate::transfer::export::{Exported, export_queues};
+pub use crate::transfer::import::Added;
 pub use config::InboxConfig;
 pub use coproc::{InboxCoproc, InboxHandle};
 pub use ledger::TenantUsage;

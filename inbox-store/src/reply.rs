@@ -4,6 +4,7 @@
 use crate::command::{read_list, read_packet_id};
 use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::subscription;
+use crate::transfer::import::Added;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes};
@@ -216,6 +217,19 @@ pub(crate) fn stream(outcome: Result<(), Refusal>) -> Bytes {
 
 pub(crate) fn read_stream(reply: Bytes) -> Result<Result<(), Refusal>, InboxError> {
     stream_api::decode(&open(reply)?.rest()).map_err(unreadable)
+}
+
+/// Encodes what the import of a part of a session has added.
+pub(crate) fn added(added: Added) -> Bytes {
+    let mut out = vec![OK, added.is_changed.into()];
+    put_varint(&mut out, added.messages);
+    out.into()
+}
+
+/// Decodes [`added`]. Returns `None` for the reply of release 0.3.0, which has no numbers.
+pub(crate) fn read_added(reply: Bytes) -> Result<Option<Added>, InboxError> {
+    let mut r = open(reply)?;
+    Ok(r.u8().and_then(|is_changed| Ok(Added { is_changed: is_changed != 0, messages: r.varint()? })).ok())
 }
 
 pub(crate) fn read_done(reply: Bytes) -> Result<(), InboxError> {

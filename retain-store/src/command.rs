@@ -175,7 +175,7 @@ pub(crate) enum Reply {
     Purged(u64),
     /// The topic has a retained message that was sent later; nothing was changed.
     Outdated,
-    /// The will was delivered before; nothing was changed.
+    /// The will was delivered before, or the topic of an imported message has one already; nothing was changed.
     Repeated,
 }
 

@@ -152,7 +152,7 @@ impl RetainCoproc {
             Command::Adopt { tenant, stored, encoded } => {
                 let key = schema::retained_key(&tenant, stored.message.topic.as_str());
                 if is_message(read(&key, space)?.as_ref()) {
-                    Reply::Done
+                    Reply::Repeated
                 } else {
                     // Ignore the limit of topics, which is meant for new messages.
                     self.set(cx, &key, None, stored, &encoded, space)?

@@ -252,7 +252,7 @@ proptest! {
                 }
                 for command in commands {
                     let reply = Reply::decode(winner.apply(WallMs(100_000_000), command)).unwrap();
-                    prop_assert!(matches!(reply, Reply::Done | Reply::Outdated), "{:?}", reply);
+                    prop_assert!(matches!(reply, Reply::Done | Reply::Outdated | Reply::Repeated), "{:?}", reply);
                 }
             }
             prop_assert_eq!(retained(&winner), want.clone());

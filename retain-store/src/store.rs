@@ -174,8 +174,12 @@ impl RetainStore {
     }
 
     /// Sets a retained message that comes from another broker or from a backup. Has no effect if the topic has one
-    /// already. Subscribers don't get the message.
-    pub fn import(&self, tenant: &TenantId, message: &Message) -> RetainFuture {
+    /// already. Subscribers don't get the message. The result says whether the message was set.
+    pub fn import(
+        &self,
+        tenant: &TenantId,
+        message: &Message,
+    ) -> impl Future<Output = Result<bool, RetainError>> + Send + use<> {
         // If the topic had a message that was deleted lately, its mark contains the connection that has deleted it. A
         // connection with a persistent session is not compared with one without, so one of these is not older.
         let [first, second] = [1, 0].map(|incarnation| {
@@ -184,12 +188,13 @@ impl RetainStore {
             Command::encode_adopt(tenant.as_str().as_bytes(), &stored)
         });
         let (range, change) = (Arc::clone(&self.range), self.range.mutate(first));
-        Box::pin(async move {
-            match reply(change.await)? {
-                Reply::Outdated => changed(reply(range.mutate(second).await)?, None),
-                reply => changed(reply, None),
-            }
-        })
+        async move {
+            let last = match reply(change.await)? {
+                Reply::Outdated => reply(range.mutate(second).await)?,
+                reply => reply,
+            };
+            if last == Reply::Repeated { Ok(false) } else { changed(last, None).map(|()| true) }
+        }
     }
 
     /// Delivers a message on every node to the subscribers whose sessions are not persistent, through the

@@ -287,10 +287,12 @@ fn a_part_that_was_deleted_by_mistake_comes_back_into_the_running_cluster() -> i
     for name in ["pump-1", "pump-2", "valve"] {
         run(&node, &["client", name, "--end-session", "--yes"])?;
     }
-    for _ in 0..2 {
-        // The second time, nothing is missing.
-        run(&node, &["restore", &file, "--only", "retained:site/#"])?;
+    for outcome in ["restored 1 retained message;", "nothing was changed;"] {
+        let text = run(&node, &["restore", &file, "--only", "retained:site/#"])?;
+        assert!(text.starts_with(outcome) && text.contains("the backup has 2 retained messages"), "{text}");
     }
+    let text = run(&node, &["restore", &file, "--only", "users"])?;
+    assert_eq!(text, "nothing was changed: the backup has no such data\n");
     let mut reader = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "reader"))?;
     reader.subscribe("#", 1)?;
     let pair = |topic: &str, payload: &str| (topic.to_owned(), payload.to_owned());
@@ -299,7 +301,9 @@ fn a_part_that_was_deleted_by_mistake_comes_back_into_the_running_cluster() -> i
     assert_eq!(reader.drain()?, []);
 
     let text = run(&node, &["restore", &file, "--only", "sessions:pump-*"])?;
-    assert!(text.contains("2 sessions with 2 waiting messages"), "{text}");
+    assert_eq!(text, "restored 2 sessions with 2 waiting messages\n");
+    let text = run(&node, &["restore", &file, "--only", "sessions:pump-*"])?;
+    assert!(text.starts_with("nothing was changed;"), "{text}");
     client.publish("to/all", "after", 1, false)?;
     for (name, is_back) in [("pump-1", true), ("pump-2", true), ("valve", false)] {
         let mut session = persistent(node.mqtt(), name)?;

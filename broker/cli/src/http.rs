@@ -28,17 +28,21 @@ pub(crate) async fn ask(
 ) -> Result<Value, CliError> {
     let content = content.map_or_else(Bytes::new, |content| content.to_string().into());
     let limit = if method == Method::GET { DEADLINE } else { TIMEOUT };
-    let (api, body) = answer(api, method, path, token, content, limit).await?;
-    let invalid = |error| CliError::Api { api, why: format!("the answer to {path} is not valid JSON: {error}") };
-    serde_json::from_slice(&body).map_err(invalid)
+    json(path, answer(api, method, path, token, content, limit).await?)
 }
 
 /// Sends bytes to a node, which may need a while to store them.
 ///
 /// # Errors
 /// Fails if the node can't be reached or refuses the request.
-pub(crate) async fn put_bytes(api: &str, path: &str, token: Option<&str>, content: Bytes) -> Result<(), CliError> {
-    answer(api, Method::PUT, path, token, content, TIMEOUT).await.map(drop)
+pub(crate) async fn put_bytes(api: &str, path: &str, token: Option<&str>, content: Bytes) -> Result<Value, CliError> {
+    json(path, answer(api, Method::PUT, path, token, content, TIMEOUT).await?)
+}
+
+/// Parses the response to a request for `path`.
+fn json(path: &str, (api, body): (String, Vec<u8>)) -> Result<Value, CliError> {
+    let invalid = |error| CliError::Api { api, why: format!("the answer to {path} is not valid JSON: {error}") };
+    serde_json::from_slice(&body).map_err(invalid)
 }
 
 /// Gets a long content from a node, and passes it to `take` as it comes.

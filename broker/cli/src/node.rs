@@ -176,7 +176,7 @@ impl Node {
     }
 
     /// Sends bytes, which the node stores.
-    pub(crate) fn put_bytes(&self, path: &str, content: &Bytes) -> Result<(), CliError> {
+    pub(crate) fn put_bytes(&self, path: &str, content: &Bytes) -> Result<Value, CliError> {
         self.send(async |token| http::put_bytes(&self.api, path, token, content.clone()).await)
     }
 

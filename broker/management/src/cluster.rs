@@ -1,7 +1,7 @@
 //! Trait with which this crate sends operators' requests to the nodes, and a function that sends one request to all
 //! nodes.
 
-use crate::model::{BackupOptions, Missing, OfGoneNodes};
+use crate::model::{BackupOptions, Missing, OfGoneNodes, Restored};
 use crate::{Ask, Problem, Question, ask};
 use async_trait::async_trait;
 use axum::body::Bytes;
@@ -113,11 +113,11 @@ pub trait Cluster: Send + Sync + 'static {
     }
 
     /// Adds records of a backup to the cluster, as a part of the restore with the number `run`. A part that is sent
-    /// again has no further effect.
+    /// again has no further effect. Returns what was added, if that is known.
     ///
     /// # Errors
     /// Returns an error when the records are damaged, when there is no such restore, or when a store refuses them.
-    async fn restore(&self, run: &str, records: Bytes) -> Result<(), AskError> {
+    async fn restore(&self, run: &str, records: Bytes) -> Result<Option<Restored>, AskError> {
         let _ = (run, records);
         Err(AskError::Refused("this node restores no backups".to_owned()))
     }

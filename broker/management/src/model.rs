@@ -21,7 +21,7 @@ mod trace;
 
 pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdit};
 pub use alarm::Alarm;
-pub use backup::{Backup, BackupOptions, Restore, RestoreEnd, SessionReplica, ToRestore};
+pub use backup::{Backup, BackupOptions, Restore, RestoreEnd, Restored, RestoredPart, SessionReplica, ToRestore};
 pub use bridge::{Bridge, BridgeEdit};
 pub use client::{
     Client, ClientPage, ClientView, Connection, EndedSessions, NotChanged, Order, Part, Search, Session,

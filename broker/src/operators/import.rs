@@ -56,9 +56,9 @@ impl Nodes {
 
         check_conditions(&self.node, Entrance::Import).await?;
         let retained = join_all(retained.iter().map(|message| self.node.retain.import(tenant, message)));
-        retained.await.into_iter().collect::<Result<(), _>>().map_err(not_retained)?;
+        retained.await.into_iter().try_for_each(|set| set.map(drop)).map_err(not_retained)?;
         let sessions = join_all(sessions.into_iter().map(|session| self.node.inbox.import(session)));
-        let sessions: Result<(), _> = sessions.await.into_iter().collect();
+        let sessions = sessions.await.into_iter().try_for_each(|added| added.map(drop));
         sessions.map_err(|error| AskError::Failed(error.to_string()))?;
         if data.is_last || !published.is_empty() {
             let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {

@@ -14,9 +14,11 @@ use crate::schema::will::{self, WillRecord};
 use crate::schema::{released, subscription};
 use crate::seqs::Seqs;
 use crate::transfer::adoption::{self, Part};
+use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
+use inbox_api::InboxStats;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,6 +73,8 @@ impl State {
         };
         let key = adopted::key(lineage, incarnation, attach);
         let known = read_adopted(&key, space)?;
+        let size = |stats: &InboxStats| (stats.inboxes, stats.subscriptions.all, stats.queued_messages);
+        let before = size(&self.ledger.stats);
         let adopted = match (part, known) {
             (Part::Inbox(inbox), None) => {
                 let adopted = self.adopt_inbox(cx, inbox, (range, hands_on), space)?;
@@ -93,11 +97,12 @@ impl State {
                 note_restored(adopted, incarnation, space)?;
                 adopted
             }
-            _ => return Ok(reply::done()),
+            _ => return Ok(reply::added(Added::default())),
         };
         space.put(&key, &adopted::encode(&adopted));
         self.adopted = true;
-        Ok(reply::done())
+        let after = size(&self.ledger.stats);
+        Ok(reply::added(Added { is_changed: after != before, messages: after.2.saturating_sub(before.2) }))
     }
 
     fn adopt_inbox(

@@ -4,7 +4,7 @@ use crate::range::{DueWill, SessionRange};
 use crate::store::InboxStore;
 use crate::streams::transfer;
 use crate::transfer::export::{Exported, export_sessions};
-use crate::{ArchivedPart, Division, ImportedSession};
+use crate::{Added, ArchivedPart, Division, ImportedSession};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::ClientKey;
 use futures_util::future::join_all;
@@ -118,11 +118,12 @@ impl InboxStore {
     /// repeated part has no further effect.
     ///
     /// If the client has a session here already, that one keeps its state, and gets the subscriptions and messages in
-    /// addition. Sessions of different users are not merged.
+    /// addition. Sessions of different users are not merged. Returns what was added, or `None` if a reply was lost or
+    /// came from an older release.
     ///
     /// # Errors
     /// When the Raft group refuses the change or does not answer. Some of the data may have been imported.
-    pub async fn import(&self, session: ImportedSession) -> Result<(), InboxError> {
+    pub async fn import(&self, session: ImportedSession) -> Result<Option<Added>, InboxError> {
         self.dispatch(session, |session| self.range_of(&session.inbox).import(session)).await
     }
 

@@ -68,8 +68,17 @@ pub struct DueWill {
     pub due: Option<WallMs>,
 }
 
+/// Effect of an import on a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Added {
+    /// Whether the session was created, or has gained subscriptions or messages.
+    pub is_changed: bool,
+    /// Number of messages that were queued.
+    pub messages: u64,
+}
+
 impl SessionRange {
-    pub(crate) async fn import(&self, session: ImportedSession) -> Result<(), InboxError> {
+    pub(crate) async fn import(&self, session: ImportedSession) -> Result<Option<Added>, InboxError> {
         let ImportedSession { inbox, source, number, state, subscriptions, messages } = session;
         let state = state.map(|state| {
             let will = state.will.map(|it| WillRecord { id: inbox.clone(), due: it.due, will: it.will });
@@ -100,7 +109,7 @@ impl SessionRange {
         DueWill { will, due }: DueWill,
     ) -> Result<(), InboxError> {
         let part = Part::Will { attach, will: Box::new(WillRecord { id: inbox, due, will }) };
-        self.adopt(vec![self.adopt_command((source, number), &part)]).await
+        self.adopt(vec![self.adopt_command((source, number), &part)]).await.map(drop)
     }
 
     /// Returns the command that imports a part of the session `number` from `source`.
@@ -108,17 +117,22 @@ impl SessionRange {
         command::adopt(source, number, part, self.number, self.range.may_write(command::HANDING_FORMAT))
     }
 
-    /// Sends the commands of one session, which have an effect only in their order.
-    async fn adopt(&self, commands: Vec<Bytes>) -> Result<(), InboxError> {
+    /// Sends the commands of one session, which have an effect only in their order. Returns that effect, if known.
+    async fn adopt(&self, commands: Vec<Bytes>) -> Result<Option<Added>, InboxError> {
         // All parts are on their way at the same time. They are applied in this order.
         let attempts: Vec<_> = commands.iter().map(|command| self.range.mutate(command.clone())).collect();
-        let mut has_failed = false;
+        let (mut has_failed, mut sum) = (false, Some(Added::default()));
         for attempt in attempts {
             match attempt.await {
                 // Imported messages must not use the disk space that is reserved for changes that remove data.
                 Err(full @ MutateError::NoSpace { .. }) => return Err(refused(full)),
                 Err(_) => has_failed = true,
-                Ok(reply) => reply::read_done(reply)?,
+                Ok(reply) => {
+                    sum = sum.zip(reply::read_added(reply)?).map(|(sum, more)| Added {
+                        is_changed: sum.is_changed || more.is_changed,
+                        messages: sum.messages + more.messages,
+                    });
+                }
             }
         }
         if has_failed {
@@ -128,7 +142,7 @@ impl SessionRange {
                 reply::read_done(repeat(Instant::now() + self.deadline, true, again).await?.0)?;
             }
         }
-        Ok(())
+        Ok(sum.filter(|_| !has_failed))
     }
 }
 

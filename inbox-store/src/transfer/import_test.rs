@@ -2,7 +2,7 @@
 
 use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
-use crate::{DueWill, Exported, ImportedSession, ImportedState, RangeChoice};
+use crate::{Added, DueWill, Exported, ImportedSession, ImportedState, RangeChoice};
 use base_kv_api::Visit;
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions};
 use inbox_api::{AttachError, Entry};
@@ -42,9 +42,9 @@ fn session() -> ImportedSession {
 #[tokio::test]
 async fn an_imported_session_goes_on_where_it_was_interrupted() {
     let node = Node::new();
-    for _ in 0..2 {
-        // The second call has no further effect.
-        node.store.import(session()).await.unwrap();
+    // The second call has no further effect.
+    for added in [Added { is_changed: true, messages: 4 }, Added::default()] {
+        assert_eq!(node.store.import(session()).await, Ok(Some(added)));
     }
     let other = node.store.attach(inbox_api::Attach { owner: "bob".into(), ..attach("c", 100) }).await;
     assert_eq!(other, Err(AttachError::NotOwner));

@@ -169,7 +169,7 @@ fn content(totals: &Totals) -> String {
     if streams > 0 {
         parts.insert(0, format!("{} with {}", count(streams, "stream"), count(stream_messages, "message")));
     }
-    if sessions > 0 || parts.is_empty() {
+    if sessions > 0 || messages > 0 || parts.is_empty() {
         parts.insert(0, format!("{} with {}", count(sessions, "session"), count(messages, "waiting message")));
     }
     list(&parts)

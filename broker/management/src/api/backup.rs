@@ -5,7 +5,7 @@ use super::{Management, Parameters, Role};
 use crate::Problem;
 use crate::access::Administrator;
 use crate::ask;
-use crate::model::{Backup, BackupOptions, Restore, RestoreEnd, ToRestore};
+use crate::model::{Backup, BackupOptions, Restore, RestoreEnd, RestoredPart, ToRestore};
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
@@ -39,7 +39,7 @@ pub(super) fn routes() -> [Route; 6] {
                 audit!(management.gate, &caller, { backup, only, }, "began to restore a backup");
                 Ok(begun)
             }),
-        Route::new(PUT, "/restore/{run}", Administer, part).handler(restore).answers::<Done>(),
+        Route::new(PUT, "/restore/{run}", Administer, part).handler(restore).answers::<RestoredPart>(),
         Route::new(POST, "/restore/{run}/end", Administer, "Ends a restore, so that the sessions get new messages")
             .act(async |management, caller, OneRestore { run }| {
                 let end: RestoreEnd = management.ask_here(ask::EndRestore { run }).await?;
@@ -79,7 +79,7 @@ async fn restore(
     State(management): State<Arc<Management>>,
     Parameters(OneRestore { run }): Parameters<OneRestore>,
     records: Bytes,
-) -> Result<Json<Done>, Problem> {
-    management.cluster.restore(&run, records).await?;
-    Ok(Json(Done { count: 1 }))
+) -> Result<Json<RestoredPart>, Problem> {
+    let added = management.cluster.restore(&run, records).await?;
+    Ok(Json(RestoredPart { count: 1, added }))
 }

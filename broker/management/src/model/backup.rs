@@ -69,6 +69,58 @@ pub struct Restore {
     pub goes_on: bool,
 }
 
+/// Data that a restore has added to the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Restored {
+    /// Number of sessions that were created, or have gained subscriptions or messages.
+    pub sessions: u64,
+    /// Number of messages that were queued for sessions.
+    pub messages: u64,
+    /// Number of retained messages.
+    pub retained: u64,
+    /// Number of users.
+    pub users: u64,
+    /// Number of bans.
+    pub bans: u64,
+    /// Number of API tokens.
+    pub tokens: u64,
+    /// Number of tenant settings.
+    pub settings: u64,
+    /// Number of streams.
+    pub streams: u64,
+    /// Number of messages in the streams.
+    pub stream_messages: u64,
+}
+
+impl std::ops::Add for Restored {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            sessions: self.sessions + other.sessions,
+            messages: self.messages + other.messages,
+            retained: self.retained + other.retained,
+            users: self.users + other.users,
+            bans: self.bans + other.bans,
+            tokens: self.tokens + other.tokens,
+            settings: self.settings + other.settings,
+            streams: self.streams + other.streams,
+            stream_messages: self.stream_messages + other.stream_messages,
+        }
+    }
+}
+
+/// Result of the request to restore some records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RestoredPart {
+    /// Always 1.
+    pub count: u64,
+    /// Data that the cluster did not have before; null if this is not known.
+    pub added: Option<Restored>,
+}
+
 /// Result of the request to end a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]

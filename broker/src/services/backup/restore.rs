@@ -13,10 +13,10 @@ use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use inbox_api::InboxError;
-use inbox_store::{DueWill, ImportedSession};
+use inbox_store::{Added, DueWill, ImportedSession};
 use management::AskError;
 use management::Condition;
-use management::model::{Restore, RestoreEnd, ToRestore};
+use management::model::{Restore, RestoreEnd, Restored, ToRestore};
 use management::words::{count, list};
 use mqtt_auth::Account;
 use serde::{Deserialize, Serialize};
@@ -225,17 +225,17 @@ impl Backups {
         Ok((progress, source))
     }
 
-    /// Adds records of a backup to the stores.
-    pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<(), AskError> {
+    /// Adds records of a backup to the stores. Returns what they did not have before, if that is known.
+    pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<Option<Restored>, AskError> {
         let (progress, source) = self.restore_goes_on(run).await?;
         let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
         self.route_search.forget();
         let Sorted { mut sessions, wills, retained, settings, streams } = Sorted::read(block, source)?;
-        self.restore_settings(settings).await?;
-        self.restore_streams(streams, &backup, is_whole).await?;
+        let mut added =
+            self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;
         for some in retained.chunks(AT_ONCE) {
             let adding = some.iter().map(|(tenant, message)| self.node.retain.import(tenant, message));
-            try_join_all(adding).await.map_err(not_retained)?;
+            added.retained += try_join_all(adding).await.map_err(not_retained)?.into_iter().map(u64::from).sum::<u64>();
         }
         for session in &mut sessions {
             let is_known = self.node.inbox.incarnation(&session.inbox).is_some();
@@ -247,19 +247,30 @@ impl Backups {
             // The will of a connection is outdated if its client has a newer one.
             state.will = state.will.take().filter(|_| is_whole && !is_known).map(|will| later(will, now));
         }
-        in_turns(sessions, |session| self.node.inbox.import(session)).await?;
+        let import = |session: ImportedSession| async move {
+            // A session can span several requests, and counts in the first one.
+            let is_first = session.state.is_some();
+            let restored = |it: Added| Restored {
+                sessions: (is_first && it.is_changed).into(),
+                messages: it.messages,
+                ..Restored::default()
+            };
+            Ok(self.node.inbox.import(session).await?.map(restored))
+        };
+        let added = in_turns(sessions, import).await?.into_iter().try_fold(added, |sum, more| Some(sum + more?));
         let wills = if is_whole { wills } else { Vec::new() };
         in_turns(wills, |(client, number, connection, StoredWill { will, due })| {
             let will = later(DueWill { will, due }, now);
             self.node.inbox.import_will(client, (source, number, connection), will)
         })
-        .await
+        .await?;
+        Ok(added)
     }
 
     /// Adds users, bans, tokens and settings of tenants, except for existing ones, which stay as they are.
-    async fn restore_settings(&self, settings: Vec<(SettingKind, String, Value)>) -> Result<(), AskError> {
+    async fn restore_settings(&self, settings: Vec<(SettingKind, String, Value)>) -> Result<Restored, AskError> {
         if settings.is_empty() {
-            return Ok(());
+            return Ok(Restored::default());
         }
         let (mut users, mut bans, mut tokens, mut tenants) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let now = self.node.calendar.wall().0;
@@ -282,12 +293,23 @@ impl Backups {
                 }
             }
         }
+        let missing = |existing: &SharedSettings, wanted: &[(String, Value)]| {
+            wanted.iter().filter(|(key, _)| existing.get(key).value.is_null()).count() as u64
+        };
+        let added = Restored {
+            users: users.len() as u64,
+            bans: missing(&self.bans, &bans),
+            tokens: missing(&self.tokens, &tokens),
+            settings: missing(&self.tenants, &tenants),
+            ..Restored::default()
+        };
         if !users.is_empty() {
             self.users.change(users).await.map_err(not_agreed)?;
         }
         self.tenants.add(tenants).await.map_err(not_agreed)?;
         self.bans.add(bans).await.map_err(not_agreed)?;
-        Arc::clone(&self.tokens).add(tokens).await.map_err(not_agreed)
+        Arc::clone(&self.tokens).add(tokens).await.map_err(not_agreed)?;
+        Ok(added)
     }
 
     /// Ends a restore: connects the restored sessions with their topics.
@@ -311,16 +333,18 @@ impl Backups {
 }
 
 /// Imports `items`, a limited number at a time.
-async fn in_turns<T, F: Future<Output = Result<(), InboxError>>>(
+async fn in_turns<T, R, F: Future<Output = Result<R, InboxError>>>(
     mut items: Vec<T>,
     import: impl Fn(T) -> F,
-) -> Result<(), AskError> {
+) -> Result<Vec<R>, AskError> {
+    let mut results = Vec::with_capacity(items.len());
     while !items.is_empty() {
         let some = items.split_off(items.len().saturating_sub(AT_ONCE));
-        let imported: Result<(), _> = join_all(some.into_iter().map(&import)).await.into_iter().collect();
-        imported.map_err(|error| AskError::Failed(error.to_string()))?;
+        for imported in join_all(some.into_iter().map(&import)).await {
+            results.push(imported.map_err(|error| AskError::Failed(error.to_string()))?);
+        }
     }
-    Ok(())
+    Ok(results)
 }
 
 /// Gives a client time to connect before its will is published.

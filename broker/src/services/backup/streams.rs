@@ -9,7 +9,7 @@ use crate::services::streams::{existing, successor};
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
 use management::AskError;
-use management::model::RestoreEnd;
+use management::model::{RestoreEnd, Restored};
 use ring::digest::{SHA256, digest};
 use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView};
 use tracing::warn;
@@ -34,7 +34,7 @@ impl Backups {
         pieces: Vec<Piece>,
         backup: &str,
         is_whole: bool,
-    ) -> Result<(), AskError> {
+    ) -> Result<Restored, AskError> {
         let mut partitions: Vec<Vec<Piece>> = Vec::new();
         for of_stream in pieces.chunk_by(|a, b| a.stream.id == b.stream.id) {
             let target = self.target(&of_stream[0].stream, backup, is_whole).await?;
@@ -46,13 +46,20 @@ impl Backups {
             let moved = |piece: &Piece| Piece { stream: target.clone(), ..piece.clone() };
             partitions.extend(of_partitions.map(|pieces| pieces.iter().map(moved).collect()));
         }
+        let pieces = || partitions.iter().flatten();
+        let added = Restored {
+            // Only the last piece of a partition has no messages.
+            streams: pieces().filter(|piece| piece.partition == 0 && piece.records.is_empty()).count() as u64,
+            stream_messages: pieces().map(|piece| piece.records.len() as u64).sum(),
+            ..Restored::default()
+        };
         let import = async |pieces: Vec<Piece>| {
             for piece in pieces {
                 self.node.inbox.streams().import(piece).await.map_err(not_changed)?;
             }
             Ok(())
         };
-        try_join_all(partitions.into_iter().map(import)).await.map(drop)
+        try_join_all(partitions.into_iter().map(import)).await.map(|_| added)
     }
 
     /// Returns the stream that gets the messages of one in the backup, and creates it if necessary.

@@ -10,8 +10,8 @@ use backup_file::{Block, Head, Record, Totals, records};
 use base_types::TenantId;
 use bytes::Bytes;
 use clap::Args;
-use management::model::{Restore, RestoreEnd, ToRestore};
-use management::words::list;
+use management::model::{Restore, RestoreEnd, Restored, RestoredPart, ToRestore};
+use management::words::{count, list};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -68,17 +68,19 @@ impl RestoreArgs {
         }
         let node = self.access.node()?;
         let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
-        let mut left_out = BTreeSet::new();
+        let (mut left_out, mut added) = (BTreeSet::new(), Some(Restored::default()));
+        let mut send =
+            |run: &str, part| put(&node, run, part).map(|more| added = added.zip(more).map(|(sum, more)| sum + more));
         let (_, all) = read_all(&self.file, "restored", |block| {
             match block {
                 Block::Head(head) => run = self.begin(&node, head)?,
                 Block::Records(block) => self.select(block, &mut part, &mut sent, &mut left_out),
                 Block::Same(_) | Block::Totals(_) => {}
             }
-            if part.len() < PART_BYTES { Ok(()) } else { put(&node, &run, std::mem::take(&mut part)) }
+            if part.len() < PART_BYTES { Ok(()) } else { send(&run, std::mem::take(&mut part)) }
         })?;
         if !part.is_empty() {
-            put(&node, &run, part)?;
+            send(&run, part)?;
         }
         loop {
             let end: RestoreEnd = read(node.post(&format!("/api/v1/restore/{run}/end"), &Value::Null)?)?;
@@ -95,7 +97,7 @@ impl RestoreArgs {
             }
             output::note("the node is still connecting the sessions with their topics");
         }
-        output::line(format_args!("restored {}", content(&if self.is_whole() { all } else { sent })))?;
+        output::line(if self.is_whole() { format!("restored {}", content(&all)) } else { outcome(&sent, added) })?;
         if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
             let names: Vec<_> = left_out.iter().map(|name| format!("{name:?}")).collect();
             output::note(format_args!(
@@ -150,17 +152,45 @@ impl RestoreArgs {
     }
 }
 
-/// Sends records. Repeats the request for a while if the node can't store them at the moment.
-fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<(), CliError> {
+/// Describes the effect of a partial restore, which has sent the `selected` records.
+fn outcome(selected: &Totals, added: Option<Restored>) -> String {
+    let Some(Restored { sessions, messages, retained, users, bans, tokens, settings, streams, stream_messages }) =
+        added
+    else {
+        return format!("restored whatever was missing of {}", content(selected));
+    };
+    let totals = Totals { sessions, messages, retained, users, bans, tokens, streams, stream_messages };
+    let (data, settings) = (
+        (totals != Totals::default()).then(|| content(&totals)),
+        (settings > 0).then(|| count(settings, "tenant setting")),
+    );
+    let done = match data.into_iter().chain(settings).collect::<Vec<_>>() {
+        parts if parts.is_empty() => "nothing was changed".to_owned(),
+        parts => format!("restored {}", parts.join(", and ")),
+    };
+    if *selected == Totals::default() && added == Some(Restored::default()) {
+        format!("{done}: the backup has no such data")
+    } else if totals == *selected {
+        done
+    } else {
+        format!("{done}; the backup has {}, but existing data is never replaced", content(selected))
+    }
+}
+
+/// Sends records, and returns what they have added, if that is known. Repeats the request for a while if the node can't
+/// store them at the moment.
+fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<Option<Restored>, CliError> {
     let (path, records) = (format!("/api/v1/restore/{run}"), Bytes::from(records));
-    let begin = Instant::now();
+    let (begin, mut is_repeated) = (Instant::now(), false);
     loop {
         match node.put_bytes(&path, &records) {
             Err(CliError::Answered { status: 503, why, .. }) if begin.elapsed() < REPEAT_WITHIN => {
                 output::note(format_args!("tries again: {why}"));
                 thread::sleep(REPEAT_AFTER);
+                is_repeated = true;
             }
-            result => return result,
+            // A failed attempt may have added some of the records.
+            result => return Ok(read::<RestoredPart>(result?)?.added.filter(|_| !is_repeated)),
         }
     }
 }
