@@ -1,7 +1,8 @@
 //! Safety checks for every balancer command, regardless of which balancer gave it.
 
+use crate::lineages::other_lineage;
 use crate::recovery::{hope, is_lost};
-use crate::view::{is_alive, quorum, replicas};
+use crate::view::{is_alive, led, quorum, replicas};
 use base_kv_api::balance::{Command, Joined, Landscape, Liveness, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Recovery};
 use base_kv_api::{RangeId, ReplicaId};
@@ -49,8 +50,11 @@ fn create_ranges(landscape: &Landscape, ids: &BTreeSet<u64>) -> Result<(), Strin
     if let Some((node, _, replica)) = known.next() {
         return Err(format!("the store is not new: node {node} has a replica of range {}", replica.range.id));
     }
-    if let Some((_, _, single)) = replicas(landscape).next() {
-        leader(landscape, single.range)?;
+    if replicas(landscape).next().is_some() && led(landscape).is_empty() {
+        return Err("this node does not lead the single range of the store".to_owned());
+    }
+    if let Some(other) = other_lineage(landscape) {
+        return Err(format!("another cluster has created the same range as {}", other.range));
     }
     ids.iter().try_for_each(|id| bootstrap(landscape, *id))
 }

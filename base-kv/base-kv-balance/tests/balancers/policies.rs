@@ -1061,3 +1061,16 @@ fn a_range_that_no_known_node_has_is_named() {
     assert!(problems[0].to_string().starts_with("range 11 is unavailable"), "{}", problems[0]);
     assert_eq!(diagnose(&eight_ranges(), 3).problems, []);
 }
+
+/// Dead nodes still report their replicas from before the recovery.
+#[test]
+fn a_recovered_range_is_divided_although_a_lost_node_has_the_smallest_id() {
+    let recovered = RangeId { epoch: 1, ..RANGE };
+    let mut grown = with_range(range(5, &[1], &[]), recovered, &[2, 3, 4], &[5]);
+    node(&mut grown, 1).liveness = Liveness::Dead(MINUTE);
+    let create = Command::CreateRanges { ids: (8..16).collect() };
+    assert_eq!(objection(&Landscape { me: NodeId(2), ..grown.clone() }, &create), None);
+    assert!(objection(&Landscape { me: NodeId(3), ..grown }, &create).is_some());
+    let two_clusters = with_range(range(4, &[1, 2, 3], &[]), RangeId { lineage: 3, ..RANGE }, &[4], &[]);
+    assert!(objection(&two_clusters, &create).is_some(), "the other cluster may replace the data of this one");
+}
