@@ -1,5 +1,6 @@
 //! The balancer that keeps the wanted number of voters and learners for each range.
 
+mod drained;
 mod group;
 mod regions;
 mod share;
@@ -43,6 +44,9 @@ use std::time::Duration;
 /// `replaceLeftAfterSec`, unless the range would lose its majority with all such nodes. One that was shut down keeps
 /// them for `replaceDeadAfterSec`. A lost voter without a replacement stays a member, because it may return. It is
 /// removed only if the remaining voters then tolerate more failures: five voters of which two are lost become three.
+///
+/// A leader that is shutting down leaves all changes to the next one. If no voter can take over, it first gives a vote
+/// to a node that stays (`drained.rs`).
 ///
 /// A replica whose node was shut down normally stays a voter until another replica has taken over its vote. So when all
 /// nodes are stopped one after the other, all voters keep their votes, and the next start does not need the node that
@@ -125,9 +129,6 @@ impl Default for ReplicaCntOptions {
 }
 
 const VOTERS: &str = "votersPerRange";
-const LEARNERS: &str = "learnersPerRange";
-const DEAD_AFTER: &str = "replaceDeadAfterSec";
-const LEFT_AFTER: &str = "replaceLeftAfterSec";
 
 #[derive(Clone, Debug)]
 struct Policy {
@@ -150,7 +151,7 @@ impl Policy {
         let signed = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
         let learners = self.learners.map_or(ALL, signed);
         let present = led.iter().map(|leader| signed(leader.learners.len())).max().unwrap_or(0);
-        let learners = number(LEARNERS, learners, learners.max(present));
+        let learners = number(ReplicaCnt::LEARNERS, learners, learners.max(present));
         let time = |option, own: Duration| {
             let own = i64::try_from(own.as_secs()).unwrap_or(i64::MAX);
             Duration::from_secs(number(option, own, own).unsigned_abs())
@@ -158,8 +159,8 @@ impl Policy {
         Self {
             voters: agreed_voters(landscape, led, self.voters),
             learners: if learners == ALL { is_spread(landscape).then_some(0) } else { usize::try_from(learners).ok() },
-            dead_after: time(DEAD_AFTER, self.dead_after),
-            left_after: time(LEFT_AFTER, self.left_after),
+            dead_after: time(ReplicaCnt::DEAD_AFTER, self.dead_after),
+            left_after: time(ReplicaCnt::LEFT_AFTER, self.left_after),
             copies: is_spread(landscape),
             spread_over: self.spread_over.clone(),
         }
@@ -176,6 +177,13 @@ impl BalancerKind for ReplicaCnt {
 }
 
 impl ReplicaCnt {
+    /// Name of the option [`ReplicaCntOptions::learners_per_range`].
+    pub const LEARNERS: &'static str = "learnersPerRange";
+    /// Name of the option [`ReplicaCntOptions::replace_dead_after_sec`].
+    pub const DEAD_AFTER: &'static str = "replaceDeadAfterSec";
+    /// Name of the option [`ReplicaCntOptions::replace_left_after_sec`].
+    pub const LEFT_AFTER: &'static str = "replaceLeftAfterSec";
+
     /// Creates a balancer with these options.
     ///
     /// # Errors
@@ -303,6 +311,9 @@ impl ReplicaCnt {
         if group.live(&group.voters_now()) < quorum(leader.voters.len()) {
             self.why = format!("range {range}: waits for a majority of its voters");
             return Decision::WakeAfter(SOON);
+        }
+        if landscape.nodes.get(&landscape.me).is_some_and(|me| me.draining) {
+            return self.find_successor(now, &group);
         }
         if let Some(decision) = self.switch_region(now, &group) {
             return decision;
@@ -466,10 +477,6 @@ impl Balancer for ReplicaCnt {
         self.policy = self.own.agreed(landscape, &led);
         self.observe(now, landscape, &led);
         self.why.clear();
-        if landscape.nodes.get(&landscape.me).is_none_or(|me| me.draining) {
-            self.why = "this node is shutting down, and the next leader continues".into();
-            return Decision::Idle;
-        }
         let shares = Shares::of(landscape);
         let may_move = self.observe_moves(now, &shares, &led);
         let two: Vec<RangeId> = led
@@ -492,9 +499,9 @@ impl Balancer for ReplicaCnt {
         let Policy { voters, learners, dead_after, left_after, spread_over, .. } = &self.own;
         vec![
             (VOTERS, voters.to_string()),
-            (LEARNERS, learners.map_or("-1".to_owned(), |learners| learners.to_string())),
-            (DEAD_AFTER, dead_after.as_secs().to_string()),
-            (LEFT_AFTER, left_after.as_secs().to_string()),
+            (Self::LEARNERS, learners.map_or("-1".to_owned(), |learners| learners.to_string())),
+            (Self::DEAD_AFTER, dead_after.as_secs().to_string()),
+            (Self::LEFT_AFTER, left_after.as_secs().to_string()),
             (spread::OVER, spread_over.clone().unwrap_or_default()),
         ]
     }

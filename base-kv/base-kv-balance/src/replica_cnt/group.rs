@@ -43,7 +43,7 @@ impl Member {
     }
 
     /// Returns whether the member works, so that it can be part of a majority.
-    fn is_live(&self) -> bool {
+    pub(super) fn is_live(&self) -> bool {
         matches!(self.standing, Standing::Here | Standing::Leaving)
     }
 }

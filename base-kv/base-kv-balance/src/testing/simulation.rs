@@ -1,6 +1,6 @@
 //! Runs the balancers on many simulated clusters with faults and outdated views.
 
-use super::world::{TICK, World};
+use super::world::{Group, TICK, World, quorum};
 use base_kv_api::balance::Command;
 use std::time::Duration;
 
@@ -290,6 +290,31 @@ fn each_node_has_its_share_of_eight_ranges_when_nodes_come_and_go() {
         }
         world.leave(leaving);
         assert_settled(&mut world, seed);
+    }
+}
+
+/// All voters of a range are drained at once. The range keeps its quorum all the time.
+#[test]
+fn ranges_leave_drained_nodes_even_if_all_their_voters_are_drained() {
+    for seed in seeds(24) {
+        let (nodes, voters, learners, ranges) =
+            [(2, 1, -1, 1), (4, 1, 0, 1), (5, 3, -1, 1), (6, 3, 0, 1), (6, 3, -1, 8), (8, 5, -1, 1)][seed as usize % 6];
+        let mut world = World::new(seed, nodes, voters, learners, ranges);
+        (0..nodes).for_each(|node| world.start(node));
+        world.settle(Duration::from_secs(400));
+        let drained: Vec<_> = world.groups[0].voters.values().copied().collect();
+        world.nodes.iter_mut().for_each(|node| node.draining = drained.contains(&node.id));
+        let needs_them = |group: &Group| {
+            let staying = group.voters.values().filter(|home| !drained.contains(home)).count();
+            let is_led_elsewhere = group.leader.is_some_and(|leader| !drained.contains(&group.voters[&leader]));
+            !is_led_elsewhere || group.joint.is_some() || staying < quorum(group.voters.len())
+        };
+        let end = world.now + Duration::from_secs(120);
+        while world.groups.iter().any(needs_them) {
+            assert!(world.now < end, "seed {seed}: a range still needs the drained nodes\n{}", world.describe());
+            run(&mut world, TICK);
+            assert!(world.groups.iter().all(|group| world.has_quorum(group)), "seed {seed}");
+        }
     }
 }
 

@@ -55,9 +55,11 @@ impl World {
             there.is_some_and(|node| node.replicas.iter().any(|replica| replica.replica == **id))
         };
         let homes: BTreeSet<NodeId> = voters.iter().map(home).collect();
+        // A leader that is shutting down may need one more voter, to which it can hand over.
+        let most = (self.wanted as usize).max(leader.voters.len() + usize::from(own.draining));
         for (broken, what) in [
             (!voters.contains(&leader.replica), "a change removes the leader from the voters"),
-            (voters.len() > (self.wanted as usize).max(leader.voters.len()), "a change makes more voters than wanted"),
+            (voters.len() > most, "a change makes more voters than wanted"),
             (
                 voters.iter().filter(works).count() < quorum(voters.len()),
                 "a change makes voters without a working majority",
