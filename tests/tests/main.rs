@@ -41,6 +41,7 @@ mod recovery;
 mod refused_start;
 mod regions;
 mod released;
+mod replacement;
 mod restart;
 mod retained;
 mod sessions;

@@ -67,8 +67,9 @@ impl Status {
         let (refusals, away) = (self.refusals(), if has_majority { self.away(&diagnoses) } else { Vec::new() });
         for problem in self.cluster.problems() {
             // The missing nodes are named with their stores, or with the reason for which they refuse this node.
+            // The last node of a cluster that was made smaller needs no seed.
             let is_known = matches!(problem, Problem::NoSeed { .. })
-                && (!has_majority || !refusals.is_empty() || !away.is_empty());
+                && (!has_majority || !refusals.is_empty() || !away.is_empty() || self.known_nodes.are_all_gone());
             if !is_known {
                 all.push(Condition::Membership.because(problem.to_string()));
             }

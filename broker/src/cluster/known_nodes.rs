@@ -2,12 +2,13 @@
 //!
 //! Gossip forgets all nodes when the process ends. A node that starts while other nodes are down still has to know
 //! which nodes are missing. It shows them to operators, tries to reach them over TCP, and distinguishes nodes that were
-//! stopped normally from those that failed.
+//! stopped normally from those that failed. It also recognizes a new node that has the name of a missing one.
 //!
 //! Nodes that won't return are in a file of their own: those that an operator has evicted, and those whose address
 //! another node has now. Operators no longer see them.
 
 use super::landscape::evicted;
+use super::names::Names;
 use arc_swap::ArcSwap;
 use base_cluster::{Facts, MemberState, Members};
 use base_rpc::Rpc;
@@ -28,15 +29,22 @@ const MAGIC: &str = "hermod-nodes 1";
 /// Maximum number of nodes in the files. If there are more, nodes that gossip does not know at present are removed
 /// first.
 const NODES_MAX: usize = 4096;
+/// Optional words at the end of a node's line. Release 0.3.0 ignores them.
+const NAME: &str = "name=";
+const UNANSWERED: &str = "unanswered";
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Another node that this node has found by gossip.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KnownNode {
     /// Id of the node, and the number of its latest known start.
     pub(crate) run: NodeRun,
     pub(crate) addr: SocketAddr,
     pub(crate) last_seen: LastSeen,
+    /// Value of the node's `clusterConfig.name`.
+    pub(crate) name: Option<String>,
+    /// Whether the node has ever responded to this one. If not, it may have been down before this node joined.
+    pub(crate) has_answered: bool,
 }
 
 /// State in which a node was last seen.
@@ -64,6 +72,12 @@ pub(crate) struct KnownNodesList(Arc<ArcSwap<KnownNodes>>);
 impl KnownNodesList {
     pub(crate) fn all(&self) -> Arc<KnownNodes> {
         self.0.load_full()
+    }
+
+    /// Returns whether this node has known other nodes, and none of them will return.
+    pub(crate) fn are_all_gone(&self) -> bool {
+        let nodes = self.0.load();
+        !nodes.is_empty() && nodes.values().all(|node| node.last_seen == LastSeen::Gone)
     }
 
     /// Returns whether a node has ended for good, so that operators no longer see it. `members` are the nodes that
@@ -110,12 +124,13 @@ impl KnownNodesFile {
         self,
         mut members: watch::Receiver<Arc<Members>>,
         facts: watch::Receiver<Arc<Facts>>,
+        names: Arc<Names>,
         rpc: Arc<Rpc>,
     ) {
         loop {
             let now = members.borrow_and_update().clone();
-            let evicted = evicted(&now, &facts.borrow());
-            let (before, after) = (self.nodes.all(), updated(&self.nodes.all(), &now, &evicted));
+            let (shared, before) = (facts.borrow().clone(), self.nodes.all());
+            let after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared).name);
             if after != *before {
                 let addresses: BTreeSet<_> = now.live_peers().map(|member| member.addr).collect();
                 let gone = after.values().filter(|node| node.last_seen == LastSeen::Gone);
@@ -143,7 +158,12 @@ impl KnownNodesFile {
 }
 
 /// Returns the known nodes after news from gossip. Keeps nodes that gossip does not know.
-fn updated(before: &KnownNodes, members: &Members, evicted: &[NodeRun]) -> KnownNodes {
+fn updated(
+    before: &KnownNodes,
+    members: &Members,
+    evicted: &[NodeRun],
+    name_of: impl Fn(NodeId) -> Option<String>,
+) -> KnownNodes {
     let mut nodes = before.clone();
     for member in members.nodes.values().filter(|member| member.run.node != members.me) {
         let known = before.get(&member.run.node);
@@ -155,11 +175,14 @@ fn updated(before: &KnownNodes, members: &Members, evicted: &[NodeRun]) -> Known
             MemberState::Left(_) => LastSeen::Stopped,
             MemberState::Dead(_) => LastSeen::Met,
         };
-        nodes.insert(member.run.node, KnownNode { run: member.run, addr, last_seen });
+        let has_answered = member.rpc == Some(true) || known.is_some_and(|known| known.has_answered);
+        let name = name_of(member.run.node);
+        nodes.insert(member.run.node, KnownNode { run: member.run, addr, last_seen, name, has_answered });
     }
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     for run in evicted.iter().filter(|run| run.node != members.me) {
-        let known = nodes.entry(run.node).or_insert(KnownNode { run: *run, addr: nowhere, last_seen: LastSeen::Gone });
+        let unmet = KnownNode { run: *run, addr: nowhere, last_seen: LastSeen::Gone, name: None, has_answered: false };
+        let known = nodes.entry(run.node).or_insert(unmet);
         if known.run <= *run {
             known.last_seen = LastSeen::Gone;
         }
@@ -191,7 +214,12 @@ fn write(directory: &Path, nodes: &KnownNodes) -> io::Result<()> {
 fn print<'a>(nodes: impl Iterator<Item = &'a KnownNode>) -> String {
     let line = |node: &KnownNode| {
         let state = LastSeen::ALL.iter().find(|(state, _)| *state == node.last_seen).map_or("met", |(_, name)| name);
-        format!("{} {} {} {state}\n", node.run.node, node.run.incarnation.0, node.addr)
+        let mut line = format!("{} {} {} {state}", node.run.node, node.run.incarnation.0, node.addr);
+        let name = node.name.as_ref().map(|name| format!("{NAME}{name}"));
+        for word in name.as_deref().into_iter().chain((!node.has_answered).then_some(UNANSWERED)) {
+            line.extend([" ", word]);
+        }
+        line + "\n"
     };
     format!("{MAGIC}\n{}", nodes.map(line).collect::<String>())
 }
@@ -206,9 +234,11 @@ fn parse(text: &str) -> Option<KnownNodes> {
         let node = NodeId(u64::from_str_radix(words.next()?, 16).ok()?);
         let incarnation = Incarnation(words.next()?.parse().ok()?);
         let addr = words.next()?.parse().ok()?;
-        let name = words.next()?;
-        let last_seen = LastSeen::ALL.into_iter().find(|(_, known)| *known == name)?.0;
-        Some((node, KnownNode { run: NodeRun { node, incarnation }, addr, last_seen }))
+        let state = words.next()?;
+        let last_seen = LastSeen::ALL.into_iter().find(|(_, known)| *known == state)?.0;
+        let name = words.clone().find_map(|word| word.strip_prefix(NAME)).map(str::to_owned);
+        let has_answered = words.all(|word| word != UNANSWERED);
+        Some((node, KnownNode { run: NodeRun { node, incarnation }, addr, last_seen, name, has_answered }))
     };
     lines.map(node).collect()
 }
@@ -244,12 +274,12 @@ mod tests {
             (2, 2, MemberState::Left(now)),
             (u64::MAX, 3, MemberState::Dead(now)),
         ]);
-        let nodes = updated(&KnownNodes::new(), &met, &[]);
+        let nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
         write(dir.path(), &nodes).unwrap();
         let again = KnownNodesFile::open(dir.path()).nodes().all();
         assert_eq!(states(&again), [(2, LastSeen::Stopped), (u64::MAX, LastSeen::Met)]);
         let alone = members(&[(1, 1, MemberState::Alive)]);
-        assert_eq!(updated(&again, &alone, &[]), *again, "a node stays although gossip does not know it");
+        assert_eq!(updated(&again, &alone, &[], |_| None), *again, "a node stays although gossip does not know it");
         std::fs::write(dir.path().join(FILE), "hermod-nodes 1\n1 2").unwrap();
         assert!(KnownNodesFile::open(dir.path()).nodes().all().is_empty());
     }
@@ -261,17 +291,32 @@ mod tests {
         let dead = MemberState::Dead(now);
         // Node 4 has the address of node 3.
         let met = members(&[(1, 1, MemberState::Alive), (2, 2, dead), (3, 3, dead), (4, 3, MemberState::Alive)]);
-        let nodes = updated(&KnownNodes::new(), &met, &[run(2)]);
+        let nodes = updated(&KnownNodes::new(), &met, &[run(2)], |_| None);
         write(dir.path(), &nodes).unwrap();
         let again = KnownNodesFile::open(dir.path()).nodes().clone();
         assert_eq!(states(&again.all()), [(2, LastSeen::Gone), (3, LastSeen::Gone), (4, LastSeen::Met)]);
         // After the restart, gossip has forgotten the eviction, or knows only the id.
         for later in [members(&[(1, 1, MemberState::Alive)]), members(&[(1, 1, MemberState::Alive), (2, 0, dead)])] {
-            assert_eq!(updated(&again.all(), &later, &[]), *again.all());
+            assert_eq!(updated(&again.all(), &later, &[], |_| None), *again.all());
             assert!(again.is_gone(NodeId(2), &later) && !again.is_gone(NodeId(4), &later));
         }
         let returned = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive)]);
         assert!(!again.is_gone(NodeId(2), &returned));
-        assert_eq!(states(&updated(&again.all(), &returned, &[]))[0], (2, LastSeen::Met));
+        assert_eq!(states(&updated(&again.all(), &returned, &[], |_| None))[0], (2, LastSeen::Met));
+    }
+
+    #[test]
+    fn a_restarted_node_knows_the_names_of_the_others_and_which_of_them_ever_responded() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut met = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive), (3, 3, MemberState::Alive)]);
+        met.nodes.get_mut(&NodeId(2)).unwrap().rpc = Some(true);
+        let nodes = updated(&KnownNodes::new(), &met, &[], |node| (node == NodeId(2)).then(|| UNANSWERED.to_owned()));
+        assert_eq!(nodes.values().map(|node| node.has_answered).collect::<Vec<_>>(), [true, false]);
+        write(dir.path(), &nodes).unwrap();
+        assert_eq!(*KnownNodesFile::open(dir.path()).nodes().all(), nodes);
+        met.nodes.get_mut(&NodeId(2)).unwrap().rpc = Some(false);
+        assert!(updated(&nodes, &met, &[], |_| None)[&NodeId(2)].has_answered);
+        let released = parse("hermod-nodes 1\n0000000000000002 3 10.0.0.2:8899 met\n").unwrap();
+        assert_eq!(released[&NodeId(2)], KnownNode { name: None, ..nodes[&NodeId(2)].clone() });
     }
 }

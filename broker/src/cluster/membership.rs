@@ -70,18 +70,19 @@ impl Membership {
 
         let known_nodes_file = KnownNodesFile::open(&config.data_dir);
         let known_nodes = known_nodes_file.nodes().clone();
-        let is_new = known_nodes.all().is_empty();
+        let names = Arc::new(Names::remembered(&known_nodes.all()));
         for node in known_nodes.all().values().filter(|node| node.addr.port() != 0) {
             rpc.set_peer(node.run, node.addr);
         }
         critical("known nodes").long_lived().spawn(known_nodes_file.follow(
             gossip.members(),
             gossip.facts(),
+            Arc::clone(&names),
             Arc::clone(rpc),
         ));
 
         Described::of(config).publish(gossip);
-        let (draining, names) = (Arc::new(AtomicBool::new(false)), Arc::<Names>::default());
+        let draining = Arc::new(AtomicBool::new(false));
         let region = SharedSettings::open("regions", 1, &config.data_dir, gossip.me().node, Some(gossip.clone()));
         service("shared settings", stop, Arc::clone(&region).run(stop.clone()));
         let active_region = Arc::new(ActiveRegion::new(region));
@@ -119,7 +120,6 @@ impl Membership {
             known_nodes,
             names,
             active_region,
-            is_new,
             started: tokio::time::Instant::now(),
         });
         service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));

@@ -2,6 +2,7 @@
 //! Balancers see the labels (`clusterConfig.labels`).
 
 use super::facts::{ABOUT, decode_pairs, encode_pairs};
+use super::known_nodes::KnownNodes;
 use base_cluster::{Cluster, Facts};
 use base_kv_api::balance::Landscape;
 use base_types::NodeId;
@@ -50,6 +51,12 @@ impl Described {
 pub(crate) struct Names(Mutex<BTreeMap<NodeId, Described>>);
 
 impl Names {
+    /// Returns the names that this node knew before its restart.
+    pub(crate) fn remembered(nodes: &KnownNodes) -> Self {
+        let named = nodes.iter().map(|(id, node)| (*id, Described { name: node.name.clone(), ..Described::default() }));
+        Self(Mutex::new(named.collect()))
+    }
+
     /// Returns the name and the labels of a node; empty ones if it has shared none.
     pub(crate) fn of(&self, node: NodeId, facts: &Facts) -> Described {
         let mut known = self.0.lock();
@@ -67,11 +74,6 @@ impl Names {
             known.insert(node, described);
         }
         known.get(&node).cloned().unwrap_or_default()
-    }
-
-    /// Returns whether a node has shared its description with this process, even an empty one.
-    pub(crate) fn knows(&self, node: NodeId) -> bool {
-        self.0.lock().contains_key(&node)
     }
 
     /// Makes the log messages of this node show the names of the nodes, until `stop` is cancelled.

@@ -39,8 +39,6 @@ pub(crate) struct Status {
     pub(crate) known_nodes: KnownNodesList,
     pub(crate) names: Arc<Names>,
     pub(crate) active_region: Arc<ActiveRegion>,
-    /// Whether this node had never met another one when its process started.
-    pub(crate) is_new: bool,
     pub(crate) started: Instant,
 }
 
@@ -226,7 +224,7 @@ impl Status {
         Ok(())
     }
 
-    fn last_run(&self, node: NodeId) -> NodeRun {
+    pub(super) fn last_run(&self, node: NodeId) -> NodeRun {
         let unknown = NodeRun { node, incarnation: Incarnation(u64::MAX) };
         let before = self.known_nodes.all().get(&node).map_or(unknown, |known| known.run);
         self.cluster.members().borrow().get(node).map_or(before, |member| member.run)

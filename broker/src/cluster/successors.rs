@@ -1,53 +1,104 @@
-//! Follows nodes that replace others: a machine or pod that starts with an empty data directory under an old name.
+//! Follows nodes that replace others. A node's predecessors are the voters that have its name, and those that have been
+//! down ever since it joined the cluster.
 
-use super::status::Status;
-use base_cluster::MemberState;
-use base_types::{NodeId, NodeRun};
+use super::control::Control;
+use super::status::{Status, is_available};
+use base_kv_api::balance::{Landscape, Liveness, RegionState};
+use base_kv_balance::{BalancerKind, RangeHealth, ReplicaCnt, other_settings};
+use base_types::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use telemetry::Reason;
 use tracing::info;
 
-/// Time within which gossip suspects a node that was killed. Its successor may start sooner.
-const NOTICED_WITHIN: Duration = Duration::from_secs(15);
+/// Time for which a new node waits for a predecessor with another name, which may only be restarting.
+const RETURNS_WITHIN: Duration = Duration::from_secs(30);
 
 impl Status {
-    /// Declares each node as gone that is down and whose name a live node has, so that its replicas are replaced at
-    /// once.
+    /// Declares the nodes as gone that others have replaced, so that their votes move at once.
     pub(super) fn give_up_predecessors(&self) {
-        let members = self.cluster.members().borrow().clone();
-        let (live, down): (Vec<_>, Vec<_>) = members.nodes.values().partition(|member| member.state.is_live());
-        for run @ NodeRun { node, .. } in down.into_iter().map(|member| member.run) {
-            let Some(name) = self.configured_name(node) else { continue };
-            let is_replaced = live.iter().any(|other| self.configured_name(other.run.node).as_ref() == Some(&name));
-            if is_replaced && !self.evicted().iter().any(|evicted| evicted.node == node) {
-                info!(%node, "a new node has the name {name}, so the replicas of the old one are replaced now");
+        let Some(landscape) = self.controls.first().map(|control| control.landscape()) else { return };
+        let give_up = |node: NodeId, cause: &str| {
+            let run = self.last_run(node);
+            if !self.evicted().iter().any(|gone| gone.node == node && *gone >= run) {
+                info!(%node, "the replicas of node {} are replaced now, because {cause}", self.name_of(node));
                 self.declare_gone(run);
             }
+        };
+        let (live, down): (Vec<_>, Vec<_>) = landscape.nodes.values().partition(|it| it.liveness == Liveness::Alive);
+        let namesakes = down.iter().filter(|old| old.name.is_some() && live.iter().any(|new| new.name == old.name));
+        let (met, mut remembered): (BTreeSet<_>, BTreeSet<_>) =
+            namesakes.map(|old| old.run.node).partition(|node| self.cluster.members().borrow().get(*node).is_some());
+        if !remembered.is_empty() {
+            let voters: BTreeSet<NodeId> = self.ranges().flat_map(|range| range.voters.into_values()).collect();
+            remembered = if self.has_quorum() { &remembered & &voters } else { BTreeSet::new() };
+        }
+        met.into_iter().chain(remembered).for_each(|node| give_up(node, "a new node has its name"));
+        for node in self.predecessors().into_iter().filter(|node| self.may_take_over(*node, &landscape)) {
+            give_up(node, "it has been down ever since this node joined");
         }
     }
 
-    /// Returns why this node is not ready if it may replace a node that still has votes. Otherwise an operator or
-    /// Kubernetes would go on to the next machine, and take a second copy of the same data away.
+    /// Returns why this node is not ready while a predecessor still has votes. Otherwise an operator or Kubernetes
+    /// would go on to the next machine, and take a second copy of the same data away.
     pub(crate) fn waits_for_votes(&self) -> Option<Reason> {
-        let members = self.cluster.members().borrow().clone();
-        let (name, address) = (self.configured_name(members.me), self.address_of(members.me));
-        let is_predecessor = |node: &NodeId| {
-            let has_name = name.is_some() && self.configured_name(*node) == name;
-            // Gossip does not tell a new node the names of dead ones.
-            has_name || self.is_new && (self.address_of(*node) == address || !self.names.knows(*node))
-        };
-        let ranges = self.controls.iter().flat_map(|control| control.diagnosis().ranges);
-        let voters: BTreeSet<NodeId> = ranges.flat_map(|range| range.voters.into_values()).collect();
-        let may_be_down = |node: &NodeId| match members.get(*node).map(|member| member.state) {
-            Some(MemberState::Alive) => *node != members.me && self.is_new && self.started.elapsed() < NOTICED_WITHIN,
-            _ => *node != members.me,
-        };
-        let node = voters.into_iter().filter(may_be_down).find(is_predecessor)?;
+        let node = self.predecessors().into_iter().next()?;
         let why = format!(
             "this node is new, and node {node} is down and still has votes, so some data has too few copies. If that \
              node is gone for good, `hermod evict {node}` lets other nodes take its votes at once"
         );
         Some(Reason { what: "replicas".to_owned(), why })
     }
+
+    /// Returns the predecessors of this node that vote in a range in which it does not.
+    fn predecessors(&self) -> BTreeSet<NodeId> {
+        let (members, known) = (self.cluster.members().borrow().clone(), self.known_nodes.all());
+        let name = self.configured_name(members.me);
+        let is_predecessor = |node: &NodeId| {
+            let member = members.get(*node);
+            // Gossip takes some seconds to notice a death, so only a response proves that a node has outlived this
+            // start.
+            let has_answered = member.is_some_and(|member| member.rpc == Some(true))
+                || known.get(node).is_some_and(|known| known.has_answered);
+            let is_down = member.is_none_or(|member| !member.state.is_live());
+            !has_answered || is_down && name.is_some() && self.configured_name(*node) == name
+        };
+        let others = self.ranges().filter(|range| range.voters.values().all(|home| *home != members.me));
+        others.flat_map(|range| range.voters.into_values()).filter(is_predecessor).collect()
+    }
+
+    /// Returns whether this node should stop waiting for a predecessor.
+    fn may_take_over(&self, node: NodeId, landscape: &Landscape) -> bool {
+        let delays: &[&str] = match landscape.nodes.get(&node).map(|node| node.liveness) {
+            Some(Liveness::Alive) => return false,
+            Some(Liveness::Left(_) | Liveness::Removed(_)) => &[ReplicaCnt::DEAD_AFTER, ReplicaCnt::LEFT_AFTER],
+            Some(Liveness::Dead(_)) | None => &[ReplicaCnt::DEAD_AFTER],
+        };
+        let me = landscape.nodes.get(&landscape.me);
+        self.started.elapsed() >= RETURNS_WITHIN
+            && me.is_some_and(|me| !me.draining && me.region != RegionState::Standby)
+            && self.controls.iter().all(|control| uses_defaults(control, delays))
+            && self.has_quorum()
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = RangeHealth> {
+        self.controls.iter().flat_map(|control| control.diagnosis().ranges)
+    }
+
+    /// Returns whether all ranges have a quorum. Until then no vote can move, and `RecoveryBalancer` would recover a
+    /// range without the data of a node that is declared gone.
+    fn has_quorum(&self) -> bool {
+        let mut diagnoses = self.controls.iter().map(|control| self.diagnosis(control));
+        diagnoses.all(|diagnosis| diagnosis.ranges.iter().all(|range| is_available(range, &diagnosis)))
+    }
+}
+
+/// Returns whether `ReplicaCntBalancer` runs in a store, and no operator has set one of these options.
+fn uses_defaults(control: &Control, options: &[&str]) -> bool {
+    let Ok(balancer) = control.policies().find(ReplicaCnt::NAME) else { return false };
+    let elsewhere = other_settings(&control.landscape());
+    let is_set = |option: &&str| {
+        balancer.options.contains_key(*option) || elsewhere.iter().any(|other| other.option.ends_with(option))
+    };
+    balancer.is_enabled && !options.iter().any(is_set)
 }
