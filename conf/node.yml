@@ -486,11 +486,11 @@ stateStoreConfig:
       # marked `*` below.
       #   ReplicaCntBalancer *   maintains the number of voters and learners, and replaces lost ones
       #     votersPerRange: 3             overrides the key of the same name above
-      #     learnersPerRange: -1          non-voting replicas, 0 to 1000; -1: one on each remaining node. With 0
-      #                                   in inboxStoreConfig, those nodes serve clients without storing their
-      #                                   sessions. A node needs replicas of the other two stores to serve
-      #                                   clients
-      #     replaceDeadAfterSec: 300      seconds before a dead node's replicas are replaced, 1 to 2592000
+      #     learnersPerRange: -1          inboxStoreConfig only: non-voting replicas, 0 to 1000; -1: one on each
+      #                                   remaining node. With 0, those nodes serve clients without storing
+      #                                   their sessions
+      #     replaceDeadAfterSec: 300      seconds before a dead node's replicas are replaced, 1 to 2592000. If
+      #                                   unset, an empty node that joins meanwhile takes over after 30 s
       #     replaceLeftAfterSec: 30       the same for a node that shut down gracefully, 0 to 2592000
       #     spreadVotersOver: rack        spreads voters across the values of this label (clusterConfig.labels)
       #   RangeLeaderBalancer *  distributes the Raft leaders of all stores across nodes

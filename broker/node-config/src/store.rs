@@ -3,7 +3,7 @@
 use crate::balancers::Balancers;
 use crate::section::section;
 use crate::{NodeConfig, Source, Sources, Violation, Warning};
-use base_kv_balance::{BalancerSpec, ProgramSpec, Registry, StoreSetup};
+use base_kv_balance::{BalancerSpec, ProgramSpec, Registry, ReplicaCnt, StoreSetup};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -45,11 +45,11 @@ section! {
         /// ```text
         /// ReplicaCntBalancer *   maintains the number of voters and learners, and replaces lost ones
         ///   votersPerRange: 3             overrides the key of the same name above
-        ///   learnersPerRange: -1          non-voting replicas, 0 to 1000; -1: one on each remaining node. With 0
-        ///                                 in inboxStoreConfig, those nodes serve clients without storing their
-        ///                                 sessions. A node needs replicas of the other two stores to serve
-        ///                                 clients
-        ///   replaceDeadAfterSec: 300      seconds before a dead node's replicas are replaced, 1 to 2592000
+        ///   learnersPerRange: -1          inboxStoreConfig only: non-voting replicas, 0 to 1000; -1: one on each
+        ///                                 remaining node. With 0, those nodes serve clients without storing
+        ///                                 their sessions
+        ///   replaceDeadAfterSec: 300      seconds before a dead node's replicas are replaced, 1 to 2592000. If
+        ///                                 unset, an empty node that joins meanwhile takes over after 30 s
         ///   replaceLeftAfterSec: 30       the same for a node that shut down gracefully, 0 to 2592000
         ///   spreadVotersOver: rack        spreads voters across the values of this label (clusterConfig.labels)
         /// RangeLeaderBalancer *  distributes the Raft leaders of all stores across nodes
@@ -152,6 +152,7 @@ pub(crate) fn resolve(
 ) {
     let sections = config.state_store.stores().map(|(section, _)| section);
     for (section, store) in sections.into_iter().zip(config.state_store.stores_mut()) {
+        let needs_replica = section != "inboxStoreConfig";
         let voters_key = format!("stateStoreConfig.{section}.{VOTERS}");
         let list_key = format!("stateStoreConfig.{section}.balanceConfig.balancers");
         let mut adopted = Vec::new();
@@ -188,6 +189,10 @@ pub(crate) fn resolve(
             let mut counts = false;
             for spec in list {
                 counts |= spec.name == REPLICA_CNT;
+                if needs_replica && spec.name == REPLICA_CNT && spec.options[ReplicaCnt::LEARNERS].is_u64() {
+                    let why = "learnersPerRange is ignored, because each node needs a replica of this store; remove it";
+                    warn(&list_key, why.to_owned());
+                }
                 if let Some(why) = Registry::installed().inert(&spec.name) {
                     warn(&list_key, format!("{} {why}", spec.name));
                 }

@@ -4,7 +4,7 @@
 use super::balancer_changes::BalancerChange;
 use super::shared_settings::Entries;
 use crate::sessions::SESSIONS;
-use base_kv_balance::{BalancerError, BalancerSpec, Controller, ProgramSpec, Registry, StoreSetup};
+use base_kv_balance::{BalancerError, BalancerSpec, Controller, ProgramSpec, Registry, ReplicaCnt, StoreSetup};
 use base_kv_program::Program;
 use inbox_store::Division;
 use management::model::Balancer;
@@ -49,6 +49,12 @@ pub(crate) enum BalancerChangeError {
     /// programs over HTTP.
     #[error("`exec` is refused: only the configuration file of a node can name a program to start")]
     Exec,
+    /// The request limits the learners of a store of which each node needs a replica.
+    #[error(
+        "learnersPerRange applies only to store inbox (`--store inbox`), because a node without a replica of store {0} \
+         can't serve clients"
+    )]
+    Learners(&'static str),
 }
 
 impl BalancerSettings {
@@ -126,6 +132,10 @@ impl BalancerSettings {
             if self.check(name, &options).is_err() {
                 options = own;
             }
+            // Release 0.3.0 accepted such a limit.
+            if self.limits_needed_learners(name, &options) {
+                options.remove(ReplicaCnt::LEARNERS);
+            }
             list.push(Balancer {
                 name: name.to_owned(),
                 is_enabled: always_on || change.enabled.unwrap_or(spec.is_some()),
@@ -146,6 +156,12 @@ impl BalancerSettings {
             balancer.changed_at_millis = Some(self.change(&balancer.name).at).filter(|at| *at > 0);
         }
         list
+    }
+
+    /// Returns whether these options would leave nodes without a replica that they need to serve clients.
+    fn limits_needed_learners(&self, name: &str, options: &Map<String, Value>) -> bool {
+        let limit = options.get(ReplicaCnt::LEARNERS).and_then(Value::as_u64);
+        self.store != SESSIONS && name == REPLICA_CNT && limit.is_some()
     }
 
     fn check(&self, name: &str, options: &Map<String, Value>) -> Result<(), BalancerError> {
@@ -190,6 +206,9 @@ impl BalancerSettings {
         if listed.program.is_some() && !options.is_empty() {
             return Err(BalancerChangeError::Program(listed.name));
         }
+        if self.limits_needed_learners(&listed.name, options) {
+            return Err(BalancerChangeError::Learners(self.store));
+        }
         let mut all = listed.options;
         all.extend(options.clone());
         all.retain(|_, value| !value.is_null());
@@ -214,10 +233,14 @@ mod tests {
 
     /// Returns the settings of a store in which an operator has changed one balancer.
     fn changed(balancer: &str, enabled: Option<bool>, options: Value) -> BalancerSettings {
+        changed_in("inbox", balancer, enabled, options)
+    }
+
+    fn changed_in(store: &'static str, balancer: &str, enabled: Option<bool>, options: Value) -> BalancerSettings {
         let change = BalancerChange { enabled, options: self::options(options), at: 1 };
         let entry = Entry { value: change.to_value(), version: (1, NodeId(1)) };
-        let changes = Entries::from([(key("inbox", balancer), entry)]);
-        BalancerSettings::new("inbox", StoreConfig::default(), watch::channel(Arc::new(changes)).1)
+        let changes = Entries::from([(key(store, balancer), entry)]);
+        BalancerSettings::new(store, StoreConfig::default(), watch::channel(Arc::new(changes)).1)
     }
 
     fn on(policies: &BalancerSettings) -> Vec<String> {
@@ -238,6 +261,18 @@ mod tests {
         };
         assert_eq!(voters(json!(5)), 5);
         assert_eq!(voters(json!("many")), 3, "an invalid option has no effect");
+    }
+
+    #[test]
+    fn only_the_session_store_can_limit_its_learners() {
+        for (store, learners) in [("inbox", "0"), ("dist", "-1"), ("retain", "-1")] {
+            let stored = changed_in(store, REPLICA_CNT, None, json!({ "learnersPerRange": 0, "votersPerRange": 5 }));
+            assert_eq!(stored.build().unwrap().settings()["ReplicaCntBalancer.learnersPerRange"], learners);
+            assert_eq!(stored.voters(), 5);
+            let may = |value| stored.may_change(REPLICA_CNT, None, &options(json!({ "learnersPerRange": value })));
+            assert_eq!(may(json!(1)).is_ok(), store == "inbox");
+            assert!(may(json!(-1)).is_ok() && may(Value::Null).is_ok());
+        }
     }
 
     #[test]

@@ -192,6 +192,17 @@ fn balancers(list: &str) -> Result<Loaded, Refused> {
 }
 
 #[test]
+fn a_limit_on_the_learners_of_the_route_store_is_ignored_with_a_warning() {
+    let warnings = |learners: i32| {
+        let list = format!("{{ balancers: {{ ReplicaCntBalancer: {{ learnersPerRange: {learners} }} }} }}");
+        let yaml = format!("stateStoreConfig: {{ distWorkerConfig: {{ balanceConfig: {list} }} }}");
+        load_all(&yaml, &[], &[]).unwrap().warnings
+    };
+    assert!(warnings(0).iter().any(|warning| warning.message.contains("learnersPerRange is ignored")));
+    assert_eq!(warnings(-1), []);
+}
+
+#[test]
 fn balancers_are_a_list_or_a_mapping_and_bifromqs_names_are_known() {
     let names = |loaded: &Loaded| -> Vec<String> {
         loaded.config.state_store.inbox_store.balancers().into_iter().map(|spec| spec.name).collect()
