@@ -222,6 +222,14 @@ impl Session {
                 self.end(CloseReason::TransportClosed, WillFate::Publish, None, out);
                 Ok(())
             }
+            // Some libraries never reconnect after a refusal, but all do after a closed connection.
+            Event::Disconnect {
+                reason: reason @ (ReasonCode::UseAnotherServer | ReasonCode::ServerShuttingDown),
+                ..
+            } if matches!(self.phase, Phase::Connecting(_)) => {
+                self.end(CloseReason::Refused(reason), WillFate::Discard, None, out);
+                Ok(())
+            }
             Event::Disconnect { reason, will } => {
                 self.fail(Fault::new(reason, ""), will, out);
                 Ok(())

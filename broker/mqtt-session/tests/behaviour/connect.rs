@@ -382,6 +382,18 @@ fn disconnect_decides_about_the_will_and_may_change_the_expiry() {
 }
 
 #[test]
+fn a_node_that_stops_during_a_login_closes_the_connection_without_a_refusal() {
+    for reason in [ReasonCode::UseAnotherServer, ReasonCode::ServerShuttingDown] {
+        for version in [Version::V4, Version::V5] {
+            let mut rig = Rig::new(Settings::default());
+            rig.packet(Packet::Connect(Box::new(connect(version))));
+            let out = rig.event(Event::Disconnect { reason, will: WillFate::Publish });
+            assert!(matches!(out[..], [Action::Close(CloseReason::Refused(_))]), "{out:?}");
+        }
+    }
+}
+
+#[test]
 fn the_server_says_why_it_ends_a_connection_where_the_version_lets_it() {
     for (reason, will) in [
         (ReasonCode::SessionTakenOver, WillFate::Publish),
