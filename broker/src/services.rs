@@ -103,7 +103,7 @@ impl Services {
             standby::apply(node, &membership.status);
             service("standby", stop, standby::run(own(), Arc::clone(membership), stopped()));
             service("drain permissions", stop, Arc::clone(&drain).follow_permissions(stopped()));
-            service("drain", stop, drain.run(stopped()));
+            service("drain", stop, Arc::clone(&drain).run(stopped()));
         }
 
         service("$SYS topics", stop, sys_topics::run_sys(own(), cluster.clone(), stopped()));

@@ -12,6 +12,8 @@ pub enum Program {
     Mosquitto,
     /// nginx with its module for TCP.
     Nginx,
+    /// The load balancer HAProxy.
+    HaProxy,
     /// The command `openssl`.
     OpenSsl,
     /// The browser Chromium.
@@ -33,6 +35,7 @@ impl Program {
             Self::MosquittoClients => is_on_path("mosquitto_pub") && is_on_path("mosquitto_sub"),
             Self::Mosquitto => exists("/usr/sbin/mosquitto"),
             Self::Nginx => exists("/usr/sbin/nginx") && exists("/usr/lib/nginx/modules/ngx_stream_module.so"),
+            Self::HaProxy => exists("/usr/sbin/haproxy"),
             Self::OpenSsl => is_on_path("openssl"),
             Self::Chromium => exists("/usr/bin/chromium"),
             Self::PostgreSql => postgres_programs().is_some(),

@@ -125,11 +125,12 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
         wait_until(&command.join(" "), LIMIT, || Ok(cluster.run(0, command)?.0 == Some(0)))
     };
     let others: Vec<String> = cluster.addresses()[1..].iter().map(|address| address.ip().to_string()).collect();
-    // The node that stays has a vote in each range once two nodes may stop. The third may not stop yet.
-    for (name, code) in others.iter().zip([0, 0, 2]) {
-        wait_until("the node is drained", LIMIT, || Ok(cluster.run(0, &["drain", name])?.0 == Some(code)))?;
-    }
+    // With a single voter, each drain finds ranges whose only voter is drained.
     run(&cluster, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
+    for name in &others {
+        let (code, text) = cluster.run(0, &["drain", name])?;
+        assert_eq!(code, Some(0), "{text}");
+    }
     for (node, name) in (1..).zip(&others) {
         run(&cluster, &["can-stop", name])?;
         cluster.kill(node)?;
@@ -139,6 +140,12 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
     wait_until("the last node has the only replicas", LIMIT, || {
         Ok(cluster.json(0, "/api/v1/cluster")?["ranges"].as_array().is_some_and(|all| all.iter().all(has_no_learner)))
     })?;
+    cluster.kill(0)?;
+    cluster.launch(0)?;
+    wait_until("the node has looked for its seeds", LIMIT, || {
+        Ok(std::fs::read_to_string(cluster.log(0))?.contains("no seed answers"))
+    })?;
+    run(&cluster, &["status"])?;
     cluster.kill(0)?;
 
     let alone = Node::start(NodeSetup { data_dir: Some(cluster.copy(0)?), ..NodeSetup::default() })?;

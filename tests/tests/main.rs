@@ -26,6 +26,7 @@ mod like_mosquitto;
 mod limits;
 mod listeners;
 mod load;
+mod load_balancer;
 mod local_programs;
 mod logins;
 mod management;

@@ -66,6 +66,9 @@ fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_r
         client.publish("a", "b", 1, true)? < 0x80,
         "the cluster must still work, because the evicted node votes until it is replaced"
     );
+    wait_until("the node knows of its eviction", LIMIT, || Ok(cluster.get(1, "/health")?.0 == 503))?;
+    let (code, text) = cluster.run(1, &["can-stop", &evicted])?;
+    assert!(code == Some(1) && text.contains("evicted"), "{code:?}: {text}");
     let advice = "start that node again, or stop it and run `hermod recover`";
     let mut seen = String::new();
     let told = wait_until("the status names the danger and the remedy", LIMIT, || {

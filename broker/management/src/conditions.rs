@@ -177,6 +177,10 @@ conditions! {
     Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")
         .blocks(&[Ready])
         .alert("HermodNotReady");
+    Draining "draining" =>
+        row("maintenance", Planned, Local, "this node is being drained, and waits for load balancers to notice")
+        .blocks(&[Ready])
+        .remedy("`hermod drain --undo` ends the drain");
     Drained "drained" => row("maintenance", Planned, Local, "an operator has drained this node for maintenance")
         .blocks(&[Ready, Connect])
         .reason_code(ReasonCode::UseAnotherServer)

@@ -1,5 +1,5 @@
-//! Drains this node for maintenance: hands its Raft leaderships over to other nodes, then disconnects its clients in
-//! steps.
+//! Drains this node for maintenance: hands its Raft leaderships over to other nodes, waits for load balancers to
+//! notice, then disconnects its clients in steps.
 
 use crate::cluster::{Membership, Status};
 use crate::delivery::live::SessionRef;
@@ -18,10 +18,16 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+/// Time between the moment `/ready` fails and the first refused or disconnected client. Until a load balancer has
+/// noticed the drain, it sends clients here, and some libraries never reconnect after a refusal.
+const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(5);
+/// Maximum time to wait for an obstacle to a drain to pass. This node may not count one yet that has just restarted.
+const OBSTACLE_PASSES_WITHIN: Duration = Duration::from_secs(5);
+const ASK_AGAIN: Duration = Duration::from_millis(250);
 /// Number of steps in which clients are disconnected, so that they don't all connect to the other nodes at once.
 const STEPS: usize = 50;
 /// Time between two steps in which clients are disconnected.
@@ -67,27 +73,66 @@ impl Permissions {
     }
 }
 
+/// Progress of this node's maintenance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Serving,
+    /// The node has failed `/ready` since this time, and still accepts clients.
+    Draining(Instant),
+    /// The node refuses clients, and disconnects those that it has.
+    Drained,
+}
+
 /// Maintenance of this node.
 pub(crate) struct Drain {
     node: Arc<Node>,
     host: Arc<Host>,
     membership: Option<Arc<Membership>>,
     permitted: Mutex<Permissions>,
-    /// Notified when this node is drained and has handed over its Raft leaderships, so that its clients can leave.
-    handed_over: Arc<Notify>,
+    stage: watch::Sender<Stage>,
 }
 
 impl Drain {
     pub(crate) fn new(node: Arc<Node>, host: Arc<Host>, membership: Option<Arc<Membership>>) -> Self {
-        Self { node, host, membership, permitted: Mutex::default(), handed_over: Arc::default() }
+        Self { node, host, membership, permitted: Mutex::default(), stage: watch::Sender::new(Stage::Serving) }
     }
 
-    /// Returns the task that keeps this node without clients during its maintenance, until `stop`.
-    pub(crate) fn run(&self, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
-        keep_empty(Arc::clone(&self.node), Arc::clone(&self.handed_over), stop)
+    /// Carries out each maintenance, even if the request that began it is cancelled, until `stop`.
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let mut stages = self.stage.subscribe();
+        loop {
+            let stage = *stages.borrow_and_update();
+            let work = async {
+                match stage {
+                    Stage::Serving => std::future::pending().await,
+                    Stage::Draining(since) => {
+                        tokio::time::sleep_until((since + LOAD_BALANCER_DELAY).into()).await;
+                        self.advance(|now| if now == stage { Stage::Drained } else { now });
+                    }
+                    Stage::Drained => keep_empty(Arc::clone(&self.node)).await,
+                }
+            };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = stages.changed() => {}
+                () = work => {}
+            }
+        }
     }
 
-    /// Starts or ends the maintenance of this node. During the maintenance, [`keep_empty`] disconnects the clients.
+    /// Changes the stage together with the conditions that show it.
+    fn advance(&self, next: impl FnOnce(Stage) -> Stage) {
+        self.stage.send_if_modified(|stage| {
+            let before = *stage;
+            *stage = next(before);
+            // In this order, `/ready` fails without a gap.
+            self.node.conditions.set(Condition::Drained, *stage == Stage::Drained);
+            self.node.conditions.set(Condition::Draining, matches!(stage, Stage::Draining(_)));
+            before != *stage
+        });
+    }
+
+    /// Starts or ends the maintenance of this node. After a start, returns when the node refuses clients.
     ///
     /// # Errors
     /// Returns an error when the node runs alone, when no other node accepts clients, or when a store would lose its
@@ -96,25 +141,45 @@ impl Drain {
         let Some(membership) = &self.membership else {
             return Err("this node runs alone, so its clients have no other node to connect to".to_owned());
         };
-        if is_drained && !self.node.conditions.has(Condition::Drained) {
-            let broken = membership.would_break();
-            if !broken.is_empty() {
-                let broken = broken.join("; ");
-                return Err(format!("without this node, some data could not be stored: {broken}"));
-            }
-            if !membership.others_stay() {
-                return Err(LAST_ONE.to_owned());
-            }
-            refusal_without(self.node.run.node, &self.node, &membership.status).map_or(Ok(()), Err)?;
-            self.ask_to_drain(membership).await?;
+        if !is_drained {
+            self.advance(|_| {
+                membership.set_draining(false);
+                Stage::Serving
+            });
+            return Ok(());
         }
-        self.node.conditions.set(Condition::Drained, is_drained);
-        membership.set_draining(is_drained);
-        if is_drained {
-            join(self.host.hand_over(), until_known_everywhere(membership)).await;
-            self.handed_over.notify_one();
+        let asked = Instant::now();
+        while *self.stage.borrow() == Stage::Serving {
+            match self.may_begin(membership).await {
+                Ok(()) => break,
+                Err(why) if asked.elapsed() >= OBSTACLE_PASSES_WITHIN => return Err(why),
+                Err(_) => tokio::time::sleep(ASK_AGAIN).await,
+            }
         }
-        Ok(())
+        self.advance(|stage| {
+            membership.set_draining(true);
+            if stage == Stage::Serving { Stage::Draining(Instant::now()) } else { stage }
+        });
+        join(self.host.hand_over(), until_known_everywhere(membership)).await;
+        let mut stages = self.stage.subscribe();
+        let reached = stages.wait_for(|stage| !matches!(stage, Stage::Draining(_))).await.map(|stage| *stage);
+        match reached {
+            Ok(Stage::Drained) => Ok(()),
+            _ => Err("another request has ended the maintenance meanwhile".to_owned()),
+        }
+    }
+
+    /// Checks that the cluster can do without this node, and gets the permission to begin its maintenance.
+    async fn may_begin(&self, membership: &Membership) -> Result<(), String> {
+        let broken = membership.would_break();
+        if !broken.is_empty() {
+            return Err(format!("without this node, some data could not be stored: {}", broken.join("; ")));
+        }
+        if !membership.others_stay() {
+            return Err(LAST_ONE.to_owned());
+        }
+        refusal_without(self.node.run.node, &self.node, &membership.status).map_or(Ok(()), Err)?;
+        self.ask_to_drain(membership).await
     }
 
     /// Asks the live node with the lowest id whether this node may begin its maintenance. If that node does not answer
@@ -185,19 +250,11 @@ async fn until_known_everywhere(membership: &Membership) {
     let _ = tokio::time::timeout(KNOWN_WITHIN, join_all(all)).await;
 }
 
-/// Keeps this node without clients during its maintenance, until `stop`. `handed_over` is notified when the maintenance
-/// has begun and other nodes have the Raft leaderships.
-async fn keep_empty(node: Arc<Node>, handed_over: Arc<Notify>, stop: CancellationToken) {
+/// Keeps this node without clients. Never returns.
+async fn keep_empty(node: Arc<Node>) {
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = handed_over.notified() => {}
-            () = tokio::time::sleep(LOOK_AGAIN), if node.conditions.has(Condition::Drained) => {}
-        }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = send_clients_away(&node) => {}
-        }
+        send_clients_away(&node).await;
+        tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 
@@ -280,12 +337,10 @@ mod tests {
         send_clients_away(&member.node).await;
         member.to_inboxes.release().await;
         assert!(matches!(device.answer().await, Some(Packet::ConnAck(_))));
-        let stop = CancellationToken::new();
-        let emptied = tokio::spawn(keep_empty(Arc::clone(&member.node), Arc::default(), stop.clone()));
+        let emptied = tokio::spawn(keep_empty(Arc::clone(&member.node)));
         let left = device.answer().await;
         let is_sent_away = |packet: &Packet| matches!(packet, Packet::Disconnect(it) if it.reason_code == ReasonCode::UseAnotherServer);
         assert!(left.as_ref().is_some_and(is_sent_away), "{left:?}");
-        stop.cancel();
-        emptied.await.unwrap();
+        emptied.abort();
     }
 }

@@ -64,7 +64,12 @@ spec:
       # Ten minutes to open the data directory
       startupProbe: {httpGet: {path: /health, port: http, scheme: {{ $scheme }}}, periodSeconds: 5, failureThreshold: 120}
       livenessProbe: {httpGet: {path: /health, port: http, scheme: {{ $scheme }}}, timeoutSeconds: 5}
-      readinessProbe: {httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}, timeoutSeconds: 5}
+      # A drained node waits 5 s for the Service to drop it, and then refuses clients.
+      readinessProbe:
+        httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}
+        timeoutSeconds: 5
+        periodSeconds: 1
+        failureThreshold: 3
       resources: {{- toYaml .Values.resources | nindent 8 }}
       # Without subPath, Kubernetes updates the files of a changed Secret, and the node reads them again.
       volumeMounts:

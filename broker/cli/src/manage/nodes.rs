@@ -14,6 +14,9 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// Time without progress after which `hermod drain` gives up.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
+/// Time for which too few nodes must be left before `hermod drain` says so. While a vote moves, a range may briefly
+/// have an additional voter or no leader.
+const SETTLES_WITHIN: Duration = Duration::from_secs(5);
 
 /// Check whether a node can be stopped safely
 ///
@@ -33,8 +36,13 @@ impl CanStopArgs {
     /// # Errors
     /// Fails if the asked node can't be reached or refuses the request, or if the cluster has no such node.
     pub fn run(&self) -> Result<bool, CliError> {
-        let health: Health = read(self.access.node()?.get("/api/v1/cluster")?)?;
+        let api = self.access.node()?;
+        let health: Health = read(api.get("/api/v1/cluster")?)?;
         let node = find(&health.nodes, &self.node)?;
+        if !node.is_there() {
+            // An evicted node lists itself as dead, although it runs and may still vote. It fails this request.
+            api.get_text("/health")?;
+        }
         let can_stop = node.can_stop();
         if self.access.json {
             output::line(
@@ -72,8 +80,9 @@ impl CanStopArgs {
 
 /// Move clients and Raft leadership off a node for maintenance
 ///
-/// The command waits until the node has no clients, leads no store, and can be stopped together with all other drained
-/// nodes. The node refuses clients until it restarts or you run `hermod drain --undo`.
+/// The node fails `/ready` at once, and gives load balancers 5 s to notice. Then it disconnects its clients, and
+/// refuses new ones until it restarts or you run `hermod drain --undo`. The command waits until the node has no
+/// clients, leads no store, and can be stopped together with all other drained nodes.
 ///
 /// The exit code is 0 if the node can be stopped, 2 if it is drained but too few nodes remain to replace it as a voter,
 /// and 1 on error, for example if no client moves for 30 s.
@@ -137,7 +146,7 @@ impl DrainArgs {
 
     /// Waits until no store needs a drained node for its majority. Returns false if too few nodes are left for that.
     fn wait_for_votes(&self, api: &Node, Member { id, name, .. }: &Member) -> Result<bool, CliError> {
-        let mut reported: Option<Instant> = None;
+        let (mut reported, mut hopeful): (Option<Instant>, _) = (None, Instant::now());
         loop {
             let health: Health = read(api.get("/api/v1/cluster")?)?;
             let breaks = find(&health.nodes, id)?.stop_breaks;
@@ -146,7 +155,10 @@ impl DrainArgs {
                 return Ok(true);
             }
             let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining).count();
-            if health.ranges.iter().any(|range| staying <= range.voters().0 / 2 || !range.is_available) {
+            let has_takers = health.ranges.iter().all(|range| staying > range.voters().0 / 2 && range.is_available);
+            if has_takers {
+                hopeful = Instant::now();
+            } else if hopeful.elapsed() >= SETTLES_WITHIN {
                 output::line(format_args!(
                     "node {name} is drained, but don't stop it: {}. Start more nodes, end the maintenance of another \
                      one, or lower the number of voters with `hermod balancer set ReplicaCntBalancer votersPerRange=N`",
@@ -154,7 +166,7 @@ impl DrainArgs {
                 ))?;
                 return Ok(false);
             }
-            if !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+            if has_takers && !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
                 let ranges = count(breaks.len() as u64, "range");
                 output::line(format_args!("other nodes still have to take over votes of node {name}, in {ranges}"))?;
                 reported = Some(Instant::now());
