@@ -23,7 +23,7 @@ mod tasks;
 use crate::cluster::{self, Membership};
 use crate::delivery::arrival::ConnectionLimit;
 use crate::machine::output::OutputMemory;
-use crate::operators::readiness::{Failure, Ready};
+use crate::operators::readiness::{Failure, FailureKind, Ready};
 use crate::operators::{capacity, gauges};
 use crate::records::counters;
 pub(crate) use access::{access_config, tls_files};
@@ -170,14 +170,14 @@ pub(crate) async fn start(
 }
 
 impl Running {
-    /// Returns a future that completes when this node must stop because one of its tasks is gone. With `any`, it also
-    /// completes for all other reasons that only a restart removes.
-    pub(crate) fn failure(&self, any: bool) -> impl Future<Output = Failure> + use<> {
+    /// Returns a future that completes when this node must stop because one of its tasks is gone. It also
+    /// completes for other failures that only a restart removes, if `exits` selects their kind.
+    pub(crate) fn failure<F: Fn(FailureKind) -> bool>(&self, exits: F) -> impl Future<Output = Failure> + use<F> {
         let ready = Arc::clone(&self.ready);
         async move {
             tokio::select! {
-                failure = ready.failed(), if any => failure,
-                failure = ready.supervisor.failed() => Failure { why: failure.to_string(), restart_helps: true },
+                failure = ready.failed(exits) => failure,
+                failure = ready.supervisor.failed() => Failure { why: failure.to_string(), kind: FailureKind::Internal },
             }
         }
     }

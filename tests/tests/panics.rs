@@ -8,6 +8,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 use tempfile::TempDir;
@@ -89,6 +90,25 @@ fn connect_and_leave(node: &Node) -> io::Result<usize> {
 fn a_node_under_systemd_ends_when_it_loses_a_task() -> io::Result<()> {
     let panics = TempDir::new()?;
     let mut node = node_with(&panics, &[("NOTIFY_SOCKET", "/dev/null")])?;
+    inject(panics.path(), "disk space", || ())?;
+    assert_eq!(node.daemon().wait(LIMIT)?.code(), Some(3));
+    Ok(())
+}
+
+/// The container runtime then restarts it.
+#[test]
+fn a_node_that_is_the_first_process_of_a_container_ends_when_it_loses_a_task() -> io::Result<()> {
+    const CONTAINER: [&str; 3] = ["--pid", "--fork", "--kill-child"];
+    if !Command::new("unshare").args(CONTAINER).arg("true").status().is_ok_and(|status| status.success()) {
+        skipped::because("it needs a PID namespace, and so root");
+        return Ok(());
+    }
+    let panics = TempDir::new()?;
+    let program = panics.path().join("container");
+    fs::write(&program, format!("#!/bin/sh\nexec unshare {} {} \"$@\"\n", CONTAINER.join(" "), hermod()?.display()))?;
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+    let environment = vec![(INJECTED.to_owned(), panics.path().display().to_string())];
+    let mut node = Node::start(NodeSetup { environment, program: Some(program), ..NodeSetup::default() })?;
     inject(panics.path(), "disk space", || ())?;
     assert_eq!(node.daemon().wait(LIMIT)?.code(), Some(3));
     Ok(())

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// systemd starts a node again that ended with exit code 3.
+/// systemd starts a node again that ended with exit code 3, but not with 4.
 #[test]
 fn an_evicted_node_ends_and_takes_part_again_after_its_restart() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
@@ -27,17 +27,23 @@ fn an_evicted_node_ends_and_takes_part_again_after_its_restart() -> io::Result<(
     let length = systemd.recv(&mut state)?;
     assert_eq!(state[..length].trim_ascii(), b"READY=1");
 
-    let evicted = cluster.json(1, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
-    let (code, text) = cluster.run(0, &["evict", &evicted])?;
-    assert_eq!(code, Some(0), "{text}");
-    let mut ended = None;
-    wait_until("the evicted node ends", LIMIT, || {
-        ended = cluster.left(1)?;
-        Ok(ended.is_some())
-    })?;
-    assert_eq!(ended.and_then(|status| status.code()), Some(3));
-    cluster.launch(1)?;
-    cluster.wait_whole(LIMIT).map(drop)
+    // The node restarts with the option of the packaged unit.
+    assert!(include_str!("../../conf/hermod.service").contains("start --no-rejoin"));
+    cluster.change_arguments(vec!["--no-rejoin".to_owned()]);
+    for expected in [3, 4] {
+        let evicted = cluster.json(1, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
+        let (code, text) = cluster.run(0, &["evict", &evicted])?;
+        assert_eq!(code, Some(0), "{text}");
+        let mut ended = None;
+        wait_until("the evicted node ends", LIMIT, || {
+            ended = cluster.left(1)?;
+            Ok(ended.is_some())
+        })?;
+        assert_eq!(ended.and_then(|status| status.code()), Some(expected));
+        cluster.launch(1)?;
+        cluster.wait_whole(LIMIT)?;
+    }
+    Ok(())
 }
 
 /// 192.0.2.0/24 is reserved for documentation, so no machine has this address.

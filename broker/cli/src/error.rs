@@ -18,9 +18,9 @@ pub enum CliError {
     /// The node ended, because only a restart helps. systemd restarts it.
     #[error("the node has ended and needs a restart: {0}")]
     NeedsRestart(String),
-    /// The node ended, because another process uses its node id. A restart would exclude the other process.
-    #[error("the node has ended, and must not be restarted before the cause is found: {0}")]
-    Duplicate(String),
+    /// The node ended, because another process uses its node id, or an operator has evicted it.
+    #[error("the node has ended, and only an operator may restart it: {0}")]
+    Excluded(String),
     /// Files that the configuration names can't be used: users, rules or certificates.
     #[error("a node with this configuration would not start:\n  {}", .0.join("\n  "))]
     Files(Vec<String>),
@@ -166,7 +166,7 @@ impl CliError {
         match self {
             Self::TimedOut(_) => 27,
             Self::NeedsRestart(_) => 3,
-            Self::Duplicate(_) | Self::BridgeTakenOver { .. } => 4,
+            Self::Excluded(_) | Self::BridgeTakenOver { .. } => 4,
             _ => 1,
         }
     }

@@ -3,7 +3,7 @@
 use crate::boot;
 use crate::boot::{Running, StartError};
 use crate::cli::{CliError, ConfigSource};
-use crate::operators::readiness::Failure;
+use crate::operators::readiness::{Failure, FailureKind};
 use base_task::Supervisor;
 use mqtt_auth::Anonymous;
 use node_config::{NodeConfig, TOKEN_FILE};
@@ -24,6 +24,9 @@ use tracing::{info, warn};
 pub struct StartArgs {
     #[command(flatten)]
     source: ConfigSource,
+    /// Under systemd, exit with code 4 instead of 3 after an eviction, so that the node stays out of the cluster
+    #[arg(long)]
+    no_rejoin: bool,
 }
 
 /// Starts a node, and returns after SIGTERM or SIGINT has stopped it.
@@ -64,9 +67,7 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
         }
         .map_err(CliError::Start)?;
         let mut signals = StopSignals::listen().map_err(|error| CliError::Start(error.to_string()))?;
-        // Without systemd, a failed process keeps running, so that `/health` shows the reason to another supervisor.
-        let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
-        let failed = running.failure(has_systemd);
+        let failed = running.failure(exits);
         tokio::pin!(failed);
         let mut ended = tokio::select! {
             serving = running.serve() => {
@@ -86,18 +87,28 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
         }
         notify_systemd(NotifyState::Stopping);
         running.stop(signals.next()).await;
-        if matches!(ended, Some(Err(_))) && !has_systemd {
+        if matches!(&ended, Some(Err(failure)) if !exits(failure.kind)) {
             signals.next().await;
         }
         match ended {
-            Some(Err(Failure { why, restart_helps: true })) => Err(CliError::NeedsRestart(why)),
-            Some(Err(Failure { why, restart_helps: false })) => Err(CliError::Duplicate(why)),
+            Some(Err(Failure { why, kind })) => Err(match kind {
+                FailureKind::Evicted if args.no_rejoin => CliError::Excluded(why),
+                FailureKind::Duplicate => CliError::Excluded(why),
+                FailureKind::Internal | FailureKind::Evicted => CliError::NeedsRestart(why),
+            }),
             _ => Ok(()),
         }
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     logs.flush(Duration::from_millis(200));
     result
+}
+
+/// Returns whether the process exits after a failure, so that its supervisor can act. Otherwise it keeps running, and
+/// `/health` shows the cause. A container runtime ignores exit codes, so it would restart an excluded node too.
+fn exits(kind: FailureKind) -> bool {
+    let is_container = std::process::id() == 1;
+    std::env::var_os("NOTIFY_SOCKET").is_some() || is_container && kind == FailureKind::Internal
 }
 
 /// Reports the state of the node to systemd (`Type=notify`). Does nothing without systemd.

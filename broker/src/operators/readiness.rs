@@ -39,18 +39,32 @@ pub(crate) struct Ready {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) why: String,
-    /// Whether a restart is enough. It is not if another process uses the id of this node, because a restart would
-    /// exclude that process.
-    pub(crate) restart_helps: bool,
+    pub(crate) kind: FailureKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The Raft log or a task has failed.
+    Internal,
+    /// An operator has evicted this node. A restart undoes that.
+    Evicted,
+    /// Another process uses the id of this node. A restart would exclude that process.
+    Duplicate,
 }
 
 impl Ready {
-    /// Waits until this node can't go on without a restart.
-    pub(crate) async fn failed(&self) -> Failure {
+    /// Waits until this node can't go on without a restart, for a reason of the `wanted` kind.
+    pub(crate) async fn failed(&self, wanted: impl Fn(FailureKind) -> bool) -> Failure {
         loop {
             if let Some(reason) = self.failures(&self.host.stats()).pop() {
-                let restart_helps = self.cast_out.get().is_none_or(|problem| *problem == Problem::Evicted);
-                return Failure { why: reason.why, restart_helps };
+                let kind = match self.cast_out.get() {
+                    None => FailureKind::Internal,
+                    Some(Problem::Evicted) => FailureKind::Evicted,
+                    Some(_) => FailureKind::Duplicate,
+                };
+                if wanted(kind) {
+                    return Failure { why: reason.why, kind };
+                }
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
