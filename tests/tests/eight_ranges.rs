@@ -140,8 +140,6 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
     wait_until("the last node has the only replicas", LIMIT, || {
         Ok(cluster.json(0, "/api/v1/cluster")?["ranges"].as_array().is_some_and(|all| all.iter().all(has_no_learner)))
     })?;
-    cluster.kill(0)?;
-    cluster.launch(0)?;
     wait_until("the node has looked for its seeds", LIMIT, || {
         Ok(std::fs::read_to_string(cluster.log(0))?.contains("no seed answers"))
     })?;

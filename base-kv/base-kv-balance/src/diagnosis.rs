@@ -21,6 +21,15 @@ pub struct Diagnosis {
     pub tolerates: usize,
 }
 
+impl Diagnosis {
+    /// Returns whether the members of a range are being changed. Its voters are then the old and the new ones together,
+    /// and it may need a quorum of each set.
+    #[must_use]
+    pub fn is_changing(&self, range: RangeId) -> bool {
+        self.problems.contains(&Problem { kind: ProblemKind::Changing, range: Some(range) })
+    }
+}
+
 /// The health of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeHealth {

@@ -53,6 +53,8 @@ struct Votes {
     staying: usize,
     /// Such nodes, with or without a vote.
     staying_nodes: usize,
+    /// The members are being changed, so the range may need more of these voters than a majority.
+    is_changing: bool,
 }
 
 impl Votes {
@@ -292,7 +294,7 @@ impl Status {
     /// Lists the ranges (Raft groups of the stores) that need `node` for their majority, if all drained nodes stop too.
     /// This includes ranges that have already lost it: they need each voter that is left.
     pub(crate) fn would_break_without(&self, node: NodeId) -> Vec<String> {
-        self.breaking_without(node, |votes| votes.staying < votes.needed)
+        self.breaking_without(node, |votes| votes.staying < votes.needed || votes.is_changing)
     }
 
     /// Lists the ranges that have a majority now, would lose it without `node`, and wait for a voter to return or to be
@@ -325,7 +327,8 @@ impl Status {
             };
             let may_vote =
                 |node: &&NodeId| landscape.nodes.get(*node).is_some_and(|it| it.region != RegionState::Standby);
-            for range in control.diagnosis_of(&landscape).ranges {
+            let diagnosis = control.diagnosis_of(&landscape);
+            for range in &diagnosis.ranges {
                 let homes = || range.voters.values();
                 let votes @ Votes { all, live, staying, .. } = Votes {
                     all: range.voters.len(),
@@ -333,9 +336,11 @@ impl Status {
                     live: homes().filter(|home| is_live(home)).count(),
                     staying: homes().filter(stays).count(),
                     staying_nodes: landscape.nodes.keys().filter(stays).filter(may_vote).count(),
+                    is_changing: diagnosis.is_changing(range.range),
                 };
                 if homes().any(|home| *home == node) && is_live(&node) && breaks(&votes) {
                     let drained = match live - staying - 1 {
+                        0 if votes.is_changing => ", and its members are being changed".to_owned(),
                         0 => String::new(),
                         others => format!(", and {others} of the others may stop too"),
                     };

@@ -30,7 +30,8 @@ impl Status {
         let (met, mut remembered): (BTreeSet<_>, BTreeSet<_>) =
             namesakes.map(|old| old.run.node).partition(|node| self.cluster.members().borrow().get(*node).is_some());
         if !remembered.is_empty() {
-            let voters: BTreeSet<NodeId> = self.ranges().flat_map(|range| range.voters.into_values()).collect();
+            let ranges = self.controls.iter().flat_map(|control| control.diagnosis().ranges);
+            let voters: BTreeSet<NodeId> = ranges.flat_map(|range| range.voters.into_values()).collect();
             remembered = if self.has_quorum() { &remembered & &voters } else { BTreeSet::new() };
         }
         met.into_iter().chain(remembered).for_each(|node| give_up(node, "a new node has its name"));
@@ -50,7 +51,7 @@ impl Status {
         Some(Reason { what: "replicas".to_owned(), why })
     }
 
-    /// Returns the predecessors of this node that vote in a range in which it does not.
+    /// Returns the predecessors of this node that vote in a range in which it has no committed vote.
     fn predecessors(&self) -> BTreeSet<NodeId> {
         let (members, known) = (self.cluster.members().borrow().clone(), self.known_nodes.all());
         let name = self.configured_name(members.me);
@@ -63,8 +64,14 @@ impl Status {
             let is_down = member.is_none_or(|member| !member.state.is_live());
             !has_answered || is_down && name.is_some() && self.configured_name(*node) == name
         };
-        let others = self.ranges().filter(|range| range.voters.values().all(|home| *home != members.me));
-        others.flat_map(|range| range.voters.into_values()).filter(is_predecessor).collect()
+        let mut voters: BTreeSet<NodeId> = BTreeSet::new();
+        for diagnosis in self.controls.iter().map(|control| control.diagnosis()) {
+            let votes = |range: &RangeHealth| {
+                range.voters.values().any(|home| *home == members.me) && !diagnosis.is_changing(range.range)
+            };
+            voters.extend(diagnosis.ranges.iter().filter(|range| !votes(range)).flat_map(|it| it.voters.values()));
+        }
+        voters.into_iter().filter(is_predecessor).collect()
     }
 
     /// Returns whether this node should stop waiting for a predecessor.
@@ -79,10 +86,6 @@ impl Status {
             && me.is_some_and(|me| !me.draining && me.region != RegionState::Standby)
             && self.controls.iter().all(|control| uses_defaults(control, delays))
             && self.has_quorum()
-    }
-
-    fn ranges(&self) -> impl Iterator<Item = RangeHealth> {
-        self.controls.iter().flat_map(|control| control.diagnosis().ranges)
     }
 
     /// Returns whether all ranges have a quorum. Until then no vote can move, and `RecoveryBalancer` would recover a

@@ -1074,3 +1074,11 @@ fn a_recovered_range_is_divided_although_a_lost_node_has_the_smallest_id() {
     let two_clusters = with_range(range(4, &[1, 2, 3], &[]), RangeId { lineage: 3, ..RANGE }, &[4], &[]);
     assert!(objection(&two_clusters, &create).is_some(), "the other cluster may replace the data of this one");
 }
+
+#[test]
+fn a_range_in_a_joint_change_is_reported_as_changing() {
+    let mut joint = range(3, &[1, 2, 3], &[]);
+    assert!(!diagnose(&joint, 3).is_changing(RANGE));
+    leader(&mut joint).changing = true;
+    assert!(diagnose(&joint, 3).is_changing(RANGE));
+}

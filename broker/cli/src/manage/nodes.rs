@@ -41,7 +41,9 @@ impl CanStopArgs {
         let node = find(&health.nodes, &self.node)?;
         if !node.is_there() {
             // An evicted node lists itself as dead, although it runs and may still vote. It fails this request.
-            api.get_text("/health")?;
+            let why =
+                "the queried node was evicted or has failed, so its view is outdated; query another one with --api";
+            api.get_text("/health").map_err(|_| CliError::Unfinished(why.to_owned()))?;
         }
         let can_stop = node.can_stop();
         if self.access.json {

@@ -252,6 +252,10 @@ fn thin(body: &str, voters: usize) -> Option<String> {
             if count != voters || in_sync < voters {
                 return Some(format!("{count} voters of store {store}, {in_sync} in sync, instead of {voters}"));
             }
+            // Until then, the range also needs a quorum of its earlier voters.
+            if range["why"].to_string().contains("a change of membership") {
+                return Some(format!("a change of the members of store {store}"));
+            }
         }
     }
     None
