@@ -127,10 +127,7 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
     let others: Vec<String> = cluster.addresses()[1..].iter().map(|address| address.ip().to_string()).collect();
     // With a single voter, each drain finds ranges whose only voter is drained.
     run(&cluster, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
-    for name in &others {
-        let (code, text) = cluster.run(0, &["drain", name])?;
-        assert_eq!(code, Some(0), "{text}");
-    }
+    others.iter().try_for_each(|name| run(&cluster, &["drain", name]))?;
     for (node, name) in (1..).zip(&others) {
         run(&cluster, &["can-stop", name])?;
         cluster.kill(node)?;
@@ -143,7 +140,8 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
     wait_until("the node has looked for its seeds", LIMIT, || {
         Ok(std::fs::read_to_string(cluster.log(0))?.contains("no seed answers"))
     })?;
-    run(&cluster, &["status"])?;
+    let (_, status) = cluster.run(0, &["status"])?;
+    assert!(status.contains("1 node") && !status.contains("no seed answers"), "{status}");
     cluster.kill(0)?;
 
     let alone = Node::start(NodeSetup { data_dir: Some(cluster.copy(0)?), ..NodeSetup::default() })?;
