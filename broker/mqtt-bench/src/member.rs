@@ -135,7 +135,7 @@ impl<'a> Member<'a> {
                 incoming = client.step() => {
                     waiting_since = Instant::now();
                     match incoming? {
-                        Incoming::Acknowledged { refusal: Some((_, reason)), .. } => ledger.borrow_mut().refuse(reason),
+                        Incoming::Acknowledged { refusal: Some(refusal), .. } => ledger.borrow_mut().refuse(refusal.text),
                         Incoming::Acknowledged { payload, .. } => ledger.borrow_mut().accept(&payload, start.elapsed()),
                         _ => {}
                     }

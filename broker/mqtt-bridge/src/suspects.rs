@@ -6,9 +6,9 @@
 //! between.
 
 use base_types::TopicName;
-use mqtt_client::ClientError;
+use mqtt_client::{ClientError, Refusal};
 use mqtt_codec::{Publish, ReasonCode};
-use mqtt_session::{DISK_IS_FULL, NOBODY_GETS_IT};
+use mqtt_session::Retry;
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -32,18 +32,23 @@ pub(super) enum Blame {
 impl Blame {
     pub(super) fn of(error: &ClientError) -> Self {
         match error {
-            ClientError::Disconnected(code, why) | ClientError::NotStored(code, why) => Self::of_code(*code, why),
+            ClientError::Disconnected(code, _) | ClientError::NotStored(code, _) => Self::of_code(*code),
             ClientError::Closed => Self::Unclear,
             _ => Self::Broker,
         }
     }
 
-    /// Returns the cause for a reason code, whose text `why` ends with the reason string of the broker.
-    pub(super) fn of_code(code: ReasonCode, why: &str) -> Self {
+    pub(super) fn of_refusal(refusal: &Refusal) -> Self {
+        match Retry::of(&refusal.properties).filter(|_| refusal.code == ReasonCode::QuotaExceeded) {
+            Some(Retry::Later) => Self::Broker,
+            Some(Retry::Never) => Self::Message,
+            None => Self::of_code(refusal.code),
+        }
+    }
+
+    fn of_code(code: ReasonCode) -> Self {
         use ReasonCode as R;
         match code {
-            R::QuotaExceeded if why.ends_with(DISK_IS_FULL) => Self::Broker,
-            R::QuotaExceeded if why.ends_with(NOBODY_GETS_IT) => Self::Message,
             R::NotAuthorized | R::TopicNameInvalid | R::PacketTooLarge | R::PayloadFormatInvalid => Self::Message,
             R::RetainNotSupported | R::QoSNotSupported => Self::Message,
             R::UnspecifiedError | R::ImplementationSpecificError | R::QuotaExceeded => Self::Unclear,

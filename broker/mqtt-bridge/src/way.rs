@@ -6,7 +6,7 @@ use super::topic_size::TopicSize;
 use crate::bridge::{LOCAL, Lost, NAMES, Report, Reporter};
 use base_types::{PacketId, QoS, RetainHandling};
 use bytes::Bytes;
-use mqtt_client::{Client, ClientError, Incoming, explain};
+use mqtt_client::{Client, ClientError, Incoming, Refusal, explain};
 use mqtt_codec::{Publish, ReasonCode, SubAck, Subscribe, SubscribeFilter, Version};
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -51,6 +51,8 @@ pub(super) struct Way {
 /// State of a [`Way`] that ends with the connections.
 #[derive(Default)]
 struct Connected {
+    /// Cause of the refusal for which the bridge ends the connection.
+    blame: Option<Blame>,
     /// Whether the SUBSCRIBEs were sent, or are not needed.
     has_subscribed: bool,
     /// Time at which postponed SUBSCRIBEs are sent, and the latest such time.
@@ -132,7 +134,8 @@ impl Way {
     /// Learns from the end of the connection to the receiving broker, and resets the way. Returns whether the bridge
     /// can connect again at once, because it avoids the cause from now on.
     pub(super) fn lost_connection(&mut self, error: &ClientError) -> bool {
-        let open = std::mem::take(&mut self.now).open.into_values().map(|(mark, _)| mark).collect();
+        let Connected { open, blame, .. } = std::mem::take(&mut self.now);
+        let open = open.into_values().map(|(mark, _)| mark).collect();
         let is_topic = matches!(error, ClientError::Disconnected(ReasonCode::TopicNameInvalid, _));
         if is_topic && self.accepted != TopicSize::default() {
             // From now on, the bridge finds out the limit of this broker without losing the connection again.
@@ -141,7 +144,7 @@ impl Way {
             self.warn(format_args!("the {name} broker has refused the topic of a message; connecting again"));
             return true;
         }
-        self.suspects.failed(Blame::of(error), open);
+        self.suspects.failed(blame.unwrap_or_else(|| Blame::of(error)), open);
         false
     }
 
@@ -350,21 +353,22 @@ impl Way {
     pub(super) async fn finish(
         &mut self,
         packet_id: PacketId,
-        refusal: Option<(ReasonCode, String)>,
+        refusal: Option<Refusal>,
         from: &mut Client,
     ) -> Result<(), Lost> {
         let Some((mark, message)) = self.now.open.remove(&packet_id) else { return Ok(()) };
-        if !matches!(refusal, Some((ReasonCode::TopicNameInvalid, _))) {
+        if !matches!(refusal, Some(Refusal { code: ReasonCode::TopicNameInvalid, .. })) {
             self.accepted = self.accepted.max(TopicSize::of(&mark.topic));
         }
         match refusal {
             None => self.suspects.taken(&mark),
             // The sending broker does not deliver a message with QoS 0 again.
-            Some((code, why)) if Blame::of_code(code, &why) != Blame::Message && message.qos > QoS::AtMostOnce => {
+            Some(refusal) if Blame::of_refusal(&refusal) != Blame::Message && message.qos > QoS::AtMostOnce => {
+                self.now.blame = Some(Blame::of_refusal(&refusal));
                 self.now.open.insert(packet_id, (mark, message));
-                return Err(self.lost_receiver()(ClientError::NotStored(code, why)));
+                return Err(self.lost_receiver()(ClientError::NotStored(refusal.code, refusal.text)));
             }
-            Some((_, why)) => {
+            Some(Refusal { text: why, .. }) => {
                 let (name, topic) = (NAMES[1 - self.from], &mark.topic);
                 self.report_left_out(
                     1,
@@ -430,7 +434,13 @@ mod tests {
     #[tokio::test]
     async fn a_message_that_the_receiver_cannot_store_now_stays_at_the_sender() {
         let nobody_gets_it = ReasonProperties { reason_string: Some(NOBODY_GETS_IT.into()), ..Default::default() };
+        let advised = |retry: &str| ReasonProperties {
+            user_properties: vec![("hermod-retry".into(), retry.into())],
+            reason_string: Some("any text".into()),
+        };
         for (code, reason, is_kept) in [
+            (ReasonCode::QuotaExceeded, Some(advised("never")), false),
+            (ReasonCode::QuotaExceeded, Some(advised("later")), true),
             (ReasonCode::UnspecifiedError, None, true),
             (ReasonCode::QuotaExceeded, None, true),
             (ReasonCode::QuotaExceeded, Some(nobody_gets_it), false),

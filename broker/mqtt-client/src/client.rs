@@ -4,8 +4,8 @@ use crate::tls::{self, Tls};
 use base_types::{PacketId, QoS};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::{
-    Ack, ConnAck, Connect, DecodeError, Decoder, Disconnect, EncodeError, Packet, Publish, ReasonCode, Role, SubAck,
-    Subscribe, Unsubscribe, Version, encode,
+    Ack, ConnAck, Connect, DecodeError, Decoder, Disconnect, EncodeError, Packet, Publish, ReasonCode,
+    ReasonProperties, Role, SubAck, Subscribe, Unsubscribe, Version, encode,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -220,9 +220,8 @@ pub enum Incoming {
         packet_id: PacketId,
         /// Payload of the message.
         payload: Bytes,
-        /// Reason code with which the broker has refused the message, and its text; `None` if it has accepted the
-        /// message.
-        refusal: Option<(ReasonCode, String)>,
+        /// `None` if the broker has accepted the message.
+        refusal: Option<Refusal>,
     },
     /// A packet that needs no reaction of the caller.
     Other,
@@ -432,10 +431,12 @@ impl Client {
                 let Some(sent) = self.open.remove(&ack.packet_id) else { return Ok(Incoming::Other) };
                 // The broker may have completed the exchange before a reconnect, and then doesn't know the packet id.
                 let is_refused = ack.reason_code.is_error() && !(sent.is_released && sent.message.dup);
-                let text = ack.properties.as_ref().and_then(|properties| properties.reason_string.as_deref());
-                let refusal = is_refused.then(|| (ack.reason_code, explain(ack.reason_code, text)));
-                if let Some((_, reason)) = &refusal {
-                    self.refused.get_or_insert_with(|| (0, reason.clone())).0 += 1;
+                let refusal = is_refused.then(|| {
+                    let (code, properties) = (ack.reason_code, ack.properties.unwrap_or_default());
+                    Refusal { code, text: explain(code, properties.reason_string.as_deref()), properties }
+                });
+                if let Some(refusal) = &refusal {
+                    self.refused.get_or_insert_with(|| (0, refusal.text.clone())).0 += 1;
                 }
                 Ok(Incoming::Acknowledged { packet_id: ack.packet_id, payload: sent.message.payload, refusal })
             }
@@ -582,6 +583,17 @@ fn unexpected(packet: &Packet) -> ClientError {
 fn name(packet: &Packet) -> String {
     let shown = format!("{packet:?}");
     shown.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default().to_uppercase()
+}
+
+/// Acknowledgement with which a broker refuses a message.
+#[derive(Debug)]
+pub struct Refusal {
+    /// Reason code of the acknowledgement.
+    pub code: ReasonCode,
+    /// Reason code and reason string, for people.
+    pub text: String,
+    /// Properties of the acknowledgement.
+    pub properties: Box<ReasonProperties>,
 }
 
 /// Returns a reason code in words and as a number, with the reason string of the broker.

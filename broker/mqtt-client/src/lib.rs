@@ -7,5 +7,5 @@ mod client;
 pub mod testing;
 mod tls;
 
-pub use client::{Client, ClientError, Incoming, Options, explain};
+pub use client::{Client, ClientError, Incoming, Options, Refusal, explain};
 pub use tls::Tls;

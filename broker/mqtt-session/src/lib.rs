@@ -27,6 +27,6 @@ pub use action::{
     Action, Alias, AttachRequest, AuthRequest, CloseReason, DropReason, OpId, SubscribeEntry, Unfinished,
 };
 pub use event::{AuthOutcome, Delivery, Event, PublishOutcome, SubscribeOutcome, UnsubscribeOutcome};
-pub use reason::{DISK_IS_FULL, NOBODY_GETS_IT, Restriction};
+pub use reason::{DISK_IS_FULL, NOBODY_GETS_IT, Restriction, Retry};
 pub use session::Session;
 pub use settings::Settings;

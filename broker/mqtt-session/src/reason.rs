@@ -4,7 +4,8 @@
 
 use crate::{PublishOutcome, SubscribeOutcome, UnsubscribeOutcome};
 use base_types::QoS;
-use mqtt_codec::ReasonCode;
+use bytestring::ByteString;
+use mqtt_codec::{ReasonCode, ReasonProperties, UserProperty};
 use std::borrow::Cow;
 
 /// Restriction in the settings that a client violated. Log messages name the setting, so that an operator can change
@@ -93,12 +94,48 @@ impl Fault {
     }
 }
 
-/// Reason string for a message that is refused for good, because the queues of all its receivers are full, or because
-/// there are too many retained messages. A full disk has the same reason code (Quota exceeded), but soon may have space
-/// again. Bridges wait for that, and recognize the difference by this text, so it never changes.
+/// Advice in a PUBACK or PUBREC with the code Quota exceeded, which alone doesn't say whether the shortage may pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// A disk or a tenant has no room now.
+    Later,
+    /// The queues of all receivers are full, or there are too many retained messages.
+    Never,
+}
+
+impl Retry {
+    /// Name of the user property.
+    const PROPERTY: &str = "hermod-retry";
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Later => "later",
+            Self::Never => "never",
+        }
+    }
+
+    pub(crate) fn property(self) -> UserProperty {
+        (ByteString::from_static(Self::PROPERTY), ByteString::from_static(self.name()))
+    }
+
+    /// Reads the advice of an acknowledgement. Returns `None` if it has none, as with other brokers.
+    #[must_use]
+    pub fn of(properties: &ReasonProperties) -> Option<Self> {
+        let given =
+            [Self::Later, Self::Never].into_iter().find(|it| properties.user_properties.contains(&it.property()));
+        given.or_else(|| Self::of_older_node(properties.reason_string.as_deref()?))
+    }
+
+    /// Recognizes the reason strings of nodes before release 0.4.0, which send no user property.
+    fn of_older_node(text: &str) -> Option<Self> {
+        if text.ends_with(DISK_IS_FULL) { Some(Self::Later) } else { (text == NOBODY_GETS_IT).then_some(Self::Never) }
+    }
+}
+
+/// Reason string with [`Retry::Never`]. Bridges before release 0.4.0 recognize it, so it never changes.
 pub const NOBODY_GETS_IT: &str = "a limit for waiting or retained messages is reached, and nobody gets this message";
 
-/// Reason string for a message that is refused because a disk is full. Bridges recognize it, so it never changes.
+/// Reason string with [`Retry::Later`] for a full disk. Bridges before release 0.4.0 recognize it, so it never changes.
 pub const DISK_IS_FULL: &str = "a disk of the broker is full: send the message again later";
 
 /// Reason string for a message for which its tenant has no room now. It ends with [`DISK_IS_FULL`], so that bridges of

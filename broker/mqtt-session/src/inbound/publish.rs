@@ -1,7 +1,7 @@
 //! Handles PUBLISH and PUBREL from the client (5.0 §3.3, §4.3).
 
 use super::{AliasesIn, EarlierUse, PendingAck, Rate, Waiting};
-use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, TENANT_IS_FULL};
+use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, Retry, TENANT_IS_FULL};
 use crate::session::{Phase, Session};
 use crate::{Action, OpId, PublishOutcome};
 use base_types::{Message, PacketId, QoS, TopicName, WallMs};
@@ -200,8 +200,15 @@ impl Session {
         Ok(())
     }
 
-    fn over_quota(&self, id: PacketId, why: &'static str) -> Ack {
-        Ack { properties: self.explanation(why.into()), ..Ack::new(id, ReasonCode::QuotaExceeded) }
+    fn over_quota(&self, id: PacketId, why: &'static str, retry: Retry) -> Ack {
+        /// Upper bound for the bytes of the packet besides the reason string.
+        const OVERHEAD: usize = 40;
+        let mut properties = self.explanation(why.into());
+        let fits = self.sender.max_packet_size.is_none_or(|max| (why.len() + OVERHEAD) as u64 <= u64::from(max.get()));
+        if let Some(properties) = properties.as_mut().filter(|_| fits) {
+            properties.user_properties.push(retry.property());
+        }
+        Ack { properties, ..Ack::new(id, ReasonCode::QuotaExceeded) }
     }
 
     /// Acknowledges PUBLISHes in the order in which they arrived, up to the first one whose outcome is not known yet.
@@ -210,10 +217,10 @@ impl Session {
             let ended = !exactly_once || settled == AckState::Silent;
             let ack = match settled {
                 AckState::Waiting | AckState::Silent => None,
-                AckState::Ack(ReasonCode::QuotaExceeded) => Some(self.over_quota(id, DISK_IS_FULL)),
+                AckState::Ack(ReasonCode::QuotaExceeded) => Some(self.over_quota(id, DISK_IS_FULL, Retry::Later)),
                 AckState::Ack(code) => Some(Ack::new(id, code)),
-                AckState::NobodyGetsIt => Some(self.over_quota(id, NOBODY_GETS_IT)),
-                AckState::TenantIsFull => Some(self.over_quota(id, TENANT_IS_FULL)),
+                AckState::NobodyGetsIt => Some(self.over_quota(id, NOBODY_GETS_IT, Retry::Never)),
+                AckState::TenantIsFull => Some(self.over_quota(id, TENANT_IS_FULL, Retry::Later)),
             };
             if let Some(ack) = ack {
                 if exactly_once && ack.reason_code.is_error() {

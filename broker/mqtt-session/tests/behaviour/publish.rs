@@ -3,8 +3,8 @@
 use crate::rig::*;
 use base_types::{QoS, WallMs};
 use bytes::Bytes;
-use mqtt_codec::{Ack, Connect, Packet, ReasonCode, Version};
-use mqtt_session::{Action, CloseReason, DISK_IS_FULL, Event, NOBODY_GETS_IT, OpId, PublishOutcome, Settings};
+use mqtt_codec::{Ack, Connect, Packet, ReasonCode, ReasonProperties, Version};
+use mqtt_session::{Action, CloseReason, DISK_IS_FULL, Event, NOBODY_GETS_IT, OpId, PublishOutcome, Retry, Settings};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
@@ -126,14 +126,18 @@ fn a_publisher_can_tell_full_queues_from_a_full_disk() {
         let op = op_of(&rig.packet(Packet::Publish(publish(QoS::AtLeastOnce, 1))));
         match done(&mut rig, op, outcome(ReasonCode::QuotaExceeded)).pop() {
             Some(Packet::PubAck(Ack { reason_code: ReasonCode::QuotaExceeded, properties, .. })) => {
-                properties.and_then(|properties| properties.reason_string)
+                let ReasonProperties { reason_string, user_properties } = *properties?;
+                Some((
+                    reason_string?.to_string(),
+                    Retry::of(&ReasonProperties { reason_string: None, user_properties }),
+                ))
             }
             other => panic!("{other:?}"),
         }
     };
     for wants_reasons in [None, Some(true)] {
-        assert_eq!(answer(PublishOutcome::Refused, wants_reasons).as_deref(), Some(NOBODY_GETS_IT));
-        assert_eq!(answer(PublishOutcome::Failed, wants_reasons).as_deref(), Some(DISK_IS_FULL));
+        assert_eq!(answer(PublishOutcome::Refused, wants_reasons), Some((NOBODY_GETS_IT.into(), Some(Retry::Never))));
+        assert_eq!(answer(PublishOutcome::Failed, wants_reasons), Some((DISK_IS_FULL.into(), Some(Retry::Later))));
     }
     // The client wants no reason strings in PUBACK [MQTT-3.1.2-29].
     assert_eq!(answer(PublishOutcome::Refused, Some(false)), None);
