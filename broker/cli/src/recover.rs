@@ -214,6 +214,7 @@ fn lost(at_most: Option<u64>, probably: Option<u64>) -> String {
 
 fn render_surveys(surveys: &Surveys) -> String {
     let mut out = String::new();
+    let mut has_estimate = false;
     for range in &surveys.ranges {
         line(&mut out, format_args!("{} range {}", range.store, range.range));
         for member in &range.members {
@@ -238,6 +239,7 @@ fn render_surveys(surveys: &Surveys) -> String {
             );
             continue;
         }
+        has_estimate |= range.lost_at_most.is_some_and(|count| count > 0);
         let away = match stopped(range) {
             (nodes, true) if !nodes.is_empty() => {
                 "its majority returns, and nothing is lost, when the stopped nodes are started; without these nodes,"
@@ -255,7 +257,7 @@ fn render_surveys(surveys: &Surveys) -> String {
             line(&mut out, format_args!("  {risk}"));
         }
     }
-    if out.contains("up to ") {
+    if has_estimate {
         line(&mut out, format_args!("{WRITES}"));
     }
     out

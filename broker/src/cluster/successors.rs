@@ -6,9 +6,10 @@ use super::status::{Status, is_available};
 use base_kv_api::balance::{Landscape, Liveness, RegionState};
 use base_kv_balance::{BalancerKind, RangeHealth, ReplicaCnt, other_settings};
 use base_types::NodeId;
+use management::Condition;
+use management::model::Alarm;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use telemetry::Reason;
 use tracing::info;
 
 /// Time for which a new node waits for a predecessor with another name, which may only be restarting.
@@ -42,13 +43,13 @@ impl Status {
 
     /// Returns why this node is not ready while a predecessor still has votes. Otherwise an operator or Kubernetes
     /// would go on to the next machine, and take a second copy of the same data away.
-    pub(crate) fn waits_for_votes(&self) -> Option<Reason> {
+    pub(crate) fn waits_for_votes(&self) -> Option<Alarm> {
         let node = self.predecessors().into_iter().next()?;
         let why = format!(
             "this node is new, and node {node} is down and still has votes, so some data has too few copies. If that \
              node is gone for good, `hermod evict {node}` lets other nodes take its votes at once"
         );
-        Some(Reason { what: "replicas".to_owned(), why })
+        Some(Condition::WaitsForVotes.because(why))
     }
 
     /// Returns the predecessors of this node that vote in a range in which it has no committed vote.

@@ -180,7 +180,7 @@ impl Ready {
         }
         if let Some(status) = &self.status {
             alarms.extend(status.keeps_from_serving());
-            alarms.extend(status.waits_for_votes().map(|reason| Condition::WaitsForVotes.because(reason.why)));
+            alarms.extend(status.waits_for_votes());
         }
         for store in STORES {
             // The cluster may have named the cause and the remedy already.

@@ -38,15 +38,6 @@ macro_rules! audit {
 /// Maximum length of a request body, in bytes.
 const MAX_BODY: usize = 4096;
 
-/// A problem because of which a node is not ready.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reason {
-    /// Part of the node or cluster that has the problem.
-    pub what: String,
-    /// Cause of the problem, and how to solve it.
-    pub why: String,
-}
-
 /// Data for the HTTP routes of metrics and the log filter.
 pub struct ApiState {
     /// Metrics for `/metrics`.

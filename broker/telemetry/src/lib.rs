@@ -21,8 +21,8 @@ pub mod table;
 pub use counter::{Causes, Counter, Family, Level};
 pub use histogram::{Histogram, Histograms, Spread};
 pub use http::{
-    AUDIT, ApiState, Caller, Denied, Encrypt, Gate, Holder, LoginFuture, LongResponse, Reason, Role, Stream, Token,
-    Tokens, cookie_with, login_of, router, serve,
+    AUDIT, ApiState, Caller, Denied, Encrypt, Gate, Holder, LoginFuture, LongResponse, Role, Stream, Token, Tokens,
+    cookie_with, login_of, router, serve,
 };
 pub use label::{Label, Layer, PacketKind, ProtocolVersion, Store};
 pub use logs::{EVENTS, LogConfig, LogError, LogFormat, LogHandle, NodeNames, init_logs};
