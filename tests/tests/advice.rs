@@ -50,7 +50,8 @@ fn a_node_that_starts_without_a_quorum_refuses_clients_until_it_has_one() -> io:
     let (to, connect) = (cluster.mqtt(0), Connect::clean(Level::V5, "meter"));
     wait_until("the node refuses the client", LIMIT, || Ok(Client::refused(to, &connect).is_ok_and(|it| it == 0x88)))?;
     reads("starting_without_quorum", || Ok(page(&cluster, 0, "/ready")?.1))?;
-    cluster.launch(1)?;
+    reads("found no quorum", || Ok(cluster.run(0, &["health", "--ready"])?.1))?;
+    (1..3).try_for_each(|node| cluster.launch(node))?;
     wait_until("the node accepts the client", LIMIT, || Ok(Client::connect(to, &connect).is_ok()))
 }
 

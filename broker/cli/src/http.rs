@@ -120,7 +120,7 @@ fn refused(url: &Url, path: &str, token: Option<&str>, status: StatusCode, body:
         return CliError::Token { api: authority(url), had_token: token.is_some() };
     }
     let json = serde_json::from_slice::<Value>(body).ok();
-    let why = json.and_then(|json| json.get("error")?.as_str().map(str::to_owned).or_else(|| reasons(&json)));
+    let why = json.and_then(|json| json["error"].as_str().map(str::to_owned).or_else(|| reasons(&json)));
     let why = why.unwrap_or_else(|| match status {
         StatusCode::NOT_FOUND => "this node runs an earlier release without this command".to_owned(),
         status => format!("HTTP status {status} for {path}"),
