@@ -212,6 +212,27 @@ fn files_of_the_broker_use_only_lower_modules() {
 }
 
 #[test]
+fn operators_and_services_use_the_data_path_only_through_its_controls() {
+    let source = root().join("broker/src");
+    let node = fs::read_to_string(source.join("delivery/node.rs")).unwrap();
+    let fields = node.split_once("// The data path.").unwrap().1.split_once("\n}").unwrap().0;
+    let fields = fields.lines().filter_map(|line| Some(line.trim().strip_prefix("pub(crate) ")?.split_once(':')?.0));
+    let mut hidden: Vec<String> = fields.map(|field| format!("node.{field}.")).collect();
+    assert!(hidden.len() > 5, "{hidden:?}");
+    hidden.extend(["node.live_read(", "node.live_write("].map(str::to_owned));
+    hidden.extend(["commits", "mailbox", "publish", "remote", "routing"].map(|it| format!("delivery::{it}::")));
+    for module in ["operators", "services"] {
+        for file in rust_files(&source.join(module)).into_iter().chain([source.join(format!("{module}.rs"))]) {
+            let text = fs::read_to_string(&file).unwrap();
+            let code: String = text.split("#[cfg(test)]\nmod tests").next().unwrap().split_whitespace().collect();
+            for name in &hidden {
+                assert!(!code.contains(name), "{} uses {name}; add a method to delivery/controls.rs", file.display());
+            }
+        }
+    }
+}
+
+#[test]
 fn the_map_names_only_files_and_functions_that_exist() {
     let sources: Vec<_> =
         rust_files(&root()).into_iter().map(|file| (fs::read_to_string(&file).unwrap(), file)).collect();

@@ -10,7 +10,7 @@ use super::node::Node;
 use super::publish::{AtOnce, DiskFull, Publication};
 use super::routing::{DeliveryPath, Receivers};
 use base_types::{
-    ClientKey, ConnectionOrder, Message, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
+    ClientKey, ConnectionOrder, Message, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
 };
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -70,6 +70,11 @@ impl Node {
         self.client_connections.stamp(self.clock.wall()).0
     }
 
+    /// Returns whether another node is alive, and its connection to this node is not known to be broken.
+    pub(crate) fn reaches(&self, node: NodeRun) -> bool {
+        self.other_nodes.is_reachable(node)
+    }
+
     /// Returns the event loop for bridges, which is that of the shard that serves their connections.
     pub(crate) fn bridge_runtime(&self) -> Handle {
         self.shards.last().and_then(ShardHandle::runtime).unwrap_or_else(Handle::current)
@@ -122,15 +127,25 @@ impl Node {
     pub(crate) fn live_subscription_count(&self) -> SubscriptionCount {
         self.live_read().subscription_count()
     }
+
+    pub(crate) fn live_subscriptions_by_tenant(&self) -> Vec<(TenantId, u64)> {
+        self.live_read().subscriptions_by_tenant()
+    }
 }
 
-/// Messages that no client has sent.
+/// Messages.
 impl Node {
     /// Returns the connection number for a message that an operator publishes or deletes. It is larger than the numbers
     /// of all client connections that this node knows, so the message counts as newer than those of clients.
     pub(crate) fn newest_order(&self) -> ConnectionOrder {
         let after = WallMs(self.retain.newest_stamp().saturating_add(1));
         ConnectionOrder { incarnation: 0, number: self.client_connections.stamp(self.clock.wall().max(after)).0 }
+    }
+
+    /// Calls `read` while no publisher has passed its message to only one of the session and retained message stores.
+    pub(crate) fn between_messages<T>(&self, read: impl FnOnce() -> T) -> T {
+        let _order = self.ordering.lock();
+        read()
     }
 
     /// Publishes a message, and waits until it is stored. Returns whether any client subscribes to its topic.

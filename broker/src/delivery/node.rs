@@ -48,13 +48,6 @@ pub(crate) struct Node {
     /// Reason code in SUBACK for a filter that the access rules deny.
     pub(crate) subscribe_denied: ReasonCode,
     pub(crate) metrics: Arc<Metrics>,
-    /// Subscriptions of clients without a persistent session.
-    pub(crate) live: ShardedLock<LiveTable>,
-    /// Lock that is held while a message is sent both to the store of the retained messages and to that of the
-    /// persistent sessions, so that both get the messages of this node in the same order.
-    pub(crate) ordering: parking_lot::Mutex<()>,
-    /// Connection of each client id on this node.
-    pub(crate) registry: Registry,
     /// Connected clients, for operators.
     pub(crate) directory: Directory,
     /// States that keep this node from serving, or that operators should know of.
@@ -62,10 +55,24 @@ pub(crate) struct Node {
     pub(crate) trace: Trace,
     pub(crate) events: Events,
     pub(crate) bans: Bans,
-    pub(crate) routes: RouteKeeper,
     pub(crate) dist: Arc<DistWorker>,
     pub(crate) inbox: Arc<InboxStore>,
     pub(crate) retain: Arc<RetainStore>,
+    /// Latest `$SYS` messages about the whole cluster. Subscribers get them like retained messages.
+    pub(crate) sys: parking_lot::RwLock<Vec<Arc<Message>>>,
+    pub(crate) streams: KnownStreams,
+    pub(crate) queues: Queues,
+    pub(crate) disk: Arc<Disk>,
+
+    // The data path. `operators` and `services` use it only through `controls.rs`.
+    /// Subscriptions of clients without a persistent session.
+    pub(crate) live: ShardedLock<LiveTable>,
+    /// Lock that is held while a message is sent both to the store of the retained messages and to that of the
+    /// persistent sessions, so that both get the messages of this node in the same order.
+    pub(crate) ordering: parking_lot::Mutex<()>,
+    /// Connection of each client id on this node.
+    pub(crate) registry: Registry,
+    pub(crate) routes: RouteKeeper,
     pub(crate) shards: Arc<[ShardHandle]>,
     /// Sends messages to clients that are connected to other nodes.
     pub(crate) other_nodes: Arc<OtherNodes>,
@@ -74,16 +81,11 @@ pub(crate) struct Node {
     /// Checks with the Raft leaders that this node knows all committed subscription routes, before it routes messages
     /// that must not be lost.
     pub(crate) confirmation: Arc<Confirmation>,
-    /// Latest `$SYS` messages about the whole cluster. Subscribers get them like retained messages.
-    pub(crate) sys: parking_lot::RwLock<Vec<Arc<Message>>>,
     pub(crate) rights: StoredRights,
-    pub(crate) streams: KnownStreams,
-    pub(crate) queues: Queues,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
     pub(crate) unrouted: OpenPublishes,
-    pub(crate) disk: Arc<Disk>,
 }
 
 /// Arguments of [`Node::new`]: the services and settings of a node.

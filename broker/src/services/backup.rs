@@ -134,11 +134,7 @@ impl Backups {
 /// Commits everything that this node has requested from the stores before the call. Returns the number of sessions in
 /// the ranges that this node leads.
 async fn commit_all(node: &Node) -> Result<u64, AskError> {
-    let (sessions, retained) = {
-        // A publisher holds this lock until both stores have its message.
-        let _order = node.ordering.lock();
-        (node.inbox.settled(), node.retain.settled())
-    };
+    let (sessions, retained) = node.between_messages(|| (node.inbox.settled(), node.retain.settled()));
     let (sessions, retained) = join(sessions, retained).await;
     if let Err(error) = sessions.map_err(|error| error.to_string()).and(retained.map_err(|error| error.to_string())) {
         tracing::debug!(error, "the stores have not committed their commands for a backup or a restore");

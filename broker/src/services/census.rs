@@ -75,7 +75,7 @@ fn decode(shared: &[u8]) -> Vec<(TenantId, Figures)> {
 
 impl Census {
     fn serves(&self, node: NodeRun) -> bool {
-        self.node.other_nodes.is_reachable(node) && !self.draining.contains(&node)
+        self.node.reaches(node) && !self.draining.contains(&node)
     }
 
     fn expect_failovers(&self, tenants: &[Arc<Tenant>]) {
@@ -152,7 +152,7 @@ impl Census {
         for (tenant, usage) in if self.node.retain.leads() { self.node.retain.usage() } else { Vec::new() } {
             add(&tenant, RETAIN_RANGE, &[(Quota::RetainTopics, usage.topics), (Quota::RetainBytes, usage.bytes)]);
         }
-        let transient = self.node.live_read().subscriptions_by_tenant();
+        let transient = self.node.live_subscriptions_by_tenant();
         for (tenant, subscriptions) in transient {
             add(&tenant, 0, &[(Quota::TransientSubscriptions, subscriptions)]);
         }

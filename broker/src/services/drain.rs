@@ -3,7 +3,6 @@
 
 use crate::cluster::{Membership, Status};
 use crate::delivery::live::SessionRef;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::services::peers::{self, node_id};
 use base_kv::Host;
@@ -284,9 +283,7 @@ pub(super) async fn disconnect_in_steps(node: &Node, condition: Condition, secs:
 pub(super) fn disconnect(node: &Node, sessions: &[SessionRef], secs: u32) {
     let (reason, will) = (ReasonCode::UseAnotherServer, WillFate::Defer { secs });
     for &session in sessions {
-        if let Some(shard) = node.shards.get(usize::from(session.shard)) {
-            shard.send(ShardCommand::Kick { session, reason, will, done: None });
-        }
+        node.disconnect(session, reason, will);
     }
 }
 

@@ -4,7 +4,6 @@
 use super::Parts;
 use super::census::COUNT_EVERY;
 use crate::cluster::SharedSettings;
-use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::services::errors::{not_agreed, refused};
 use crate::tenants::groups::{Groups, LABEL};
@@ -152,7 +151,7 @@ impl TenantSettings {
             own: own.iter().map(|(id, settings)| (id.clone(), settings.queue_limits())).collect(),
         });
         self.update_groups(&named_groups);
-        self.node.shards.iter().for_each(|shard| shard.send(ShardCommand::AccessChanged));
+        self.node.recheck_access();
     }
 
     fn own(&self) -> ForClients {
