@@ -331,7 +331,7 @@ struct Answering(Arc<Nodes>);
 impl Handler for Answering {
     fn handle(&self, _: NodeRun, body: Bytes, reply: Reply) {
         // A node with a later release may pass on a request that is unknown here. Dropping `reply` refuses the call.
-        let Ok(question) = serde_json::from_slice::<Question>(&body) else { return };
+        let Some(question) = Question::from_bytes(&body) else { return };
         let nodes = Arc::clone(&self.0);
         isolated("operator request").spawn(async move {
             let answer = Answer::from(nodes.answer(question).await);

@@ -24,18 +24,22 @@ pub trait Ask: Into<Question> + Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if JSON can't express the answer.
-    fn encode(answer: Self::Answer) -> Result<Value, AskError> {
-        serde_json::to_value(answer).map_err(|error| AskError::Refused(error.to_string()))
-    }
+    fn encode(answer: Self::Answer) -> Result<Value, AskError>;
 
     /// Decodes the answer of a node.
     ///
     /// # Errors
     /// Fails if the answer has another form, because the node runs another release.
-    fn decode(answer: Value) -> Result<Self::Answer, AskError> {
-        serde_json::from_value(answer)
-            .map_err(|error| AskError::Failed(format!("the answer of the node can't be read: {error}")))
-    }
+    fn decode(answer: Value) -> Result<Self::Answer, AskError>;
+}
+
+pub(crate) fn encode(answer: impl Serialize) -> Result<Value, AskError> {
+    serde_json::to_value(answer).map_err(|error| AskError::Refused(error.to_string()))
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(answer: Value) -> Result<T, AskError> {
+    serde_json::from_value(answer)
+        .map_err(|error| AskError::Failed(format!("the answer of the node can't be read: {error}")))
 }
 
 /// Declares a type for each question, and the enum [`Question`] with a variant of the same form for each.
@@ -59,8 +63,17 @@ macro_rules! questions {
         $(
             questions!(@type $(#[$doc])* $name $(($inner))? $({ $($fields)* })?);
 
+            // Default methods would be compiled again in each crate that calls them.
             impl Ask for $name {
                 type Answer = $answer;
+
+                fn encode(answer: $answer) -> Result<Value, $crate::AskError> {
+                    $crate::question::encode(answer)
+                }
+
+                fn decode(answer: Value) -> Result<$answer, $crate::AskError> {
+                    $crate::question::decode(answer)
+                }
             }
         )*
     };
@@ -87,6 +100,20 @@ macro_rules! questions {
 pub(crate) use questions;
 
 impl Question {
+    /// Encodes the request for another node.
+    ///
+    /// # Errors
+    /// Fails if JSON can't express the request.
+    pub fn to_bytes(&self) -> Result<Vec<u8>, AskError> {
+        serde_json::to_vec(self).map_err(|error| AskError::Refused(error.to_string()))
+    }
+
+    /// Decodes the request of another node. Returns `None` if this release does not know the request.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+
     /// Returns the maximum time to wait for the answer to this request.
     #[must_use]
     pub fn timeout(&self) -> Duration {

@@ -58,7 +58,7 @@ pub(crate) async fn ask<Q: Ask>(mesh: &dyn Mesh, to: NodeId, question: Q) -> Res
 
 /// Like [`ask`], for a question that this node only passes on.
 pub(crate) async fn call(mesh: &dyn Mesh, to: NodeId, question: &Question) -> Result<Value, AskError> {
-    let body = serde_json::to_vec(question).map_err(|error| AskError::Refused(error.to_string()))?;
+    let body = question.to_bytes()?;
     let deadline = question.timeout().max(DEADLINE);
     let answer =
         mesh.call(to, Lane::Bulk, Service::ADMIN, body.into(), deadline).await.map_err(|error| match error {
