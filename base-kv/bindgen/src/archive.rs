@@ -1,31 +1,25 @@
-//! Compiles RocksDB once per machine into a static library. All clones of the Git repository and all build profiles on
-//! the machine link this library.
+//! Compiles RocksDB into a static library that all checkouts on the machine share.
 //!
-//! A C++ compiler spends most of its time on headers. Joining several source files into one reads the headers only
-//! once: compiling 16 joined files takes a third of the time of 315 single ones.
-//!
-//! With two processors and 6 GB of free memory, it makes 8 joined files, and otherwise 15, which need less memory. If
-//! the compiler fails, it tries smaller ones. Parts that Hermod does not use, such as transactions, checkpoints and
-//! backups, are left out; the linker removes the functions of the C interface that need them.
+//! A C++ compiler spends much of its time on headers. Joining several source files into one unit reads the headers only
+//! once, which takes less than a third of the time.
 
-use std::cmp::Reverse;
 use std::collections::hash_map::DefaultHasher;
 use std::fs::File;
 use std::hash::{Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::{env, fs, process};
 
+use crate::sources::{HOT, Source, UNUSED, is_in, units};
 use crate::{Error, progress, runtime};
 
 /// Optimisation level of RocksDB's own Makefile. One level more takes a tenth longer to compile.
 const OPTIMISATION: u32 = 2;
 
-/// Numbers of source files that are joined into one, in the order in which they are tried. If the compiler refuses the
-/// joined files or runs out of memory, the next number is used. Joining more files saves processor time, but leaves
-/// less work to do in parallel.
-const JOINED: [usize; 3] = [40, 20, 1];
+/// Sizes of a unit in bytes of source code, in the order in which they are tried. If the compiler rejects a unit or
+/// runs out of memory, the next size is used. Larger units save CPU time, but leave less work to do in parallel.
+const UNIT_SIZES: [u64; 3] = [2_500_000, 500_000, 1];
 
-/// Memory in GB that the compiler needs for each of the largest joined files.
+/// Memory in GB that the compiler needs for each of the largest units.
 const MEMORY: u64 = 3;
 
 /// With `-fno-semantic-interposition`, the compiler may inline any function: no shared library replaces one.
@@ -56,42 +50,22 @@ const MACROS: &[&str] = &[
     "ROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// Path prefixes of the sources that Hermod never uses, such as test tools, transactions and other kinds of databases.
-/// RocksDB's C interface names functions in some of them, but the linker drops these parts of the interface. If a new
-/// release of RocksDB needs one of the files, the linker names the missing symbols.
-const UNUSED: &[&str] = &[
-    "db/db_impl/db_impl_follower",
-    "db/experimental",
-    "env/fs_on_demand",
-    "table/sst_file_dumper",
-    "table/sst_file_reader",
-    "test_util/transaction",
-    "tools/",
-    "utilities/agg_merge/",
-    "utilities/backup/",
-    "utilities/blob_db/",
-    "utilities/cache_dump",
-    "utilities/cassandra/",
-    "utilities/checkpoint/",
-    "utilities/copy_engine/",
-    "utilities/env_mirror",
-    "utilities/fault_injection",
-    "utilities/leveldb_options/",
-    "utilities/option_change",
-    "utilities/persistent_cache/",
-    "utilities/secondary_index/",
-    "utilities/simulator_cache/",
-    "utilities/sorted_run_builder/",
-    "utilities/transactions/lock/",
-    "utilities/transactions/optimistic_",
-    "utilities/transactions/pessimistic_",
-    "utilities/transactions/transaction_",
-    "utilities/transactions/write_",
-    // The package librocksdb-sys has its own build_version.cc.
-    "util/build_version",
-];
-
 const ARCHIVE: &str = "librocksdb.a";
+
+/// The part of RocksDB that the compiler optimizes.
+#[derive(Clone, Copy, Debug, Hash, PartialEq, Eq)]
+pub(crate) enum Optimize {
+    Everything,
+    /// Only the sources in [`HOT`].
+    HotPaths,
+}
+
+impl Optimize {
+    /// Chooses by the `opt-level` that the Cargo profile sets for librocksdb-sys.
+    pub(crate) fn at_level(level: &str) -> Self {
+        if matches!(level, "0" | "1") { Self::HotPaths } else { Self::Everything }
+    }
+}
 
 /// Returns the folder with the compiled RocksDB library. If this machine has no such library yet, compiles it first.
 ///
@@ -111,8 +85,10 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     for name in MACROS {
         build.define(name, "1");
     }
+    let optimize = Optimize::at_level(&variable("OPT_LEVEL"));
     // The build script runs as librocksdb-sys, so this is the version of RocksDB and its bindings.
-    let name = format!("rocksdb-{}-{}-{:08x}", variable("CARGO_PKG_VERSION"), variable("TARGET"), key(&build)?);
+    let (version, target) = (variable("CARGO_PKG_VERSION"), variable("TARGET"));
+    let name = format!("rocksdb-{version}-{target}-{:08x}", key(&build, optimize)?);
 
     let out = PathBuf::from(variable("OUT_DIR"));
     let folder = match cache() {
@@ -126,7 +102,7 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
     let _ = lock.as_ref().map(File::lock);
     if !folder.join(ARCHIVE).exists() {
         let scratch = out.join("joined");
-        compile(build, &scratch)?;
+        compile(build, optimize, &scratch)?;
         let unfinished = folder.join(format!("{ARCHIVE}.{}", process::id()));
         fs::copy(scratch.join(ARCHIVE), &unfinished)
             .and_then(|_| fs::rename(&unfinished, folder.join(ARCHIVE)))
@@ -140,12 +116,12 @@ pub(crate) fn prepare() -> Result<Option<PathBuf>, Error> {
 /// Returns a hash of everything that decides what the library contains: the compiler with its version, its flags, which
 /// include those of `CXXFLAGS`, and the choice of sources. Also tells cargo which variables choose the compiler and its
 /// flags.
-pub(crate) fn key(build: &cc::Build) -> Result<u32, Error> {
-    let compiler = build.try_get_compiler().map_err(|error| Error::Compile(error.to_string()))?;
+pub(crate) fn key(build: &cc::Build, optimize: Optimize) -> Result<u32, Error> {
+    let compiler = build.try_get_compiler()?;
     let version = process::Command::new(compiler.path()).arg("--version").output();
     let version = version.map_err(|error| Error::Compiler(compiler.path().to_owned(), error))?;
     let mut hasher = DefaultHasher::new();
-    (compiler.path(), version.stdout, compiler.args(), JOINED, UNUSED).hash(&mut hasher);
+    (compiler.path(), version.stdout, compiler.args(), UNIT_SIZES, UNUSED, HOT, optimize).hash(&mut hasher);
     Ok(hasher.finish() as u32)
 }
 
@@ -162,33 +138,30 @@ fn create(folder: &Path) -> Result<(), Error> {
 }
 
 /// Compiles the sources in the current folder, which is that of `librocksdb-sys`, into a static library in `scratch`.
-fn compile(mut build: cc::Build, scratch: &Path) -> Result<(), Error> {
+fn compile(mut build: cc::Build, optimize: Optimize, scratch: &Path) -> Result<(), Error> {
     let list = PathBuf::from("rocksdb_lib_sources.txt");
     let sources = fs::read_to_string(&list).map_err(|error| Error::Read(list, error))?;
-    let is_used = |file: &&str| !UNUSED.iter().any(|unused| file.starts_with(unused));
-    let sources: Vec<&str> = sources.split_whitespace().filter(is_used).collect();
+    let (optimized, plain): (Vec<Source>, _) = sources
+        .split_whitespace()
+        .filter(|path| !is_in(UNUSED, path))
+        .map(|path| (path, fs::metadata(Path::new("rocksdb").join(path)).map_or(0, |file| file.len())))
+        .partition(|(path, _)| optimize == Optimize::Everything || is_in(HOT, path));
 
     build.includes([".", "rocksdb", "rocksdb/include"]).includes(env::var_os("DEP_LZ4_INCLUDE"));
-    build.cargo_metadata(false).out_dir(scratch).file("build_version.cc");
+    build.cargo_metadata(false).out_dir(scratch);
 
     let processors = env::var("NUM_JOBS").ok().and_then(|number| number.parse().ok()).unwrap_or(1);
     let mut result = Ok(());
-    for &joined in to_try(processors, free_memory().unwrap_or(0)) {
+    for &size in to_try(processors, free_memory().unwrap_or(0)) {
         // The objects of an earlier attempt would count as progress.
         let _ = fs::remove_dir_all(scratch);
         create(scratch)?;
-        let mut build = build.clone();
-        let mut units: Vec<&[&str]> = sources.chunks(joined).collect();
-        // Start with the largest files, so that at the end no processor waits for a long compilation.
-        units.sort_by_key(|files| Reverse(size(files)));
-        for (index, files) in units.into_iter().enumerate() {
-            let file = scratch.join(format!("joined-{joined}-{index}.cc"));
-            let text: String = files.iter().map(|file| format!("#include \"rocksdb/{file}\"\n")).collect();
-            fs::write(&file, text).map_err(|error| Error::Write(file.clone(), error))?;
-            build.file(file);
-        }
-        result = progress::during(scratch, build.get_files().count(), || build.try_compile("rocksdb"))
-            .map_err(|error| Error::Compile(error.to_string()));
+        let (mut first, mut second) = (build.clone(), build.clone());
+        first.files(write_units(&scratch.join("optimized"), &optimized, size)?);
+        second.files(write_units(&scratch.join("plain"), &plain, size)?).file("build_version.cc").opt_level(0);
+        let total = first.get_files().count() + second.get_files().count();
+        let both = || Ok([first.try_compile_intermediates()?, second.try_compile_intermediates()?].concat());
+        result = progress::during(scratch, total, both).and_then(|objects| archive(&build, &objects, scratch));
         if result.is_ok() {
             break;
         }
@@ -196,10 +169,35 @@ fn compile(mut build: cc::Build, scratch: &Path) -> Result<(), Error> {
     result
 }
 
-/// Returns the part of `JOINED` that suits a machine with this number of processors, and this much free memory in GB.
-pub(crate) fn to_try(processors: u64, memory: u64) -> &'static [usize] {
+/// Writes a file for each unit that includes its sources. Returns the paths of these files, which start with `prefix`.
+fn write_units(prefix: &Path, sources: &[Source], size: u64) -> Result<Vec<PathBuf>, Error> {
+    let write = |(index, unit): (usize, Vec<&str>)| {
+        let file = PathBuf::from(format!("{}-{index}.cc", prefix.display()));
+        let text: String = unit.iter().map(|path| format!("#include \"rocksdb/{path}\"\n")).collect();
+        fs::write(&file, text).map(|()| file.clone()).map_err(|error| Error::Write(file, error))
+    };
+    units(sources, size).into_iter().enumerate().map(write).collect()
+}
+
+/// Makes the static library from object files, of which the optimized ones come first.
+///
+/// Several objects contain the same inline functions and templates, and a linker keeps the first copy that it loads.
+/// Merging the objects into one ensures that this is an optimized copy.
+fn archive(build: &cc::Build, objects: &[PathBuf], scratch: &Path) -> Result<(), Error> {
+    let (compiler, merged) = (build.try_get_compiler()?, scratch.join("rocksdb.o"));
+    let run = compiler.to_command().args(["-r", "-nostdlib", "-o"]).arg(&merged).args(objects).output();
+    let run = run.map_err(|error| Error::Compiler(compiler.path().to_owned(), error))?;
+    if !run.status.success() {
+        return Err(Error::Compile(String::from_utf8_lossy(&run.stderr).into_owned()));
+    }
+    Ok(build.clone().object(merged).try_compile("rocksdb")?)
+}
+
+/// Returns the part of `UNIT_SIZES` that suits a machine with this number of processors, and this much free memory in
+/// GB.
+pub(crate) fn to_try(processors: u64, memory: u64) -> &'static [u64] {
     let has_room = processors <= 2 && memory >= processors * MEMORY;
-    if has_room { &JOINED } else { &JOINED[1..] }
+    if has_room { &UNIT_SIZES } else { &UNIT_SIZES[1..] }
 }
 
 /// Returns the memory in GB that new programs can use.
@@ -210,9 +208,4 @@ fn free_memory() -> Option<u64> {
     // The limit of a container, if there is one
     let limit = fs::read_to_string("/sys/fs/cgroup/memory.max").ok().and_then(|text| text.trim().parse::<u64>().ok());
     Some(limit.map_or(free, |bytes| free.min(bytes >> 30)))
-}
-
-/// Returns the total size of some sources, as an estimate of their compile time.
-fn size(files: &[&str]) -> u64 {
-    files.iter().filter_map(|file| fs::metadata(Path::new("rocksdb").join(file)).ok()).map(|file| file.len()).sum()
 }

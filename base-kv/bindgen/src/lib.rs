@@ -18,6 +18,7 @@ mod progress;
 mod runtime;
 #[cfg(test)]
 mod runtime_test;
+mod sources;
 
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs, io};
@@ -74,6 +75,12 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl From<cc::Error> for Error {
+    fn from(error: cc::Error) -> Self {
+        Self::Compile(error.to_string())
+    }
+}
 
 /// A builder with the methods of the original that `librocksdb-sys` calls. Only `header` affects the result.
 #[derive(Debug, Default)]

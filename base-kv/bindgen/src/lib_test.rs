@@ -6,7 +6,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::{Error, archive};
+use crate::archive::{self, Optimize};
+use crate::{Error, sources};
 
 #[test]
 fn a_build_for_another_system_stops_before_it_compiles_anything() {
@@ -24,26 +25,36 @@ fn a_missing_compiler_is_named_with_its_package() {
 
 #[test]
 fn a_small_machine_with_enough_memory_joins_more_files() {
-    assert_eq!(archive::to_try(2, 6).first(), Some(&40));
-    assert_eq!(archive::to_try(2, 5).first(), Some(&20), "two compilers need 6 GB");
-    assert_eq!(archive::to_try(8, 64).first(), Some(&20), "8 processors need more files at a time");
+    let largest = archive::to_try(2, 6)[0];
+    assert!(archive::to_try(2, 5)[0] < largest, "two compilers need 6 GB");
+    assert!(archive::to_try(8, 64)[0] < largest, "8 processors need more files at a time");
 }
 
 #[test]
-fn the_library_is_compiled_again_for_another_compiler_or_other_flags() {
+fn sources_are_divided_into_units_of_similar_size() {
+    let files = [("a", 60), ("b", 10), ("c", 10), ("d", 10), ("e", 30)];
+    assert_eq!(sources::units(&files, 120), [["a", "b", "c", "d", "e"]]);
+    assert_eq!(sources::units(&files, 100), [&["a"][..], &["b", "c", "d", "e"]]);
+    assert_eq!(sources::units(&files, 1), [["a"], ["b"], ["c"], ["d"], ["e"]]);
+    assert!(sources::units(&[], 100).is_empty());
+}
+
+#[test]
+fn the_library_is_compiled_again_for_another_compiler_or_other_options() {
     let folder = TempDir::new().unwrap();
     let compiler = folder.path().join("c++");
-    let key = |version: &str, flag: &str| {
+    let key = |version: &str, flag: &str, opt_level: &str| {
         // The shell creates the script: a file that this process has opened for writing can't always be started.
         let script = format!("printf '#!/bin/sh\\necho {version}' > \"$0\" && chmod +x \"$0\"");
         assert!(Command::new("sh").arg("-c").arg(script).arg(&compiler).status().unwrap().success());
         let target = format!("{ARCH}-unknown-linux-gnu");
         let mut build = cc::Build::new();
         build.target(&target).host(&target).opt_level(2).debug(false).cargo_metadata(false).cargo_warnings(false);
-        archive::key(build.compiler(&compiler).flag(flag)).unwrap()
+        archive::key(build.compiler(&compiler).flag(flag), Optimize::at_level(opt_level)).unwrap()
     };
-    let first = key("12.2", "-w");
-    assert_eq!(key("12.2", "-w"), first);
-    assert_ne!(key("14.1", "-w"), first);
-    assert_ne!(key("12.2", "-fstack-protector-strong"), first);
+    let first = key("12.2", "-w", "0");
+    assert_eq!(key("12.2", "-w", "1"), first, "the profiles dev and quick share a library");
+    assert_ne!(key("12.2", "-w", "3"), first, "a release gets a fully optimized one");
+    assert_ne!(key("14.1", "-w", "0"), first);
+    assert_ne!(key("12.2", "-fstack-protector-strong", "0"), first);
 }
