@@ -8,12 +8,16 @@ mod clients;
 mod ending;
 mod events;
 mod figures;
+#[cfg(test)]
+mod gate_test;
 pub(crate) mod gauges;
 mod import;
 mod incidents;
 mod lost_ranges;
 pub(crate) mod messages;
 pub(crate) mod probes;
+#[cfg(test)]
+mod publish_test;
 pub(crate) mod readiness;
 mod recovery;
 mod regions;
@@ -24,8 +28,6 @@ mod tenants;
 mod users;
 
 use crate::cluster::{Membership, SharedUsers, Status};
-use crate::delivery::node::Node;
-use crate::delivery::routes::RouteSearch;
 use crate::services::errors::{not_agreed, refused};
 use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
@@ -38,6 +40,8 @@ use base_task::{isolated, service};
 use base_types::{NodeRun, TenantId};
 use bytes::Bytes;
 use figures::Reported;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::delivery::routes::RouteSearch;
 use management::model::{BackupOptions, Restored};
 use management::{Ask, ask};
 use management::{AskError, NodeName, Question};

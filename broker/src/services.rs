@@ -21,13 +21,13 @@ pub(crate) mod tenants;
 pub(crate) mod tokens;
 
 use crate::cluster::{Membership, SharedSettings, SharedUsers};
-use crate::delivery::node::Node;
 use backup::Backups;
 use bans::{BANS_MAX, SharedBans};
 use base_kv::Host;
 use base_task::service;
 use bridges::{BRIDGES_MAX, Bridges};
 use drain::Drain;
+use hermod_data_path::delivery::node::Node;
 use history::History;
 use node_config::Loaded;
 use rebalance::Rebalance;

@@ -44,27 +44,18 @@ const LAYERS: &[&[&str]] = &[
         "retain-store",
     ],
     &["base-kv", "base-kv-program", "mqtt-bench", "mqtt-bridge"],
-    &["node-config"],
+    &["hermod-data-path", "node-config"],
     &["hermod-cli"],
     &["hermod"],
     &["hermod-tests"],
     &["data-centres", "fleet-key", "own-node", "stream-to-postgres"],
 ];
 
-/// Modules of the crate `broker`, which are the folders of `broker/src`, the lowest one last. The files of a module may
-/// use only those of lower modules.
-const MODULES: &[&str] = &[
-    "cli",
-    "boot",
-    "operators",
-    "services",
-    "shard",
-    "cluster",
-    "sessions",
-    "delivery",
-    "tenants",
-    "records",
-    "machine",
+/// Source folders of the two largest crates with their modules, the lowest one last. The files of a module may use only
+/// those of lower modules.
+const MODULES: [(&str, &[&str]); 2] = [
+    ("broker/src", &["cli", "boot", "operators", "services", "cluster"]),
+    ("broker/data-path/src", &["shard", "sessions", "delivery", "tenants", "records", "machine"]),
 ];
 
 /// Dependencies that only the listed crates may have, except for tests and benchmarks.
@@ -194,8 +185,11 @@ fn rust_files(folder: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn files_of_the_broker_use_only_lower_modules() {
-    let source = root().join("broker/src");
-    for (level, module) in MODULES.iter().enumerate() {
+    MODULES.into_iter().for_each(|(source, modules)| check_modules(&root().join(source), modules));
+}
+
+fn check_modules(source: &Path, modules: &[&str]) {
+    for (level, module) in modules.iter().enumerate() {
         let mut files = rust_files(&source.join(module));
         files.extend([source.join(format!("{module}.rs"))].into_iter().filter(|file| file.exists()));
         assert!(files.len() > 1, "the module {module} has no files");
@@ -203,7 +197,7 @@ fn files_of_the_broker_use_only_lower_modules() {
             let text = fs::read_to_string(file).unwrap();
             let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
             let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-            for higher in &MODULES[..level] {
+            for higher in &modules[..level] {
                 let uses = |end| code.contains(&format!("crate::{higher}{end}"));
                 assert!(!uses("::") && !uses(";"), "{} uses the higher module {higher}", file.display());
             }
@@ -214,15 +208,18 @@ fn files_of_the_broker_use_only_lower_modules() {
 #[test]
 fn operators_and_services_use_the_data_path_only_through_its_controls() {
     let source = root().join("broker/src");
-    let node = fs::read_to_string(source.join("delivery/node.rs")).unwrap();
+    let node = fs::read_to_string(root().join("broker/data-path/src/delivery/node.rs")).unwrap();
     let fields = node.split_once("// The data path.").unwrap().1.split_once("\n}").unwrap().0;
-    let fields = fields.lines().filter_map(|line| Some(line.trim().strip_prefix("pub(crate) ")?.split_once(':')?.0));
+    let fields = fields.lines().filter_map(|line| line.trim().strip_prefix("pub")?.split([' ', ':']).nth(1));
     let mut hidden: Vec<String> = fields.map(|field| format!("node.{field}.")).collect();
     assert!(hidden.len() > 5, "{hidden:?}");
     hidden.extend(["node.live_read(", "node.live_write("].map(str::to_owned));
     hidden.extend(["commits", "mailbox", "publish", "remote", "routing"].map(|it| format!("delivery::{it}::")));
     for module in ["operators", "services"] {
         for file in rust_files(&source.join(module)).into_iter().chain([source.join(format!("{module}.rs"))]) {
+            if file.to_str().unwrap().ends_with("_test.rs") {
+                continue;
+            }
             let text = fs::read_to_string(&file).unwrap();
             let code: String = text.split("#[cfg(test)]\nmod tests").next().unwrap().split_whitespace().collect();
             for name in &hidden {

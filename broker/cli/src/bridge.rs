@@ -45,7 +45,7 @@ pub fn run_bridge(args: &BridgeArgs) -> Result<(), CliError> {
                 _ = interrupt.recv() => {}
             }
         };
-        bridge.run(stop).await.map_err(|error| match error {
+        bridge.run(Box::pin(stop)).await.map_err(|error| match error {
             BridgeError::Unusable(why) => CliError::File(why),
             BridgeError::TakenOver { name, at } => CliError::BridgeTakenOver { name, at },
         })

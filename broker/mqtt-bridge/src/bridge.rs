@@ -7,10 +7,14 @@ use base_types::{ClientId, QoS};
 use mqtt_client::{Client, ClientError, Incoming, Options};
 use mqtt_codec::{ConnAck, ReasonCode, Version};
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
+
+/// A boxed future is compiled in this crate, and not in the unoptimized ones that await it in the `quick` profile.
+type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Time before the first new attempt to connect. It doubles with each attempt, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -136,8 +140,11 @@ impl Bridge {
     ///
     /// # Errors
     /// Fails if a file can't be used, or if another bridge with the same name has connected.
-    pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), BridgeError> {
-        tokio::pin!(stop);
+    pub fn run(self, stop: Boxed<'_, ()>) -> Boxed<'_, Result<(), BridgeError>> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(mut self, mut stop: Boxed<'_, ()>) -> Result<(), BridgeError> {
         loop {
             let began = Instant::now();
             let connected = tokio::select! {

@@ -14,7 +14,7 @@ async fn with_bridge(topics: &str, brokers: impl AsyncFnOnce(&TcpListener, &TcpL
          topics: [{topics}]}}"
     );
     tokio::select! {
-        ended = Bridge::between(BridgeFile::parse(&text).unwrap(), drop).run(std::future::pending()) => panic!("the bridge has ended: {ended:?}"),
+        ended = Bridge::between(BridgeFile::parse(&text).unwrap(), drop).run(Box::pin(std::future::pending())) => panic!("the bridge has ended: {ended:?}"),
         () = brokers(&hall, &centre) => {}
     }
 }

@@ -2,7 +2,6 @@
 
 use super::private;
 use crate::cluster::{Membership, SharedUsers};
-use crate::delivery::node::Node;
 use crate::operators::readiness::Ready;
 use crate::operators::{Nodes, Parts, probes};
 use crate::services::tokens::OwnToken;
@@ -11,6 +10,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use base_kv::Host;
 use base_task::Supervisor;
+use hermod_data_path::delivery::node::Node;
 use management::{Management, Problem};
 use mqtt_transport::Tls;
 use node_config::Loaded;

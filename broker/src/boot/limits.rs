@@ -50,7 +50,7 @@ pub(crate) fn connections_max(wanted: u32) -> usize {
 /// Returns the maximum size of the output buffers of all clients together, in bytes. This is the configured size
 /// `wanted`. If 0 is configured, it is a quarter of the memory.
 pub(crate) fn output_bytes_max(wanted: u64) -> usize {
-    let quarter = || crate::machine::memory::available().unwrap_or(4 << 30) / 4;
+    let quarter = || hermod_data_path::machine::memory::available().unwrap_or(4 << 30) / 4;
     usize::try_from(if wanted == 0 { quarter() } else { wanted }).unwrap_or(usize::MAX)
 }
 

@@ -2,9 +2,9 @@
 //! follows the median of the clocks of all nodes.
 
 use crate::cluster::{self, InCluster, JoinError, NodeCertificates, Sockets};
-use crate::machine::clock::RunningClock;
 use base_rpc::{MemHub, Mesh};
 use base_types::{NodeRun, SystemClock};
+use hermod_data_path::machine::clock::RunningClock;
 use node_config::Loaded;
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Reads users, access rules and certificates again when their files change.
 
 use crate::cluster::publish_access_files;
-use crate::delivery::node::Node;
-use crate::machine::certificates::Certificates;
 use base_cluster::Cluster;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::machine::certificates::Certificates;
 use management::Condition;
 use mqtt_auth::Access;
 use node_config::NodeConfig;

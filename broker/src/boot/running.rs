@@ -1,19 +1,19 @@
 //! A running node: how it begins to serve clients, and how it shuts down.
 
 use super::sockets::MqttSocket;
-use crate::boot::listener;
-use crate::boot::listener::{Acceptor, ConnectionRate};
 use crate::cluster::{Membership, SharedUsers};
-use crate::delivery::arrival::ConnectionLimit;
-use crate::delivery::cleanup;
-use crate::delivery::mailbox::ShardCommand;
-use crate::delivery::node::Node;
-use crate::delivery::store_events::StoreEvents;
 use crate::operators::readiness::Ready;
-use crate::sessions::SESSIONS;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
 use base_task::{critical, service};
+use hermod_data_path::delivery::arrival::ConnectionLimit;
+use hermod_data_path::delivery::cleanup;
+use hermod_data_path::delivery::mailbox::ShardCommand;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::delivery::store_events::StoreEvents;
+use hermod_data_path::listener;
+use hermod_data_path::listener::{Acceptor, ConnectionRate};
+use hermod_data_path::sessions::SESSIONS;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use inbox_store::InboxStore;
 use management::Condition;

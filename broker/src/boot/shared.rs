@@ -4,11 +4,11 @@
 use super::limits::shard_count;
 use super::network::Network;
 use super::stores::Stores;
-use crate::delivery::node::{ClientLimits, Node, NodeParts};
-use crate::machine::clock::Calendar;
-use crate::machine::disk::Disk;
-use crate::tenants::owners::Owners;
 use base_types::Clock;
+use hermod_data_path::delivery::node::{ClientLimits, Node, NodeParts};
+use hermod_data_path::machine::clock::Calendar;
+use hermod_data_path::machine::disk::Disk;
+use hermod_data_path::tenants::owners::Owners;
 use mqtt_auth::Access;
 use mqtt_codec::ReasonCode;
 use node_config::{DeniedSubAck, NodeConfig};

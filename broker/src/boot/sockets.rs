@@ -3,8 +3,8 @@
 use super::StartError;
 use crate::boot::access::tls_files;
 use crate::cluster::Sockets;
-use crate::delivery::arrival::ListenerConnections;
-use crate::machine::certificates::Certificates;
+use hermod_data_path::delivery::arrival::ListenerConnections;
+use hermod_data_path::machine::certificates::Certificates;
 use mqtt_transport::{HandshakeLimit, Kind, ListenOptions, ProxyPolicy, Setup, Tls, WsOptions, listen};
 use node_config::{Listener, ListenerKind, Loaded, ProxyProtocolMode, SslConfig};
 use std::net::SocketAddr;

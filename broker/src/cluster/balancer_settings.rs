@@ -3,9 +3,9 @@
 
 use super::balancer_changes::BalancerChange;
 use super::shared_settings::Entries;
-use crate::sessions::SESSIONS;
 use base_kv_balance::{BalancerError, BalancerSpec, Controller, ProgramSpec, Registry, ReplicaCnt, StoreSetup};
 use base_kv_program::Program;
+use hermod_data_path::sessions::SESSIONS;
 use inbox_store::Division;
 use management::model::Balancer;
 use node_config::StoreConfig;

@@ -1,9 +1,9 @@
 //! Certificates for the connections between nodes, which are loaded again when their files change.
 
 use super::network::check_certificates;
-use crate::machine::certificates::PortCertificates;
 use base_files::Validity;
 use base_rpc::{Rpc, Security, Tls};
+use hermod_data_path::machine::certificates::PortCertificates;
 use node_config::ClusterTls;
 use parking_lot::Mutex;
 use std::path::Path;

@@ -4,11 +4,11 @@
 //! node asks all others for their time and uses the median. Two nodes outvote a third one that starts with a wrong
 //! clock. A wall clock that is set while its node runs has no effect, see [`RunningClock`].
 
-use crate::machine::clock::RunningClock;
 use base_cluster::Members;
 use base_rpc::{Handler, Lane, Mesh, Reply, Service};
 use base_types::{Clock, NodeId, NodeRun};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hermod_data_path::machine::clock::RunningClock;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -144,12 +144,11 @@ impl Handler for ClockService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::clock::Calendar;
-    use crate::machine::clock::tests::Wrong;
-    use crate::testing::until;
     use base_cluster::{Member, MemberState};
     use base_rpc::MemHub;
     use base_types::Incarnation;
+    use hermod_data_path::machine::clock::Calendar;
+    use hermod_data_path::testing::{Wrong, until};
     use std::sync::atomic::Ordering;
     use std::time::Instant;
 

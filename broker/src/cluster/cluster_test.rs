@@ -1,14 +1,14 @@
 //! Tests how a cluster treats its clients when connections between nodes break, and when a node gets no answer to a
 //! Raft command, so that it does not know whether the command was applied.
 
-use crate::delivery::routes::repair_routes;
-use crate::records::counters;
-use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName,
 };
 use bytes::Bytes;
 use dist_worker::api::Route;
+use hermod_data_path::delivery::routes::repair_routes;
+use hermod_data_path::records::counters;
+use hermod_data_path::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use mqtt_codec::{Ack, Connect, Disconnect, Packet, Publish, ReasonCode, Version, Will};
 use std::collections::HashMap;
 use std::time::Duration;

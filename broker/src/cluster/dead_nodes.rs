@@ -3,9 +3,9 @@
 //! the node that leads the Raft group of the store does this for the whole cluster.
 
 use super::landscape::evicted;
-use crate::delivery::node::Node;
 use base_cluster::{Cluster, Members};
 use base_types::NodeRun;
+use hermod_data_path::delivery::node::Node;
 use management::Condition;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -130,10 +130,10 @@ async fn detach_sessions(node: &Node, is_dead: impl Fn(NodeRun) -> bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{self, until};
     use base_types::{ClientId, ClientKey, Incarnation, SubscriptionFilter, TenantId};
     use bytestring::ByteString;
     use dist_worker::api::{Receiver, Route};
+    use hermod_data_path::testing::{self, until};
     use inbox_api::{Adopts, Attach};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -194,10 +194,10 @@ pub(super) fn missing_upgrades(status: &Status) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::until;
     use base_cluster::ClusterOptions;
     use base_rpc::{Listen, Rpc, RpcConfig, Security};
     use base_types::{Incarnation, NodeRun};
+    use hermod_data_path::testing::until;
     use proptest::prelude::*;
     use std::net::SocketAddr;
     use tokio::net::{TcpListener, UdpSocket};

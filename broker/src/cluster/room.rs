@@ -2,12 +2,12 @@
 //! can take another replica of them.
 
 use super::facts::{decode_pairs, encode_pairs};
-use crate::delivery::node::Node;
-use crate::sessions::SESSIONS;
 use base_cluster::{Cluster, Facts};
 use base_kv::Host;
 use base_kv_api::balance::{Landscape, Liveness, Room};
 use base_types::NodeId;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::sessions::SESSIONS;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

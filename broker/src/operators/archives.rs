@@ -2,11 +2,11 @@
 //! data when other data has replaced it, after a recovery from a lost majority or after joining another cluster.
 
 use super::Nodes;
-use crate::delivery::routes;
-use crate::sessions::SESSIONS;
 use base_kv_api::Visit;
 use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message};
+use hermod_data_path::delivery::routes;
+use hermod_data_path::sessions::SESSIONS;
 use inbox_store::{archived_parts, export_queues};
 use management::AskError;
 use management::model::{

@@ -1,11 +1,11 @@
 //! Lists clients for operators: those that are connected to this node and, if it leads the session store, those with a
 //! persistent session.
 
-use crate::delivery::live::{Connected, Flow};
-use crate::delivery::node::Node;
-use crate::records::counters;
 use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId};
 use bytestring::ByteString;
+use hermod_data_path::delivery::live::{Connected, Flow};
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::counters;
 use inbox_api::{Entry, InboxSummary, InboxView, PendingWill};
 use management::model::{
     BanKind, Client, ClientView, Connection, Order, Part, Payload, Search, Session, State, Subscription, Traffic,

@@ -1,9 +1,9 @@
 //! Ends connections and persistent sessions of clients when an operator requests it.
 
 use super::clients::id;
-use crate::delivery::node::Node;
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, TenantId, WallMs};
 use futures_util::future::join_all;
+use hermod_data_path::delivery::node::Node;
 use inbox_api::{Adopts, Attach, AttachError, InboxError, WillFate};
 use management::model::{EndedSessions, SleepingSession};
 use management::words::count;
@@ -130,7 +130,7 @@ async fn end(node: Arc<Node>, inbox: ClientKey, asleep_since: Option<WallMs>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, Fate, persistent, until};
+    use hermod_data_path::testing::{Cluster, Fate, persistent, until};
     use mqtt_codec::Version;
     use tokio::task::JoinHandle;
 

@@ -2,11 +2,11 @@
 
 use super::Nodes;
 use super::incidents::of_events;
-use crate::records::events::combined;
 use crate::services::errors::refused;
 use crate::services::history::{self, READ_MAX};
 use base_task::isolated;
 use base_types::TenantId;
+use hermod_data_path::records::events::combined;
 use management::model::{Event, EventSearch, OfGoneNodes, Trace, TraceSearch};
 use management::{Ask, AskError, Question, ask};
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 //! label values of the counters.
 
 use super::readiness::Ready;
-use crate::delivery::node::Node;
-use crate::records::counters;
 use base_kv::{Host, KvObserver, Role};
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::counters;
 use management::model::Alarm;
 use management::{Condition, Severity};
 use std::collections::BTreeSet;

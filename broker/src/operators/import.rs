@@ -2,12 +2,12 @@
 
 use super::Nodes;
 use super::messages::{check_conditions, publish_message};
-use crate::delivery::gate::Entrance;
 use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
 use bytes::BytesMut;
 use futures_util::future::join_all;
+use hermod_data_path::delivery::gate::Entrance;
 use inbox_api::Entry;
 use inbox_store::{ImportedSession, ImportedState};
 use management::AskError;

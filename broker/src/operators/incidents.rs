@@ -2,9 +2,9 @@
 //! with the same client and cause, so that the list stays short: many clients can lose messages at the same time, and
 //! each open page of the dashboard requests the list every 2 s.
 
-use crate::delivery::node::Node;
-use crate::records::events::{Events, other_tenant};
 use base_types::TenantId;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::{Events, other_tenant};
 use management::find_loops;
 use management::model::{Combined, Event, EventKind, Incidents, UnheardTopic};
 use std::cmp::Reverse;
@@ -85,8 +85,8 @@ fn combine<'a>(events: &'a [Arc<Event>], client: impl Fn(&'a Event) -> Option<&'
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::events::EventClient;
     use base_types::{ClientId, WallMs};
+    use hermod_data_path::records::events::EventClient;
 
     #[test]
     fn thousands_of_losing_clients_make_a_short_answer_with_the_worst_ones() {

@@ -2,19 +2,19 @@
 //! retained messages.
 
 use super::clients::live_subscriptions;
-use crate::delivery::NotStored;
-use crate::delivery::gate::{Entrance, NotAdmitted};
-use crate::delivery::live::SessionRef;
-use crate::delivery::node::Node;
-use crate::records::events::EventClient;
 use crate::services::errors::not_retained;
-use crate::tenants::Tenant;
-use crate::tenants::quotas::Shortage;
 use base_types::{ClientId, ClientKey, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName};
 use bytes::Bytes;
 use bytestring::ByteString;
 use dist_worker::api::Matches;
 use futures_util::future::join_all;
+use hermod_data_path::delivery::NotStored;
+use hermod_data_path::delivery::gate::{Entrance, NotAdmitted};
+use hermod_data_path::delivery::live::SessionRef;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::EventClient;
+use hermod_data_path::tenants::Tenant;
+use hermod_data_path::tenants::quotas::Shortage;
 use management::AskError;
 use management::model::{
     Payload, Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, State, TopicLevel,
@@ -291,7 +291,7 @@ fn disk_full() -> AskError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Cluster;
+    use hermod_data_path::testing::Cluster;
 
     #[tokio::test]
     async fn the_topic_tree_tells_where_its_count_ends() {

@@ -2,13 +2,13 @@
 //! show. They decide whether the node is ready and healthy.
 
 use crate::cluster::{STORES, Status};
-use crate::delivery::arrival::{ConnectionLimit, ListenerConnections};
-use crate::delivery::node::Node;
-use crate::machine::certificates::Certificates;
-use crate::sessions::SESSIONS;
 use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
 use base_task::Supervisor;
+use hermod_data_path::delivery::arrival::{ConnectionLimit, ListenerConnections};
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::machine::certificates::Certificates;
+use hermod_data_path::sessions::SESSIONS;
 use inbox_store::RANGES;
 use management::model::Alarm;
 use management::words::{count, list};

@@ -6,14 +6,14 @@ use super::figures::on_node;
 use crate::cluster::{Control, STORES, is_available, shared_alarms, state_name, takes_no_clients};
 use crate::services::drain::refusal_without;
 use crate::services::peers::node_id;
-use crate::sessions::SESSIONS;
-use crate::tenants::quotas::Quota;
-use crate::tenants::usage::{Figures, Traffic};
 use axum::http::StatusCode;
 use base_kv_api::ReplicaId;
 use base_kv_api::balance::{Landscape, Liveness, NodeView};
 use base_kv_balance::{RangeHealth, diagnose, replica_json};
 use base_types::NodeId;
+use hermod_data_path::sessions::SESSIONS;
+use hermod_data_path::tenants::quotas::Quota;
+use hermod_data_path::tenants::usage::{Figures, Traffic};
 use management::model::{
     Alarm, ClusterStatus, EvictedNode, Health, Member, Named, NodeReplicas, NodeStatus, RangeStatus, ReplicaStatus,
     StoreLandscape, StoreStatus, ToEvict, Totals,

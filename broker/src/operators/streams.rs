@@ -3,10 +3,10 @@
 mod messages;
 
 use super::Nodes;
-use crate::delivery::node::Node;
 use crate::services::errors::{not_changed, refused};
 use crate::services::streams::existing;
 use base_types::{TenantId, WallMs};
+use hermod_data_path::delivery::node::Node;
 use inbox_store::Catalog;
 use management::model::{self, Alarm, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker};
 use management::words::{list, shell, tenant_option};

@@ -1,13 +1,13 @@
 //! Adds or removes a subscription of a client when an operator requests it.
 
 use super::clients::id;
-use crate::delivery::detach;
-use crate::delivery::node::Node;
-use crate::records::events::EventClient;
-use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId};
 use bytestring::ByteString;
 use dist_worker::api::Route;
+use hermod_data_path::delivery::detach;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::EventClient;
+use hermod_data_path::tenants::quotas::{Quota, Shortage};
 use inbox_api::{Adopts, Attach, Detach, InboxView, WillFate};
 use management::model::NotChanged;
 use mqtt_auth::{Permissions, Principal, Subscribing, UserName};
@@ -134,7 +134,7 @@ async fn of_sleeper(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, Device, Fate, clean, persistent, until};
+    use hermod_data_path::testing::{Cluster, Device, Fate, clean, persistent, until};
     use mqtt_codec::Version;
 
     /// Connects and disconnects a client, and waits until its node has released it.

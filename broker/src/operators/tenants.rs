@@ -1,14 +1,14 @@
 //! Shows the tenants to operators, as a list and as metrics, and deletes the data of one.
 
 use super::{Nodes, ending};
-use crate::delivery::node::Node;
 use crate::services::errors::{not_agreed, refused};
-use crate::tenants::Tenant;
-use crate::tenants::quotas::{Quota, Shortage};
-use crate::tenants::usage::{Tally, Traffic};
 use base_types::{Message, QoS, TenantId};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::tenants::Tenant;
+use hermod_data_path::tenants::quotas::{Quota, Shortage};
+use hermod_data_path::tenants::usage::{Tally, Traffic};
 use management::AskError;
 use management::model::{self, DeletedTenant, EndedSessions, QuotaUse};
 use node_config::Overrides;

@@ -26,8 +26,6 @@ mod survivors;
 
 use crate::cluster::SharedUsers;
 use crate::cluster::{Membership, SharedSettings};
-use crate::delivery::node::Node;
-use crate::delivery::routes::RouteSearch;
 use crate::services::Parts;
 use crate::services::bans::SharedBans;
 use crate::services::errors::not_agreed;
@@ -43,6 +41,8 @@ use bytes::Bytes;
 use convert::record;
 use elsewhere::{Elsewhere, Exports};
 use futures_util::future::{join, join_all};
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::delivery::routes::RouteSearch;
 use inbox_store::{RangeChoice, SessionSnapshot};
 use late::Late;
 use management::AskError;

@@ -1,11 +1,11 @@
 //! Changes the bans that all nodes share, and applies them to this node.
 
 use crate::cluster::SharedSettings;
-use crate::delivery::node::Node;
-use crate::records::events::other_tenant;
 use crate::services::errors::{not_agreed, refused};
-use crate::tenants::bans;
 use base_types::TenantId;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::other_tenant;
+use hermod_data_path::tenants::bans;
 use management::AskError;
 use management::model::{Ban, BanKind, ListedBan};
 use serde_json::Value;

@@ -2,13 +2,13 @@
 //! nodes.
 
 use crate::cluster::is_draining;
-use crate::delivery::node::Node;
-use crate::tenants::Tenant;
-use crate::tenants::quotas::Quota;
-use crate::tenants::usage::Figures;
 use base_cluster::Cluster;
 use base_types::{NodeId, NodeRun, TenantId};
 use bytes::Bytes;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::tenants::Tenant;
+use hermod_data_path::tenants::quotas::Quota;
+use hermod_data_path::tenants::usage::Figures;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

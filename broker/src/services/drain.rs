@@ -2,12 +2,12 @@
 //! notice, then disconnects its clients in steps.
 
 use crate::cluster::{Membership, Status};
-use crate::delivery::live::SessionRef;
-use crate::delivery::node::Node;
 use crate::services::peers::{self, node_id};
 use base_kv::Host;
 use base_types::NodeId;
 use futures_util::future::{join, join_all};
+use hermod_data_path::delivery::live::SessionRef;
+use hermod_data_path::delivery::node::Node;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use management::Condition;
 use management::model::Health;
@@ -290,8 +290,8 @@ pub(super) fn disconnect(node: &Node, sessions: &[SessionRef], secs: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, Device, Fate, persistent, until};
     use futures_util::FutureExt;
+    use hermod_data_path::testing::{Cluster, Device, Fate, persistent, until};
     use mqtt_codec::{Packet, Version};
 
     #[test]

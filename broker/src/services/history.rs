@@ -4,13 +4,13 @@
 //! journals on the disk (`records/journal.rs`) restore them after a restart.
 
 use crate::cluster::Membership;
-use crate::delivery::node::Node;
-use crate::records::events::{combined, is_combined, matcher, short, summarized};
-use crate::records::journal::{Journals, KEPT_FOR, Kind};
 use crate::services::losses::Losses;
 use crate::services::peers;
 use base_task::{critical, isolated};
 use base_types::WallMs;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::{combined, is_combined, matcher, short, summarized};
+use hermod_data_path::records::journal::{Journals, KEPT_FOR, Kind};
 use management::ask;
 use management::model::{Event, EventSearch, HistoryPage, JournalEnd, JournalPart, Moment, Span};
 use parking_lot::Mutex;

@@ -1,10 +1,10 @@
 //! Reports messages that the broker could not deliver to a client, and requests that access rules denied, as events and
 //! in the log. Also watches the queues that will lose messages next.
 
-use crate::delivery::node::Node;
-use crate::records::events::{Counted, EventClient};
-use crate::records::queues::WATCHED;
 use base_types::{ClientKey, TenantId};
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::{Counted, EventClient};
+use hermod_data_path::records::queues::WATCHED;
 use management::model::{Event, EventKind};
 use management::words;
 use std::collections::HashMap;

@@ -1,10 +1,10 @@
 //! Sends events, such as lost messages and alarms, to subscribers of `$SYS/events/…` and to a webhook.
 
-use crate::delivery::node::Node;
-use crate::records::events::News;
 use base_http::{Client, HttpError, Method, StatusCode, Url, authority};
 use base_types::{Message, QoS, TenantId, TopicName};
 use bytes::Bytes;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::events::News;
 use management::model::Event;
 use node_config::Secret;
 use std::sync::Arc;

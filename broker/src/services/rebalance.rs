@@ -8,10 +8,10 @@
 
 use crate::cluster::Membership;
 use crate::cluster::takes_no_clients;
-use crate::delivery::node::Node;
 use crate::services::peers;
 use base_types::{ClientKey, WallMs};
 use futures_util::future::join_all;
+use hermod_data_path::delivery::node::Node;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use management::ask;
 use mqtt_codec::{ReasonCode, Version};

@@ -1,6 +1,6 @@
 //! Passes the events of this node to functions in the program itself, for somebody who has built a node of their own.
 
-use crate::records::events::Events;
+use hermod_data_path::records::events::Events;
 use management::model::Event;
 use std::fmt;
 use std::sync::{Arc, OnceLock};

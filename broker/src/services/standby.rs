@@ -4,7 +4,7 @@ mod leases;
 
 use super::drain::disconnect_in_steps;
 use crate::cluster::{Membership, Status};
-use crate::delivery::node::Node;
+use hermod_data_path::delivery::node::Node;
 use management::Condition;
 use management::model::Region;
 use std::sync::Arc;

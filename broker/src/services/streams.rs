@@ -4,12 +4,12 @@
 use super::Parts;
 use super::errors::{not_changed, refused};
 use crate::cluster::room::left_on_others;
-use crate::delivery::confirmation::BOUND;
-use crate::delivery::node::Node;
-use crate::tenants::quotas::Quota;
 use base_cluster::Cluster;
 use base_types::TenantId;
 use dist_worker::api::{Receiver, Route};
+use hermod_data_path::delivery::confirmation::BOUND;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::{Catalog, StreamError};
 use management::AskError;
 use management::words::{list, size};

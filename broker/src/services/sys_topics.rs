@@ -1,13 +1,9 @@
 //! Publishes the `$SYS/broker/…` topics, with statistics of the whole cluster. If there are several tenants, the
 //! clients of each get only the statistics of their own tenant.
 
-use crate::delivery::node::Node;
-use crate::tenants::Tenant;
-use crate::tenants::quotas::Quota;
-use crate::tenants::usage::Traffic;
 use base_cluster::Cluster;
-use base_types::{Message, NodeId, QoS, TopicName};
-use bytes::Bytes;
+use base_types::NodeId;
+use hermod_data_path::delivery::node::Node;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,44 +30,6 @@ fn sys_figures(node: &Node, cluster: Option<&Cluster>) -> BTreeMap<NodeId, SysFi
     figures.chain([(members.me, own)]).collect()
 }
 
-fn message(suffix: &str, value: String) -> Option<Arc<Message>> {
-    Some(Arc::new(Message {
-        topic: TopicName::new(format!("$SYS/broker/{suffix}")).ok()?,
-        payload: value.into(),
-        qos: QoS::AtMostOnce,
-        retain: false,
-        properties: Bytes::new(),
-        expires_at: None,
-        publisher: None,
-    }))
-}
-
-impl Node {
-    /// Returns the latest `$SYS/broker/…` messages for the clients of a tenant.
-    pub(crate) fn sys_messages(&self, tenant: &Tenant) -> Vec<Arc<Message>> {
-        if !self.tenants.are_several() {
-            return self.sys.read().clone();
-        }
-        let all = tenant.meter.tally().all;
-        let figures = [
-            ("clients/connected", all[Quota::Connections]),
-            ("publish/messages/received", all[Traffic::Received]),
-            ("publish/messages/sent", all[Traffic::Sent]),
-            ("publish/messages/dropped", all[Traffic::Dropped]),
-            ("publish/bytes/received", all[Traffic::ReceivedBytes]),
-            ("publish/bytes/sent", all[Traffic::SentBytes]),
-            ("retained messages/count", all[Quota::RetainTopics]),
-            ("store/messages/bytes", all.stored_bytes()),
-            ("subscriptions/count", all.subscriptions()),
-        ];
-        let own = figures.into_iter().filter_map(|(suffix, value)| message(suffix, value.to_string()));
-        let sys = self.sys.read();
-        let is_public =
-            |message: &&Arc<Message>| ["/version", "/uptime"].iter().any(|end| message.topic.as_str().ends_with(end));
-        sys.iter().filter(is_public).cloned().chain(own).collect()
-    }
-}
-
 /// Publishes the `$SYS/broker/…` values until `stop`, and keeps them for later subscribers.
 pub(crate) async fn run_sys(node: Arc<Node>, cluster: Option<Cluster>, stop: CancellationToken) {
     let mut topics = SysTopics::default();
@@ -80,7 +38,7 @@ pub(crate) async fn run_sys(node: Arc<Node>, cluster: Option<Cluster>, stop: Can
         let now = node.clock.now();
         let figures = sys_figures(&node, cluster.as_ref());
         let round = topics.round(&node.metrics, figures, now.duration_since(last));
-        *node.sys.write() = round.into_iter().filter_map(|(suffix, value)| message(&suffix, value)).collect();
+        node.set_sys_messages(round);
         for id in node.directory.tenants() {
             let sys = node.sys_messages(&node.tenants.find(&id));
             for message in &sys {

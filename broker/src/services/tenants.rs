@@ -4,11 +4,11 @@
 use super::Parts;
 use super::census::COUNT_EVERY;
 use crate::cluster::SharedSettings;
-use crate::delivery::node::Node;
 use crate::services::errors::{not_agreed, refused};
-use crate::tenants::groups::{Groups, LABEL};
 use base_cluster::Cluster;
 use base_types::TenantId;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::tenants::groups::{Groups, LABEL};
 use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;

@@ -321,7 +321,7 @@ mod tests {
         let first = tokens.log_in(b"own").await.unwrap();
         // Logins of the same millisecond are equally old.
         let then = now_millis();
-        crate::testing::until("the clock has advanced", || now_millis() > then).await;
+        hermod_data_path::testing::until("the clock has advanced", || now_millis() > then).await;
         let mut last = String::new();
         for _ in 0..LOGINS_MAX {
             last = tokens.log_in(b"own").await.unwrap();

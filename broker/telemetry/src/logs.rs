@@ -171,7 +171,12 @@ fn parse(filter: &str) -> Result<Targets, LogError> {
     for word in filter.split(',').map(str::trim) {
         targets = match word.split_once('=') {
             None => targets.with_default(level(word)?),
-            Some((module, of_module)) if is_module(module) => targets.with_target(module, level(of_module)?),
+            Some((module, of_module)) if is_module(module) => {
+                // Filters name the modules of the data path as if they were in the crate `hermod`.
+                let in_data_path = module.strip_prefix("hermod::").map(|path| format!("hermod_data_path::{path}"));
+                let level = level(of_module)?;
+                targets.with_target(module, level).with_targets(in_data_path.map(|target| (target, level)))
+            }
             Some((module, _)) => return Err(error(format!("`{module}` is not a module"))),
         };
     }
@@ -313,6 +318,14 @@ mod tests {
         });
         assert_eq!(text.lines().count(), 1, "{text}");
         assert!(!text.trim_end_matches('\n').contains(|c: char| c.is_control()), "{text:?}");
+    }
+
+    #[test]
+    fn a_filter_for_hermod_covers_the_data_path() {
+        for (filter, is_enabled) in [("hermod", true), ("hermod::shard", true), ("hermod::cluster", false)] {
+            let targets = parse(&format!("info,{filter}=debug")).unwrap();
+            assert_eq!(targets.would_enable("hermod_data_path::shard::login", &Level::DEBUG), is_enabled);
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use base_rpc::{Listen, Mesh, Rpc, RpcConfig, Security};
 use base_types::{Clock, Message, NodeRun, TenantId, TopicName};
 use dist_worker::api::Matches;
 use dist_worker::{DistCoproc, DistWorker};
-use hermod::sim::{Broker, Events, Parts, follow_sessions, open_sessions};
+use hermod_data_path::sim::{Broker, Events, Parts, follow_sessions, open_sessions};
 use inbox_api::{InboxError, InsertOutcome, Origin};
 use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore};
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};

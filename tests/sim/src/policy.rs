@@ -14,7 +14,7 @@ use base_kv_balance::{
     BalancerError, BalancerSpec, Controller, ProblemKind, Registry, StoreSetup, diagnose, other_lineage,
 };
 use base_types::NodeId;
-use hermod::sim::execute_for_sessions;
+use hermod_data_path::sim::execute_for_sessions;
 use inbox_store::{Division, InboxStore};
 use serde_json::json;
 use std::cell::RefCell;

@@ -16,7 +16,7 @@ use crate::world::{Phase, World};
 use base_kv::{AckPolicy, RangeSpec};
 use base_kv_api::balance::Role;
 use base_types::QoS;
-use hermod::sim::BOUND;
+use hermod_data_path::sim::BOUND;
 use inbox_store::Division;
 use simulated_net::{Outcome, Sim};
 use std::cell::RefCell;

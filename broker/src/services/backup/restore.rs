@@ -6,12 +6,12 @@
 use super::convert::session;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
-use crate::delivery::node::Node;
 use crate::services::errors::{not_agreed, not_retained};
 use backup_file::{Record, SettingKind, StoredWill, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
+use hermod_data_path::delivery::node::Node;
 use inbox_api::InboxError;
 use inbox_store::{Added, DueWill, ImportedSession};
 use management::AskError;

@@ -6,15 +6,15 @@
 use super::elsewhere::Elsewhere;
 use super::late::Late;
 use super::{Backups, Blocks, Source, failed, random_number};
-use crate::delivery::node::Node;
 use crate::services::peers;
-use crate::sessions::SESSIONS;
 use backup_file::{Head, Writer};
 use base_kv::Host;
 use base_kv_api::KvError;
 use base_types::NodeId;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::sessions::SESSIONS;
 use inbox_store::RangeChoice;
 use management::ask;
 use management::model::SessionReplica;

@@ -1,8 +1,8 @@
 //! Bridge that this node runs: its task, its state, and the age of its queue.
 
-use crate::delivery::arrival::{BridgeArrival, BridgeLogin, ConnectionLimit, ListenerConnections};
-use crate::delivery::node::Node;
-use crate::records::counters::BRIDGE_LEFT_OUT;
+use hermod_data_path::delivery::arrival::{BridgeArrival, BridgeLogin, ConnectionLimit, ListenerConnections};
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::counters::BRIDGE_LEFT_OUT;
 use inbox_api::{FullPolicy, QueueLimits};
 use management::model;
 use mqtt_bridge::{Bridge, Definition, Pipe, Report};
@@ -85,7 +85,7 @@ async fn keep_running(
         let bridge = Bridge::in_node(definition.clone(), pipe(&node, &definition, &limit), report);
         let session = node.inbox.view(&definition.session, 0, 0).ok().flatten();
         let subscriptions = session.into_iter().flat_map(|it| it.subscriptions).map(|(filter, _)| filter.to_text());
-        if let Err(error) = bridge.with_subscriptions(subscriptions).run(stop.cancelled()).await {
+        if let Err(error) = bridge.with_subscriptions(subscriptions).run(Box::pin(stop.cancelled())).await {
             record(&node, name, &fault, Report::Lost { why: error.to_string(), pause: START_AGAIN });
             stop.run_until_cancelled(tokio::time::sleep(START_AGAIN)).await;
         }

@@ -6,13 +6,13 @@
 
 use super::{LOOK_EVERY, MOVE_SECS};
 use crate::cluster::Status;
-use crate::delivery::node::Node;
 use crate::services::drain::disconnect;
 use crate::services::peers;
 use base_kv_api::balance::RegionState;
 use base_rpc::Mesh;
 use base_types::NodeId;
 use futures_util::future::join_all;
+use hermod_data_path::delivery::node::Node;
 use management::{Condition, ask};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 //! before it was sent and had not begun to unsubscribe.
 
 use crate::history::History;
-use hermod::sim::BOUND;
+use hermod_data_path::sim::BOUND;
 
 pub(crate) fn check(history: &History) -> Vec<String> {
     let mut lost = Vec::new();

@@ -8,7 +8,7 @@
 
 use crate::devices::FIRST_WITH_WILL;
 use crate::history::{History, Subscription};
-use hermod::sim::BOUND;
+use hermod_data_path::sim::BOUND;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) fn check(history: &History) -> Vec<String> {

@@ -3,7 +3,7 @@
 
 use crate::history::History;
 use base_types::QoS;
-use hermod::sim::BOUND;
+use hermod_data_path::sim::BOUND;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) fn missing(history: &History) -> Vec<String> {

@@ -4,7 +4,7 @@
 
 use crate::devices::{FIRST_WITH_WILL, WILLS};
 use crate::history::{Attached, History};
-use hermod::sim::BOUND;
+use hermod_data_path::sim::BOUND;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) fn check(history: &History) -> Vec<String> {

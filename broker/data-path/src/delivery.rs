@@ -1,0 +1,37 @@
+//! Brings each message from its publisher to its receivers: clients of this node, clients of other nodes, and
+//! persistent sessions.
+
+pub mod arrival;
+pub(crate) mod batch;
+pub mod cleanup;
+pub(crate) mod commits;
+pub(crate) mod conditions;
+pub mod confirmation;
+pub(crate) mod connections;
+mod controls;
+pub mod detach;
+pub mod gate;
+pub(crate) mod latest_connections;
+mod lease;
+pub mod live;
+pub mod mailbox;
+#[cfg(test)]
+mod newest_test;
+pub mod node;
+pub(crate) mod publish;
+mod quotas;
+pub(crate) mod remote;
+pub(crate) mod rights;
+pub mod routes;
+pub(crate) mod routing;
+#[cfg(test)]
+mod spread_test;
+pub mod store_events;
+pub(crate) mod streams;
+mod sys;
+pub mod tasks;
+pub(crate) mod wills;
+#[cfg(test)]
+mod without_replica_test;
+
+pub use controls::NotStored;

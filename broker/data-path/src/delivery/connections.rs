@@ -1,0 +1,364 @@
+//! Ensures that each client id has a single connection in the whole cluster (promise P4 in docs/promises.md).
+//!
+//! A node announces each new connection of a client to all other nodes. A node that has an older connection of this
+//! client ends that connection. A node that has a newer connection keeps it and announces it in return, and the node
+//! that sent the first announcement then ends its connection. If the user names differ, other rules apply ([`stays`]).
+//!
+//! Each connection has a number that shows which of two connections is newer. A new number exceeds all numbers that its
+//! node has assigned or received, so wrong clocks do no harm. Two connections to different nodes count as simultaneous
+//! until the announcement of the first one has arrived: either of them may stay.
+//!
+//! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
+//! not confirm an announcement, gets the complete list of connections from each other node.
+
+use crate::delivery::live::SessionRef;
+use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::node::Node;
+use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
+use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
+use base_types::{ClientId, ClientKey, NodeId, NodeRun, TenantId, WallMs};
+use bytes::{BufMut, Bytes, BytesMut};
+use bytestring::ByteString;
+use inbox_api::WillFate;
+use mqtt_codec::ReasonCode;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+const FORMAT: u8 = 1;
+/// Maximum number of clients' connections in one announcement to another node.
+const PER_CALL: usize = 1024;
+/// Maximum number of clients' connections that wait to be announced to other nodes. If there are more, all other nodes
+/// get the complete list of connections instead.
+const QUEUE_MAX: usize = 256 * 1024;
+/// Time within which a node has to confirm an announcement of clients' connections.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Time after which a node that did not confirm an announcement gets the complete list of clients' connections.
+const SEND_AGAIN: Duration = Duration::from_secs(1);
+
+/// Number of a client's connection. On all nodes, the newer of two connections has the larger number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ConnectionNumber(pub(crate) u64);
+
+/// Connection of a client to a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClientConnection {
+    pub(crate) id: ClientKey,
+    /// Verified user name; empty for an anonymous client.
+    pub(crate) user: ByteString,
+    pub(crate) stamp: ConnectionNumber,
+}
+
+/// Announces to the other nodes which clients are connected to this node. Ends a connection to this node if a
+/// connection to another node with the same client id stays instead ([`stays`]).
+pub struct ClientConnections {
+    mesh: Arc<dyn Mesh>,
+    /// Largest connection number that this node has assigned or received.
+    newest: AtomicU64,
+    queue: Mutex<Queue>,
+    queued: Notify,
+    node: OnceLock<Weak<Node>>,
+}
+
+/// Announcements of clients' connections that wait to be sent to other nodes.
+#[derive(Default)]
+struct Queue {
+    connections: Vec<ClientConnection>,
+    /// Nodes that get the complete list of connections.
+    all_to: BTreeSet<NodeId>,
+    /// Whether all nodes get the complete list of connections, because the queue was full.
+    all_to_all: bool,
+}
+
+impl ClientConnections {
+    /// Creates the object that sends and receives announcements of clients' connections. It ignores received
+    /// announcements until [`ClientConnections::connect`] was called.
+    pub(crate) fn new(mesh: Arc<dyn Mesh>) -> Arc<Self> {
+        let claims = Arc::new(Self {
+            mesh,
+            newest: AtomicU64::new(0),
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            node: OnceLock::new(),
+        });
+        claims.mesh.serve(Service::CLAIMS, Arc::new(Receiver(Arc::downgrade(&claims))));
+        claims
+    }
+
+    /// Begins to compare the clients that are connected to this node (`node`) with those that other nodes announce.
+    pub(crate) fn connect(&self, node: &Arc<Node>) {
+        // Only the first call, at the start of the node, has an effect.
+        drop(self.node.set(Arc::downgrade(node)));
+    }
+
+    /// Returns a number for a new connection. It exceeds all numbers that this node has assigned or received.
+    pub(crate) fn stamp(&self, wall: WallMs) -> ConnectionNumber {
+        let newer = |newest: u64| Some(wall.0.max(newest + 1));
+        let before = self.newest.fetch_update(Ordering::AcqRel, Ordering::Acquire, newer).unwrap_or_default();
+        ConnectionNumber(wall.0.max(before + 1))
+    }
+
+    /// Returns the largest connection number that this node has assigned or received.
+    #[cfg(test)]
+    pub(crate) fn newest(&self) -> ConnectionNumber {
+        ConnectionNumber(self.newest.load(Ordering::Acquire))
+    }
+
+    /// Queues the announcement of a connection to all other nodes.
+    pub(crate) fn tell(&self, connection: ClientConnection) {
+        let mut queue = self.queue.lock();
+        if queue.connections.len() < QUEUE_MAX {
+            queue.connections.push(connection);
+        } else {
+            queue.all_to_all = true;
+        }
+        drop(queue);
+        self.queued.notify_one();
+    }
+
+    /// Queues the complete list of connections for a node that has joined or returned.
+    pub fn meet(&self, peer: NodeId) {
+        self.queue.lock().all_to.insert(peer);
+        self.queued.notify_one();
+    }
+
+    /// Sends the queued announcements until `stop`.
+    pub(crate) async fn run(self: Arc<Self>, node: Arc<Node>, stop: CancellationToken) {
+        let mut sending = JoinSet::new();
+        // Nodes that did not confirm an announcement, each with the time at which it gets the complete list of
+        // connections. Otherwise two connections of a client could both remain if its session is not persistent.
+        let mut missed: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        loop {
+            let next = missed.values().min().copied();
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = self.queued.notified() => {}
+                () = async { sleep_until(next.unwrap_or_else(Instant::now)).await }, if next.is_some() => {}
+                Some(sent) = sending.join_next() => {
+                    if let Ok((peer, false)) = sent {
+                        missed.entry(peer).or_insert_with(|| Instant::now() + SEND_AGAIN);
+                    }
+                    continue;
+                }
+            }
+            let Queue { connections, all_to, all_to_all } = std::mem::take(&mut *self.queue.lock());
+            let announcement = encode_all(&connections);
+            let (peers, now) = (node.other_nodes.peers(), Instant::now());
+            // A dead node gets the complete list of connections when it returns.
+            missed.retain(|peer, _| peers.contains(peer));
+            let is_due = |peer: &NodeId| missed.get(peer).is_some_and(|at| *at <= now);
+            let (all_to, others): (Vec<_>, Vec<_>) =
+                peers.into_iter().partition(|peer| all_to_all || all_to.contains(peer) || is_due(peer));
+            for peer in all_to {
+                missed.remove(&peer);
+                base_task::critical("connection announcement")
+                    .spawn_in(&mut sending, send_all(Arc::clone(&self.mesh), Arc::clone(&node), peer));
+            }
+            for peer in others.into_iter().filter(|peer| !announcement.is_empty() && !missed.contains_key(peer)) {
+                base_task::critical("connection announcement")
+                    .spawn_in(&mut sending, send(Arc::clone(&self.mesh), peer, announcement.clone()));
+            }
+        }
+    }
+
+    /// Ends duplicate connections of clients. `connections` are clients that are connected to node `from`. If such a
+    /// client is also connected to this node, [`stays`] decides which of its two connections stays. If the connection
+    /// to this node stays, announces it again, so that node `from` ends its own connection. Otherwise ends the
+    /// connection to this node.
+    fn compare(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) {
+        for other in connections {
+            self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
+            let Some((session, own)) = node.registry.find_claim(&other.id) else { continue };
+            let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
+            if stays(ours, theirs) {
+                self.tell(own);
+            } else {
+                // A connection without a user name can belong to the same client as one with a user name.
+                let is_stranger = own.user != other.user && !own.user.is_empty();
+                end(node, session, is_stranger);
+            }
+        }
+    }
+}
+
+/// Decides which of two connections with the same client id stays. Returns true for the connection to this node
+/// (`own`), and false for the connection to another node (`other`). Both nodes decide alike.
+///
+/// - Both connections have the same user name: the newer connection stays.
+/// - The user names differ: the older connection stays, so that nobody can disconnect a stranger by using the same
+///   client id.
+/// - Only one connection has a user name: this connection stays. The connection without a user name may belong to the
+///   same client, and come from a time when the broker required no passwords.
+fn stays(own: (ConnectionNumber, NodeId, &ByteString), other: (ConnectionNumber, NodeId, &ByteString)) -> bool {
+    if own.2.is_empty() != other.2.is_empty() {
+        return !own.2.is_empty();
+    }
+    let own_is_newer = (own.0, own.1) > (other.0, other.1);
+    let same_user = own.2 == other.2;
+    own_is_newer == same_user
+}
+
+/// Ends a connection to this node. `is_stranger` says whether the other connection with its client id belongs to
+/// another user.
+fn end(node: &Node, session: SessionRef, is_stranger: bool) {
+    if let Some(shard) = node.shards.get(usize::from(session.shard)) {
+        shard.send(ShardCommand::Kick {
+            session,
+            reason: match is_stranger {
+                true => ReasonCode::ClientIdentifierNotValid,
+                false => ReasonCode::SessionTakenOver,
+            },
+            will: WillFate::Publish,
+            done: None,
+        });
+    }
+}
+
+/// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists.
+async fn send(mesh: Arc<dyn Mesh>, to: NodeId, bodies: Arc<[Bytes]>) -> (NodeId, bool) {
+    for body in &*bodies {
+        match mesh.call(to, Lane::Data, Service::CLAIMS, body.clone(), DEADLINE).await {
+            // A node refuses the call while it has no clients yet.
+            Ok(_) | Err(CallError::Refused { .. }) => {}
+            Err(error) => {
+                debug!(
+                    %to,
+                    %error,
+                    "node {to} did not confirm which clients have connected to this node, so this node sends it the \
+                     complete list in {} s",
+                    SEND_AGAIN.as_secs()
+                );
+                return (to, false);
+            }
+        }
+    }
+    (to, true)
+}
+
+/// Sends the complete list of connections to another node.
+async fn send_all(mesh: Arc<dyn Mesh>, node: Arc<Node>, to: NodeId) -> (NodeId, bool) {
+    // An empty list goes first, because listing all connections would be wasted work if the node can't be reached.
+    match send(Arc::clone(&mesh), to, Arc::new([encode(&[])])).await {
+        (_, true) => send(mesh, to, encode_all(&node.registry.claims())).await,
+        missed => missed,
+    }
+}
+
+fn encode_all(connections: &[ClientConnection]) -> Arc<[Bytes]> {
+    connections.chunks(PER_CALL).map(encode).collect()
+}
+
+fn encode(connections: &[ClientConnection]) -> Bytes {
+    let mut out = BytesMut::with_capacity(1 + connections.len() * 48);
+    out.put_u8(FORMAT);
+    for connection in connections {
+        put_prefixed(&mut out, connection.id.tenant.as_str().as_bytes());
+        put_prefixed(&mut out, connection.id.client.as_str().as_bytes());
+        put_prefixed(&mut out, connection.user.as_bytes());
+        put_varint(&mut out, connection.stamp.0);
+    }
+    out.freeze()
+}
+
+fn decode(body: Bytes) -> Result<Vec<ClientConnection>, WireError> {
+    let mut r = Reader::new(body);
+    match r.u8()? {
+        FORMAT => {}
+        other => return Err(WireError::UnknownFormat(other)),
+    }
+    let mut connections = Vec::new();
+    while !r.is_empty() {
+        let tenant = TenantId::new(r.text("tenant")?).map_err(|_| WireError::Text("tenant"))?;
+        let client = ClientId::new(r.text("client id")?).map_err(|_| WireError::Text("client id"))?;
+        let user = r.text("user")?;
+        connections.push(ClientConnection {
+            id: ClientKey { tenant, client },
+            user,
+            stamp: ConnectionNumber(r.varint()?),
+        });
+    }
+    Ok(connections)
+}
+
+/// Receives announcements of clients' connections from other nodes.
+struct Receiver(Weak<ClientConnections>);
+
+impl Handler for Receiver {
+    fn handle(&self, from: NodeRun, body: Bytes, reply: Reply) {
+        let Some(claims) = self.0.upgrade() else { return };
+        let Some(node) = claims.node.get().and_then(Weak::upgrade) else { return };
+        match decode(body) {
+            Ok(connections) => {
+                claims.compare(&node, from.node, connections);
+                reply.send(Bytes::new());
+            }
+            Err(error) => debug!(
+                from = %from.node,
+                %error,
+                "the list of clients of node {} can't be read, so a client may stay connected to two nodes; check that \
+                 all nodes run compatible releases",
+                from.node
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_rpc::MemHub;
+    use base_types::Incarnation;
+
+    #[test]
+    fn both_nodes_agree_which_connection_stays() {
+        let (ann, bob, nobody) = (ByteString::from_static("ann"), ByteString::from_static("bob"), ByteString::new());
+        let users = [&ann, &bob, &nobody];
+        for numbers in [(1, 2), (2, 1), (5, 5)] {
+            for (a_user, b_user) in users.iter().flat_map(|a| users.iter().map(move |b| (*a, *b))) {
+                let a = (ConnectionNumber(numbers.0), NodeId(1), a_user);
+                let b = (ConnectionNumber(numbers.1), NodeId(2), b_user);
+                let a_stays = stays(a, b);
+                assert!(a_stays != stays(b, a), "one stays, one ends");
+                let a_is_newer = (a.0, a.1) > (b.0, b.1);
+                let expected = match (a_user.is_empty(), b_user.is_empty()) {
+                    (true, false) => false,
+                    (false, true) => true,
+                    _ => a_is_newer == (a_user == b_user),
+                };
+                assert_eq!(a_stays, expected);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_number_exceeds_all_earlier_ones_whatever_the_clock_says() {
+        let node = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+        let claims = ClientConnections::new(Arc::new(MemHub::default().enter(node)));
+        let first = claims.stamp(WallMs(1_000));
+        claims.newest.fetch_max(5_000, Ordering::AcqRel);
+        let second = claims.stamp(WallMs(1_001));
+        let third = claims.stamp(WallMs(9_000));
+        assert!(first < second && ConnectionNumber(5_000) < second && second < third);
+        assert_eq!(third, ConnectionNumber(9_000));
+    }
+
+    #[test]
+    fn connections_survive_the_wire_and_garbage_is_refused() {
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
+        let connections = vec![
+            ClientConnection { id: id.clone(), user: ByteString::from_static("ann"), stamp: ConnectionNumber(7) },
+            ClientConnection { id, user: ByteString::new(), stamp: ConnectionNumber(u64::MAX) },
+        ];
+        let body = encode(&connections);
+        assert_eq!(decode(body.clone()), Ok(connections));
+        assert!(decode(body.slice(..body.len() - 1)).is_err());
+        assert!(decode(Bytes::from_static(&[9])).is_err());
+    }
+}

@@ -1,0 +1,132 @@
+//! The gate through which every message enters. [`Node::publish`] requires a [`Permit`], and only this file issues one.
+//!
+//! A publisher first takes a [`Pass`], which checks the node's conditions and that its routes are up to date. One pass
+//! serves a batch of messages. [`Pass::admit`] then checks the quotas for each message.
+
+use super::confirmation::FRESH_WAIT;
+use super::node::Node;
+use crate::tenants::Tenant;
+use crate::tenants::quotas::Shortage;
+use base_types::{Message, QoS};
+use management::{Activity, Condition};
+use std::time::Instant;
+use tokio::time::timeout;
+
+/// Way by which a message reaches this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entrance {
+    /// PUBLISH of a client or a bridge.
+    Mqtt,
+    Http,
+    Will,
+    Import,
+}
+
+impl Entrance {
+    fn activity(self) -> Activity {
+        if self == Self::Will { Activity::Will } else { Activity::Publish }
+    }
+
+    /// Wills and imported messages are exempt, because a broker has accepted them before.
+    fn has_quotas(self) -> bool {
+        matches!(self, Self::Mqtt | Self::Http)
+    }
+}
+
+/// Reason why this node can't acknowledge any message now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Closed {
+    #[error("{}", .0.alarm().why)]
+    Condition(Condition),
+    #[error("no leader has confirmed that this node knows all subscription routes; `hermod status` shows the cause")]
+    Unconfirmed,
+}
+
+/// Reason why a message gets no permit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotAdmitted {
+    #[error("{0}")]
+    Closed(Closed),
+    #[error("{}", .0.text())]
+    Shortage(Shortage),
+}
+
+/// Proof that a message has passed the gate.
+#[derive(Debug)]
+pub struct Permit(());
+
+#[cfg(feature = "sim")]
+impl Permit {
+    /// Returns a permit without any check. The simulator skips the checks on purpose, to prove that it finds the loss.
+    pub(crate) fn unchecked() -> Self {
+        Self(())
+    }
+}
+
+/// State of the gate for a batch of one tenant's messages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pass {
+    entrance: Entrance,
+    closed: Option<Closed>,
+    queue_shortage: Option<Shortage>,
+}
+
+impl Pass {
+    /// Returns why the pass admits only messages with QoS 0, which nobody acknowledges.
+    pub(crate) fn closed(&self) -> Option<Closed> {
+        self.closed
+    }
+
+    /// Checks a message of the tenant for which the pass was taken.
+    #[inline]
+    pub(crate) fn admit(&self, node: &Node, tenant: &Tenant, message: &Message) -> Result<Permit, NotAdmitted> {
+        if let Some(closed) = self.closed.filter(|_| message.qos > QoS::AtMostOnce) {
+            return Err(NotAdmitted::Closed(closed));
+        }
+        match self.entrance.has_quotas().then(|| node.shortage(tenant, self.queue_shortage, message)).flatten() {
+            Some(shortage) => Err(NotAdmitted::Shortage(shortage)),
+            None => Ok(Permit(())),
+        }
+    }
+}
+
+impl Node {
+    /// Returns a pass for messages that arrived at `since`, without waiting.
+    #[inline]
+    pub(crate) fn pass(&self, entrance: Entrance, tenant: &Tenant, now: Instant, since: Instant) -> Pass {
+        let closed = match self.conditions.blocking(entrance.activity()) {
+            Some(condition) => Some(Closed::Condition(condition)),
+            None => (!self.confirmation.covers(now, since)).then_some(Closed::Unconfirmed),
+        };
+        Pass { entrance, closed, queue_shortage: tenant.queue_shortage() }
+    }
+
+    /// Waits, without a time limit, until the gate is open for messages that arrived at `since`.
+    pub(crate) async fn until_open(&self, entrance: Entrance, since: Instant) {
+        self.conditions.until(|conditions| conditions.blocking(entrance.activity()).is_none()).await;
+        self.confirmation.wait(&*self.clock, since).await;
+    }
+
+    /// Fails if a condition blocks an entrance. Waits up to [`FRESH_WAIT`] for a node that is starting.
+    pub async fn check_conditions(&self, entrance: Entrance) -> Result<(), Closed> {
+        let activity = entrance.activity();
+        let started = self.conditions.until(|conditions| conditions.blocking(activity) != Some(Condition::Starting));
+        drop(timeout(FRESH_WAIT, started).await);
+        self.conditions.blocking(activity).map_or(Ok(()), |condition| Err(Closed::Condition(condition)))
+    }
+
+    /// Returns a permit for a single message. With QoS 1 or 2, and for a will, waits up to [`FRESH_WAIT`] until the
+    /// routes are up to date.
+    pub async fn permit(&self, entrance: Entrance, tenant: &Tenant, message: &Message) -> Result<Permit, NotAdmitted> {
+        self.check_conditions(entrance).await.map_err(NotAdmitted::Closed)?;
+        let (since, needs_routes) = (self.clock.now(), message.qos > QoS::AtMostOnce || entrance == Entrance::Will);
+        if needs_routes {
+            drop(timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, since)).await);
+        }
+        let pass = self.pass(entrance, tenant, self.clock.now(), since);
+        match pass.closed {
+            Some(closed) if needs_routes => Err(NotAdmitted::Closed(closed)),
+            _ => pass.admit(self, tenant, message),
+        }
+    }
+}

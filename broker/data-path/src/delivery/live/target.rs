@@ -1,0 +1,53 @@
+//! Receivers of a message, and the merge of their overlapping subscriptions.
+
+use super::SessionRef;
+use base_types::{QoS, SubscriptionOptions};
+use smallvec::SmallVec;
+
+/// Session that gets one copy of a message, however many of its subscriptions match.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target<S = SessionRef> {
+    pub(crate) session: S,
+    /// QoS of the delivery.
+    pub(crate) qos: QoS,
+    /// RETAIN flag of the delivery.
+    pub(crate) retain: bool,
+    /// Identifiers of the matching subscriptions.
+    pub(crate) identifiers: SmallVec<[u32; 1]>,
+}
+
+impl<S> Target<S> {
+    /// Returns the target for one matching subscription. `qos` and `retain` belong to the published message.
+    pub(crate) fn new(session: S, options: SubscriptionOptions, qos: QoS, retain: bool) -> Self {
+        Self {
+            session,
+            qos: options.qos.min(qos),
+            retain: retain && options.retain_as_published,
+            identifiers: options.identifier.into_iter().collect(),
+        }
+    }
+}
+
+/// Merges the targets with the same session, from index `start` on, so that a client with overlapping subscriptions
+/// gets one copy of a message. The copy has the highest QoS and all subscription identifiers (MQTT 5.0 §3.3.4).
+pub(crate) fn merge_overlapping<S: Ord>(targets: &mut Vec<Target<S>>, start: usize) {
+    if targets.len() - start < 2 {
+        return;
+    }
+    targets[start..].sort_by(|a, b| a.session.cmp(&b.session));
+    let mut kept = start;
+    for at in start + 1..targets.len() {
+        if targets[at].session == targets[kept].session {
+            let identifiers = std::mem::take(&mut targets[at].identifiers);
+            let (qos, retain) = (targets[at].qos, targets[at].retain);
+            let into = &mut targets[kept];
+            into.qos = into.qos.max(qos);
+            into.retain |= retain;
+            into.identifiers.extend(identifiers);
+        } else {
+            kept += 1;
+            targets.swap(kept, at);
+        }
+    }
+    targets.truncate(kept + 1);
+}

@@ -1,0 +1,230 @@
+//! Sends messages to the connected clients of other nodes, and receives messages for the clients of this node.
+//!
+//! Each shard (thread that serves clients) collects the messages for another node in a batch, and sends the batch when
+//! it flushes its connections. The sending node regularly asks the receiving node how many messages have arrived, and
+//! counts the lost ones. While too many bytes are unconfirmed, publishers wait ([`OtherNodes::is_congested`]).
+//!
+//! A batch with a message for a shared subscription is an exception: the receiving node answers each of these batches.
+//! If it has no member of the subscription, the sending node tries another node.
+//!
+//! Each batch wakes several threads, so a shard sends at most one per millisecond to each node, unless it is full.
+//! After a suspension of more than a second, a node drops and counts what it has not sent, because the publishers may
+//! have moved on.
+
+mod receive;
+mod recount;
+#[cfg(test)]
+mod remote_test;
+mod unconfirmed;
+
+use super::batch::{BatchMessage, BatchReader, BatchTarget, NodeBatch};
+use super::latest_connections::{LatestConnections, PublisherConnection};
+use crate::delivery::node::Node;
+use crate::records::counters;
+use arc_swap::ArcSwap;
+use base_rpc::{Lane, Mesh, Service};
+use base_task::critical;
+use base_types::wire::Reader;
+use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use receive::Receiver;
+use recount::Responder;
+use smallvec::SmallVec;
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+use tracing::debug;
+use unconfirmed::{Unconfirmed, ask_until_settled};
+
+/// Time limit for the answer of another node.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum number of unconfirmed bytes to one node. Above it, publishers wait.
+const UNCONFIRMED_HIGH: usize = 16 << 20;
+/// Size in bytes at which a shard sends a batch at once.
+pub(crate) const NODE_BATCH_BYTES: usize = 1 << 20;
+/// Maximum number of nodes to which a message for a shared subscription is sent until one of them has a subscriber.
+const TRIES: usize = 4;
+
+/// Other nodes of the cluster, with which this node exchanges messages for clients.
+pub struct OtherNodes {
+    mesh: Arc<dyn Mesh>,
+    is_in_cluster: bool,
+    alive: ArcSwap<HashMap<NodeId, Peer>>,
+    /// All nodes that have been alive. If a node was declared dead by mistake, its count of unconfirmed messages
+    /// continues.
+    known: Mutex<HashMap<NodeId, Peer>>,
+    /// Number of messages that have arrived from each node since that node was started. Omits batches with a message
+    /// for a shared subscription, because each of them is answered.
+    arrived: Mutex<HashMap<NodeId, (Incarnation, u64)>>,
+    latest: LatestConnections,
+    node: OnceLock<Weak<Node>>,
+}
+
+#[derive(Clone, Debug)]
+struct Peer {
+    node: NodeRun,
+    unconfirmed: Arc<Unconfirmed>,
+}
+
+impl OtherNodes {
+    /// Creates the object that exchanges messages with other nodes. It refuses their messages until
+    /// [`OtherNodes::connect`] was called.
+    pub(crate) fn new(mesh: Arc<dyn Mesh>, is_in_cluster: bool) -> Arc<Self> {
+        let (alive, known, arrived, latest) = Default::default();
+        let remote = Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, node: OnceLock::new() });
+        remote.mesh.serve(Service::LIVE, Arc::new(Receiver(Arc::downgrade(&remote))));
+        remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
+        remote
+    }
+
+    /// Begins to deliver messages of other nodes to the clients of `node`, which is this node.
+    pub(crate) fn connect(&self, node: &Arc<Node>) {
+        // Only the first call, at the start of the node, has an effect.
+        drop(self.node.set(Arc::downgrade(node)));
+    }
+
+    /// Returns whether this node belongs to a cluster, even if no other node is alive.
+    pub fn is_in_cluster(&self) -> bool {
+        self.is_in_cluster
+    }
+
+    /// Sets which other nodes are alive.
+    pub fn set_alive(&self, nodes: impl Iterator<Item = NodeRun>) {
+        let mut known = self.known.lock();
+        let mut peer = |node: NodeRun| {
+            let peer = known.entry(node.node).or_insert_with(|| Peer { node, unconfirmed: Arc::default() });
+            if peer.node != node {
+                *peer = Peer { node, unconfirmed: Arc::default() };
+            }
+            peer.clone()
+        };
+        let alive = nodes.map(|node| (node.node, peer(node))).collect();
+        self.alive.store(Arc::new(alive));
+    }
+
+    /// Returns whether a node is alive and has not been restarted.
+    pub(crate) fn is_alive(&self, node: NodeRun) -> bool {
+        self.alive.load().get(&node.node).is_some_and(|peer| peer.node == node)
+    }
+
+    /// Returns all live nodes except this one.
+    pub(crate) fn peers(&self) -> Vec<NodeId> {
+        self.alive.load().keys().copied().collect()
+    }
+
+    /// Returns whether a message of a client on this node comes too late for subscribers on this node: they already got
+    /// a message that the same client published over a later connection. Otherwise the message counts as delivered.
+    pub(crate) fn hears_here(&self, now: Instant, client: &ClientKey, source: PublisherConnection) -> bool {
+        self.is_in_cluster && self.latest.lock(now, source.is_recent).is_late(&client.tenant, &client.client, source)
+    }
+
+    /// Returns whether publishers have to wait, because too many bytes to another node are unconfirmed.
+    pub(crate) fn is_congested(&self) -> bool {
+        let is_high = |peer: &Peer| peer.unconfirmed.bytes.load(Ordering::Relaxed) > UNCONFIRMED_HIGH;
+        self.is_in_cluster && self.alive.load().values().any(is_high)
+    }
+
+    /// Waits until a node has delivered the messages that were sent to it so far, or has failed to answer.
+    pub(crate) async fn has_delivered(&self, node: NodeId) {
+        drop(self.mesh.call(node, Lane::Data, Service::LIVE, Bytes::new(), DEADLINE).await);
+    }
+
+    /// Sends a batch to another node, and empties the batch. Needs a tokio runtime in the thread of the caller.
+    pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch) {
+        let needs_answer = batch.needs_answer();
+        let (body, count) = batch.take();
+        if needs_answer {
+            return self.call(node, to, body, count, SmallVec::new());
+        }
+        let Some(peer) = self.alive.load().get(&to).cloned() else {
+            return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
+        };
+        let bytes = body.len();
+        if let Err(error) = self.mesh.send(to, Lane::Data, Service::LIVE, body) {
+            debug!(%to, %error, count, "{count} messages for clients of node {to} could not be sent and are lost");
+            return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
+        }
+        if peer.unconfirmed.add(bytes, count) {
+            critical("unconfirmed batches").spawn(ask_until_settled(Arc::clone(&self.mesh), Arc::clone(node), peer));
+        }
+    }
+
+    /// Sends an encoded batch with a message for a shared subscription, and waits for the answer in a task. The nodes
+    /// in `tried` had no member of this subscription.
+    fn call(&self, node: &Arc<Node>, to: NodeId, body: Bytes, count: u32, tried: SmallVec<[NodeId; TRIES]>) {
+        let Some(peer) = self.alive.load().get(&to).cloned() else {
+            let node = Arc::clone(node);
+            critical("shared delivery").spawn(async move { redirect(&node, to, &body, None, tried) });
+            return;
+        };
+        let bytes = body.len();
+        peer.unconfirmed.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let call = self.mesh.call(to, Lane::Data, Service::LIVE, body.clone(), DEADLINE);
+        let node = Arc::clone(node);
+        critical("shared delivery").spawn(async move {
+            let answer = call.await;
+            peer.unconfirmed.bytes.fetch_sub(bytes, Ordering::Relaxed);
+            match answer {
+                Ok(missed) if missed.is_empty() => {}
+                Ok(missed) => redirect(&node, to, &body, Some(missed), tried),
+                Err(error) => {
+                    debug!(%to, %error, count, "node {to} did not confirm {count} messages for its clients");
+                    redirect(&node, to, &body, None, tried);
+                }
+            }
+        });
+    }
+}
+
+/// Handles messages that node `to` did not deliver: the whole batch `body`, or only its messages at the positions in
+/// `missed`. Sends messages for a shared subscription to another member. Counts the other messages as lost.
+fn redirect(node: &Arc<Node>, to: NodeId, body: &Bytes, missed: Option<Bytes>, mut tried: SmallVec<[NodeId; TRIES]>) {
+    let missed = missed.map(|missed| {
+        let mut r = Reader::new(missed);
+        std::iter::from_fn(|| r.varint().ok()).collect::<Vec<_>>()
+    });
+    tried.push(to);
+    let Ok(batch) = BatchReader::new(body.clone()) else { return };
+    let mut lost = 0;
+    for (at, record) in (0_u64..).zip(batch) {
+        let Ok(BatchMessage { tenant, target, message, .. }) = record else { break };
+        if missed.as_ref().is_some_and(|missed| !missed.contains(&at)) {
+            continue;
+        }
+        match target {
+            BatchTarget::Group(shared) if tried.len() < TRIES => {
+                let message = Arc::new(message);
+                if !node.deliver_to_group(&tenant, &shared, &message, &tried) {
+                    lost += 1;
+                }
+            }
+            _ => lost += 1,
+        }
+    }
+    if lost > 0 {
+        node.metrics.node().dropped.add(counters::NODE_AWAY, lost);
+    }
+}
+
+impl Node {
+    /// Sends one message to another node at once, and not with the next batch of a shard. The nodes in `tried` had no
+    /// receiver for this message.
+    pub(crate) fn send_to_node(
+        self: &Arc<Self>,
+        to: NodeId,
+        tenant: &TenantId,
+        target: &BatchTarget,
+        message: &Message,
+        tried: &[NodeId],
+    ) {
+        let mut batch = NodeBatch::default();
+        batch.push(tenant, target, message, None);
+        if tried.is_empty() {
+            return self.other_nodes.send(self, to, &mut batch);
+        }
+        let (body, count) = batch.take();
+        self.other_nodes.call(self, to, body, count, SmallVec::from_slice(tried));
+    }
+}

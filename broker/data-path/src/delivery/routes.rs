@@ -1,0 +1,8 @@
+//! Writes the replicated subscription routes (crate `dist-worker`), which lead from topic filters to their subscribers.
+//! `own.rs` writes the routes that lead to this node, and `inboxes.rs` those that lead to persistent sessions.
+
+mod inboxes;
+mod own;
+
+pub use inboxes::{Ended, RouteSearch, ensure_routes, repair_routes, run_adopted, run_ended};
+pub use own::{OwnRoutes, RouteKeeper, run_own_routes};

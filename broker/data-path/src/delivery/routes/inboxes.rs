@@ -1,0 +1,199 @@
+//! Adds missing subscription routes that lead to persistent sessions, and removes the routes that lead to ended
+//! sessions.
+
+use crate::delivery::node::Node;
+use crate::delivery::routing::{Filters, Member};
+use base_types::{ClientId, ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOptions, TenantId};
+use dist_worker::api::{Receiver, Route};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use management::Condition;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+/// Ended persistent session whose subscription routes must be removed.
+#[derive(Debug)]
+pub struct Ended {
+    pub(crate) inbox: ClientKey,
+    pub(crate) incarnation: u64,
+    pub(crate) subscriptions: Vec<SubscriptionFilter>,
+}
+
+impl Ended {
+    /// Returns the session as a member of shared subscriptions, or `None` if the session had no shared subscription.
+    fn as_member(&self) -> Option<Member> {
+        let filters = Filters::new(self.subscriptions.iter().cloned());
+        filters.map(|filters| Member::new(self.inbox.clone(), self.incarnation, filters))
+    }
+
+    fn into_routes(self) -> impl Iterator<Item = Route> {
+        let Self { inbox, incarnation, subscriptions } = self;
+        let any_connection = ConnectionOrder { incarnation, number: Receiver::ANY_OWNER };
+        let route =
+            move |filter| Route::to_inbox(inbox.clone(), any_connection, filter, SubscriptionOptions::default());
+        subscriptions.into_iter().map(route)
+    }
+}
+
+/// Waiting time after a session was imported from another cluster, before this node looks for missing subscription
+/// routes. Usually more sessions are imported in this time, and one search covers them all.
+const ADOPTED_DELAY: Duration = Duration::from_secs(1);
+
+/// Number of subscriptions whose routes are checked at once.
+const SUBSCRIPTIONS_PAGE: usize = 1024;
+
+/// Maximum number of ended sessions whose routes are removed together.
+const ENDED_AT_ONCE: usize = 64;
+
+/// Adds the subscription routes that lead to sessions imported from another cluster, until `stop`.
+pub async fn run_adopted(node: Arc<Node>, adopted: Arc<Notify>, stop: CancellationToken) {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = adopted.notified() => {}
+        }
+        tokio::time::sleep(ADOPTED_DELAY).await;
+        if node.conditions.has(Condition::Restoring) {
+            // The end of the restore adds the routes of all its sessions in one search.
+            adopted.notify_one();
+            continue;
+        }
+        match ensure_routes(&node).await {
+            Ok(0) => {}
+            Ok(count) => info!(
+                count,
+                "added the missing subscription routes of sessions that were imported from another cluster"
+            ),
+            Err(error) => {
+                warn!(
+                    error,
+                    "subscription routes of sessions that were imported from another cluster can't be added yet; tries again"
+                );
+                adopted.notify_one();
+            }
+        }
+    }
+}
+
+/// Adds each missing subscription route that leads to a persistent session, and returns the number of added routes.
+pub async fn ensure_routes(node: &Node) -> Result<u64, String> {
+    add_missing(node, None).await
+}
+
+/// Search like [`ensure_routes`] that may take several requests of an operator. Each continues the one before.
+#[derive(Default)]
+pub struct RouteSearch(Mutex<Option<(String, Search)>>);
+
+type Search = BoxFuture<'static, Result<u64, String>>;
+
+impl RouteSearch {
+    /// Begins or continues the search of the import or restore `run`. Returns `None` if it is not done within `limit`.
+    pub async fn go_on(&self, node: &Arc<Node>, run: &str, limit: Duration) -> Option<Result<u64, String>> {
+        let (node, begun) = (Arc::clone(node), self.0.lock().take().filter(|(of, _)| of == run));
+        let mut search = begun.map_or_else(|| async move { ensure_routes(&node).await }.boxed(), |(_, search)| search);
+        let done = tokio::time::timeout(limit, &mut search).await.ok();
+        if done.is_none() {
+            *self.0.lock() = Some((run.to_owned(), search));
+        }
+        done
+    }
+
+    /// Ends the search, because more sessions arrive.
+    pub fn forget(&self) {
+        self.0.lock().take();
+    }
+}
+
+/// Adds the missing routes to all persistent sessions and streams, or only to those in the range with the number
+/// `range`.
+async fn add_missing(node: &Node, range: Option<u64>) -> Result<u64, String> {
+    let streams = node.inbox.streams().definitions(range).await.map_err(|error| error.to_string())?;
+    let routes = streams.iter().flat_map(Route::of_stream).collect();
+    let (mut after, mut added) = (None, node.dist.ensure(routes).await.map_err(|error| error.to_string())?);
+    loop {
+        let page = match range {
+            Some(range) => node.inbox.subscriptions_in(range, after, SUBSCRIPTIONS_PAGE).await,
+            None => node.inbox.subscriptions(after, SUBSCRIPTIONS_PAGE).await,
+        };
+        let page = page.map_err(|error| error.to_string())?;
+        let routes = page.subscriptions.into_iter().map(|(inbox, incarnation, filter, options)| {
+            // Number 0 ranks below all connections, so this never replaces a route that a connection has set.
+            Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
+        });
+        added += node.dist.ensure(routes.collect()).await.map_err(|error| error.to_string())?;
+        match page.next {
+            Some(next) => after = Some(next),
+            None => return Ok(added),
+        }
+    }
+}
+
+/// Repairs the subscription routes after a recovery from a lost majority, which may have lost sessions or routes.
+/// Returns the number of added routes. If only one of several ranges of the sessions was recovered, `range` is its
+/// number, and no other range has to answer.
+///
+/// A route may lead to a session that the recovery has lost. If the client has an older session, which survived, that
+/// route takes the place of the route to the older one. So such routes are removed first.
+pub async fn repair_routes(node: &Node, range: Option<u64>) -> Result<u64, String> {
+    let key = |tenant: &TenantId, client: &ClientId| ClientKey { tenant: tenant.clone(), client: client.clone() };
+    let lost = Mutex::new(BTreeSet::new());
+    let find = |tenant: &TenantId, client: &ClientId, incarnation: u64| {
+        let client = key(tenant, client);
+        let is_meant = range.is_none_or(|range| node.inbox.number_of(&client) == range);
+        if is_meant && node.inbox.incarnation(&client) != Some(incarnation) {
+            lost.lock().insert((client, incarnation));
+        }
+        true
+    };
+    node.dist.sweep(&find).await.map_err(|error| error.to_string())?;
+    let lost = lost.into_inner();
+    if !lost.is_empty() {
+        // A session is stored before its routes. So a session that this node still does not know after this call was
+        // lost or has ended, and is not a new one.
+        let known = match range {
+            Some(range) => node.inbox.linearize_range(range).await,
+            None => node.inbox.linearize().await,
+        };
+        known.map_err(|error| error.to_string())?;
+        let exists = |tenant: &TenantId, client: &ClientId, incarnation: u64| {
+            let client = key(tenant, client);
+            node.inbox.incarnation(&client) == Some(incarnation) || !lost.contains(&(client, incarnation))
+        };
+        node.dist.sweep(&exists).await.map_err(|error| error.to_string())?;
+    }
+    add_missing(node, range).await
+}
+
+/// Removes the subscription routes that lead to ended sessions, until `stop`. If an ended session had a shared
+/// subscription, its queued messages from that subscription go to other members.
+pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: CancellationToken) {
+    let mut sessions = Vec::with_capacity(ENDED_AT_ONCE);
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            count = ended.recv_many(&mut sessions, ENDED_AT_ONCE) => if count == 0 {
+                return;
+            },
+        }
+        let all: Vec<_> = sessions.iter().map(|ended| (ended.inbox.clone(), ended.incarnation)).collect();
+        let members: Vec<_> = sessions.iter().filter_map(Ended::as_member).collect();
+        let removed = node.dist.remove(sessions.drain(..).flat_map(Ended::into_routes).collect()).await;
+        let mut settled = removed.map_err(|error| error.to_string());
+        for member in members {
+            if settled.is_ok() {
+                settled = member.pass_on(&node).await.map_err(|error| error.to_string());
+            }
+        }
+        if settled.is_ok() {
+            settled = node.inbox.settle_ended(&all).await.map_err(|error| error.to_string());
+        }
+        if let Err(error) = settled {
+            debug!(%error, "subscription routes of ended sessions could not be removed yet; tries again when the store reports these sessions again");
+        }
+    }
+}

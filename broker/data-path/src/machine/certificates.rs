@@ -1,0 +1,205 @@
+//! Certificates of all ports of a node. The node loads them again when their files change, and warns operators before a
+//! certificate ends.
+
+use base_files::Validity;
+use management::Condition;
+use management::model::Alarm;
+use management::words;
+use mqtt_transport::Tls;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use telemetry::{Samples, table};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+/// Longest time before the end of a certificate at which the alarm begins, in seconds.
+const WARN_BEFORE: i64 = 14 * 86_400;
+/// Part of its lifetime that a certificate still has when the alarm begins, if that is less than [`WARN_BEFORE`].
+/// Programs such as cert-manager renew a certificate when a third of its lifetime is left.
+const LIFETIME_PART: i64 = 4;
+/// Time between two checks whether a certificate ends.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Number of checks after which the log repeats a warning: once a day.
+const REPEAT_AFTER: u32 = 86_400;
+
+/// Certificates of one port.
+pub trait PortCertificates: Send + Sync {
+    /// Loads the certificates again if their files have changed, and returns whether that was the case. If the new
+    /// files can't be used, the old certificates stay in force, and the error is returned only once.
+    fn reload_if_changed(&self) -> Result<bool, String>;
+
+    /// Returns the validity period of the certificate that is in use; of a chain, the one that ends first.
+    fn validity(&self) -> Option<Validity>;
+
+    /// Returns the path of the certificate.
+    fn cert_file(&self) -> &Path;
+}
+
+impl PortCertificates for Tls {
+    fn reload_if_changed(&self) -> Result<bool, String> {
+        self.reload_if_changed().map_err(|error| error.to_string())
+    }
+
+    fn validity(&self) -> Option<Validity> {
+        self.validity()
+    }
+
+    fn cert_file(&self) -> &Path {
+        self.cert_file()
+    }
+}
+
+/// Certificates of all ports, each with the name or configuration key of its port.
+#[derive(Default)]
+pub struct Certificates(pub Vec<(String, Arc<dyn PortCertificates>)>);
+
+/// How soon a certificate ends. The number is the value of the metric `hermod_certificate_alarm`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Valid = 0,
+    EndsSoon = 1,
+    Ended = 2,
+}
+
+impl Stage {
+    fn of(Validity { from, until }: Validity, now: i64) -> Self {
+        if now >= until {
+            Self::Ended
+        } else if until - now <= WARN_BEFORE.min((until - from) / LIFETIME_PART) {
+            Self::EndsSoon
+        } else {
+            Self::Valid
+        }
+    }
+}
+
+fn now_seconds() -> i64 {
+    i64::try_from(words::now_millis() / 1000).unwrap_or(i64::MAX)
+}
+
+impl Certificates {
+    /// Loads the certificates again whose files have changed, and logs the result.
+    pub fn reload(&self) {
+        for (port, certificates) in &self.0 {
+            match certificates.reload_if_changed() {
+                Ok(true) => info!(port, "the certificates of {port} were read again; new connections use them"),
+                Ok(false) => {}
+                Err(error) => warn!(
+                    port,
+                    error, "the changed certificates of {port} can't be used, so the old ones stay in force: {error}"
+                ),
+            }
+        }
+    }
+
+    /// Returns an alarm for each certificate that ends soon or has ended.
+    pub fn warnings(&self) -> Vec<Alarm> {
+        self.warnings_at(now_seconds()).into_values().map(|(_, reason)| reason).collect()
+    }
+
+    fn warnings_at(&self, now: i64) -> BTreeMap<&str, (Stage, Alarm)> {
+        let warnings = self.0.iter().filter_map(|(port, certificates)| {
+            let validity = certificates.validity()?;
+            let (condition, ends, effect) = match Stage::of(validity, now) {
+                Stage::Valid => return None,
+                Stage::EndsSoon => (Condition::CertificateExpiring, "ends", "will refuse"),
+                Stage::Ended => (Condition::CertificateExpired, "has ended", "refuse"),
+            };
+            let millis = |seconds: i64| u64::try_from(seconds).unwrap_or_default().saturating_mul(1000);
+            let end = words::date(millis(validity.until));
+            let who = if port.starts_with("clusterConfig") { "the other nodes" } else { "clients" };
+            let why = format!(
+                "the certificate {} {ends} at {end}: {who} {effect} new connections",
+                certificates.cert_file().display()
+            );
+            Some((
+                port.as_str(),
+                (Stage::of(validity, now), condition.because(why).of(format!("certificate of {port}"))),
+            ))
+        });
+        warnings.collect()
+    }
+
+    /// Adds the metrics of the certificates.
+    pub fn read(&self, out: &mut Samples) {
+        let now = now_seconds();
+        for (port, certificates) in &self.0 {
+            if let Some(validity) = certificates.validity() {
+                out.add(&table::CERTIFICATE_ALARM, &[port], f64::from(Stage::of(validity, now) as u8));
+            }
+        }
+    }
+
+    /// Logs when a certificate ends soon or has ended, and again each day, until `stop` is cancelled.
+    pub async fn watch(self: Arc<Self>, stop: CancellationToken) {
+        let mut logged: BTreeMap<&str, (Stage, u32)> = BTreeMap::new();
+        loop {
+            let warnings = self.warnings_at(now_seconds());
+            logged.retain(|port, _| warnings.contains_key(port));
+            for (port, (stage, reason)) in warnings {
+                let (before, looks) = logged.entry(port).or_insert((Stage::Valid, 0));
+                *looks += 1;
+                if *before == stage && *looks < REPEAT_AFTER {
+                    continue;
+                }
+                (*before, *looks) = (stage, 0);
+                match stage {
+                    Stage::Ended => error!(port, "{port}: {}", reason.why),
+                    _ => warn!(port, "{port}: {}", reason.why),
+                }
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: i64 = 86_400;
+
+    struct Fixed(Validity);
+
+    impl PortCertificates for Fixed {
+        fn reload_if_changed(&self) -> Result<bool, String> {
+            Ok(false)
+        }
+
+        fn validity(&self) -> Option<Validity> {
+            Some(self.0)
+        }
+
+        fn cert_file(&self) -> &Path {
+            Path::new("/etc/hermod/node.pem")
+        }
+    }
+
+    #[test]
+    fn the_alarm_begins_two_weeks_before_the_end_and_later_for_short_lives() {
+        for (lifetime, alarm_before) in [(3650 * DAY, 14 * DAY), (90 * DAY, 14 * DAY), (8 * DAY, 2 * DAY), (80, 20)] {
+            let validity = Validity { from: 0, until: lifetime };
+            let stages = [alarm_before + 1, alarm_before, 1, 0].map(|left| Stage::of(validity, lifetime - left));
+            assert_eq!(stages, [Stage::Valid, Stage::EndsSoon, Stage::EndsSoon, Stage::Ended], "{lifetime}");
+        }
+    }
+
+    #[test]
+    fn an_alarm_names_the_port_the_file_and_who_is_affected() {
+        let validity = Validity { from: 0, until: 90 * DAY };
+        let ports = ["clusterConfig.tls", "tlsListener"];
+        let all = Certificates(ports.map(|port| (port.to_owned(), Arc::new(Fixed(validity)) as _)).to_vec());
+        assert!(all.warnings_at(DAY).is_empty());
+        let warnings = all.warnings_at(91 * DAY);
+        let (stage, reason) = &warnings["clusterConfig.tls"];
+        assert_eq!((*stage, reason.what.as_str()), (Stage::Ended, "certificate of clusterConfig.tls"));
+        let wanted = "/etc/hermod/node.pem has ended at 1 Apr 1970 00:00 UTC: the other nodes refuse new connections";
+        assert!(reason.why.contains(wanted), "{}", reason.why);
+        assert!(warnings["tlsListener"].1.why.contains("clients refuse new connections"));
+    }
+}

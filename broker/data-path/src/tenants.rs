@@ -1,0 +1,166 @@
+//! Tenants: groups of clients with topics, sessions, settings and quotas of their own. A login finds the [`Tenant`] of
+//! a client, and its connection keeps it. Nobody creates a tenant: it exists while something names it.
+//!
+//! - `usage` counts what a tenant uses, and `services/census.rs` adds it up over all nodes once a second.
+//! - `quotas` and `admission` compare it with the limits, before anything is proposed to a store.
+//! - `backlog` limits the messages of a tenant that wait for a store or another thread. `shard/turns.rs` divides the
+//!   time of each thread.
+//! - `groups` knows which nodes serve a tenant.
+
+pub(crate) mod admission;
+pub(crate) mod backlog;
+pub mod bans;
+pub mod groups;
+pub mod owners;
+pub mod quotas;
+mod rate;
+pub mod usage;
+
+use arc_swap::{ArcSwap, Guard};
+use backlog::{Backlog, COMMITS_MIN, DELIVERIES_MIN};
+use base_types::TenantId;
+use groups::Groups;
+use mqtt_session::Settings;
+use parking_lot::RwLock;
+use quotas::Limits;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use usage::Meter;
+
+/// Settings and counters of a tenant on this node.
+#[derive(Debug)]
+pub struct Tenant {
+    pub id: TenantId,
+    settings: ArcSwap<Settings>,
+    pub meter: Meter,
+    limits: Limits,
+    /// Messages that wait for their commit.
+    pub(crate) commits: Arc<Backlog>,
+    /// Messages that wait for another thread or node.
+    pub(crate) deliveries: Arc<Backlog>,
+}
+
+impl Tenant {
+    fn new(id: TenantId, settings: Arc<Settings>, shards: usize) -> Arc<Self> {
+        let (limits, [commits, deliveries]) = (Limits::default(), [COMMITS_MIN, DELIVERIES_MIN].map(Backlog::new));
+        let tenant = Self { id, settings: settings.into(), meter: Meter::new(shards), limits, commits, deliveries };
+        tenant.update_limits(&tenant.meter.tally());
+        Arc::new(tenant)
+    }
+
+    /// Returns the settings in force. A connection keeps some of those of its CONNECT ([`Settings::updated`]).
+    pub fn settings(&self) -> Guard<Arc<Settings>> {
+        self.settings.load()
+    }
+}
+
+/// The tenants that are in use in the cluster. Logins can name any number of them, so the others are forgotten.
+#[derive(Debug)]
+pub struct Tenants {
+    /// Tenant of the clients whose login names none, and of connections before their login.
+    pub default: Arc<Tenant>,
+    /// Settings of the tenants that have none of their own.
+    pub defaults: Arc<Settings>,
+    others: RwLock<HashMap<TenantId, Arc<Tenant>>>,
+    /// Whether `others` has ever had a tenant.
+    has_had_others: AtomicBool,
+    /// Number of tenants with clients on this node.
+    connected: AtomicUsize,
+    /// Whether several tenants have clients in the cluster.
+    compete: AtomicBool,
+    pub groups: ArcSwap<Groups>,
+    shards: usize,
+}
+
+impl Tenants {
+    pub(crate) fn new(defaults: Settings, shards: usize) -> Self {
+        let defaults = Arc::new(defaults);
+        let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), shards);
+        let (others, has_had_others, connected, compete, groups) = Default::default();
+        Self { default, defaults, others, has_had_others, connected, compete, groups, shards }
+    }
+
+    /// Returns a tenant. It is remembered at least while somebody has it.
+    pub fn find(&self, id: &TenantId) -> Arc<Tenant> {
+        self.known(id).unwrap_or_else(|| {
+            self.has_had_others.store(true, Ordering::Relaxed);
+            let new = || Tenant::new(id.detached(), Arc::clone(&self.defaults), self.shards);
+            Arc::clone(self.others.write().entry(id.detached()).or_insert_with(new))
+        })
+    }
+
+    /// Returns a tenant if it is in use.
+    pub fn known(&self, id: &TenantId) -> Option<Arc<Tenant>> {
+        if *id == self.default.id { Some(Arc::clone(&self.default)) } else { self.others.read().get(id).cloned() }
+    }
+
+    /// Returns the current settings of a tenant.
+    pub fn settings(&self, id: &TenantId) -> Guard<Arc<Settings>> {
+        if *id == self.default.id { self.default.settings() } else { self.find(id).settings() }
+    }
+
+    /// Returns all tenants that are in use, the default one first.
+    pub fn all(&self) -> Vec<Arc<Tenant>> {
+        [&self.default].into_iter().chain(self.others.read().values()).cloned().collect()
+    }
+
+    /// Returns whether another tenant than the default one has been in use since this node started.
+    pub fn are_several(&self) -> bool {
+        self.has_had_others.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether several tenants have clients, so that each gets only its share while others want theirs.
+    pub(crate) fn compete(&self) -> bool {
+        self.compete.load(Ordering::Relaxed)
+    }
+
+    /// Records how many tenants have clients in the cluster.
+    pub fn set_connected_in_cluster(&self, tenants: usize) {
+        self.compete.store(tenants.max(self.connected.load(Ordering::Relaxed)) > 1, Ordering::Relaxed);
+    }
+
+    /// Gives tenants settings of their own, and the defaults to all others.
+    pub fn configure(&self, own: &HashMap<TenantId, Arc<Settings>>) {
+        let configured: Vec<_> = own.keys().map(|id| self.find(id)).collect();
+        for tenant in self.all() {
+            tenant.settings.store(Arc::clone(own.get(&tenant.id).unwrap_or(&self.defaults)));
+            tenant.update_limits(&tenant.meter.tally());
+        }
+        drop(configured);
+    }
+
+    /// Returns whether a tenant has settings of its own.
+    pub fn is_configured(&self, tenant: &Tenant) -> bool {
+        !Arc::ptr_eq(&tenant.settings(), &self.defaults)
+    }
+
+    /// Forgets the tenants that have no clients, no data and no settings.
+    pub fn forget_unused(&self) {
+        self.others.write().retain(|_, tenant| {
+            Arc::strong_count(tenant) > 1 || tenant.meter.tally().all.is_in_use() || self.is_configured(tenant)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_is_remembered_while_it_is_in_use_or_has_settings() {
+        let tenants = Tenants::new(Settings::default(), 1);
+        let id = |number: u32| TenantId::new(format!("customer-{number}")).unwrap();
+        let used = tenants.find(&id(0));
+        tenants.configure(&[(id(1), Arc::new(Settings { enabled: false, ..Settings::default() }))].into());
+        (2..1000).for_each(|number| drop(tenants.find(&id(number))));
+        tenants.forget_unused();
+        assert_eq!(tenants.all().len(), 3);
+        assert!(Arc::ptr_eq(&used, &tenants.find(&id(0))) && !tenants.settings(&id(1)).enabled);
+
+        tenants.configure(&HashMap::new());
+        drop(used);
+        tenants.forget_unused();
+        assert_eq!(tenants.all().len(), 1);
+    }
+}

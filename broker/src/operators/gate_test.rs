@@ -1,0 +1,151 @@
+//! Tries each condition at each entrance.
+
+use crate::operators::messages;
+use base_types::{Message, QoS, TenantId, TopicName};
+use bytes::Bytes;
+use hermod_data_path::delivery::gate::Entrance;
+use hermod_data_path::delivery::node::Node;
+use hermod_data_path::testing::{Cluster, Device, clean, persistent, publish, until};
+use management::{AskError, Condition};
+use mqtt_codec::{Connect, Packet, Version, Will};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Conditions that must keep this node from acknowledging a message. The others must not.
+const BLOCK_MESSAGES: [Condition; 4] =
+    [Condition::Starting, Condition::Restoring, Condition::Promoting, Condition::NoLease];
+const BLOCK_WILLS: [Condition; 3] = [Condition::Restoring, Condition::Promoting, Condition::NoLease];
+
+fn set(node: &Node, condition: Condition, holds: bool) {
+    match (condition, holds) {
+        (Condition::NoLease, true) => node.conditions.lease.require(Duration::ZERO, Duration::ZERO),
+        (Condition::NoLease, false) => node.conditions.lease.waive(),
+        _ => _ = node.conditions.set(condition, holds),
+    }
+}
+
+/// Returns a cluster with one node, and a persistent session that subscribes to the topic `t`.
+async fn begin() -> (Cluster, Arc<Node>, Device) {
+    let cluster = Cluster::start(1).await;
+    let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+    subscriber.subscribe("t", QoS::AtLeastOnce).await;
+    let node = Arc::clone(&cluster.members[0].node);
+    (cluster, node, subscriber)
+}
+
+async fn by_request(node: &Arc<Node>, entrance: Entrance, payload: &'static str) -> Result<bool, AskError> {
+    let (topic, payload, qos) = (TopicName::new("t").unwrap(), payload.into(), QoS::AtLeastOnce);
+    let message =
+        Message { topic, payload, qos, retain: false, properties: Bytes::new(), expires_at: None, publisher: None };
+    messages::publish_message(node, entrance, &TenantId::default(), Arc::new(message)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_request_is_refused_and_reaches_nobody() {
+    let (_cluster, node, mut subscriber) = begin().await;
+    for &condition in Condition::ALL {
+        set(&node, condition, true);
+        let request = |entrance| by_request(&node, entrance, condition.name());
+        let answers = <[_; 2]>::from(tokio::join!(request(Entrance::Http), request(Entrance::Import)));
+        set(&node, condition, false);
+        for answer in answers {
+            if BLOCK_MESSAGES.contains(&condition) {
+                assert!(matches!(&answer, Err(AskError::Failed(why)) if *why == condition.alarm().why), "{answer:?}");
+            } else {
+                assert!(answer.unwrap());
+                assert_eq!(subscriber.next_message().await.unwrap().payload, condition.name());
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_message_of_a_client_or_bridge_waits_until_the_condition_ends() {
+    let (cluster, node, mut subscriber) = begin().await;
+    let client = cluster.connect(0, clean(Version::V5, "client")).await;
+    for mut publisher in [client, cluster.connect_bridge(0, "$bridge/centre").await] {
+        for &condition in Condition::ALL {
+            set(&node, condition, true);
+            publisher.send(Packet::Publish(publish("t", condition.name(), QoS::AtLeastOnce, 1))).await;
+            if BLOCK_MESSAGES.contains(&condition) {
+                // The shard has handled the PUBLISH before it responds to this.
+                publisher.send(Packet::PingReq).await;
+                assert_eq!(publisher.answer().await, Some(Packet::PingResp), "{condition:?}");
+                assert_eq!(node.unrouted.count(), 1, "{condition:?}");
+                set(&node, condition, false);
+            }
+            let answer = publisher.answer().await;
+            assert!(matches!(&answer, Some(Packet::PubAck(ack)) if !ack.reason_code.is_error()), "{answer:?}");
+            assert_eq!(subscriber.next_message().await.unwrap().payload, condition.name());
+            set(&node, condition, false);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_will_is_published_when_the_condition_ends() {
+    let (cluster, node, mut subscriber) = begin().await;
+    for &condition in Condition::ALL {
+        let will = Will {
+            topic: TopicName::new("t").unwrap(),
+            payload: condition.name().into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            delay_interval: 0,
+            message_expiry_interval: None,
+            forwarded: Bytes::new(),
+            payload_is_utf8: false,
+        };
+        let device = cluster.connect(0, Connect { will: Some(will), ..persistent(Version::V5, "device") }).await;
+        set(&node, condition, true);
+        drop(device);
+        if BLOCK_WILLS.contains(&condition) {
+            let early = timeout(Duration::from_millis(500), subscriber.next_message()).await;
+            assert!(early.is_err(), "{condition:?}: {early:?}");
+            set(&node, condition, false);
+        }
+        assert_eq!(subscriber.next_message().await.unwrap().payload, condition.name());
+        set(&node, condition, false);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_condition_gives_its_answer_to_connect() {
+    use mqtt_codec::ReasonCode::{ServerUnavailable, Success, UseAnotherServer};
+    let (cluster, node, _subscriber) = begin().await;
+    for &condition in Condition::ALL {
+        set(&node, condition, true);
+        let answer = Device::begin(cluster.members[0].at, clean(Version::V5, "device")).await.answer().await;
+        let code = answer.map(|packet| match packet {
+            Packet::ConnAck(ack) => ack.reason_code,
+            other => panic!("{other:?}"),
+        });
+        let expected = match condition {
+            Condition::Starting => None,
+            Condition::Drained | Condition::Standby => Some(UseAnotherServer),
+            Condition::StartingWithoutQuorum | Condition::Restoring | Condition::Promoting | Condition::NoLease => {
+                Some(ServerUnavailable)
+            }
+            _ => Some(Success),
+        };
+        assert_eq!(code, expected, "{condition:?}");
+        set(&node, condition, false);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_waits_until_the_routes_are_confirmed() {
+    let cluster = Cluster::start(2).await;
+    let member = &cluster.members[0];
+    member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    let reads = member.to_inboxes.reads.load(Ordering::Relaxed);
+    let mut request = Box::pin(by_request(&member.node, Entrance::Http, "x"));
+    tokio::select! {
+        answer = &mut request => panic!("the routes may be outdated: {answer:?}"),
+        () = until("the node asks again", || member.to_inboxes.reads.load(Ordering::Relaxed) > reads + 2) => {}
+    }
+    member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    request.await.unwrap();
+}
