@@ -31,7 +31,8 @@ pub fn http(
         head.push_str("Content-Type: application/json\r\n");
     }
     headers.iter().for_each(|(name, value)| head.push_str(&format!("{name}: {value}\r\n")));
-    write!(stream, "{head}Content-Length: {}\r\n\r\n{body}", body.len())?;
+    // A node that refuses the request by its head closes the connection. A body that came later would reset it.
+    stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
