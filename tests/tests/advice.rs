@@ -42,14 +42,18 @@ fn reads(wanted: &str, mut look: impl FnMut() -> io::Result<String>) -> io::Resu
 }
 
 #[test]
-fn a_node_that_starts_without_a_quorum_refuses_clients_until_it_has_one() -> io::Result<()> {
+fn a_node_that_starts_without_a_quorum_closes_connections_until_it_has_one() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
     (0..3).try_for_each(|node| cluster.kill(node))?;
     cluster.launch(0)?;
     let (to, connect) = (cluster.mqtt(0), Connect::clean(Level::V5, "meter"));
-    wait_until("the node refuses the client", LIMIT, || Ok(Client::refused(to, &connect).is_ok_and(|it| it == 0x88)))?;
-    reads("starting_without_quorum", || Ok(page(&cluster, 0, "/ready")?.1))?;
+    wait_until("the node has no quorum", LIMIT, || {
+        Ok(page(&cluster, 0, "/ready").is_ok_and(|(_, why)| why.contains("starting_without_quorum")))
+    })?;
+    // MQTT.js would give up after a CONNACK, and a connection that hangs ends with a timeout.
+    let closed = Client::refused(to, &connect).expect_err("a CONNACK");
+    assert!(matches!(closed.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset), "{closed:?}");
     reads("found no quorum", || Ok(cluster.run(0, &["health", "--ready"])?.1))?;
     (1..3).try_for_each(|node| cluster.launch(node))?;
     wait_until("the node accepts the client", LIMIT, || Ok(Client::connect(to, &connect).is_ok()))

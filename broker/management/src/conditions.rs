@@ -169,6 +169,7 @@ conditions! {
     StartingWithoutQuorum "starting_without_quorum" =>
         row("clients", Critical, Local, "this node accepts no clients, because it has found no quorum since its start")
         .blocks(&[Ready, Connect])
+        .omits_connack()
         .alert("HermodNotReady");
     Starting "starting" => row("clients", Warning, Local, "this node accepts no clients, because it is still starting")
         .blocks(&[Ready, Connect, Publish])

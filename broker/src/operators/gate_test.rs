@@ -123,11 +123,9 @@ async fn each_condition_gives_its_answer_to_connect() {
             other => panic!("{other:?}"),
         });
         let expected = match condition {
-            Condition::Starting => None,
+            Condition::Starting | Condition::StartingWithoutQuorum => None,
             Condition::Drained | Condition::Standby => Some(UseAnotherServer),
-            Condition::StartingWithoutQuorum | Condition::Restoring | Condition::Promoting | Condition::NoLease => {
-                Some(ServerUnavailable)
-            }
+            Condition::Restoring | Condition::Promoting | Condition::NoLease => Some(ServerUnavailable),
             _ => Some(Success),
         };
         assert_eq!(code, expected, "{condition:?}");
