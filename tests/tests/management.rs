@@ -66,6 +66,16 @@ fn get(to: Api<'_>, path: &str) -> io::Result<Value> {
     ask(to, "GET", path, &Value::Null)
 }
 
+/// Waits for a page to which all nodes have contributed. During an election, a page reports the sessions as missing.
+fn complete_page(to: Api<'_>, path: &str) -> io::Result<Value> {
+    let mut page = Value::Null;
+    wait_until("the page lacks nothing", LIMIT, || {
+        page = get(to, path)?;
+        Ok(page["missing"] == json!([]))
+    })?;
+    Ok(page)
+}
+
 fn texts(list: &Value, field: &str) -> Vec<String> {
     let of = |item: &Value| item[field].as_str().unwrap_or_default().to_owned();
     list.as_array().map(|items| items.iter().map(of).collect()).unwrap_or_default()
@@ -97,8 +107,7 @@ fn any_node_lists_shows_and_disconnects_the_clients_of_all() -> io::Result<()> {
             let mut found = Vec::new();
             let mut after = String::new();
             loop {
-                let page = get(api, &format!("/clients?search=PUMP&limit=1{after}"))?;
-                assert_eq!(page["missing"], json!([]), "node {}", node + 1);
+                let page = complete_page(api, &format!("/clients?search=PUMP&limit=1{after}"))?;
                 found.extend(texts(&page["clients"], "clientId"));
                 let Some(next) = page["next"].as_str() else { break };
                 after = format!("&after={next}");
@@ -107,7 +116,7 @@ fn any_node_lists_shows_and_disconnects_the_clients_of_all() -> io::Result<()> {
             for (order, sorted) in
                 [("sends", ["pump-1", "pump-2", "pump-3"]), ("waiting", ["pump-3", "pump-1", "pump-2"])]
             {
-                let page = get(api, &format!("/clients?search=pump&order={order}"))?;
+                let page = complete_page(api, &format!("/clients?search=pump&order={order}"))?;
                 assert_eq!(texts(&page["clients"], "clientId"), sorted, "{order}, node {}", node + 1);
             }
             let view = get(api, "/clients/pump-3?messages=300")?;
