@@ -181,11 +181,11 @@ conditions! {
     Draining "draining" =>
         row("maintenance", Planned, Local, "this node is being drained, and waits for load balancers to notice")
         .blocks(&[Ready])
-        .remedy("`hermod drain --undo` ends the drain");
+        .remedy("`hermod drain NODE --undo` ends the drain");
     Drained "drained" => row("maintenance", Planned, Local, "an operator has drained this node for maintenance")
         .blocks(&[Ready, Connect])
         .reason_code(ReasonCode::UseAnotherServer)
-        .remedy("`hermod drain --undo` makes it accept clients again");
+        .remedy("`hermod drain NODE --undo` makes it accept clients again");
     Standby "standby" =>
         row("region", Planned, Local, "this node is in a standby region, so clients must connect to the active one")
         .blocks(&[Ready, Serve]);
