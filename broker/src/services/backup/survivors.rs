@@ -61,19 +61,26 @@ fn choose(
 }
 
 impl Source {
-    /// Returns the replicas of the sessions on all nodes that respond, those on this node last.
-    async fn reachable_replicas(&self) -> Vec<(NodeId, SessionReplica)> {
-        let mut found = Vec::new();
+    /// Returns the replicas of the sessions on all nodes that respond, those on this node last. Also returns the
+    /// name of a node that responds but does not list its replicas, if there is one.
+    async fn reachable_replicas(&self) -> (Vec<(NodeId, SessionReplica)>, Option<String>) {
+        let (mut found, mut unlisted) = (Vec::new(), None);
         if let Some(membership) = &self.membership {
             let members = membership.cluster.members().borrow().clone();
             let asked = members.live_peers().map(async |member| {
-                let replicas = peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await;
-                (member.run.node, replicas.unwrap_or_default())
+                (member, peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await)
             });
-            found = join_all(asked).await;
+            for (member, replicas) in join_all(asked).await {
+                match replicas {
+                    Ok(replicas) => found.push((member.run.node, replicas)),
+                    Err(_) if member.rpc == Some(true) => unlisted = Some(membership.status.name_of(member.run.node)),
+                    Err(_) => {}
+                }
+            }
         }
         found.push((self.node.run.node, own_replicas(&self.node, &self.host)));
-        found.into_iter().flat_map(|(node, replicas)| replicas.into_iter().map(move |it| (node, it))).collect()
+        let replicas = found.into_iter().flat_map(|(node, replicas)| replicas.into_iter().map(move |it| (node, it)));
+        (replicas.collect(), unlisted)
     }
 
     /// Like [`Source::try_run`], without quorum. Returns false if a node could not open the replicas chosen for it.
@@ -84,7 +91,14 @@ impl Source {
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
         let division = node.inbox.division().ok_or_else(|| failed("this node has found no replica of the sessions"))?;
-        let (mut chosen, missing_ranges) = choose(division.ranges(), &self.runtime.block_on(self.reachable_replicas()));
+        let (replicas, unlisted) = self.runtime.block_on(self.reachable_replicas());
+        let (mut chosen, missing_ranges) = choose(division.ranges(), &replicas);
+        if let Some(name) = unlisted.filter(|_| !missing_ranges.is_empty()) {
+            return Err(failed(format!(
+                "node {name} may have sessions that no other node has, but it is starting or runs release 0.3.0 or \
+                 older; upgrade it, or stop it to make a backup without these sessions"
+            )));
+        }
         let own = chosen.remove(&node.run.node).unwrap_or_default();
         let opening = Elsewhere::open_replicas(self.membership.as_ref(), &id, self.with_streams, chosen);
         let Some(elsewhere) = self.runtime.block_on(opening) else { return Ok(false) };
