@@ -15,13 +15,18 @@ pub(crate) const ALL: i64 = i64::MAX;
 /// Returns the smallest number that more than half of the nodes accept, because they want this number or a smaller one.
 /// `own` is the number that this node wants.
 ///
-/// All nodes count that are alive or have a replica of a range that this node leads. A node that does not report its
-/// number counts as one that wants `unreported`.
+/// All nodes count that are alive or have a replica of a range that this node leads, except for those of another
+/// cluster. A node that does not report its number counts as one that wants `unreported`.
 pub(crate) fn agreed(landscape: &Landscape, led: &[&ReplicaView], option: &str, own: i64, unreported: i64) -> i64 {
     let homes: BTreeSet<NodeId> =
         led.iter().flat_map(|leader| leader.voters.values().chain(leader.learners.values())).copied().collect();
+    // The lineages of a store's ranges have the same upper half.
+    let is_foreign =
+        |replica: &ReplicaView| led.iter().any(|leader| leader.range.lineage >> 32 != replica.range.lineage >> 32);
     let counts = |id: &NodeId, node: &NodeView| {
-        *id == landscape.me || is_alive(node) || homes.contains(id) && !matches!(node.liveness, Liveness::Removed(_))
+        *id == landscape.me
+            || is_alive(node) && !node.replicas.iter().any(is_foreign)
+            || homes.contains(id) && !matches!(node.liveness, Liveness::Removed(_))
     };
     let wants = |id: &NodeId, node: &NodeView| {
         let reported =

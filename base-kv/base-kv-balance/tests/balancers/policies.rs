@@ -600,6 +600,13 @@ fn a_number_is_lowered_only_when_most_nodes_want_it() {
 }
 
 #[test]
+fn the_options_of_another_cluster_do_not_count() {
+    let both = with_range(range(7, &[1, 2, 3], &[]), RangeId { lineage: 8 << 32, ..RANGE }, &[4], &[5, 6, 7]);
+    let both = report(report(both, "votersPerRange", 3, 1..4), "votersPerRange", 1, 4..8);
+    assert!(is_quiet(&replica_cnt(3, -1).balance(seconds(0), &both)));
+}
+
+#[test]
 fn a_leader_with_an_old_smaller_number_adds_the_voters_that_most_nodes_want() {
     let landscape = report(range(3, &[1], &[2, 3]), "votersPerRange", 3, 2..4);
     assert_eq!(replica_cnt(1, -1).balance(seconds(0), &landscape), change(&[1, 2, 3]));
