@@ -64,6 +64,23 @@ pub trait Coproc: Send + 'static {
         true
     }
 
+    /// Returns whether `keys` contain metadata that operators have created, such as users. When two clusters meet, a
+    /// cluster with metadata outranks an empty one, and gives way to one with [data](Self::keeps_data).
+    ///
+    /// # Errors
+    /// Fails if the keys can't be read.
+    fn holds_metadata(&self, keys: &dyn KvRead) -> Result<bool, KvError> {
+        let _ = keys;
+        Ok(false)
+    }
+
+    /// Returns whether a command may add [metadata](Self::holds_metadata). A replica with such a command in the
+    /// unapplied part of its Raft log does not count as empty.
+    fn may_add_metadata(&self, command: &[u8]) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Creates the commands that copy old data into the range that this node uses now. The old data belongs to an
     /// *archived* replica: the node set that replica aside on disk when it joined another cluster. `keys` are the keys
     /// of the archived replica, and `from` is its range.

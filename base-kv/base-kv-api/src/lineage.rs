@@ -21,13 +21,14 @@ pub struct OtherLineage {
 pub enum Met {
     /// The node keeps its data.
     GoesOn,
-    /// Both clusters have data, so an operator has to decide which cluster's data is kept.
+    /// Both clusters have data, or both have only metadata, so an operator has to decide which cluster's data is kept.
     Waits {
         /// `true`: this node's cluster stores nothing new until an operator has decided. `false`: the other cluster
         /// stores nothing new until then.
         here: bool,
     },
-    /// This node's cluster had no data. The node has set its replicas aside on disk, and joins the other cluster.
+    /// This node's cluster had no data, and no metadata unless the other one has data. The node has set its replicas
+    /// aside on disk, and joins the other cluster.
     GaveWay,
     /// An operator has decided, on another node of this cluster, that the data of the other cluster is kept. So this
     /// node has set its replicas aside on disk too, and joins the other cluster.

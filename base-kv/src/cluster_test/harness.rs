@@ -217,6 +217,7 @@ pub(super) struct Cluster {
     pub(super) wait_for_voters: Duration,
     /// The range of the cluster.
     pub(super) spec: RangeSpec,
+    coproc: fn() -> Box<dyn Coproc>,
 }
 
 /// Returns the commands that a range has stored on this node; `None` if the node has no replica.
@@ -339,6 +340,17 @@ impl Cluster {
         Self::with(count, deadline, AckPolicy::Majority, id).await
     }
 
+    /// Starts nodes without replicas, which apply commands with another coprocessor than [`Journal`].
+    pub(super) async fn with_coproc(count: usize, coproc: fn() -> Box<dyn Coproc>) -> Self {
+        let mut cluster = Self::of(count).await;
+        cluster.coproc = coproc;
+        for node in 0..count {
+            cluster.stop(node).await;
+            cluster.start(node).await;
+        }
+        cluster
+    }
+
     pub(super) async fn with_policy(count: usize, ack_policy: AckPolicy) -> Self {
         Self::with(count, SOON, ack_policy, 0).await
     }
@@ -349,7 +361,8 @@ impl Cluster {
         let wait_for_voters = Duration::ZERO;
         let (hub, spec) = (MemHub::default(), RangeSpec { store: "inbox", id });
         let clock = Arc::new(TokioClock { started: Instant::now(), started_at: SystemClock.wall() });
-        let mut cluster = Self { clock, hub, disks, up, runs: 0, deadline, ack_policy, wait_for_voters, spec };
+        let coproc: fn() -> Box<dyn Coproc> = || Box::new(Journal);
+        let mut cluster = Self { clock, hub, disks, up, runs: 0, deadline, ack_policy, wait_for_voters, spec, coproc };
         for node in 0..count {
             cluster.start(node).await;
         }
@@ -384,7 +397,7 @@ impl Cluster {
         let (clock, observer) = (Arc::clone(&self.clock), Arc::new(()));
         let parts = HostParts { log, data, clock, observer, space, mesh, data_dir: None };
         let host = Host::over(self.config(node), parts).unwrap();
-        host.register(self.spec, Box::new(Journal)).unwrap();
+        host.register(self.spec, (self.coproc)()).unwrap();
         host.start().await.unwrap();
         let range = host.client(self.spec);
         self.up[node] = Some((host, range));

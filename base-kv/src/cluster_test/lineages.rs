@@ -3,8 +3,9 @@
 use super::harness::{Cluster, command, soon, until};
 use crate::ExecuteError;
 use base_kv_api::balance::{ReplicaView, Role};
-use base_kv_api::{Met, MutateError, OtherLineage, RangeClient, RangeId};
+use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, Met, MutateError, OtherLineage, RangeClient, RangeId};
 use base_types::NodeId;
+use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -17,9 +18,42 @@ struct Halves {
     smaller: Vec<usize>,
 }
 
+/// A coprocessor for which every command adds metadata.
+struct Tables;
+
+impl Coproc for Tables {
+    fn mutate(&mut self, _: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
+        space.put(b"row", command);
+        Ok(command.clone())
+    }
+
+    fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
+        Ok(())
+    }
+
+    fn keeps_data(&self) -> bool {
+        false
+    }
+
+    fn holds_metadata(&self, keys: &dyn KvRead) -> Result<bool, KvError> {
+        Ok(keys.get(b"row")?.is_some())
+    }
+
+    fn may_add_metadata(&self, _: &[u8]) -> bool {
+        true
+    }
+}
+
 impl Halves {
     async fn of_three(larger_is_full: bool, smaller_is_full: bool) -> Self {
-        let cluster = Cluster::of(6).await;
+        Self::divide(Cluster::of(6).await, larger_is_full, smaller_is_full).await
+    }
+
+    async fn with_metadata(in_larger: bool, in_smaller: bool) -> Self {
+        Self::divide(Cluster::with_coproc(6, || Box::new(Tables)).await, in_larger, in_smaller).await
+    }
+
+    async fn divide(cluster: Cluster, larger_is_full: bool, smaller_is_full: bool) -> Self {
         let mut halves = [vec![0, 1, 2], vec![3, 4, 5]];
         for half in &mut halves {
             cluster.grow_among(half).await;
@@ -159,6 +193,43 @@ async fn an_empty_lineage_gives_way_also_on_a_node_that_was_away() {
         expected.retain(|_| larger_is_full || smaller_is_full);
         halves.assert_one(lineage, &expected).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_lineage_gives_way_to_one_with_metadata() {
+    for in_larger in [true, false] {
+        let halves = Halves::with_metadata(in_larger, !in_larger).await;
+        let [stays, empty] = halves.half_of(if in_larger { halves.larger[0] } else { halves.smaller[0] });
+        assert_eq!(halves.meets(stays[0]).await, Met::GoesOn);
+        assert_eq!(halves.meets(empty[0]).await, Met::GaveWay);
+        halves.cluster.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_chooses_between_two_lineages_with_metadata_on_one_node() {
+    let halves = Halves::with_metadata(true, true).await;
+    assert_eq!(halves.meets(halves.larger[0]).await, Met::Waits { here: true });
+    assert_eq!(halves.meets(halves.smaller[0]).await, Met::Waits { here: false });
+    halves.archive(halves.smaller[1]).await;
+    for node in [halves.smaller[0], halves.smaller[2]] {
+        assert_eq!(halves.meets(node).await, Met::Archived);
+    }
+    halves.cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_keeps_a_replica_with_metadata_that_it_has_not_applied_yet() {
+    let mut halves = Halves::with_metadata(false, true).await;
+    let (leader, follower) = (halves.larger[0], halves.larger[1]);
+    halves.cluster.kill(halves.larger[2]).await;
+    halves.cluster.keep_commits(leader, true);
+    soon(halves.cluster.range(leader).mutate(command(1))).await.unwrap();
+    halves.cluster.kill(leader).await;
+    let met = halves.meet(follower).await;
+    assert!(matches!(met, Err(ExecuteError::Unfit { .. })), "{met:?}");
+    assert!(halves.replica(follower).is_some());
+    halves.cluster.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,6 +68,8 @@ pub(crate) struct Inner {
     broken: Mutex<BTreeMap<u64, (Record, String)>>,
     /// Number of the ranges that the single range of each store has chosen, see [`Host::keep_only`].
     chosen: Mutex<BTreeMap<String, u64>>,
+    /// Checks for the metadata of a store that is kept outside its replicas, see [`Host::count_as_metadata`].
+    outside_metadata: Mutex<BTreeMap<&'static str, other_lineage::MetadataCheck>>,
     ticker: Mutex<Option<AbortHandle>>,
     /// The disk takes long to write, or did so a short time ago.
     slow_disk: AtomicBool,
@@ -214,6 +216,7 @@ impl Host {
             clients: Mutex::default(),
             broken: Mutex::default(),
             chosen: Mutex::default(),
+            outside_metadata: Mutex::default(),
             ticker: Mutex::default(),
             slow_disk: AtomicBool::new(false),
             closing: Arc::default(),

@@ -8,8 +8,8 @@
 use super::record::damaged;
 use crate::engine::Engine;
 use crate::raft::wire::{put_range, read_range};
-use crate::raft::{ARCHIVED, Change, ESTIMATE, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot, put_log_id, put_replica};
-use crate::raft::{read_log_id, replica as read_replica, slot_key};
+use crate::raft::{ARCHIVED, Change, ESTIMATE, GIVEN_UP, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot};
+use crate::raft::{put_log_id, put_replica, read_log_id, replica as read_replica, slot_key};
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::{Answer, Member, RecoveryReport, Standing};
 use base_kv_api::{KvError, RangeId};
@@ -72,6 +72,19 @@ pub(super) struct Archived {
     pub(super) successor: Option<RangeId>,
     /// The last log entry that both this replica and the range `successor` have, if it is known.
     pub(super) fork: Option<LogId>,
+}
+
+/// Marks an archived replica whose cluster an operator gave up for another one.
+pub(super) struct GivenUp;
+
+impl Note for GivenUp {
+    const KEY: u8 = GIVEN_UP;
+
+    fn put(&self, _: &mut Vec<u8>) {}
+
+    fn read(_: &mut Reader) -> Result<Self, WireError> {
+        Ok(Self)
+    }
 }
 
 impl Note for Promise {

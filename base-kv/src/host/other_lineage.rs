@@ -3,19 +3,20 @@
 //!
 //! Each node decides for itself. It compares its ranges with those of a node that leads a range of the other cluster:
 //!
-//! - If its own cluster has no sessions and no retained messages, the node joins the other cluster. If neither cluster
-//!   has any, the cluster with the larger random ID (`lineage`) joins the other one. To join, a node sets its replicas
-//!   of all stores aside in one write: their data stays on the disk, but is no longer used. Then the node gets new
-//!   replicas like a new node.
-//! - If both clusters have data, the cluster with the larger random ID stores nothing new until an operator chooses the
+//! - Sessions and retained messages outrank metadata such as users, which outranks nothing. If its own cluster has the
+//!   lower [`Rank`], the node joins the other cluster. If both are empty, the cluster with the larger random ID
+//!   (`lineage`) joins the other one. To join, a node sets its replicas of all stores aside in one write: their data
+//!   stays on the disk, but is no longer used. Then the node gets new replicas like a new node.
+//! - If both clusters have data, or both only metadata, one of them stores nothing new until an operator chooses the
 //!   cluster whose data is set aside ([`Host::leave_lineage`]). The operator does this on one node of that cluster. The
 //!   other nodes of the cluster set their data aside when they learn of it.
+//! - Releases up to 0.3.0 don't report metadata, so their clusters are assumed to have some.
 //!
 //! A node without data can join the other cluster, and its old cluster loses no acknowledged data. The node's own Raft
 //! log has no command with data, so each majority that acknowledged such a command consists of other nodes.
 
 use super::execute::ExecuteError;
-use super::notes::{Archived, Note};
+use super::notes::{Archived, GivenUp, Note};
 use super::record::{Record, State};
 use super::service::failed;
 use super::{Inner, Slots};
@@ -28,6 +29,7 @@ use base_rpc::{Lane, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, BytesMut};
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,62 +42,128 @@ const SETTLE: Duration = Duration::from_millis(200);
 /// remaining members would otherwise give it one at once.
 const LEFT_LATELY: Duration = Duration::from_secs(60);
 
+/// Returns whether a node has metadata outside its replicas. May block.
+pub(super) type MetadataCheck = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// The most valuable content of a replica or a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    #[default]
+    Nothing,
+    /// Settings that operators have made, such as users.
+    Metadata,
+    /// Data that can't be created again, such as sessions or retained messages.
+    Data,
+}
+
 /// A node's replica of a range, as reported to a node that compares the data of two clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LineageReplica {
     store: String,
     range: RangeId,
-    /// The replica has data that can't be created again, such as sessions or retained messages.
-    holds: bool,
+    rank: Rank,
     /// The node no longer uses this replica, because the data of another cluster has replaced the replica's data.
     left: bool,
+    /// The replica is the only member of its range.
+    is_alone: bool,
+    /// The release of the node knows [`Rank::Metadata`].
+    knows_ranks: bool,
 }
 
-const HOLDS: u8 = 1;
+// Releases up to 0.3.0 know the first two flags, and ignore the others.
+const DATA: u8 = 1;
 const LEFT: u8 = 2;
+const NO_METADATA: u8 = 4;
+const ALONE: u8 = 8;
+const KNOWS_RANKS: u8 = 16;
 
 fn put_sides(out: &mut BytesMut, sides: &[LineageReplica]) {
     put_varint(out, sides.len() as u64);
     for side in sides {
         put_prefixed(out, side.store.as_bytes());
         put_range(out, &side.range);
-        out.put_u8(if side.holds { HOLDS } else { 0 } | if side.left { LEFT } else { 0 });
+        let flags = [
+            (DATA, side.rank == Rank::Data),
+            (LEFT, side.left),
+            (NO_METADATA, side.rank == Rank::Nothing),
+            (ALONE, side.is_alone),
+            (KNOWS_RANKS, side.knows_ranks),
+        ];
+        out.put_u8(flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).sum());
     }
 }
 
 fn read_sides(mut r: Reader) -> Result<Vec<LineageReplica>, WireError> {
     let side = |r: &mut Reader| {
         let (store, range, flags) = (r.text("name of a store")?.to_string(), read_range(r)?, r.u8()?);
-        Ok(LineageReplica { store, range, holds: flags & HOLDS != 0, left: flags & LEFT != 0 })
+        let has = |flag: u8| flags & flag != 0;
+        let rank = match (has(DATA), has(NO_METADATA)) {
+            (true, _) => Rank::Data,
+            (false, false) => Rank::Metadata,
+            (false, true) => Rank::Nothing,
+        };
+        Ok(LineageReplica { store, range, rank, left: has(LEFT), is_alone: has(ALONE), knows_ranks: has(KNOWS_RANKS) })
     };
     let sides = (0..r.varint()?).map(|_| side(&mut r)).collect::<Result<_, WireError>>()?;
     r.finish().map(|()| sides)
+}
+
+/// One of two clusters that have met, summed up over all its stores.
+#[derive(Clone, Copy, Debug)]
+struct Side {
+    rank: Rank,
+    /// The cluster has a single node.
+    is_alone: bool,
+    knows_ranks: bool,
+}
+
+impl Side {
+    fn of<'a>(replicas: impl Iterator<Item = &'a LineageReplica> + Clone) -> Self {
+        Self {
+            rank: replicas.clone().map(|replica| replica.rank).max().unwrap_or_default(),
+            is_alone: replicas.clone().all(|replica| replica.is_alone),
+            knows_ranks: replicas.into_iter().all(|replica| replica.knows_ranks),
+        }
+    }
 }
 
 /// The decision of a node whose cluster has met another cluster with its own data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LineageDecision {
     GoOn,
-    /// The node joins the other cluster, because its own has no data.
+    /// The node joins the other cluster, because its own has less to lose.
     GiveWay,
     /// The node joins the other cluster, because an operator has decided, on another node, to give up the data of the
     /// node's own cluster.
     Follow,
-    /// The node stores nothing new until an operator chooses one of the clusters. Both have data. The cluster with the
-    /// larger random ID has to wait, and this is the node's own cluster.
-    Wait,
+    /// An operator has to choose one of the clusters. `here`: until then, the node's own cluster stores nothing new.
+    Wait {
+        here: bool,
+    },
 }
 
-/// Decides what a node does when its cluster meets another one. `left`: an operator has already made another node of
-/// this cluster give up its data. `smaller`: of the random IDs of the two clusters, this cluster has the smaller one.
-fn decision(left: bool, has_data: bool, other_has_data: bool, smaller: bool) -> LineageDecision {
-    match (has_data, other_has_data) {
-        _ if left => LineageDecision::Follow,
-        (false, true) => LineageDecision::GiveWay,
-        (false, false) if !smaller => LineageDecision::GiveWay,
-        (true, true) if !smaller => LineageDecision::Wait,
-        _ => LineageDecision::GoOn,
+/// Decides what a node does when its cluster meets another one. `left` is the highest rank that other nodes of this
+/// cluster have given up. `smaller`: of the random IDs of the two clusters, this cluster has the smaller one.
+fn decision(left: Rank, ours: Side, theirs: Side, smaller: bool) -> LineageDecision {
+    match (ours.rank.cmp(&theirs.rank), ours.rank) {
+        _ if left > Rank::Nothing && left >= ours.rank => LineageDecision::Follow,
+        (Ordering::Less, _) => LineageDecision::GiveWay,
+        (Ordering::Equal, Rank::Nothing) if !smaller => LineageDecision::GiveWay,
+        (Ordering::Greater, _) | (Ordering::Equal, Rank::Nothing) => LineageDecision::GoOn,
+        // The other cluster may be empty, so it must not stop this one.
+        (Ordering::Equal, Rank::Metadata) if !theirs.knows_ranks => LineageDecision::Wait { here: false },
+        (Ordering::Equal, Rank::Metadata) if ours.is_alone != theirs.is_alone => {
+            LineageDecision::Wait { here: ours.is_alone }
+        }
+        (Ordering::Equal, _) => LineageDecision::Wait { here: !smaller },
     }
+}
+
+/// Reason why a node archives its replicas.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Outranked,
+    Operator,
 }
 
 /// A replica on this node, and the range that the other cluster has for the same store.
@@ -108,6 +176,13 @@ fn is_same_cluster(a: RangeId, b: RangeId) -> bool {
 }
 
 impl super::Host {
+    /// Makes `store` count as one with [metadata](base_kv_api::Coproc::holds_metadata) while `exists` returns true.
+    /// This is meant for metadata that the node keeps outside the store. `exists` may block. Call it before
+    /// [`Self::start`].
+    pub fn count_as_metadata(&self, store: &'static str, exists: impl Fn() -> bool + Send + Sync + 'static) {
+        self.inner.outside_metadata.lock().insert(store, Arc::new(exists));
+    }
+
     /// Decides what this node does after it has met another cluster with its own data for the same ranges, and does it.
     /// Call this function repeatedly while the range of the other cluster has a leader.
     ///
@@ -129,20 +204,25 @@ impl super::Host {
         // If the first release has begun to merge a range into the other cluster, the range stores nothing new any
         // more, so it counts as archived.
         let merged = pairs.iter().any(|(replica, _)| replica.machine.successor().is_some());
-        let left = merged || ours.iter().filter(is_mine).any(|side| side.left && side.holds);
-        let has_data = ours.iter().filter(is_mine).any(|side| side.holds);
+        let left = Side::of(ours.iter().filter(is_mine).filter(|side| side.left)).rank;
+        let left = if merged { Rank::Data } else { left };
         let is_theirs = |side: &&LineageReplica| {
             pairs.iter().any(|(replica, other)| replica.store == side.store && is_same_cluster(*other, side.range))
         };
-        let other_has_data = theirs.iter().filter(is_theirs).any(|side| side.holds && !side.left);
-        match decision(left, has_data, other_has_data, smaller) {
-            LineageDecision::GoOn if has_data && other_has_data => Ok(Met::Waits { here: false }),
+        let ours = Side::of(ours.iter().filter(is_mine));
+        let theirs = Side::of(theirs.iter().filter(is_theirs).filter(|side| !side.left));
+        match decision(left, ours, theirs, smaller) {
             LineageDecision::GoOn => Ok(Met::GoesOn),
-            LineageDecision::GiveWay => inner.leave(pairs, false).await.map(|_| Met::GaveWay),
-            LineageDecision::Follow => inner.leave(pairs, true).await.map(|_| Met::Archived),
-            LineageDecision::Wait => {
-                pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
-                Ok(Met::Waits { here: true })
+            LineageDecision::GiveWay => {
+                let at_most = if theirs.rank == Rank::Data { Rank::Metadata } else { Rank::Nothing };
+                inner.leave(pairs, at_most, Cause::Outranked).await.map(|_| Met::GaveWay)
+            }
+            LineageDecision::Follow => inner.leave(pairs, left, Cause::Operator).await.map(|_| Met::Archived),
+            LineageDecision::Wait { here } => {
+                if here {
+                    pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
+                }
+                Ok(Met::Waits { here })
             }
         }
     }
@@ -168,7 +248,7 @@ impl super::Host {
                 return Err(ExecuteError::Unfit { replica: replica.id, why });
             }
         }
-        inner.leave(pairs, true).await
+        inner.leave(pairs, Rank::Data, Cause::Operator).await
     }
 }
 
@@ -208,10 +288,18 @@ impl Inner {
         let failed = |cause: String| ExecuteError::Node { node, cause };
         let from = self.replicas.read().values().find(|replica| replica.range == mine).map(|replica| replica.id);
         let address = Address { range, from: from.unwrap_or_default(), to: leader };
-        let body = address.head(kind::LINEAGES, 0).freeze();
-        let asked = self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body, ASK_DEADLINE).await;
+        let mut body = address.head(kind::LINEAGES, 1);
+        body.put_u8(KNOWS_RANKS);
+        let asked = self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body.freeze(), ASK_DEADLINE).await;
         let told = asked.map_err(|error: Failed| failed(error.to_string()))?;
-        read_sides(told).map_err(|error| failed(error.to_string()))
+        let mut sides = read_sides(told).map_err(|error| failed(error.to_string()))?;
+        // If the node has returned to a cluster, its archives don't mean that this cluster is given up.
+        let used: Vec<_> =
+            sides.iter().filter(|side| !side.left).map(|side| (side.store.clone(), side.range)).collect();
+        sides.retain(|side| {
+            !side.left || !used.iter().any(|(store, range)| *store == side.store && is_same_cluster(*range, side.range))
+        });
+        Ok(sides)
     }
 
     /// Asks all other nodes that have replicas of the ranges in `pairs` which replicas they have, and whether these
@@ -243,26 +331,29 @@ impl Inner {
             if successor.is_some_and(|successor| successor.lineage != record.range.lineage)
                 && let Some(coproc) = self.registered(&record.store, record.range.id).and_then(|client| client.coproc())
             {
-                left.push((record, coproc));
+                let is_given_up = GivenUp::find(&*self.shared.log, Slot(record.counter))?.is_some();
+                left.push((record, coproc, if is_given_up { Rank::Metadata } else { Rank::Nothing }));
             }
         }
-        let data = Arc::clone(&self.shared.data);
+        let (data, outside) = (Arc::clone(&self.shared.data), self.outside_metadata.lock().clone());
         let read = off_thread(move || {
             let mut sides = Vec::new();
             for replica in replicas {
-                let (store, holds) = (replica.store.to_owned(), replica.machine.holds_data(replica.range)?);
-                sides.push(LineageReplica { store, range: replica.range, holds, left: false });
+                let (store, range) = (replica.store.to_owned(), replica.range);
+                let (rank, is_alone) = (rank_of(&replica, outside.get(replica.store))?, others(&replica).is_empty());
+                sides.push(LineageReplica { store, range, rank, left: false, is_alone, knows_ranks: true });
             }
-            for (Record { counter, store, range, .. }, coproc) in left {
-                let mut holds = false;
+            for (Record { counter, store, range, .. }, coproc, mut rank) in left {
                 data.view(&mut |all| {
                     let coproc = coproc.lock();
                     coproc.import(range, &Keys::new(Slot(counter), all), &[], &mut |_, _| {
-                        holds = coproc.keeps_data();
+                        if coproc.keeps_data() {
+                            rank = Rank::Data;
+                        }
                         Visit::Enough
                     })
                 })?;
-                sides.push(LineageReplica { store, range, holds, left: true });
+                sides.push(LineageReplica { store, range, rank, left: true, is_alone: false, knows_ranks: true });
             }
             Ok(sides)
         });
@@ -283,9 +374,9 @@ impl Inner {
         }
     }
 
-    /// Stops these replicas, and sets their data aside on disk in one write. If `with_data` is false, fails if one of
-    /// them has data.
-    async fn leave(&self, pairs: Vec<Pair>, with_data: bool) -> Result<Vec<ReplicaId>, ExecuteError> {
+    /// Stops these replicas, and sets their data aside on disk in one write. Fails if one of them has a higher rank
+    /// than `at_most`.
+    async fn leave(&self, pairs: Vec<Pair>, at_most: Rank, cause: Cause) -> Result<Vec<ReplicaId>, ExecuteError> {
         pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
         sleep(SETTLE).await;
         let mut slots = self.slots.lock().await;
@@ -300,8 +391,8 @@ impl Inner {
             }
             replica.stop("this node is joining another cluster").await;
         }
-        let archived = match self.save(&pairs, with_data).await {
-            Ok(None) => self.write_down_left(&mut slots, &pairs).await.map_err(ExecuteError::from),
+        let archived = match self.save(&pairs, at_most).await {
+            Ok(None) => self.write_down_left(&mut slots, &pairs, cause).await.map_err(ExecuteError::from),
             Ok(Some(replica)) => Err(ExecuteError::Unfit { replica, why: "has received data in the meantime" }),
             Err(error) => Err(error.into()),
         };
@@ -312,7 +403,7 @@ impl Inner {
         for (replica, successor) in &pairs {
             let (store, range, replica_id) = (replica.store, replica.range, replica.id);
             tracing::warn!(
-                store, %range, replica = %replica_id, %successor, with_data,
+                store, %range, replica = %replica_id, %successor, with_data = at_most == Rank::Data,
                 "archived the replica, because this node joins another cluster, which has its own data for the range"
             );
             self.complete(replica).await;
@@ -320,14 +411,19 @@ impl Inner {
         Ok(pairs.iter().map(|(replica, _)| replica.id).collect())
     }
 
-    /// Writes the applied entries of the stopped replicas in `pairs` to disk. If `with_data` is false, returns the
-    /// first replica that has data, applied or only in its Raft log.
-    async fn save(&self, pairs: &[Pair], with_data: bool) -> Result<Option<ReplicaId>, KvError> {
+    /// Writes the applied entries of the stopped replicas in `pairs` to disk. Returns the first replica with a higher
+    /// rank than `at_most`, counting the commands that are only in its Raft log.
+    async fn save(&self, pairs: &[Pair], at_most: Rank) -> Result<Option<ReplicaId>, KvError> {
         let replicas: Vec<Arc<Replica>> = pairs.iter().map(|(replica, _)| Arc::clone(replica)).collect();
+        let outside = self.outside_metadata.lock().clone();
         let found = off_thread(move || {
             for replica in replicas {
                 replica.machine.save()?;
-                if !with_data && (replica.machine.holds_data(replica.range)? || replica.may_get_data()?) {
+                if at_most < Rank::Data
+                    && (rank_of(&replica, outside.get(replica.store))? > at_most
+                        || replica.may_get_data()?
+                        || at_most < Rank::Metadata && replica.may_get_metadata()?)
+                {
                     return Ok(Some(replica.id));
                 }
             }
@@ -336,12 +432,13 @@ impl Inner {
         found.await.map_err(|error| KvError { doing: "archive a replica", cause: error.to_string() })?
     }
 
-    async fn write_down_left(&self, slots: &mut Slots, pairs: &[Pair]) -> Result<(), KvError> {
+    async fn write_down_left(&self, slots: &mut Slots, pairs: &[Pair], cause: Cause) -> Result<(), KvError> {
         let mut records = slots.records.clone();
         let (at, mut changes) = (self.shared.clock.wall(), Vec::new());
         for (replica, successor) in pairs {
             let slot = Slot(replica.id.counter);
             changes.push(Archived { at, successor: Some(*successor), fork: None }.change(slot));
+            changes.extend((cause == Cause::Operator).then(|| GivenUp.change(slot)));
             for record in records.iter_mut().filter(|record| record.counter == slot.0) {
                 record.state = State::Archived;
                 changes.push(Change::Put(slot_key(slot, RECORD), record.encode()));
@@ -383,13 +480,29 @@ impl Inner {
         Ok(lately && last.range.lineage == range.lineage)
     }
 
-    /// Returns the reply for a node that compares the data of two clusters: the replicas on this node, and whether each
-    /// of them has data.
-    pub(super) async fn answer_sides(&self) -> Result<BytesMut, Refusal> {
+    /// Returns the reply for a node that compares the data of two clusters: the replicas on this node, and their
+    /// ranks. `knows_ranks` says whether the release of that node knows metadata.
+    pub(super) async fn answer_sides(&self, knows_ranks: bool) -> Result<BytesMut, Refusal> {
+        let mut sides = self.sides().await.map_err(failed)?;
+        // An earlier release would give up its metadata for a cluster without data, unless it sees no replicas there.
+        if !knows_ranks && !sides.iter().any(|side| !side.left && side.rank == Rank::Data) {
+            sides.retain(|side| side.left);
+        }
         let mut done = wire::done(64);
-        put_sides(&mut done, &self.sides().await.map_err(failed)?);
+        put_sides(&mut done, &sides);
         Ok(done)
     }
+}
+
+/// Returns the rank of the applied content of a replica, and of the metadata that its store has `outside`. Blocks.
+fn rank_of(replica: &Replica, outside: Option<&MetadataCheck>) -> Result<Rank, KvError> {
+    Ok(if replica.machine.holds_data(replica.range)? {
+        Rank::Data
+    } else if replica.machine.holds_metadata()? || outside.is_some_and(|exists| exists()) {
+        Rank::Metadata
+    } else {
+        Rank::Nothing
+    })
 }
 
 /// Returns the addresses and nodes of the other members of a range.
@@ -407,21 +520,56 @@ mod tests {
     use crate::raft::applied_key;
     use crate::range::RangeSpec;
 
+    use LineageDecision::{Follow, GiveWay, GoOn, Wait};
+    use Rank::{Data, Metadata, Nothing};
+
+    fn side(rank: Rank) -> Side {
+        Side { rank, is_alone: false, knows_ranks: true }
+    }
+
+    /// Returns the decisions of the cluster with the smaller lineage, and of the other one.
+    fn both(smaller: Side, larger: Side) -> [LineageDecision; 2] {
+        [decision(Nothing, smaller, larger, true), decision(Nothing, larger, smaller, false)]
+    }
+
     #[test]
-    fn an_empty_lineage_gives_way_and_of_two_full_ones_the_larger_lineage_waits() {
-        let decisions = |smaller| {
-            [(false, false), (false, true), (true, false), (true, true)]
-                .map(|(has_data, other_has_data)| decision(false, has_data, other_has_data, smaller))
-        };
-        assert_eq!(
-            decisions(true),
-            [LineageDecision::GoOn, LineageDecision::GiveWay, LineageDecision::GoOn, LineageDecision::GoOn]
-        );
-        assert_eq!(
-            decisions(false),
-            [LineageDecision::GiveWay, LineageDecision::GiveWay, LineageDecision::GoOn, LineageDecision::Wait]
-        );
-        assert_eq!(decision(true, true, true, true), LineageDecision::Follow);
+    fn the_lower_rank_gives_way_and_of_equal_ranks_the_larger_lineage_yields() {
+        for (low, high) in [(Nothing, Metadata), (Nothing, Data), (Metadata, Data)] {
+            assert_eq!(both(side(low), side(high)), [GiveWay, GoOn]);
+            assert_eq!(both(side(high), side(low)), [GoOn, GiveWay]);
+        }
+        assert_eq!(both(side(Nothing), side(Nothing)), [GoOn, GiveWay]);
+        for rank in [Metadata, Data] {
+            assert_eq!(both(side(rank), side(rank)), [Wait { here: false }, Wait { here: true }]);
+        }
+    }
+
+    #[test]
+    fn a_lone_node_waits_if_both_clusters_have_only_metadata() {
+        let alone = |rank| Side { is_alone: true, ..side(rank) };
+        assert_eq!(both(alone(Metadata), side(Metadata)), [Wait { here: true }, Wait { here: false }]);
+        assert_eq!(both(side(Metadata), alone(Metadata)), [Wait { here: false }, Wait { here: true }]);
+        // Earlier releases decide by the lineage if both have data.
+        assert_eq!(both(alone(Data), side(Data)), [Wait { here: false }, Wait { here: true }]);
+    }
+
+    #[test]
+    fn a_node_follows_its_members_unless_it_would_lose_more_than_they_did() {
+        assert_eq!(decision(Data, side(Data), side(Data), true), Follow);
+        assert_eq!(decision(Metadata, side(Metadata), side(Metadata), true), Follow);
+        assert_eq!(decision(Metadata, side(Data), side(Metadata), true), GoOn);
+    }
+
+    #[test]
+    fn a_cluster_of_an_earlier_release_outranks_an_empty_one_and_stops_no_other() {
+        let mut out = BytesMut::new();
+        put_varint(&mut out, 1);
+        put_prefixed(&mut out, b"dist");
+        put_range(&mut out, &RangeId { id: 0, lineage: 2, epoch: 1 });
+        out.put_u8(0);
+        let earlier = Side::of(read_sides(Reader::new(out.freeze())).unwrap().iter());
+        assert_eq!(decision(Nothing, side(Nothing), earlier, true), GiveWay);
+        assert_eq!(decision(Nothing, side(Metadata), earlier, false), Wait { here: false });
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -446,11 +594,11 @@ mod tests {
 
     #[test]
     fn sides_survive_the_wire() {
-        let side = |store: &str, holds, left| {
+        let side = |store: &str, rank, left| {
             let range = RangeId { id: 1, lineage: 2, epoch: 3 };
-            LineageReplica { store: store.into(), range, holds, left }
+            LineageReplica { store: store.into(), range, rank, left, is_alone: !left, knows_ranks: true }
         };
-        let sides = [side("inbox", true, false), side("retain", false, true), side("dist", true, true)];
+        let sides = [side("inbox", Data, false), side("retain", Nothing, true), side("dist", Metadata, true)];
         let mut out = BytesMut::new();
         put_sides(&mut out, &sides);
         let bytes = out.freeze();

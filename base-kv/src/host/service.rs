@@ -217,7 +217,11 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
             });
             reply.send(wire::reply(told));
         }
-        kind::LINEAGES => answer(reply, async move { inner.answer_sides().await }),
+        kind::LINEAGES => {
+            // Releases up to 0.3.0 send nothing after the address.
+            let knows_ranks = !r.is_empty();
+            answer(reply, async move { inner.answer_sides(knows_ranks).await });
+        }
         kind::ROOM => {
             let bytes = r.u64()?;
             answer(reply, async move {

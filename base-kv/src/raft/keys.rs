@@ -36,6 +36,8 @@ pub(crate) const REPORT: u8 = 8;
 pub(crate) const ARCHIVED: u8 = 9;
 /// Kind byte of the key under which a node stores the estimated loss of a recovery that it carried out.
 pub(crate) const ESTIMATE: u8 = 10;
+/// Kind byte of a key that exists if an operator chose to archive the replica's cluster.
+pub(crate) const GIVEN_UP: u8 = 11;
 
 pub(crate) fn slot_key(slot: Slot, kind: u8) -> [u8; 9] {
     let mut key = [kind; 9];

@@ -207,6 +207,21 @@ impl Machine {
         Ok(holds)
     }
 
+    /// Checks whether this replica contains metadata, such as users.
+    pub(crate) fn holds_metadata(&self) -> Result<bool, KvError> {
+        let coproc = self.coproc.lock();
+        let mut holds = false;
+        self.read(&mut |keys| coproc.holds_metadata(keys).map(|found| holds = found))?;
+        Ok(holds)
+    }
+
+    /// Checks whether a log entry has a command that may add metadata.
+    pub(crate) fn may_add_metadata(&self, proposal: &Proposal) -> bool {
+        let coproc = self.coproc.lock();
+        let commands = proposal.parts().flatten().filter_map(|part| part.commands().ok());
+        commands.flat_map(|commands| commands.map_while(Result::ok)).any(|command| coproc.may_add_metadata(&command))
+    }
+
     /// Writes the effects of all applied log entries to disk. Must be called after [`Machine::close`].
     pub(crate) fn save(&self) -> Result<(), KvError> {
         if !self.is_written()? {

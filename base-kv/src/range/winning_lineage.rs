@@ -3,7 +3,7 @@
 //! has stopped.
 
 use super::replica::Replica;
-use crate::raft::LogId;
+use crate::raft::{LogId, Proposal};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use openraft::EntryPayload;
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ impl Replica {
         if before.is_none_or(|(_, until)| until <= Instant::now()) {
             tracing::warn!(
                 store = self.store, range = %self.range, %winner,
-                "another cluster has its own data for this range (`winner`). This node stores no new data in the range until the data of one of the two clusters is set aside. If both clusters have sessions or retained messages, an operator has to choose: see `hermod status`"
+                "another cluster has its own data for this range (`winner`). This node stores no new data in the range until the data of one of the two clusters is set aside. Unless one cluster gives way within seconds, an operator has to choose: see `hermod status`"
             );
             self.shared.changed();
         }
@@ -57,7 +57,7 @@ impl Replica {
         let winner = self.winning_lineage()?;
         Some(format!(
             "another cluster has its own data for this range, {winner}, so {} stores nothing new until the data of one cluster is set aside: run \
-             `hermod archive create` on a node of the cluster whose sessions and retained messages are to be set aside",
+             `hermod archive create` on a node of the cluster whose data is to be set aside",
             self.range
         ))
     }
@@ -95,10 +95,22 @@ impl Replica {
 
     /// Checks whether the Raft log contains commands that are not yet applied and may add data.
     pub(crate) fn may_get_data(&self) -> Result<bool, KvError> {
+        Ok(!self.unapplied()?.is_empty() && self.machine.keeps_data())
+    }
+
+    /// Checks whether the Raft log contains commands that are not yet applied and may add metadata.
+    pub(crate) fn may_get_metadata(&self) -> Result<bool, KvError> {
+        Ok(self.unapplied()?.iter().any(|proposal| self.machine.may_add_metadata(proposal)))
+    }
+
+    fn unapplied(&self) -> Result<Vec<Proposal>, KvError> {
         let (applied, _) = self.machine.members();
         let rest = self.log.entries(applied.map_or(0, |id| id.index + 1), u64::MAX)?;
-        let commands = rest.iter().any(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
-        Ok(commands && self.machine.keeps_data())
+        let proposals = rest.into_iter().filter_map(|entry| match entry.payload {
+            EntryPayload::Normal(proposal) => Some(proposal),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
+        Ok(proposals.collect())
     }
 
     /// Estimates how many acknowledged writes this replica lacks at most, from the write rate before the replica lost
