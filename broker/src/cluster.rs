@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | Which nodes are there, and what do they know about each other? | `network`, `certificates`, `membership`, `facts`, `names`, `known_nodes`, `clock` |
 //! | Which nodes have the replicas of a store? | `control`, `landscape`, `reports`, `balancer_settings`, `log_format`, `regions`, `other_cluster` |
-//! | What do operators see and change? | `findings`, `status`, `alarms`, `access_files`, `shared_settings`, `shared_users`, `balancer_changes`, `history_events` |
+//! | What do operators see and change? | `findings`, `status`, `alarms`, `access_files`, `shared_settings`, `shared_users`, `lineage`, `balancer_changes`, `history_events` |
 
 mod access_files;
 mod alarms;
@@ -19,6 +19,7 @@ mod findings;
 mod history_events;
 mod known_nodes;
 mod landscape;
+mod lineage;
 mod log_format;
 mod membership;
 mod names;
@@ -43,7 +44,7 @@ pub(crate) use facts::is_draining;
 pub(crate) use history_events::{Home, describe_member, log_recovery, range_recovered};
 pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};
-pub(crate) use other_cluster::run as watch_other_clusters;
+pub(crate) use other_cluster::{count_gossiped_metadata, run as watch_other_clusters};
 pub(crate) use regions::Active;
 pub(crate) use shared_settings::{AgreeError, SharedSettings};
 pub(crate) use shared_users::SharedUsers;

@@ -710,11 +710,7 @@ fn a_node_that_joins_brings_no_tokens_and_bans() -> io::Result<()> {
     let create = |to: Api<'_>, name: &str| -> io::Result<()> {
         ask(to, "POST", "/tokens", &json!({ "name": name, "role": "administer" }))?;
         ask(to, "POST", "/bans", &json!({ "kind": "client", "value": name }))?;
-        // From then on, the settings belong to a cluster.
-        let number = if name == "theirs" { 1 } else { 3 };
-        let file = scratch.path().join(format!("node{number}/tokens.json"));
-        let has_origin = || fs::read_to_string(&file).is_ok_and(|text| text.contains("\"origin\":{"));
-        wait_until("the settings have an origin", LIMIT, || Ok(has_origin()))
+        Ok(())
     };
     for node in [0, 1] {
         cluster.launch_with_seeds(node, &[0, 1])?;
@@ -722,6 +718,8 @@ fn a_node_that_joins_brings_no_tokens_and_bans() -> io::Result<()> {
     let serves = |cluster: &Cluster<'_>, node| cluster.get(node, "/ready").is_ok_and(|(status, _)| status == 200);
     wait_until("the cluster serves", LIMIT, || Ok(serves(&cluster, 0) && serves(&cluster, 1)))?;
     create(api(&cluster, 0), "theirs")?;
+    // With a session, the cluster outranks the other node.
+    persistent(cluster.mqtt(0), "device")?;
     cluster.launch_with_seeds(2, &[2])?;
     wait_until("the other node serves", LIMIT, || Ok(serves(&cluster, 2)))?;
     create(api(&cluster, 2), "own")?;

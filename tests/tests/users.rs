@@ -3,6 +3,7 @@
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, Daemon, Node, NodeSetup, Tool, accepts_clients, hermod, http, wait_until};
+use serde_json::Value;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
@@ -89,30 +90,72 @@ fn a_ban_applies_on_a_node_without_an_http_port() -> io::Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_node_that_joins_brings_no_users() -> io::Result<()> {
+/// Starts three clusters of one node. One gets a user, one stays empty, and one is an older trial with a user and an
+/// API token. The latter two join the first one, which has the smallest lineage or the largest.
+fn an_empty_node_and_a_trial_node_join(has_smallest_lineage: bool) -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup = ClusterSetup { voters: 1, arguments: vec![IN_USE.into()], ..ClusterSetup::of(3)? };
     let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
-    for (nodes, name) in [(&[0, 1][..], "theirs"), (&[2], "own")] {
-        for node in nodes {
-            cluster.launch_with_seeds(*node, nodes)?;
-        }
-        wait_until("the nodes serve", LIMIT, || Ok(nodes.iter().all(|node| serves(&cluster, *node).unwrap_or(false))))?;
-        add(&cluster, nodes[0], &[name])?;
-        // From then on, the users belong to a cluster.
-        let origin = scratch.path().join(format!("node{}/users/origin.json", nodes[0] + 1));
-        wait_until("the users have an origin", LIMIT, || Ok(origin.exists()))?;
+    let file = |node: usize, name: &str| scratch.path().join(format!("node{}/{name}", node + 1));
+    let lineage = |node| fs::read_to_string(file(node, "users/lineage.json")).ok()?.parse::<u64>().ok();
+    let mut nodes = [0, 1, 2];
+    nodes.iter().try_for_each(|node| cluster.launch_with_seeds(*node, &[*node]))?;
+    for node in nodes {
+        wait_until("the node serves", LIMIT, || Ok(serves(&cluster, node)? && lineage(node).is_some()))?;
     }
-    cluster.kill(2)?;
-    cluster.launch_with_seeds(2, &[0, 1, 2])?;
-    wait_until("the node serves again", LIMIT, || serves(&cluster, 2))?;
-    for node in 0..3 {
-        wait_until("all nodes have the users of the cluster", LIMIT, || {
-            Ok(user(&cluster, node, &["list"])? == "theirs\n")
-        })?;
+    nodes.sort_by_key(|node| lineage(*node));
+    if !has_smallest_lineage {
+        nodes.reverse();
     }
+    let [real, empty, trial] = nodes;
+    let password = add(&cluster, real, &["ann"])?;
+    add(&cluster, trial, &["tester"])?;
+    let body = r#"{"name":"trial","role":"administer"}"#;
+    let (_, created) = http(cluster.api(trial), "POST /api/v1/tokens", &[TOKEN], body, LIMIT)?;
+    let bearer = format!("Bearer {}", serde_json::from_str::<Value>(&created)?["token"].as_str().unwrap_or_default());
+    let accepts_token =
+        |at| Ok::<_, io::Error>(http(at, "GET /api/v1/users", &[("Authorization", &bearer)], "", LIMIT)?.0 == 200);
+    assert!(accepts_token(cluster.api(trial))?, "{created}");
+    let has_joined = |cluster: &Cluster<'_>, node| {
+        Ok(lineage(node) == lineage(real) && serves(cluster, node)? && user(cluster, node, &["list"])? == "ann\n")
+    };
+
+    for node in [empty, trial] {
+        cluster.kill(node)?;
+        // Release 0.3.0 has stored the time at which a cluster began.
+        fs::write(file(node, "users/origin.json"), "[1000,1]")?;
+    }
+    cluster.launch_with_seeds(empty, &[real, empty])?;
+    wait_until("the empty node has joined", LIMIT, || has_joined(&cluster, empty))?;
+
+    cluster.launch(trial)?;
+    wait_until("the trial node waits for an operator", LIMIT, || {
+        Ok(cluster.get(trial, "/ready").is_ok_and(|(_, why)| why.contains("hermod archive create")))
+    })?;
+    assert!(serves(&cluster, real)? && !accepts_token(cluster.api(real))?);
+    add(&cluster, real, &["bob"])?;
+    assert_eq!(user(&cluster, trial, &["list"])?, "tester\n");
+    user(&cluster, real, &["remove", "bob"])?;
+    wait_until("the trial is archived", LIMIT, || {
+        Ok(cluster.run(trial, &["archive", "create", "--yes"])?.0 == Some(0))
+    })?;
+    wait_until("the trial node has joined", LIMIT, || has_joined(&cluster, trial))?;
+    for node in nodes {
+        Client::connect(cluster.mqtt(node), &named("ann", &password))?;
+        assert!(!accepts_token(cluster.api(node))?);
+    }
+    assert_eq!(fs::read_dir(file(trial, "archived-settings"))?.count(), 2, "the users and the tokens are kept");
     Ok(())
+}
+
+#[test]
+fn nodes_with_larger_lineages_join_without_their_users_and_tokens() -> io::Result<()> {
+    an_empty_node_and_a_trial_node_join(true)
+}
+
+#[test]
+fn nodes_with_smaller_lineages_join_without_their_users_and_tokens() -> io::Result<()> {
+    an_empty_node_and_a_trial_node_join(false)
 }
 
 #[test]

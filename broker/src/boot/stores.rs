@@ -71,6 +71,7 @@ impl Stores {
         let retain = if network.cluster.is_some() { retain.in_cluster() } else { retain };
 
         let queues = StoreQueues { events: event_queues, routes_lost, read_by_publish: client(0) };
+        crate::cluster::count_gossiped_metadata(&host, config.data_dir.clone());
         host.start().await?;
         Ok(Self { host, dist: Arc::new(dist), inbox, retain: Arc::new(retain), events, queues, ranges })
     }

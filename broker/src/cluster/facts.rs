@@ -240,6 +240,12 @@ pub(crate) fn decode_replicas(bytes: Bytes) -> Result<Vec<ReplicaView>, WireErro
     Ok(replicas)
 }
 
+/// Returns the lineage of the first of these [encoded replicas](encode_replicas), without decoding the rest.
+pub(crate) fn decode_lineage(bytes: Bytes) -> Option<u64> {
+    let mut r = open(bytes).ok()?;
+    r.varint().and_then(|_id| r.varint()).ok()
+}
+
 /// Encodes, for each replica, the time from which on its Raft group (range) has had a majority. Omits replicas whose
 /// Raft group has no majority now.
 pub(crate) fn encode_working(replicas: &[ReplicaView]) -> Bytes {

@@ -59,6 +59,7 @@ impl Membership {
         stop: &CancellationToken,
     ) -> Result<Arc<Self>, JoinError> {
         log_format::publish(gossip, host);
+        super::lineage::publish_at_start(gossip, host);
         let balancer_changes = Arc::new(BalancerChanges::open(&config.data_dir, gossip.clone()));
         let balancers = super::STORES.into_iter().zip(config.state_store.stores()).map(|(store, (key, config))| {
             let settings = BalancerSettings::new(store, config.clone(), balancer_changes.changes());

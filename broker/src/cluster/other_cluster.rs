@@ -1,11 +1,15 @@
 //! Joins this cluster with another one that was created separately. Both clusters have the same ranges (Raft groups)
 //! with different data, so one cluster has to archive its data and copy that of the other.
 //!
-//! If one of the clusters has no sessions and no retained messages, it joins the other one automatically. If both
-//! clusters have such data, an operator chooses which cluster's data is archived.
+//! Sessions and retained messages outrank metadata (users, API tokens, bans, tenant settings and bridges), which
+//! outranks nothing. The cluster with the lower rank joins the other one automatically. If both have data, or both only
+//! metadata, an operator chooses which cluster is archived.
 
 use super::status::Status;
+use super::{lineage, shared_settings, shared_users};
+use base_kv::Host;
 use base_kv_api::{Met, OtherLineage};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -19,7 +23,18 @@ const STABLE: Duration = Duration::from_secs(2);
 /// Interval between two log messages that ask the operator to choose which cluster's data is archived.
 const REMIND_EVERY: Duration = Duration::from_secs(60);
 
-/// Checks regularly whether gossip has found another cluster. Joins that cluster if this cluster has no data, or if an
+/// The shared settings that count as metadata.
+const METADATA: [&str; 4] = ["tokens", "bans", "tenants", "bridges"];
+
+/// Makes the metadata that this node shares by gossip count when two clusters meet. Its files are the source, because
+/// another cluster may ask before the services have started.
+pub(crate) fn count_gossiped_metadata(host: &Host, data_dir: PathBuf) {
+    host.count_as_metadata(lineage::STORE, move || {
+        METADATA.iter().any(|name| shared_settings::are_stored(name, &data_dir)) || shared_users::are_stored(&data_dir)
+    });
+}
+
+/// Checks regularly whether gossip has found another cluster. Joins that cluster if it outranks this one, or if an
 /// operator has chosen to archive the data of this cluster. Ends when `stop` is cancelled.
 pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
     let mut seen: Option<(OtherLineage, Instant)> = None;
@@ -48,8 +63,8 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
             ),
             Ok(Met::Archived) => warn!(
                 other = leader,
-                "this node has archived the sessions and retained messages of its cluster, as an operator chose on \
-                 another node, and joins the cluster of node {leader}; `hermod archive import` adds the archived data \
+                "this node has archived the data of its cluster, as an operator chose on another node, and joins the \
+                 cluster of node {leader}; `hermod archive import` adds the archived sessions and retained messages \
                  to that cluster"
             ),
             Ok(Met::Waits { here }) => {
@@ -59,8 +74,8 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
                     warn!(
                         other = leader,
                         "this cluster is connected to the cluster of node {leader}, and both have sessions or retained \
-                         messages. So {waits} stores nothing new until you choose: run `hermod archive create` on a \
-                         node of the cluster whose data is to be archived"
+                         messages, or both have only settings such as users. So {waits} stores nothing new until you \
+                         choose: run `hermod archive create` on a node of the cluster whose data is to be archived"
                     );
                 }
             }

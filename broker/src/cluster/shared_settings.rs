@@ -4,11 +4,11 @@
 //! are newer than its own. This needs no majority, so operators can change settings even after the cluster has lost its
 //! majority.
 //!
-//! The settings of a cluster have an [`Origin`], which all its nodes know. A node that joins a cluster has none, or
-//! that of another cluster. It gives up its own settings and adopts those of the cluster. So a node that somebody else
-//! has set up can't bring its tokens and bans into the cluster.
+//! Settings belong to a [lineage](super::lineage), so a node that somebody else has set up can't bring its tokens and
+//! bans into the cluster.
 
-use base_cluster::{Cluster, Joined, MemberState};
+use super::lineage::{Lineages, Owner, Peer, Stamp};
+use base_cluster::{Cluster, MemberState};
 use base_types::NodeId;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -18,17 +18,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 const FORMAT: u64 = 1;
+/// Format in gossip that has the same fields, and that releases up to 0.3.0 ignore.
+const HIDDEN_FORMAT: u64 = 2;
 /// Maximum size of all settings of one kind, in bytes. A value that a node shares by gossip can have 1 MiB.
 const BYTES_MAX: usize = 900 << 10;
 /// Time within which the other nodes have to confirm a changed setting.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
-/// Time after which a node that has found the other nodes knows all their settings.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Time for which nodes keep a setting that has expired.
 const EXPIRED_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum size of all removed and expired settings, in bytes. The oldest ones are deleted beyond it. As long as the
@@ -56,23 +56,19 @@ impl Default for Entry {
 /// Settings of one kind, such as all bans, by key.
 pub(crate) type Entries = BTreeMap<String, Entry>;
 
-/// Beginning of the settings of a cluster: the time in milliseconds since 1970, and the node that drew it. If two
-/// clusters meet, the settings with the earlier origin win.
-pub(super) type Origin = (u64, NodeId);
-
-/// Settings of one kind with their origin.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// Settings of one kind, as a file or a value in gossip has them.
+#[derive(Debug, Default, PartialEq)]
 struct Settings {
-    entries: Arc<Entries>,
-    /// `None` on a node that has not been in a cluster yet.
-    origin: Option<Origin>,
+    entries: Entries,
+    stamp: Stamp,
+    /// Whether the release that wrote them knows lineages.
+    knows_lineages: bool,
 }
 
-/// Settings that a node shares by gossip.
-struct Shared {
-    settings: Settings,
-    /// Whether the release of the node knows origins.
-    knows_origins: bool,
+impl Settings {
+    fn peer(&self, node: NodeId, lineages: &Lineages) -> Peer {
+        lineages.peer(node, self.stamp, self.knows_lineages)
+    }
 }
 
 /// Reason why a changed setting is not in force on all nodes.
@@ -109,12 +105,9 @@ pub(crate) struct SharedSettings {
     me: NodeId,
     /// `None` on a node without a cluster.
     cluster: Option<Cluster>,
-    /// Time at which this process began to look for other nodes, in milliseconds since 1970.
-    started: u64,
     entries: watch::Sender<Arc<Entries>>,
-    /// Origin of the settings. Locked while this node writes their file, so that two changes can't write it at the same
-    /// time.
-    origin: Mutex<Option<Origin>>,
+    /// Locked while this node writes the file of the settings, so that two changes can't write it at the same time.
+    owner: Mutex<Owner>,
 }
 
 pub(super) fn now_millis() -> u64 {
@@ -126,15 +119,14 @@ pub(super) fn millis(time: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Adopts the earliest origin of other nodes, if it is earlier than `origin`. `started` is the time at which this
-/// process began to look for other nodes. Returns whether this node has joined an older cluster, and must give up its
-/// own settings.
-pub(super) fn adopt_origin(origin: &mut Option<Origin>, others: impl Iterator<Item = Origin>, started: u64) -> bool {
-    let earliest = others.min().filter(|theirs| origin.is_none_or(|mine| *theirs < mine));
-    let Some(earliest) = earliest else { return false };
-    *origin = Some(earliest);
-    // If the cluster is not older than this process, both began together.
-    earliest.0 < started
+fn file(name: &str, data_dir: &Path) -> PathBuf {
+    data_dir.join(format!("{name}.json"))
+}
+
+/// Returns whether the data directory has settings of this kind that are in force. Blocks.
+pub(super) fn are_stored(name: &str, data_dir: &Path) -> bool {
+    let (stored, now) = (std::fs::read(file(name, data_dir)).ok().and_then(|bytes| decode(&bytes)), now_millis());
+    stored.is_some_and(|settings| settings.entries.values().any(|entry| !has_ended(entry, now)))
 }
 
 /// Returns whether a setting expired more than 7 days ago.
@@ -174,9 +166,9 @@ impl SharedSettings {
         me: NodeId,
         cluster: Option<Cluster>,
     ) -> Arc<Self> {
-        let path = data_dir.join(format!("{name}.json"));
-        let settings = match std::fs::read(&path) {
-            Ok(bytes) => decode(&bytes).map(|shared| shared.settings).unwrap_or_else(|| {
+        let path = file(name, data_dir);
+        let mut settings = match std::fs::read(&path) {
+            Ok(bytes) => decode(&bytes).unwrap_or_else(|| {
                 warn!(
                     path = %path.display(),
                     "the file {} is damaged and is ignored; this node gets its {name} from other nodes that have them",
@@ -186,10 +178,17 @@ impl SharedSettings {
             }),
             Err(_) => Settings::default(),
         };
-        let (entries, origin) = (watch::Sender::new(Arc::clone(&settings.entries)), Mutex::new(settings.origin));
-        let started = cluster.as_ref().map_or_else(now_millis, |cluster| millis(cluster.started()));
-        let opened = Arc::new(Self { name, max, path, me, cluster, started, entries, origin });
-        opened.publish(&settings);
+        // A node without a cluster uses its settings whatever their stamp is, so they now belong to its own stores.
+        if cluster.is_none() && std::mem::take(&mut settings.stamp) != Stamp::default() {
+            let text = encode(&settings.entries, settings.stamp, FORMAT);
+            if let Err(error) = base_files::replace(&path, text.as_bytes()) {
+                warn!(%error, "this node can't write {}; check the disk", path.display());
+            }
+        }
+        let owner = Owner::new(settings.stamp, !settings.entries.is_empty());
+        let entries = watch::Sender::new(Arc::new(settings.entries));
+        let opened = Arc::new(Self { name, max, path, me, cluster, entries, owner: Mutex::new(owner) });
+        opened.publish(&owner);
         opened
     }
 
@@ -206,22 +205,20 @@ impl SharedSettings {
     /// Adopts newer settings of other nodes, until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(cluster) = &self.cluster else { return stop.cancelled().await };
-        let (mut facts, mut joined) = (cluster.facts(), cluster.joined());
-        let (settled_at, mut is_settled) = (Instant::now() + SETTLED_AFTER, false);
-        // Settings of the other nodes at the last look, and whether this node knew them all.
-        let mut seen: Option<(Vec<Bytes>, bool)> = None;
+        let (mut facts, mut members, mut joined) = (cluster.facts(), cluster.members(), cluster.joined());
+        // Settings of the other nodes, and the lineages of all nodes, at the last look.
+        let mut seen: Option<(Vec<(NodeId, Bytes)>, Lineages)> = None;
         loop {
-            let shared: Vec<Bytes> = {
+            let shared = {
                 let facts = facts.borrow_and_update();
                 let others = facts.iter().filter(|node| node.run().node != self.me);
-                others.filter_map(|node| node.get(self.name).cloned()).collect()
+                others.filter_map(|node| Some((node.run().node, node.get(self.name)?.clone()))).collect::<Vec<_>>()
             };
-            let has_joined = !matches!(*joined.borrow_and_update(), Joined::Looking { .. });
-            let now = (shared, has_joined && is_settled);
+            let now = (shared, Lineages::of(cluster));
             // Other values change several times a second, and decoding thousands of bans takes milliseconds.
             if seen.as_ref() != Some(&now) {
-                let others = now.0.iter().filter_map(|bytes| decode(bytes)).collect();
-                if let Err(error) = self.adopt(others, now.1).await {
+                let others = now.0.iter().filter_map(|(node, bytes)| Some((*node, decode(bytes)?))).collect();
+                if let Err(error) = self.adopt(others, &now.1).await {
                     warn!(
                         %error,
                         "this node can't store changed {}, so it has the old ones if it restarts without other nodes; \
@@ -235,27 +232,20 @@ impl SharedSettings {
                 () = stop.cancelled() => return,
                 changed = facts.changed() => if changed.is_err() { return },
                 changed = joined.changed() => if changed.is_err() { return },
-                () = sleep_until(settled_at), if !is_settled => is_settled = true,
+                changed = members.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// Adopts newer settings from `others`, and the origin of their settings if it is earlier. `is_settled` says
-    /// whether this node has found the other nodes, and knows their settings.
-    async fn adopt(&self, others: Vec<Shared>, is_settled: bool) -> Result<(), AgreeError> {
-        let all_know_origins = others.iter().all(|other| other.knows_origins);
-        self.change(|settings, now| {
-            let origins = others.iter().filter_map(|other| other.settings.origin);
-            if adopt_origin(&mut settings.origin, origins, self.started) {
-                settings.entries = Arc::default();
+    /// Follows the lineage of this node, and adopts newer settings from those of `others` that have the same one.
+    async fn adopt(&self, others: Vec<(NodeId, Settings)>, lineages: &Lineages) -> Result<(), AgreeError> {
+        self.change(|entries, owner, now| {
+            let peers: Vec<Peer> = others.iter().map(|(node, settings)| settings.peer(*node, lineages)).collect();
+            if owner.follow(lineages, &peers, || !entries.is_empty()) {
+                entries.clear();
             }
-            // During an upgrade, nodes of the earlier release share their changes without an origin.
-            let same = others.iter().filter(|other| other.settings.origin == settings.origin);
-            let newer = same.flat_map(|other| other.settings.entries.iter());
-            merge(Arc::make_mut(&mut settings.entries), newer.map(|(key, entry)| (key.clone(), entry.clone())), now);
-            if settings.origin.is_none() && is_settled && all_know_origins {
-                settings.origin = Some((now, self.me));
-            }
+            let same = others.into_iter().zip(peers).filter(|(_, peer)| owner.shares_with(peer));
+            merge(entries, same.flat_map(|((_, settings), _)| settings.entries), now);
         })
         .await
     }
@@ -295,30 +285,26 @@ impl SharedSettings {
         after.extend(new.iter().cloned());
         tidy(&mut after, now);
         let count = |entries: &Entries| entries.values().filter(|entry| !has_ended(entry, now)).count();
-        let size = |entries: &Arc<Entries>| encode(&Settings { entries: Arc::clone(entries), origin: None }).len();
-        let (after, max) = (Arc::new(after), self.max.max(count(&before)));
+        let size = |entries: &Entries| encode(entries, Stamp::default(), FORMAT).len();
+        let max = self.max.max(count(&before));
         // Two nodes may have taken the last room at the same time. Then settings can still be removed.
         if count(&after) > max || size(&after) > BYTES_MAX && size(&after) > size(&before) {
             let why = format!("a cluster can have up to {} {} with {BYTES_MAX} bytes together", self.max, self.name);
             return Err(AgreeError::TooLarge(why));
         }
         let versions: Vec<_> = new.iter().map(|(key, entry)| (key.clone(), entry.version)).collect();
-        self.change(|settings, now| {
-            merge(Arc::make_mut(&mut settings.entries), new, now);
-            // A change on a node without a cluster does not belong to the former cluster of the node.
-            settings.origin = settings.origin.filter(|_| self.cluster.is_some());
-        })
-        .await?;
+        self.change(|entries, _, now| merge(entries, new, now)).await?;
         self.confirmed(&versions).await
     }
 
-    /// Waits until all live nodes have confirmed these versions of settings by gossip, or newer ones.
+    /// Waits until all live nodes of this cluster have confirmed these versions of settings by gossip, or newer ones.
     async fn confirmed(&self, versions: &[(String, (u64, NodeId))]) -> Result<(), AgreeError> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let mut facts = cluster.facts();
-        let missing = || {
+        let missing = |owner: Owner| {
             let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
-            let has_all = |Shared { settings, .. }: &Shared| {
+            let lineages = Lineages::of(cluster);
+            let has_all = |settings: &Settings| {
                 let has = |(key, version): &(String, _)| {
                     settings.entries.get(key).is_some_and(|entry| entry.version >= *version)
                 };
@@ -327,46 +313,54 @@ impl SharedSettings {
             // A node of an earlier release does not share these settings, so the change does not wait for it.
             let shared = |node| facts.get(node, self.name).and_then(|bytes| decode(bytes));
             let live = members.nodes.values().filter(|member| matches!(member.state, MemberState::Alive));
-            let late = live.filter(|member| shared(member.run.node).is_some_and(|shared| !has_all(&shared)));
+            let is_late =
+                |node| shared(node).is_some_and(|it| owner.waits_for(&it.peer(node, &lineages)) && !has_all(&it));
+            let late = live.filter(|member| is_late(member.run.node));
             late.map(|member| member.addr.to_string()).collect::<Vec<_>>()
         };
         let all = async {
-            while !missing().is_empty() {
+            while !missing(self.owner().await).is_empty() {
                 if facts.changed().await.is_err() {
                     return;
                 }
             }
         };
         if timeout(CONFIRMED_WITHIN, all).await.is_err() {
-            return Err(AgreeError::Unconfirmed(missing().join(", ")));
+            return Err(AgreeError::Unconfirmed(missing(self.owner().await).join(", ")));
         }
         let is_in_force = |(key, version): &(String, _)| self.get(key).version == *version;
         if versions.iter().all(is_in_force) { Ok(()) } else { Err(AgreeError::Conflict) }
     }
 
+    async fn owner(&self) -> Owner {
+        *self.owner.lock().await
+    }
+
     /// Changes the settings of this node: writes them to the disk, and then puts them into force and shares them.
-    async fn change(&self, change: impl FnOnce(&mut Settings, u64)) -> Result<(), AgreeError> {
-        let mut origin = self.origin.lock().await;
-        let before = Settings { entries: Arc::clone(&self.entries.borrow()), origin: *origin };
-        let mut settings = before.clone();
-        change(&mut settings, now_millis());
-        if settings == before {
+    async fn change(&self, change: impl FnOnce(&mut Entries, &mut Owner, u64)) -> Result<(), AgreeError> {
+        let mut locked = self.owner.lock().await;
+        let before = Arc::clone(&self.entries.borrow());
+        let (mut entries, mut owner) = (Entries::clone(&before), *locked);
+        change(&mut entries, &mut owner, now_millis());
+        if entries == *before && owner == *locked {
             return Ok(());
         }
-        let (path, text) = (self.path.clone(), encode(&settings));
-        let written =
-            base_task::critical("shared settings").spawn_blocking(move || base_files::replace(&path, text.as_bytes()));
-        let written = written.await.unwrap_or_else(|e| Err(e.into()));
+        let (path, text) = (self.path.clone(), encode(&entries, owner.stamp(), FORMAT));
+        let written = owner.write(self.name, &self.path, move || base_files::replace(&path, text.as_bytes())).await;
         // Other nodes have the changed setting, so it comes into force here even if the disk fails.
-        *origin = settings.origin;
-        self.entries.send_replace(Arc::clone(&settings.entries));
-        self.publish(&settings);
+        *locked = owner;
+        if entries != *before {
+            self.entries.send_replace(Arc::new(entries));
+        }
+        self.publish(&owner);
         written.map_err(|error| AgreeError::Write { path: self.path.clone(), error })
     }
 
-    fn publish(&self, settings: &Settings) {
+    fn publish(&self, owner: &Owner) {
         let Some(cluster) = &self.cluster else { return };
-        if let Err(error) = cluster.publish(self.name, Bytes::from(encode(settings))) {
+        let format = if owner.has_earlier_releases() { FORMAT } else { HIDDEN_FORMAT };
+        let text = encode(&self.entries.borrow(), owner.stamp(), format);
+        if let Err(error) = cluster.publish(self.name, Bytes::from(text)) {
             warn!(
                 %error,
                 "this node can't share its changed {} by gossip, so other nodes keep the old ones; restart this node",
@@ -386,15 +380,16 @@ fn merge(entries: &mut Entries, others: impl IntoIterator<Item = (String, Entry)
     tidy(entries, now);
 }
 
-fn encode(Settings { entries, origin }: &Settings) -> String {
+fn encode(entries: &Entries, Stamp { lineage, origin }: Stamp, format: u64) -> String {
     let each = entries.iter().map(|(key, Entry { value, version: (at, node) })| {
         (key.clone(), json!({ "value": value, "atMillis": at, "node": node.to_string() }))
     });
     let origin = origin.map(|(at, node)| json!({ "atMillis": at, "node": node.to_string() }));
-    json!({ "format": FORMAT, "entries": each.collect::<Map<_, _>>(), "origin": origin }).to_string()
+    json!({ "format": format, "entries": each.collect::<Map<_, _>>(), "origin": origin, "lineage": lineage })
+        .to_string()
 }
 
-fn decode(bytes: &[u8]) -> Option<Shared> {
+fn decode(bytes: &[u8]) -> Option<Settings> {
     let json: Value = serde_json::from_slice(bytes).ok()?;
     let version = |json: &Value| {
         let node = NodeId(u64::from_str_radix(json["node"].as_str()?, 16).ok()?);
@@ -403,10 +398,10 @@ fn decode(bytes: &[u8]) -> Option<Shared> {
     let entry = |(key, json): (&String, &Value)| {
         Some((key.clone(), Entry { value: json["value"].clone(), version: version(json)? }))
     };
-    let entries: Entries =
-        json["entries"].as_object().filter(|_| json["format"] == FORMAT)?.iter().map(entry).collect::<Option<_>>()?;
-    let settings = Settings { entries: Arc::new(entries), origin: json.get("origin").and_then(version) };
-    Some(Shared { settings, knows_origins: json.get("origin").is_some() })
+    let is_known = json["format"] == FORMAT || json["format"] == HIDDEN_FORMAT;
+    let entries = json["entries"].as_object().filter(|_| is_known)?.iter().map(entry).collect::<Option<_>>()?;
+    let stamp = Stamp { lineage: json["lineage"].as_u64(), origin: json.get("origin").and_then(version) };
+    Some(Settings { entries, stamp, knows_lineages: json.get("lineage").is_some() })
 }
 
 #[cfg(test)]
@@ -419,24 +414,24 @@ mod tests {
         SharedSettings::open("bans", 2, folder, NodeId(0xab), None)
     }
 
-    /// Returns the settings that another node shares: one entry, written at the time `at`.
-    fn other(key: &str, value: Value, at: u64, origin: Option<Origin>) -> Shared {
+    /// Lets a node of the cluster `mine` see a node of the cluster `theirs` with one entry, written at the time `at`.
+    async fn meet(settings: &SharedSettings, [mine, theirs]: [u64; 2], key: &str, value: Value, at: u64) {
         let entries = Entries::from([(key.to_owned(), Entry { value, version: (at, NodeId(1)) })]);
-        Shared { settings: Settings { entries: Arc::new(entries), origin }, knows_origins: true }
+        let other = Settings { entries, stamp: Stamp { lineage: Some(theirs), origin: None }, knows_lineages: true };
+        settings.adopt(vec![(NodeId(1), other)], &Lineages::with_replica(mine)).await.unwrap();
     }
 
     #[test]
     fn settings_are_read_as_they_were_written() {
         let entry = |value| Entry { value, version: (1_800_000_000_000, NodeId(0xab)) };
         let entries = Entries::from([("a/b".into(), entry(json!({ "x": 5 }))), ("removed".into(), entry(Value::Null))]);
-        for origin in [None, Some((1_800_000_000_000, NodeId(7)))] {
-            let settings = Settings { entries: Arc::new(entries.clone()), origin };
-            let read = decode(encode(&settings).as_bytes()).unwrap();
-            assert!(read.knows_origins && read.settings == settings);
+        let stamped = Stamp { lineage: Some(u64::MAX), origin: Some((1_800_000_000_000, NodeId(7))) };
+        for (stamp, format) in [(Stamp::default(), FORMAT), (stamped, HIDDEN_FORMAT)] {
+            let read = decode(encode(&entries, stamp, format).as_bytes()).unwrap();
+            assert_eq!(read, Settings { entries: entries.clone(), stamp, knows_lineages: true });
         }
-        // The first release wrote no origin.
-        assert!(!decode(br#"{"format":1,"entries":{}}"#).unwrap().knows_origins);
-        for damaged in ["", "{}", r#"{"format":2,"entries":{}}"#, r#"{"format":1,"entries":{"a":{}}}"#] {
+        assert!(!decode(br#"{"format":1,"entries":{},"origin":null}"#).unwrap().knows_lineages);
+        for damaged in ["", "{}", r#"{"format":3,"entries":{}}"#, r#"{"format":1,"entries":{"a":{}}}"#] {
             assert!(decode(damaged.as_bytes()).is_none(), "{damaged}");
         }
     }
@@ -451,7 +446,7 @@ mod tests {
         settings.set("a", Value::Null).await.unwrap();
         settings.set("c", json!(3)).await.unwrap();
         // Another node still has the removed setting.
-        settings.adopt(vec![other("a", json!(1), 5, None)], false).await.unwrap();
+        meet(&settings, [7, 7], "a", json!(1), 5).await;
         let again = alone(folder.path());
         assert_eq!((again.get("a").value, again.get("c").value), (Value::Null, json!(3)));
     }
@@ -475,8 +470,9 @@ mod tests {
         settings.set("a", json!(1)).await.unwrap();
         settings.set("b", json!(2)).await.unwrap();
         // Other nodes have added settings at the same time.
-        let added = ["c", "d"].map(|key| other(key, json!(3), 5, None));
-        settings.adopt(added.into(), false).await.unwrap();
+        for key in ["c", "d"] {
+            meet(&settings, [7, 7], key, json!(3), 5).await;
+        }
         settings.set("a", Value::Null).await.unwrap();
         assert!(matches!(settings.set("e", json!(5)).await, Err(AgreeError::TooLarge(_))));
         assert_eq!((settings.get("a").value, settings.get("d").value), (Value::Null, json!(3)));
@@ -487,9 +483,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let settings = alone(folder.path());
         let year = 365 * 24 * HOUR;
-        settings.adopt(vec![other("a", Value::Null, now_millis() - year, None)], false).await.unwrap();
+        meet(&settings, [7, 7], "a", Value::Null, now_millis() - year).await;
         settings.set("b", json!(2)).await.unwrap();
-        settings.adopt(vec![other("a", json!(1), now_millis() - year - HOUR, None)], false).await.unwrap();
+        meet(&settings, [7, 7], "a", json!(1), now_millis() - year - HOUR).await;
         assert_eq!(settings.get("a").value, Value::Null);
     }
 
@@ -506,38 +502,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_joins_gives_up_its_settings() {
+    async fn a_node_archives_its_settings_when_its_lineage_changes() {
         let folder = tempfile::tempdir().unwrap();
         let settings = alone(folder.path());
+        let keys = || settings.entries().borrow().keys().cloned().collect::<Vec<_>>();
         settings.set("own", json!(1)).await.unwrap();
-        let cluster = Some((now_millis() - HOUR, NodeId(1)));
-        settings.adopt(vec![other("theirs", json!(2), 5, cluster)], true).await.unwrap();
-        let entries = settings.entries().borrow().clone();
-        assert_eq!(entries.keys().collect::<Vec<_>>(), ["theirs"]);
-        // Another node joins later, with settings that are newer.
-        let later = Some((now_millis(), NodeId(2)));
-        for origin in [None, later] {
-            settings.adopt(vec![other("new", json!(3), now_millis(), origin)], true).await.unwrap();
-        }
-        assert_eq!(settings.entries().borrow().len(), 1);
+        meet(&settings, [7, 8], "theirs", json!(2), 5).await;
+        assert_eq!(keys(), ["own"]);
+        meet(&settings, [8, 8], "theirs", json!(2), 5).await;
+        assert_eq!(keys(), ["theirs"]);
+        let archived = std::fs::read_dir(folder.path().join("archived-settings")).unwrap().next().unwrap().unwrap();
+        assert!(decode(&std::fs::read(archived.path()).unwrap()).unwrap().entries.contains_key("own"));
     }
 
     #[tokio::test]
-    async fn nodes_that_begin_together_share_their_settings() {
+    async fn a_node_without_a_cluster_drops_the_stamp_of_its_former_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        meet(&alone(folder.path()), [7, 7], "a", json!(1), 5).await;
+        alone(folder.path());
+        let stored = decode(&std::fs::read(file("bans", folder.path())).unwrap()).unwrap();
+        assert_eq!((stored.stamp, stored.entries.len()), (Stamp::default(), 1));
+    }
+
+    #[tokio::test]
+    async fn removed_settings_are_no_metadata() {
         let folder = tempfile::tempdir().unwrap();
         let settings = alone(folder.path());
-        settings.set("own", json!(1)).await.unwrap();
-        settings.adopt(vec![other("new", json!(2), 5, None)], false).await.unwrap();
-        let began = Some((now_millis() + HOUR, NodeId(1)));
-        settings.adopt(vec![other("theirs", json!(3), 5, began)], true).await.unwrap();
-        assert_eq!(settings.entries().borrow().len(), 3);
+        settings.set("a", json!(1)).await.unwrap();
+        assert!(are_stored("bans", folder.path()));
+        settings.set("a", Value::Null).await.unwrap();
+        assert!(!are_stored("bans", folder.path()));
     }
 
     #[tokio::test]
     async fn an_entry_is_deleted_long_after_its_end() {
         let folder = tempfile::tempdir().unwrap();
         let settings = alone(folder.path());
-        settings.adopt(vec![other("old", json!({ "untilMillis": 1000 }), 500, None)], false).await.unwrap();
+        meet(&settings, [7, 7], "old", json!({ "untilMillis": 1000 }), 500).await;
         assert!(settings.entries().borrow().is_empty());
     }
 }

@@ -5,9 +5,10 @@
 //! digests differ fetches the parts that it lacks. So gossip carries 2 KB for each change, however many users there
 //! are, and operators can change users even after the cluster has lost its majority.
 //!
-//! As with [other settings](super::shared_settings), a node that joins a cluster gives up its own users.
+//! The users belong to a [lineage](super::lineage), so a node that joins another cluster archives its own.
 
-use super::shared_settings::{AgreeError, Origin, adopt_origin, millis, now_millis};
+use super::lineage::{Lineages, Owner, Peer, Stamp};
+use super::shared_settings::{AgreeError, now_millis};
 use base_cluster::{Cluster, Joined, MemberState};
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
 use base_types::{NodeId, NodeRun, TenantId};
@@ -31,22 +32,34 @@ const FOLDER: &str = "users";
 /// Gossip key of a node's [`Summary`].
 const KEY: &str = "users";
 const ORIGIN_FILE: &str = "origin.json";
+const LINEAGE_FILE: &str = "lineage.json";
 /// Time between two comparisons with the digests of other nodes.
 const EVERY: Duration = Duration::from_millis(500);
 /// Time limit for the answer of another node.
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Time within which all live nodes have to confirm a change.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
-/// Time after which a node that has found the other nodes knows whether their users have an origin.
+/// Time for which a starting node waits for the users of other nodes.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Digests of the users of a node, which it shares by gossip.
 #[derive(Serialize, Deserialize)]
 struct Summary {
-    /// Time and node of the [`Origin`].
+    /// Time and node of [`Stamp::origin`].
     origin: Option<(u64, u64)>,
-    /// Digest of each part of the users.
-    parts: Vec<u64>,
+    /// Digest of each part of the users, for releases up to 0.3.0. These ignore a summary without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parts: Option<Vec<u64>>,
+    lineage: Option<u64>,
+    /// Digest of each part of the users. `None` from a release that knows no lineages.
+    digests: Option<Vec<u64>>,
+}
+
+impl Summary {
+    fn peer(&self, node: NodeId, lineages: &Lineages) -> Peer {
+        let stamp = Stamp { lineage: self.lineage, origin: self.origin.map(|(at, node)| (at, NodeId(node))) };
+        lineages.peer(node, stamp, self.digests.is_some())
+    }
 }
 
 /// Request of another node.
@@ -69,10 +82,8 @@ pub(crate) struct SharedUsers {
     mesh: Arc<dyn Mesh>,
     /// `None` on a node without a cluster.
     cluster: Option<Cluster>,
-    /// Time at which this process began to look for other nodes, in milliseconds since 1970.
-    started: u64,
-    /// Origin of the users. Locked while this node writes their files, so that two changes can't write the same file.
-    origin: Mutex<Option<Origin>>,
+    /// Locked while this node writes the files of the users, so that two changes can't write the same file.
+    owner: Mutex<Owner>,
     /// Notified when users were removed or changed, so that their clients may have to leave.
     ended: watch::Sender<()>,
     /// Whether this node has compared its users with all live nodes after its start.
@@ -92,14 +103,22 @@ impl SharedUsers {
             users.merge(read::<Vec<UserChange>>(&file(&folder, part)).unwrap_or_default());
         }
         let origin = read::<(u64, u64)>(&folder.join(ORIGIN_FILE)).map(|(at, node)| (at, NodeId(node)));
+        let mut stamp = Stamp { lineage: read(&folder.join(LINEAGE_FILE)), origin };
+        // A node without a cluster uses its users whatever their stamp is, so they now belong to its own stores.
+        if cluster.is_none()
+            && std::mem::take(&mut stamp) != Stamp::default()
+            && let Err(error) = write_stamp(&folder, stamp)
+        {
+            warn!(%error, "this node can't write to {}; check the disk", folder.display());
+        }
+        let owner = Mutex::new(Owner::new(stamp, has_changes(&users)));
         let opened = Arc::new(Self {
             users,
             folder,
             me: mesh.me().node,
-            started: cluster.as_ref().map_or_else(now_millis, |cluster| millis(cluster.started())),
             mesh: Arc::clone(&mesh),
             cluster,
-            origin: Mutex::new(origin),
+            owner,
             ended: watch::Sender::default(),
             is_current: watch::Sender::default(),
         });
@@ -125,7 +144,6 @@ impl SharedUsers {
     /// Fetches changes that this node has missed from other nodes, until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(cluster) = &self.cluster else { return stop.cancelled().await };
-        let settled_at = Instant::now() + SETTLED_AFTER;
         let mut every = interval(EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Summary of each node with which this node has compared its users.
@@ -135,58 +153,44 @@ impl SharedUsers {
                 () = stop.cancelled() => return,
                 _ = every.tick() => {}
             }
-            let others = summaries(cluster);
-            let has_joined = !matches!(*cluster.joined().borrow(), Joined::Looking { .. });
-            let may_begin = has_joined && Instant::now() >= settled_at;
-            if self.adopt_origin(others.values().map(|(_, summary)| summary), may_begin).await {
+            let (others, lineages) = (summaries(cluster), Lineages::of(cluster));
+            let peers: Vec<Peer> = others.iter().map(|(node, (_, summary))| summary.peer(*node, &lineages)).collect();
+            if self.follow(&lineages, &peers).await {
                 compared.clear();
             }
-            let mine = origin_of(&*self.origin.lock().await);
-            let mut is_current = has_joined && knows_all(cluster);
-            for (node, (bytes, summary)) in others {
-                if compared.get(&node) == Some(&bytes) {
+            let owner = *self.owner.lock().await;
+            let has_joined = !matches!(*cluster.joined().borrow(), Joined::Looking { .. });
+            let mut is_current = has_joined && knows_all(cluster) && owner.stamp().lineage.is_some();
+            for ((node, (bytes, summary)), peer) in others.into_iter().zip(peers) {
+                if !owner.shares_with(&peer) || compared.get(&node) == Some(&bytes) {
                     continue;
                 }
-                let parts = self.digests_at_start(node).await.unwrap_or(summary.parts);
-                if summary.origin == mine && self.fetch(node, &parts).await {
+                let parts = self.digests_at_start(node).await.or(summary.digests).or(summary.parts);
+                if self.fetch(node, &parts.unwrap_or_default()).await {
                     compared.insert(node, bytes);
                 } else {
                     is_current = false;
                 }
             }
-            self.publish(cluster, mine);
+            self.publish(cluster, &owner);
             if is_current {
                 self.is_current.send_replace(true);
             }
         }
     }
 
-    /// Adopts the origin of the other nodes' users if it is earlier. Returns whether this node has given up its own
-    /// users. Without any origin, this node draws one if `may_begin`.
-    async fn adopt_origin(&self, others: impl Iterator<Item = &Summary>, may_begin: bool) -> bool {
-        let mut origin = self.origin.lock().await;
-        let before = *origin;
-        let others = others.filter_map(|summary| summary.origin.map(|(at, node)| (at, NodeId(node))));
-        let gives_up = adopt_origin(&mut origin, others, self.started);
-        if origin.is_none() && may_begin {
-            *origin = Some((now_millis(), self.me));
-        }
-        if *origin == before {
-            return false;
-        }
+    /// Follows the lineage of this node. Returns whether this node has given up its own users.
+    async fn follow(&self, lineages: &Lineages, peers: &[Peer]) -> bool {
+        let mut owner = self.owner.lock().await;
+        let before = *owner;
+        let gives_up = owner.follow(lineages, peers, || has_changes(&self.users));
         if gives_up {
             self.users.clear();
             self.ended.send_replace(());
         }
-        let (folder, origin) = (self.folder.clone(), origin_of(&origin));
-        let written = blocking(move || {
-            // If the process ends here, it joins the cluster again after its next start.
-            if gives_up && folder.exists() {
-                std::fs::remove_dir_all(&folder)?;
-            }
-            write(&folder, &folder.join(ORIGIN_FILE), &origin)
-        });
-        if let Err(error) = written.await {
+        if *owner != before
+            && let Err(error) = self.store(&mut owner, Vec::new()).await
+        {
             self.warn_unwritten(&error);
         }
         gives_up
@@ -215,8 +219,10 @@ impl SharedUsers {
         true
     }
 
-    fn publish(&self, cluster: &Cluster, origin: Option<(u64, u64)>) {
-        let summary = Summary { origin, parts: self.users.digests() };
+    fn publish(&self, cluster: &Cluster, owner: &Owner) {
+        let (stamp, digests) = (owner.stamp(), self.users.digests());
+        let parts = owner.has_earlier_releases().then(|| digests.clone());
+        let summary = Summary { origin: origin_of(stamp), parts, lineage: stamp.lineage, digests: Some(digests) };
         let shared = serde_json::to_vec(&summary).map(|text| cluster.publish(KEY, text));
         if let Ok(Err(error)) = shared {
             warn!(%error, "this node can't share the digests of its users by gossip; restart this node");
@@ -275,9 +281,16 @@ impl SharedUsers {
             // A node that has just failed counts as live for some seconds.
             let members = cluster.members().borrow().clone();
             let live = members.live_peers().filter(|member| matches!(member.state, MemberState::Alive));
-            let missing = live.filter(|member| !confirmed.contains(&member.run.node));
-            let told = missing.map(async |member| (member, self.call(member.run.node, &request).await));
-            let mut late = Vec::new();
+            let (owner, lineages, summaries) = (*self.owner.lock().await, Lineages::of(cluster), summaries(cluster));
+            let (mut missing, mut late) = (Vec::new(), Vec::new());
+            for member in live.filter(|member| !confirmed.contains(&member.run.node)) {
+                match summaries.get(&member.run.node).map(|(_, summary)| summary.peer(member.run.node, &lineages)) {
+                    Some(peer) if owner.shares_with(&peer) => missing.push(member),
+                    Some(peer) if !owner.waits_for(&peer) => {}
+                    _ => late.push(format!("{} (starts, or runs an earlier release)", member.addr)),
+                }
+            }
+            let told = missing.into_iter().map(async |member| (member, self.call(member.run.node, &request).await));
             for (member, answer) in join_all(told).await {
                 match answer {
                     Ok(_) => _ = confirmed.insert(member.run.node),
@@ -304,21 +317,36 @@ impl SharedUsers {
 
     /// Puts changes into force on this node, and writes them to the disk.
     async fn apply(&self, changes: Vec<UserChange>) -> io::Result<()> {
-        let mut origin = self.origin.lock().await;
+        self.merge(&mut *self.owner.lock().await, changes).await
+    }
+
+    /// Like [`Self::apply`], for changes that another node has sent. Returns `false`, and changes nothing, unless that
+    /// node belongs to the same cluster.
+    async fn apply_from(&self, node: NodeId, changes: Vec<UserChange>) -> io::Result<bool> {
+        let mut owner = self.owner.lock().await;
+        let peer = |cluster| Some(summaries(cluster).get(&node)?.1.peer(node, &Lineages::of(cluster)));
+        if !self.cluster.as_ref().and_then(peer).is_some_and(|peer| owner.shares_with(&peer)) {
+            return Ok(false);
+        }
+        self.merge(&mut owner, changes).await.map(|()| true)
+    }
+
+    async fn merge(&self, owner: &mut Owner, changes: Vec<UserChange>) -> io::Result<()> {
         let merged = self.users.merge(changes);
         if merged.has_old_users {
             self.ended.send_replace(());
         }
-        if self.cluster.is_none() && origin.take().is_some() {
-            // Users that were changed on a node without a cluster do not belong to the former cluster of the node.
-            let path = self.folder.join(ORIGIN_FILE);
-            blocking(move || std::fs::remove_file(path)).await?;
-        }
-        let (folder, users) = (self.folder.clone(), self.users.clone());
-        blocking(move || {
-            merged.parts.iter().try_for_each(|part| write(&folder, &file(&folder, *part), &users.part(*part)))
-        })
-        .await
+        self.store(owner, merged.parts.into_iter().collect()).await
+    }
+
+    /// Writes these parts of the users to the disk, after their stamp if that has changed.
+    async fn store(&self, owner: &mut Owner, parts: Vec<usize>) -> io::Result<()> {
+        let (folder, users, stamp) = (self.folder.clone(), self.users.clone(), owner.unwritten_stamp());
+        let written = owner.write(KEY, &self.folder, move || {
+            stamp.map_or(Ok(()), |stamp| write_stamp(&folder, stamp))?;
+            parts.iter().try_for_each(|part| write(&folder, &file(&folder, *part), &users.part(*part)))
+        });
+        written.await
     }
 
     fn warn_unwritten(&self, error: &io::Error) {
@@ -347,8 +375,21 @@ fn summaries(cluster: &Cluster) -> BTreeMap<NodeId, (Bytes, Summary)> {
     shared.collect()
 }
 
-fn origin_of(origin: &Option<Origin>) -> Option<(u64, u64)> {
-    origin.map(|(at, node)| (at, node.0))
+/// Returns whether the data directory has users. Blocks.
+pub(super) fn are_stored(data_dir: &Path) -> bool {
+    let folder = data_dir.join(FOLDER);
+    let mut changes =
+        (0..ClusterUsers::PARTS).filter_map(|part| read::<Vec<UserChange>>(&file(&folder, part))).flatten();
+    changes.any(|change| change.account.is_some())
+}
+
+/// Returns whether there are users, or records of removed ones.
+fn has_changes(users: &ClusterUsers) -> bool {
+    (0..ClusterUsers::PARTS).any(|part| !users.part(part).is_empty())
+}
+
+fn origin_of(stamp: Stamp) -> Option<(u64, u64)> {
+    stamp.origin.map(|(at, node)| (at, node.0))
 }
 
 fn file(folder: &Path, part: usize) -> PathBuf {
@@ -375,16 +416,25 @@ fn write(folder: &Path, path: &Path, content: &impl Serialize) -> io::Result<()>
     base_files::replace(path, &serde_json::to_vec(content)?)
 }
 
-/// Runs file I/O on a thread that may block.
-async fn blocking(io: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
-    base_task::critical("shared users").spawn_blocking(io).await.unwrap_or_else(|error| Err(error.into()))
+fn write_stamp(folder: &Path, stamp: Stamp) -> io::Result<()> {
+    write_or_remove(folder, ORIGIN_FILE, origin_of(stamp))?;
+    write_or_remove(folder, LINEAGE_FILE, stamp.lineage)
+}
+
+fn write_or_remove(folder: &Path, name: &str, content: Option<impl Serialize>) -> io::Result<()> {
+    let path = folder.join(name);
+    match content {
+        Some(content) => write(folder, &path, &content),
+        None if path.exists() => std::fs::remove_file(path),
+        None => Ok(()),
+    }
 }
 
 /// Answers the requests of other nodes about users.
 struct Answering(Arc<SharedUsers>);
 
 impl Handler for Answering {
-    fn handle(&self, _: NodeRun, body: Bytes, reply: Reply) {
+    fn handle(&self, from: NodeRun, body: Bytes, reply: Reply) {
         // Dropping `reply` refuses the call.
         let Ok(request) = serde_json::from_slice::<Request>(&body) else { return };
         let users = Arc::clone(&self.0);
@@ -393,8 +443,9 @@ impl Handler for Answering {
             Request::Digests => reply.send(serde_json::to_vec(&users.users.digests()).unwrap_or_default().into()),
             Request::Change(changes) => {
                 base_task::isolated("request for users").spawn(async move {
-                    match users.apply(changes).await {
-                        Ok(()) => reply.send(Bytes::new()),
+                    match users.apply_from(from.node, changes).await {
+                        Ok(true) => reply.send(Bytes::new()),
+                        Ok(false) => {}
                         // The change is in force, but the other node does not count on it.
                         Err(error) => users.warn_unwritten(&error),
                     }
@@ -439,16 +490,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_joins_gives_up_its_users() {
+    async fn a_node_archives_its_users_when_its_lineage_changes() {
         let (links, folder) = (MemHub::default(), tempfile::tempdir().unwrap());
         let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
         let mesh: Arc<dyn Mesh> = Arc::new(links.enter(run));
         let users = open(folder.path(), Arc::clone(&mesh));
         users.change(vec![("ann".into(), account())]).await.unwrap();
-        let of = |at| Summary { origin: Some((at, 2)), parts: Vec::new() };
-        assert!(!users.adopt_origin([of(now_millis() + 10_000)].iter(), false).await, "both began together");
-        assert_eq!(users.users.names(), ["ann"]);
-        assert!(users.adopt_origin([of(5)].iter(), false).await);
-        assert!(users.users.names().is_empty() && open(folder.path(), mesh).users.names().is_empty());
+        assert!(!users.follow(&Lineages::with_replica(7), &[]).await);
+        assert!(users.users.names() == ["ann"] && are_stored(folder.path()));
+        assert!(users.follow(&Lineages::with_replica(8), &[]).await);
+        assert!(users.users.names().is_empty() && !are_stored(folder.path()));
+        let archived = std::fs::read_dir(folder.path().join("archived-settings")).unwrap().next().unwrap().unwrap();
+        std::fs::remove_dir_all(&users.folder).unwrap();
+        std::fs::rename(archived.path(), &users.folder).unwrap();
+        assert_eq!(open(folder.path(), mesh).users.names(), ["ann"]);
     }
 }
