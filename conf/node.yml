@@ -403,9 +403,9 @@ tenantSettings:
   # Tenant quota for new connections per second. Additional clients are refused with Quota exceeded. 0: no limit.
   # (0 to 2⁶⁴-1 clients/s)
   TotalConnectPerSecond: 0
-  # Tenant quota for sessions in the session store. Every session that is persistent or has a will counts, whether or
-  # not its client is connected. A client that would exceed the quota is refused with Quota exceeded.
-  # MaxSessionsPerTenant is an alias for this key. 0: no limit. (0 to 2⁶⁴-1 sessions)
+  # Tenant quota for persistent sessions, whether or not their clients are connected. A client that would exceed the
+  # quota is refused with Quota exceeded. MaxSessionsPerTenant is an alias for this key. 0: no limit.
+  # (0 to 2⁶⁴-1 sessions)
   TotalPersistentSessions: 0
   # Tenant quota for subscriptions in persistent sessions. Additional subscriptions are rejected with Quota exceeded. 0:
   # no limit. (0 to 2⁶⁴-1 filters)
@@ -419,8 +419,8 @@ tenantSettings:
   # Tenant quota for topics with a retained message. Retained messages on additional topics are rejected, as if the disk
   # were full. 0: no limit. (0 to 2⁶⁴-1 topics)
   TotalRetainTopics: 0
-  # Tenant quota for the total payload size of retained messages. Messages that would exceed it are rejected, as if the
-  # disk were full. 0: no limit. (0 to 2⁶⁴-1 B)
+  # Tenant quota for retained messages, including topics and properties. Messages that would exceed it are rejected, as
+  # if the disk were full. 0: no limit. (0 to 2⁶⁴-1 B)
   TotalRetainMessageSpaceBytes: 0
   # Tenant quota for inbound bandwidth across the cluster. Clients that send faster are throttled, not disconnected. 0:
   # no limit. (0 to 2⁶⁴-1 B/s)

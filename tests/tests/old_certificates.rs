@@ -146,6 +146,48 @@ fn a_listener_accepts_a_valid_certificate_of_version_1_only_with_its_setting() -
 }
 
 #[test]
+fn a_revocation_disconnects_its_client_and_an_expired_list_raises_an_alarm() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    for name in ["good", "stolen"] {
+        pki.issue(name, &format!("/CN={name}"), ("ca", 1), Some("basicConstraints=CA:FALSE"))?;
+    }
+    let sign = "ca -config ca.cnf -cert ca.pem -keyfile ca.key";
+    let expired =
+        pki.openssl(&format!("{sign} -gencrl -crl_lastupdate 200101000000Z -crl_nextupdate 200102000000Z"))?;
+    let (port, [certificate, key, ca, crl]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "crl.pem"].map(|it| pki.path(it)));
+    fs::write(&crl, &expired)?;
+    let server = format!(
+        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+         {key}, trustCertsFile: {ca}, crlFile: {crl}, clientAuth: REQUIRED }} }}"
+    );
+    let top = "auth: { providers: [certificate], reloadIntervalSec: 1 }\n".to_owned();
+    let node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
+    let has_alarm = || Ok::<_, io::Error>(node.run(&["status"])?.1.contains("expired at 2 Jan 2020"));
+    wait_until("the status names the expired list", LIMIT, has_alarm)?;
+    let subscribe = |name: &str| {
+        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
+        let line = format!("-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -V 5 -i {name}");
+        Tool::start("mosquitto_sub", &line.split(' ').collect::<Vec<_>>())
+    };
+    let _clients = [subscribe("good")?, subscribe("stolen")?];
+    let events = |name: &str| Ok::<_, io::Error>(node.run(&["events", "--client", name])?.1);
+    wait_until("both are connected", LIMIT, || {
+        Ok(events("good")?.contains("connected") && events("stolen")?.contains("connected"))
+    })?;
+
+    pki.openssl(&format!("{sign} -revoke stolen.pem"))?;
+    fs::write(&crl, expired + &pki.openssl(&format!("{sign} -gencrl -crldays 1"))?)?;
+    wait_until("the client is disconnected", LIMIT, || Ok(events("stolen")?.contains("certificate is revoked")))?;
+    assert!(!events("good")?.contains("disconnected"));
+    wait_until("the alarm has ended", LIMIT, || Ok(!has_alarm()?))
+}
+
+#[test]
 fn a_bridge_accepts_a_name_in_the_subject_only_with_its_setting() -> io::Result<()> {
     if lacks(&[Program::OpenSsl, Program::Mosquitto]) {
         return Ok(());

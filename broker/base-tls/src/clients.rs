@@ -1,35 +1,157 @@
 //! Checks client certificates as OpenSSL does, where rustls is stricter or more lenient.
 
+use crate::authorities::Hierarchy;
 use crate::legacy::{Version1, check_validity, parse};
+use crate::revocation::{ListExpiry, RevocationLists, Role};
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+};
+use std::collections::HashSet;
 use std::sync::Arc;
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{X509Certificate, X509Version};
 
-/// Verifier that adds checks to the usual one, and can check certificates of version 1 itself.
+/// Which clients a listener admits, besides those with a valid X.509 version 3 certificate.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientPolicy {
+    /// Whether a client may send no certificate.
+    pub is_optional: bool,
+    /// Whether a certificate may have X.509 version 1.
+    pub accepts_version_1: bool,
+}
+
+/// Verifier of client certificates.
 #[derive(Debug)]
 pub struct TrustedClients {
-    usual: Arc<dyn ClientCertVerifier>,
     authorities: Vec<CertificateDer<'static>>,
-    revocation_lists: Vec<CertificateRevocationListDer<'static>>,
+    /// The trust anchor of each of the `authorities`.
+    anchors: RootCertStore,
+    /// Whether each of the `authorities` is revoked.
+    revoked: Vec<bool>,
+    subjects: Vec<DistinguishedName>,
+    /// Subjects of the CAs that are revoked, or that an earlier verifier of this listener trusted and this one doesn't.
+    withdrawn: HashSet<Vec<u8>>,
+    unchecked: Vec<String>,
+    lists: RevocationLists,
     algorithms: WebPkiSupportedAlgorithms,
-    accepts_version_1: bool,
+    policy: ClientPolicy,
 }
 
 impl TrustedClients {
-    /// Extends a verifier that has these authorities and revocation lists.
-    #[must_use]
+    /// Creates a verifier that trusts these CAs, unless the lists revoke them.
     pub fn new(
-        usual: Arc<dyn ClientCertVerifier>,
         authorities: Vec<CertificateDer<'static>>,
-        revocation_lists: Vec<CertificateRevocationListDer<'static>>,
-        accepts_version_1: bool,
-    ) -> Self {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
-        Self { usual, authorities, revocation_lists, algorithms, accepts_version_1 }
+        lists: RevocationLists,
+        policy: ClientPolicy,
+    ) -> Result<Self, Error> {
+        let mut anchors = RootCertStore::empty();
+        authorities.iter().try_for_each(|der| anchors.add(der.clone()))?;
+        let (mut revoked, mut withdrawn, mut unchecked) = (vec![false; authorities.len()], HashSet::new(), Vec::new());
+        if !lists.is_empty() {
+            let parsed: Option<Vec<_>> = authorities.iter().map(|der| parse(der)).collect();
+            let parsed = parsed.ok_or(CertificateError::BadEncoding)?;
+            let hierarchy = Hierarchy::new(&parsed);
+            (revoked, unchecked) = (hierarchy.revoked(&lists), hierarchy.unchecked(&lists));
+            let gone = parsed.iter().zip(&revoked).filter(|(_, is_revoked)| **is_revoked);
+            withdrawn.extend(gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()));
+        }
+        let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
+        Ok(Self { authorities, anchors, revoked, subjects, withdrawn, unchecked, lists, algorithms, policy })
+    }
+
+    /// Records which CAs of the listener's previous verifier are no longer trusted, for [`Self::has_withdrawn`].
+    pub fn replace(&mut self, previous: &Self) {
+        let kept: HashSet<_> = self.anchors.roots.iter().collect();
+        let removed = previous.anchors.roots.iter().zip(&previous.subjects).filter(|(it, _)| !kept.contains(it));
+        self.withdrawn.extend(removed.map(|(_, subject)| subject.as_ref().to_vec()));
+        self.withdrawn.extend(previous.withdrawn.iter().cloned());
+    }
+
+    /// Returns whether a chain that an earlier verifier accepted has since been revoked, or has lost its CA. Verifies
+    /// signatures only if a name or serial number suggests so, because a node calls this for every connected client.
+    #[must_use]
+    pub fn has_withdrawn(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
+        let mut chain = [certificate].into_iter().chain(intermediates).filter_map(|der| parse(der));
+        chain.any(|it| self.withdrawn.contains(it.issuer().as_raw()) || self.lists.mention(&it))
+            && self.verify_client_cert(certificate, intermediates, now).is_err()
+    }
+
+    /// Returns the revocation list in force that expires first.
+    #[must_use]
+    pub fn first_list_expiry(&self) -> Option<&ListExpiry> {
+        self.lists.first_expiry()
+    }
+
+    /// Returns the names of the trusted intermediate CAs whose revocation can't be checked, because their issuer has no
+    /// list. Their clients are accepted.
+    #[must_use]
+    pub fn unchecked_authorities(&self) -> &[String] {
+        &self.unchecked
+    }
+
+    /// Finds a path to a trusted CA on which no certificate is revoked.
+    fn verify_version_3(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        let (certificate, usage) = (EndEntityCert::try_from(certificate)?, KeyUsage::client_auth());
+        let (algorithms, anchors) = (self.algorithms.all, &self.anchors.roots);
+        let check = |path: &VerifiedPath<'_>| self.check_path(path);
+        certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check)).map(drop)
+    }
+
+    /// Checks the revocation status of every certificate on a path whose signatures are valid.
+    fn check_path(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
+        if self.lists.is_empty() {
+            return Ok(());
+        }
+        // A reissued CA has an equal anchor, so only the address identifies the certificate.
+        let index = self.anchors.roots.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let index = index.ok_or(webpki::Error::UnknownIssuer)?;
+        if self.revoked[index] {
+            return Err(webpki::Error::CertRevoked);
+        }
+        let chain = [&**path.end_entity()].into_iter().chain(path.intermediate_certificates());
+        let chain: Vec<_> = chain.map(webpki::Cert::der).collect();
+        let chain: Vec<_> = chain.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
+        let anchor = parse(&self.authorities[index]).ok_or(webpki::Error::BadDer)?;
+        for (depth, certificate) in chain.iter().enumerate() {
+            let issuer = chain.get(depth + 1);
+            if issuer.and_then(|it| it.key_usage().ok().flatten()).is_some_and(|usage| !usage.value.crl_sign()) {
+                return Err(webpki::Error::IssuerNotCrlSigner);
+            }
+            let role = if depth == 0 { Role::Client } else { Role::Authority };
+            match self.lists.check(certificate, role, issuer.unwrap_or(&anchor).public_key()) {
+                Ok(()) => {}
+                Err(CertificateError::Revoked) => return Err(webpki::Error::CertRevoked),
+                Err(_) => return Err(webpki::Error::UnknownRevocationStatus),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a trusted CA has signed the certificate directly, and that neither of them is revoked.
+    fn verify_version_1(&self, old: &Version1<'_>, now: UnixTime) -> Result<(), CertificateError> {
+        old.check(now)?;
+        let authorities = self.authorities.iter().zip(&self.revoked).filter_map(|(der, it)| Some((parse(der)?, *it)));
+        let signers = authorities.filter(|(authority, _)| old.is_signed_by(authority));
+        match signers.min_by_key(|(_, is_revoked)| *is_revoked) {
+            None => Err(CertificateError::UnknownIssuer),
+            Some((_, true)) => Err(CertificateError::Revoked),
+            Some(_) if self.lists.is_empty() => Ok(()),
+            Some((authority, _)) => self.lists.check(old.certificate(), Role::Client, authority.public_key()),
+        }
     }
 
     /// Refuses a certificate whose issuer is a trusted certificate that may not sign any: an expired one, or that of a
@@ -67,13 +189,30 @@ fn may_log_in(certificate: &X509Certificate<'_>) -> bool {
     usage.is_none_or(|usage| usage.value.digital_signature() || usage.value.key_agreement())
 }
 
+/// Converts an error of webpki, so that rustls sends the matching TLS alert.
+fn certificate_error(error: webpki::Error) -> CertificateError {
+    use webpki::Error as Cause;
+    match error {
+        Cause::BadDer | Cause::BadDerTime | Cause::TrailingData(_) => CertificateError::BadEncoding,
+        Cause::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
+        Cause::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        Cause::InvalidCertValidity => CertificateError::Expired,
+        Cause::UnknownIssuer => CertificateError::UnknownIssuer,
+        Cause::CertRevoked => CertificateError::Revoked,
+        Cause::UnknownRevocationStatus => CertificateError::UnknownRevocationStatus,
+        Cause::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        Cause::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    }
+}
+
 impl ClientCertVerifier for TrustedClients {
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        !self.policy.is_optional
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
@@ -82,9 +221,9 @@ impl ClientCertVerifier for TrustedClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match Version1::parse(certificate).filter(|_| self.accepts_version_1) {
-            Some(old) => old.verify(&self.authorities, &self.revocation_lists, now)?,
-            None => _ = self.usual.verify_client_cert(certificate, intermediates, now)?,
+        match Version1::parse(certificate).filter(|_| self.policy.accepts_version_1) {
+            Some(old) => self.verify_version_1(&old, now)?,
+            None => self.verify_version_3(certificate, intermediates, now).map_err(certificate_error)?,
         }
         [certificate].into_iter().chain(intermediates).try_for_each(|der| self.check_issuer(der, now))?;
         if !parse(certificate).is_some_and(|certificate| may_log_in(&certificate)) {
@@ -101,7 +240,7 @@ impl ClientCertVerifier for TrustedClients {
     ) -> Result<HandshakeSignatureValid, Error> {
         match Version1::parse(certificate) {
             Some(old) => old.verify_tls12(message, signed, &self.algorithms),
-            None => self.usual.verify_tls12_signature(message, certificate, signed),
+            None => crypto::verify_tls12_signature(message, certificate, signed, &self.algorithms),
         }
     }
 
@@ -113,11 +252,11 @@ impl ClientCertVerifier for TrustedClients {
     ) -> Result<HandshakeSignatureValid, Error> {
         match Version1::parse(certificate) {
             Some(old) => old.verify_tls13(message, signed, &self.algorithms),
-            None => self.usual.verify_tls13_signature(message, certificate, signed),
+            None => crypto::verify_tls13_signature(message, certificate, signed, &self.algorithms),
         }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }

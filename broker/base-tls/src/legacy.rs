@@ -3,11 +3,11 @@
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::pki_types::{SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError};
 use webpki::RawPublicKeyEntity;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
-use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, X509Version};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 /// Returns whether a handshake has failed because the certificate of the peer has X.509 version 1.
 #[must_use]
@@ -45,36 +45,25 @@ impl<'a> Version1<'a> {
         parse(der).filter(|it| it.version() == X509Version::V1 && it.extensions().is_empty()).map(Self)
     }
 
-    /// Checks that the certificate is valid now, and that one of the `authorities` has signed it directly. If there are
-    /// revocation lists, one of them must be from this authority, and none may have the certificate.
-    pub(crate) fn verify(
-        &self,
-        authorities: &[CertificateDer<'_>],
-        revocation_lists: &[CertificateRevocationListDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), CertificateError> {
+    pub(crate) fn certificate(&self) -> &X509Certificate<'a> {
+        &self.0
+    }
+
+    /// Checks that the certificate is valid now, and that its signature algorithm is acceptable.
+    pub(crate) fn check(&self, now: UnixTime) -> Result<(), CertificateError> {
         check_validity(&self.0, now)?;
         if [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&self.0.signature_algorithm.algorithm) {
             return Err(CertificateError::BadSignature);
         }
-        let issuer = self.0.issuer().as_raw();
-        let has_signed = |authority: &X509Certificate<'_>| {
-            // Name constraints are about alternative names too, which this certificate can't have.
-            authority.subject().as_raw() == issuer
-                && authority.name_constraints().is_ok_and(|constraints| constraints.is_none())
-                && self.0.verify_signature(Some(authority.public_key())).is_ok()
-        };
-        let authority = authorities.iter().filter_map(|der| parse(der)).find(has_signed);
-        let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
-        let lists = revocation_lists.iter().filter_map(|der| Some(CertificateRevocationList::from_der(der).ok()?.1));
-        let mut is_known = revocation_lists.is_empty();
-        for list in lists.filter(|it| it.issuer().as_raw() == issuer) {
-            is_known |= list.verify_signature(authority.public_key()).is_ok();
-            if list.iter_revoked_certificates().any(|revoked| *revoked.serial() == self.0.serial) {
-                return Err(CertificateError::Revoked);
-            }
-        }
-        if is_known { Ok(()) } else { Err(CertificateError::UnknownRevocationStatus) }
+        Ok(())
+    }
+
+    /// Returns whether a CA has signed the certificate directly.
+    pub(crate) fn is_signed_by(&self, authority: &X509Certificate<'_>) -> bool {
+        // Name constraints are about alternative names too, which this certificate can't have.
+        authority.subject().as_raw() == self.0.issuer().as_raw()
+            && authority.name_constraints().is_ok_and(|constraints| constraints.is_none())
+            && self.0.verify_signature(Some(authority.public_key())).is_ok()
     }
 
     /// Checks the signature by which the peer proves that it has the key, in TLS 1.2.

@@ -4,10 +4,13 @@
 //! also those with certificates of X.509 version 1, which the commands in the manual of Mosquitto create with OpenSSL
 //! up to 3.1.
 
+mod authorities;
 mod clients;
 mod legacy;
+mod revocation;
 mod servers;
 
-pub use clients::TrustedClients;
+pub use clients::{ClientPolicy, TrustedClients};
 pub use legacy::is_about_version_1;
+pub use revocation::{ListExpiry, RevocationLists, UnusableList};
 pub use servers::TrustedServers;

@@ -68,7 +68,9 @@ impl TrustedServers {
             return Ok(check_validity(&parse(certificate).ok_or(CertificateError::BadEncoding)?, now)?);
         }
         if let Some(old) = self.version_1(certificate) {
-            return Ok(old.verify(&self.trusted, &[], now)?);
+            old.check(now)?;
+            let is_signed = self.trusted.iter().filter_map(|der| parse(der)).any(|it| old.is_signed_by(&it));
+            return if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) };
         }
         let certificate = ParsedCertificate::try_from(certificate)?;
         verify_server_cert_signed_by_trust_anchor(&certificate, &self.roots, intermediates, now, self.algorithms.all)

@@ -247,6 +247,8 @@ conditions! {
     CertificateExpiring "certificate_expiring" => row("certificate", Warning, Node, "a certificate expires soon")
         .remedy(RENEW)
         .alert("HermodCertificateEnds");
+    CrlExpired "crl_expired" => row("certificate", Warning, Node, "a certificate revocation list has expired")
+        .remedy("Put the CA's current list into crlFile; the node loads it without a restart");
     AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a file with users or ACL rules is invalid")
         .remedy("Correct the file: its old content stays in force until then");
     ListenerFull "listener_full" => row("listener", Warning, Node, "a listener has reached its connection limit")

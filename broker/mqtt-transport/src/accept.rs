@@ -171,7 +171,7 @@ async fn proxy_header(stream: &mut TcpStream, expect: HeaderExpectation) -> Resu
 
 async fn tls_handshake(
     stream: TcpStream,
-    tls: &Tls,
+    tls: &Arc<Tls>,
     limit: &HandshakeLimit,
 ) -> Result<(TlsStream<TcpStream>, TlsPeer), AcceptError> {
     // A peer that sends nothing does not count towards the limit of handshakes.
@@ -179,6 +179,7 @@ async fn tls_handshake(
     let length = stream.peek(&mut begin).await?;
     let _place = limit.admit().ok_or(AcceptError::TooManyHandshakes)?;
     let begin = begin.get(..length).unwrap_or_default();
+    let generation = tls.generation();
     let stream = TlsAcceptor::from(tls.config_for(begin)).accept(stream).await;
     let stream = stream.map_err(|error| {
         let why = if begin.first().is_some_and(|first| *first != TLS_HANDSHAKE) {
@@ -190,7 +191,7 @@ async fn tls_handshake(
         };
         AcceptError::TlsHandshake(io::Error::new(error.kind(), why))
     })?;
-    let peer = tls::peer_of(stream.get_ref().1);
+    let peer = tls::peer_of(stream.get_ref().1, tls, generation);
     Ok((stream, peer))
 }
 

@@ -18,6 +18,7 @@ mod transport;
 mod ws;
 
 pub use accept::{AcceptError, accept};
+pub use base_tls::ListExpiry;
 pub use listen::{ListenOptions, listen};
 pub use network::parse_network;
 pub use peer::{Peer, TlsPeer, TransportKind};

@@ -1,5 +1,6 @@
 //! Description of the client at the other end of a connection.
 
+use crate::tls::standing::Standing;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,6 +36,14 @@ pub struct TlsPeer {
     pub client_cert_der: Option<Vec<u8>>,
     /// First common name in the subject of the client certificate, if it is text without control characters.
     pub common_name: Option<String>,
+    pub(crate) standing: Option<Arc<Standing>>,
+}
+
+impl TlsPeer {
+    /// Returns whether the client's certificate has been revoked since the handshake, or its CA is no longer trusted.
+    pub fn is_revoked(&self) -> bool {
+        self.standing.as_ref().zip(self.client_cert_der.as_ref()).is_some_and(|(it, der)| it.is_revoked(der))
+    }
 }
 
 /// Protocol layers between the socket and MQTT.

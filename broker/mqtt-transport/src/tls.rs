@@ -2,16 +2,17 @@
 
 pub(crate) mod client_hello;
 pub(crate) mod records;
+pub(crate) mod standing;
 
 use crate::TlsPeer;
 use ::ring::digest::{self, Digest};
 use arc_swap::ArcSwap;
 use base_files::{CredentialError, Validity, common_name, validity};
-use base_tls::TrustedClients;
+use base_tls::{ClientPolicy, ListExpiry, RevocationLists, TrustedClients};
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig, ServerConnection};
+use rustls::{ServerConfig, ServerConnection};
+use standing::Standing;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -110,18 +111,21 @@ pub struct Tls {
 struct InForce {
     config: Arc<ServerConfig>,
     validity: Option<Validity>,
+    clients: Option<Arc<TrustedClients>>,
+    /// Number of times that the files were loaded again.
+    generation: u64,
 }
 
 impl Tls {
     /// Loads the TLS configuration from its files.
     pub fn load(files: TlsFiles) -> Result<Arc<Self>, TlsError> {
         let seen = Mutex::new(content(&files)?);
-        let in_force = ArcSwap::from_pointee(build(&files)?);
+        let in_force = ArcSwap::from_pointee(build(&files, None)?);
         Ok(Arc::new(Self { files, in_force, seen }))
     }
 
     /// Loads the TLS configuration again if the content of a file has changed, and returns whether that was the case.
-    /// Open connections are not affected.
+    /// Open connections stay open; [`TlsPeer::is_revoked`] tells which of them to close.
     ///
     /// If the new content is invalid, the previous configuration remains in use. The error is returned only once for
     /// the same content.
@@ -131,7 +135,7 @@ impl Tls {
         if digest.as_ref() == before.as_ref() {
             return Ok(false);
         }
-        self.in_force.store(Arc::new(build(&self.files)?));
+        self.in_force.store(Arc::new(build(&self.files, Some(&self.in_force.load_full()))?));
         Ok(true)
     }
 
@@ -149,6 +153,22 @@ impl Tls {
     /// Returns the path of the server certificate.
     pub fn cert_file(&self) -> &Path {
         &self.files.cert_file
+    }
+
+    /// Returns the path of the revocation lists, and the list in force that expires first.
+    pub fn first_list_expiry(&self) -> Option<(&Path, ListExpiry)> {
+        let expiry = self.in_force.load().clients.as_ref()?.first_list_expiry()?.clone();
+        Some((self.files.crl_file.as_deref()?, expiry))
+    }
+
+    /// Returns the names of the trusted intermediate CAs whose issuer has no revocation list.
+    pub fn unchecked_authorities(&self) -> Vec<String> {
+        self.in_force.load().clients.iter().flat_map(|clients| clients.unchecked_authorities()).cloned().collect()
+    }
+
+    /// Returns the number of times that the files were loaded again.
+    pub(crate) fn generation(&self) -> u64 {
+        self.in_force.load().generation
     }
 
     /// Returns the current configuration for a client that begins with these bytes. A client with little memory asks
@@ -178,51 +198,44 @@ fn content(files: &TlsFiles) -> Result<Digest, TlsError> {
     Ok(context.finish())
 }
 
-fn build(files: &TlsFiles) -> Result<InForce, TlsError> {
+fn build(files: &TlsFiles, previous: Option<&InForce>) -> Result<InForce, TlsError> {
     let TlsFiles { cert_file, key_file, trust_certs_file, crl_file, client_auth, legacy_certificates } = files;
     let chain = certificates("certFile", cert_file)?;
     let validity = validity(&chain);
     let key = private_key(key_file)?;
     let identity = |source| TlsError::Identity { cert_file: cert_file.clone(), key_file: key_file.clone(), source };
 
-    let provider = Arc::new(ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(identity)?;
-    let builder = match (client_auth, trust_certs_file) {
-        (ClientAuth::None, _) => builder.with_no_client_auth(),
+    let clients = match (client_auth, trust_certs_file) {
+        (ClientAuth::None, _) => None,
         (_, None) => return Err(TlsError::NoTrust),
         (_, Some(file)) => {
             let authorities = certificates("trustCertsFile", file)?;
             let lists = crl_file.as_deref().map(revocation_lists).transpose()?.unwrap_or_default();
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(file, &authorities)?), provider);
-            let verifier = match client_auth {
-                ClientAuth::Optional => verifier.allow_unauthenticated(),
-                _ => verifier,
+            let policy = ClientPolicy {
+                is_optional: *client_auth == ClientAuth::Optional,
+                accepts_version_1: *legacy_certificates,
             };
-            let unusable = |error: VerifierBuilderError| match (error, crl_file) {
-                (VerifierBuilderError::InvalidCrl(reason), Some(file)) => TlsError::Crl {
-                    file: file.clone(),
-                    reason: format!(
-                        "the file contains an unusable revocation list ({reason:?}); it must have version 2, which `openssl ca` makes if `crlnumber` is set"
-                    ),
-                },
-                (error, _) => TlsError::Trust { file: file.clone(), reason: error.to_string() },
-            };
-            let usual = verifier.with_crls(lists.clone()).build().map_err(unusable)?;
-            builder.with_client_cert_verifier(Arc::new(TrustedClients::new(
-                usual,
-                authorities,
-                lists,
-                *legacy_certificates,
-            )))
+            let mut clients = TrustedClients::new(authorities, lists, policy)
+                .map_err(|error| TlsError::Trust { file: file.clone(), reason: error.to_string() })?;
+            if let Some(previous) = previous.and_then(|previous| previous.clients.as_ref()) {
+                clients.replace(previous);
+            }
+            Some(Arc::new(clients))
         }
+    };
+    let builder = match &clients {
+        Some(clients) => builder.with_client_cert_verifier(Arc::clone(clients) as _),
+        None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_single_cert(chain, key).map_err(identity)?;
     config.ticketer = ring::Ticketer::new().map_err(identity)?;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
-    Ok(InForce { config: Arc::new(config), validity })
+    let generation = previous.map_or(0, |previous| previous.generation + 1);
+    Ok(InForce { config: Arc::new(config), validity, clients, generation })
 }
 
 /// Returns a function that adds the setting and the path of the file to an error.
@@ -236,9 +249,10 @@ fn certificates(what: &'static str, file: &Path) -> Result<Vec<CertificateDer<'s
     Ok(found.into_iter().map(CertificateDer::from).collect())
 }
 
-fn revocation_lists(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+fn revocation_lists(file: &Path) -> Result<RevocationLists, TlsError> {
     let found = base_files::revocation_lists(file).map_err(in_file("crlFile", file))?;
-    Ok(found.into_iter().map(CertificateRevocationListDer::from).collect())
+    RevocationLists::parse(found.into_iter().map(CertificateRevocationListDer::from).collect())
+        .map_err(|error| TlsError::Crl { file: file.to_owned(), reason: error.to_string() })
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -249,23 +263,16 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-fn roots(file: &Path, authorities: &[CertificateDer<'_>]) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in authorities {
-        roots
-            .add(certificate.clone())
-            .map_err(|error| TlsError::Trust { file: file.to_owned(), reason: error.to_string() })?;
-    }
-    Ok(roots)
-}
-
-/// Returns the TLS version, the cipher and the client certificate of a finished handshake.
-pub(crate) fn peer_of(connection: &ServerConnection) -> TlsPeer {
-    let certificate = connection.peer_certificates().and_then(<[_]>::first);
+/// Returns the TLS version, the cipher and the client certificate of a finished handshake. `generation` is that of the
+/// TLS files before the handshake began.
+pub(crate) fn peer_of(connection: &ServerConnection, tls: &Arc<Tls>, generation: u64) -> TlsPeer {
+    let chain = connection.peer_certificates().and_then(<[_]>::split_first);
+    let certificate = chain.map(|(certificate, _)| certificate);
     TlsPeer {
         version: connection.protocol_version().and_then(|version| version.as_str()).unwrap_or("unknown"),
         cipher: connection.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str()).unwrap_or("unknown"),
         client_cert_der: certificate.map(|certificate| certificate.to_vec()),
         common_name: certificate.and_then(|certificate| common_name(certificate)),
+        standing: chain.map(|(_, intermediates)| Arc::new(Standing::new(tls, intermediates, generation))),
     }
 }

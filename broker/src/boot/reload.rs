@@ -84,6 +84,8 @@ pub(super) async fn reload_files(
             share();
             node.recheck_access();
         }
-        certificates.reload();
+        if certificates.reload() {
+            node.recheck_access();
+        }
     }
 }

@@ -4,10 +4,11 @@ use crate::boot::{access_config, tls_files};
 use crate::cli::{CliError, ConfigSource, output};
 use crate::cluster::check_certificates;
 use clap::{Args, Subcommand};
+use hermod_data_path::machine::certificates::revocation_warnings;
 use management::words::count;
 use mqtt_auth::{Access, Anonymous};
-use mqtt_transport::Tls;
-use node_config::Loaded;
+use mqtt_transport::{Tls, TlsError};
+use node_config::{Loaded, SslConfig};
 
 /// Check or print a node's configuration
 #[derive(Args, Debug)]
@@ -72,7 +73,9 @@ pub(super) fn check_files(loaded: &Loaded) -> Result<(), CliError> {
     }
     for listener in config.mqtt_service.server.listeners().filter(|listener| listener.kind.is_tls()) {
         let names_files = listener.ssl.cert_file.is_some() && listener.ssl.key_file.is_some();
-        let Some(error) = names_files.then(|| Tls::load(tls_files(&listener.ssl)).err()).flatten() else { continue };
+        let Some(error) = names_files.then(|| check_tls(listener.name(), &listener.ssl).err()).flatten() else {
+            continue;
+        };
         let problem = format!("{}: {error}", listener.name());
         if listener.enable {
             problems.push(problem);
@@ -82,13 +85,22 @@ pub(super) fn check_files(loaded: &Loaded) -> Result<(), CliError> {
     }
     let api = &config.api_server;
     if api.enable && api.is_tls() {
-        problems
-            .extend(Tls::load(tls_files(&api.ssl)).err().map(|error| format!("apiServerConfig.sslConfig: {error}")));
+        problems.extend(
+            check_tls("apiServerConfig.sslConfig", &api.ssl)
+                .err()
+                .map(|error| format!("apiServerConfig.sslConfig: {error}")),
+        );
     }
     if let Some(tls) = loaded.cluster.as_ref().and_then(|cluster| cluster.protection.tls.as_ref()) {
         problems.extend(check_certificates(tls).err().map(|error| format!("clusterConfig.tls: {error}")));
     }
     if problems.is_empty() { Ok(()) } else { Err(CliError::Files(problems)) }
+}
+
+/// Loads the TLS files of a port, and warns about gaps in its revocation checks.
+fn check_tls(port: &str, ssl: &SslConfig) -> Result<(), TlsError> {
+    revocation_warnings(port, &*Tls::load(tls_files(ssl))?).into_iter().for_each(output::warn);
+    Ok(())
 }
 
 /// Describes which clients may connect without a user name, and whether `allowAnonymous` says so.

@@ -5,7 +5,7 @@ use base_files::Validity;
 use management::Condition;
 use management::model::Alarm;
 use management::words;
-use mqtt_transport::Tls;
+use mqtt_transport::{ListExpiry, Tls};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -35,6 +35,11 @@ pub trait PortCertificates: Send + Sync {
 
     /// Returns the path of the certificate.
     fn cert_file(&self) -> &Path;
+
+    /// Returns the path of the revocation lists, and the list in force that expires first.
+    fn first_list_expiry(&self) -> Option<(&Path, ListExpiry)> {
+        None
+    }
 }
 
 impl PortCertificates for Tls {
@@ -48,6 +53,10 @@ impl PortCertificates for Tls {
 
     fn cert_file(&self) -> &Path {
         self.cert_file()
+    }
+
+    fn first_list_expiry(&self) -> Option<(&Path, ListExpiry)> {
+        self.first_list_expiry()
     }
 }
 
@@ -79,12 +88,63 @@ fn now_seconds() -> i64 {
     i64::try_from(words::now_millis() / 1000).unwrap_or(i64::MAX)
 }
 
+fn date(seconds: i64) -> String {
+    words::date(u64::try_from(seconds).unwrap_or_default().saturating_mul(1000))
+}
+
+/// The file of a port that an alarm is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Certificate,
+    RevocationList,
+}
+
+fn certificate_alarm(port: &str, certificates: &dyn PortCertificates, now: i64) -> Option<(Stage, Alarm)> {
+    let validity = certificates.validity()?;
+    let stage = Stage::of(validity, now);
+    let (condition, ends, effect) = match stage {
+        Stage::Valid => return None,
+        Stage::EndsSoon => (Condition::CertificateExpiring, "ends", "will refuse"),
+        Stage::Ended => (Condition::CertificateExpired, "has ended", "refuse"),
+    };
+    let (file, end) = (certificates.cert_file().display(), date(validity.until));
+    let who = if port.starts_with("clusterConfig") { "the other nodes" } else { "clients" };
+    let why = format!("the certificate {file} {ends} at {end}: {who} {effect} new connections");
+    Some((stage, condition.because(why).of(format!("certificate of {port}"))))
+}
+
+/// Returns an alarm if a revocation list of a port has expired by `now`, in seconds since 1970.
+fn list_alarm(port: &str, certificates: &dyn PortCertificates, now: i64) -> Option<Alarm> {
+    let (file, ListExpiry { issuer, at }) = certificates.first_list_expiry().filter(|(_, list)| list.at <= now)?;
+    let why = format!(
+        "the revocation list of {issuer:?} in {} expired at {}: certificates revoked since it was issued are accepted",
+        file.display(),
+        date(at)
+    );
+    Some(Condition::CrlExpired.because(why).of(format!("revocation list of {port}")))
+}
+
+/// Returns the gaps in the revocation checks of a port, for `hermod config check`.
+pub fn revocation_warnings(port: &str, tls: &Tls) -> Vec<String> {
+    let unchecked = tls.unchecked_authorities().into_iter().map(|name| {
+        format!(
+            "crlFile has no list from the issuer of the trusted CA {name:?}, so that CA's revocation is not checked"
+        )
+    });
+    let expired = list_alarm(port, tls, now_seconds()).map(|alarm| alarm.why);
+    unchecked.chain(expired).map(|why| format!("{port}: {why}")).collect()
+}
+
 impl Certificates {
-    /// Loads the certificates again whose files have changed, and logs the result.
-    pub fn reload(&self) {
+    /// Loads the certificates again whose files have changed, and logs the result. Returns whether any were loaded.
+    pub fn reload(&self) -> bool {
+        let mut has_changed = false;
         for (port, certificates) in &self.0 {
             match certificates.reload_if_changed() {
-                Ok(true) => info!(port, "the certificates of {port} were read again; new connections use them"),
+                Ok(true) => {
+                    info!(port, "the certificates of {port} were read again; new connections use them");
+                    has_changed = true;
+                }
                 Ok(false) => {}
                 Err(error) => warn!(
                     port,
@@ -92,32 +152,20 @@ impl Certificates {
                 ),
             }
         }
+        has_changed
     }
 
-    /// Returns an alarm for each certificate that ends soon or has ended.
+    /// Returns an alarm for each certificate that expires soon or has expired, and for each expired revocation list.
     pub fn warnings(&self) -> Vec<Alarm> {
         self.warnings_at(now_seconds()).into_values().map(|(_, reason)| reason).collect()
     }
 
-    fn warnings_at(&self, now: i64) -> BTreeMap<&str, (Stage, Alarm)> {
-        let warnings = self.0.iter().filter_map(|(port, certificates)| {
-            let validity = certificates.validity()?;
-            let (condition, ends, effect) = match Stage::of(validity, now) {
-                Stage::Valid => return None,
-                Stage::EndsSoon => (Condition::CertificateExpiring, "ends", "will refuse"),
-                Stage::Ended => (Condition::CertificateExpired, "has ended", "refuse"),
-            };
-            let millis = |seconds: i64| u64::try_from(seconds).unwrap_or_default().saturating_mul(1000);
-            let end = words::date(millis(validity.until));
-            let who = if port.starts_with("clusterConfig") { "the other nodes" } else { "clients" };
-            let why = format!(
-                "the certificate {} {ends} at {end}: {who} {effect} new connections",
-                certificates.cert_file().display()
-            );
-            Some((
-                port.as_str(),
-                (Stage::of(validity, now), condition.because(why).of(format!("certificate of {port}"))),
-            ))
+    fn warnings_at(&self, now: i64) -> BTreeMap<(&str, Subject), (Stage, Alarm)> {
+        let warnings = self.0.iter().flat_map(|(port, certificates)| {
+            let of_certificate = certificate_alarm(port, &**certificates, now).map(|it| (Subject::Certificate, it));
+            let of_list =
+                list_alarm(port, &**certificates, now).map(|it| (Subject::RevocationList, (Stage::Ended, it)));
+            of_certificate.into_iter().chain(of_list).map(|(subject, warning)| ((port.as_str(), subject), warning))
         });
         warnings.collect()
     }
@@ -134,12 +182,12 @@ impl Certificates {
 
     /// Logs when a certificate ends soon or has ended, and again each day, until `stop` is cancelled.
     pub async fn watch(self: Arc<Self>, stop: CancellationToken) {
-        let mut logged: BTreeMap<&str, (Stage, u32)> = BTreeMap::new();
+        let mut logged: BTreeMap<(&str, Subject), (Stage, u32)> = BTreeMap::new();
         loop {
             let warnings = self.warnings_at(now_seconds());
-            logged.retain(|port, _| warnings.contains_key(port));
-            for (port, (stage, reason)) in warnings {
-                let (before, looks) = logged.entry(port).or_insert((Stage::Valid, 0));
+            logged.retain(|key, _| warnings.contains_key(key));
+            for (key @ (port, _), (stage, reason)) in warnings {
+                let (before, looks) = logged.entry(key).or_insert((Stage::Valid, 0));
                 *looks += 1;
                 if *before == stage && *looks < REPEAT_AFTER {
                     continue;
@@ -196,10 +244,10 @@ mod tests {
         let all = Certificates(ports.map(|port| (port.to_owned(), Arc::new(Fixed(validity)) as _)).to_vec());
         assert!(all.warnings_at(DAY).is_empty());
         let warnings = all.warnings_at(91 * DAY);
-        let (stage, reason) = &warnings["clusterConfig.tls"];
+        let (stage, reason) = &warnings[&("clusterConfig.tls", Subject::Certificate)];
         assert_eq!((*stage, reason.what.as_str()), (Stage::Ended, "certificate of clusterConfig.tls"));
         let wanted = "/etc/hermod/node.pem has ended at 1 Apr 1970 00:00 UTC: the other nodes refuse new connections";
         assert!(reason.why.contains(wanted), "{}", reason.why);
-        assert!(warnings["tlsListener"].1.why.contains("clients refuse new connections"));
+        assert!(warnings[&("tlsListener", Subject::Certificate)].1.why.contains("clients refuse new connections"));
     }
 }

@@ -42,6 +42,8 @@ pub(crate) enum Reason {
     WillDenied,
     /// The users or access rules have changed while the client was connected, and deny the connection now.
     RightsChanged,
+    /// The client's certificate was revoked after the TLS handshake, or its CA was removed.
+    CertificateRevoked,
     /// The tenant of the client has reached a quota.
     Quota { setting: &'static str, text: &'static str },
     /// The clients of the tenant may not connect.
@@ -78,6 +80,7 @@ impl Reason {
             Self::Banned(BanKind::Address) => "an operator has banned this address",
             Self::WillDenied => "an access rule denies publishing to the topic of the will",
             Self::RightsChanged => "the users or access rules have changed, and deny the connection now",
+            Self::CertificateRevoked => "the client's certificate is revoked, or its CA is no longer trusted",
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::OtherGroup => "the tenant of the client has another group of nodes than this node",
@@ -91,6 +94,7 @@ impl Reason {
             Self::Login(Login::AnonymousNotAllowed | Login::NotLocal) => Some("allowAnonymous"),
             Self::Login(Login::BadCredentials) | Self::RightsChanged => Some("auth"),
             Self::ConnectDenied | Self::WillDenied => Some("auth.aclFile"),
+            Self::CertificateRevoked => Some("sslConfig"),
             Self::Quota { setting, .. } => Some(setting),
             Self::TenantDisabled => Some("Enabled"),
             Self::OtherGroup => Some("NodeGroup"),

@@ -109,8 +109,9 @@ impl Shard {
         }
     }
 
-    /// Ends the connections of clients that an operator has banned, whose tenant is disabled, or that the access rules
-    /// no longer allow to connect. Applies the current rules and settings to the others.
+    /// Ends the connections of clients that an operator has banned, whose certificate is revoked, whose tenant is
+    /// disabled, or that the access rules no longer allow to connect. Applies the current rules and settings to the
+    /// others.
     fn end_unauthorized(self: &Rc<Self>) {
         let mut settings = UpdatedSettings::new();
         for conn in self.connections() {
@@ -156,6 +157,10 @@ impl Shard {
         {
             conn.report.refusal = Some(Reason::Banned(kind));
             return Some(ReasonCode::Banned);
+        }
+        if conn.is_open() && conn.has_revoked_certificate() {
+            conn.report.refusal = Some(Reason::CertificateRevoked);
+            return Some(ReasonCode::NotAuthorized);
         }
         if conn.is_open() && conn.identity.principal.is_some() && !conn.identity.tenant.settings().enabled {
             conn.report.refusal = Some(Reason::TenantDisabled);

@@ -127,6 +127,10 @@ impl Conn {
         self.phase == Phase::Open
     }
 
+    pub(super) fn has_revoked_certificate(&self) -> bool {
+        self.peer.tls.as_ref().is_some_and(|tls| tls.is_revoked())
+    }
+
     pub(super) fn is_closed_by_client(&self) -> bool {
         self.transport.is_closed_by_peer()
     }

@@ -235,6 +235,11 @@ impl Shard {
             conn.report.refusal = Some(Reason::Banned(kind));
             return Some(ReasonCode::Banned);
         }
+        // The revocation lists may have changed during the handshake.
+        if conn.has_revoked_certificate() {
+            conn.report.refusal = Some(Reason::CertificateRevoked);
+            return Some(ReasonCode::NotAuthorized);
+        }
         None
     }
 
