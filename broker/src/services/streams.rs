@@ -24,9 +24,12 @@ use tracing::{debug, info, warn};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const TRIM_EVERY: Duration = Duration::from_millis(500);
-/// Maximum number of streams of a tenant, and of all definitions. That of a deleted stream stays for ten minutes.
+/// Maximum number of streams of a tenant, and of the cluster.
 const OF_TENANT_MAX: usize = 64;
-const DEFINITIONS_MAX: usize = 1024;
+const STREAMS_MAX: usize = 1024;
+/// The definition of a deleted stream stays for ten minutes. Once the cluster has [`STREAMS_MAX`] definitions, only a
+/// tenant with fewer than this many can add one.
+const DEFINITIONS_RESERVED: usize = 2 * OF_TENANT_MAX;
 /// Number of nodes that have a replica of each of eight ranges by default.
 const REPLICAS: u64 = 3;
 
@@ -53,6 +56,20 @@ pub(super) fn successor(
 ) -> Stream {
     let before = catalog.streams.get(&(tenant.clone(), name.to_owned())).map_or(0, |view| view.stream.revision);
     Stream { tenant: tenant.clone(), name: name.to_owned(), id, revision: before + 1, stage: Stage::Open, settings }
+}
+
+/// Refuses a new stream if there are too many. Deleted streams count only against their own tenant.
+fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
+    let all = || catalog.streams.values().map(|view| &view.stream);
+    let own = || all().filter(|stream| stream.tenant == *tenant);
+    let exists = |stream: &&Stream| stream.stage != Stage::Deleted;
+    if own().filter(exists).count() >= OF_TENANT_MAX || all().filter(exists).count() >= STREAMS_MAX {
+        return Err(refused(format_args!("a tenant can have {OF_TENANT_MAX} streams, and a cluster {STREAMS_MAX}")));
+    }
+    if all().count() >= STREAMS_MAX && own().count() >= DEFINITIONS_RESERVED {
+        return Err(refused("the tenant has deleted too many streams in the last ten minutes; try again later"));
+    }
+    Ok(())
 }
 
 impl StreamService {
@@ -87,14 +104,7 @@ impl StreamService {
             }
             Err(_) => {}
         }
-        let own =
-            catalog.streams.values().filter(|it| it.stream.tenant == *tenant && it.stream.stage != Stage::Deleted);
-        if own.count() >= OF_TENANT_MAX || catalog.streams.len() >= DEFINITIONS_MAX {
-            return Err(refused(format_args!(
-                "a tenant can have {OF_TENANT_MAX} streams, and a cluster {DEFINITIONS_MAX} with those that were deleted \
-                 in the last ten minutes"
-            )));
-        }
+        check_count(&catalog, tenant)?;
         let random =
             generate(&SystemRandom::new()).map_err(|_| AskError::Failed("there is no random number".into()))?;
         let stream = successor(&catalog, (tenant, name), StreamId::new(u64::from_le_bytes(random.expose())), settings);
@@ -259,5 +269,24 @@ impl StreamService {
             self.node.dist.remove(routes).await.map_err(|error| AskError::Failed(error.to_string()))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_streams_count_only_against_their_own_tenant() {
+        let [busy, quiet] = ["busy", "quiet"].map(|name| TenantId::new(name).unwrap());
+        let mut catalog = Catalog::default();
+        for number in 0..STREAMS_MAX {
+            assert!(check_count(&catalog, &busy).is_ok());
+            let new = successor(&catalog, (&busy, &number.to_string()), StreamId::new(1), Settings::default());
+            let stream = Stream { stage: Stage::Deleted, ..new };
+            let view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups: [].into() };
+            catalog.streams.insert((busy.clone(), number.to_string()), view);
+        }
+        assert_eq!([&busy, &quiet].map(|tenant| check_count(&catalog, tenant).is_ok()), [false, true]);
     }
 }
