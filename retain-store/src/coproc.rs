@@ -40,7 +40,7 @@ pub struct RetainCoproc {
 pub struct RetainUsage {
     /// Number of topics with a retained message.
     pub topics: u64,
-    /// Total size of the payloads, in bytes.
+    /// Total size of the topics, payloads and properties, in bytes.
     pub bytes: u64,
 }
 
@@ -227,18 +227,19 @@ impl RetainCoproc {
         if let Some(expiry) = new.as_ref().and_then(expiry) {
             space.put(&expiry, &[]);
         }
-        let (before, now) = (usage(old), usage(new.as_ref()));
-        space.freed(before.bytes.saturating_sub(now.bytes));
-        self.count(key, before, now);
+        space.freed(usage(old).bytes.saturating_sub(usage(new.as_ref()).bytes));
+        self.count(key, old, new.as_ref());
     }
 
-    /// Updates the counters, because the value under a key that used `before` uses `now`.
-    fn count(&mut self, key: &[u8], before: RetainUsage, now: RetainUsage) {
+    /// Updates the counters, because the value under a key changes from `old` to `new`.
+    fn count(&mut self, key: &[u8], old: Option<&Stored>, new: Option<&Stored>) {
+        let payload = |stored: Option<&Stored>| stored.map_or(0, |stored| stored.message.payload.len() as u64);
+        self.payload_bytes = self.payload_bytes + payload(new) - payload(old);
+        let (before, now) = (usage(old), usage(new));
         if before == now {
             return;
         }
         self.total = self.total + now.topics as usize - before.topics as usize;
-        self.payload_bytes = self.payload_bytes + now.bytes - before.bytes;
         let (tenant, mut tenants) = (&key[..schema::tenant_prefix_len(key)], self.figures.tenants.lock());
         let Some(all) = tenants.get_mut(tenant) else {
             tenants.insert(tenant.into(), now);
@@ -278,7 +279,7 @@ impl RetainCoproc {
 
 /// Returns what a stored value adds to the usage of its tenant.
 fn usage(stored: Option<&Stored>) -> RetainUsage {
-    let bytes = stored.map_or(0, |stored| stored.message.payload.len() as u64);
+    let bytes = stored.filter(|stored| !stored.is_mark()).map_or(0, |stored| stored.message.cost() as u64);
     RetainUsage { topics: is_message(stored).into(), bytes }
 }
 
@@ -314,7 +315,7 @@ impl Coproc for RetainCoproc {
                 }
             };
             self.saw(stored.sent);
-            self.count(key, RetainUsage::default(), usage(Some(&stored)));
+            self.count(key, None, Some(&stored));
             Visit::More
         })?;
         if let Some(error) = failed {

@@ -101,7 +101,7 @@ fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
     run(&cluster, 0, "tenant set few TotalConnections=2 TotalTransientSubscriptions=1")?;
     run(&cluster, 1, "tenant set acme TotalPersistentSessions=1 TotalPersistentSubscriptions=1")?;
     run(&cluster, 2, "tenant set acme TotalPersistentSessionSpaceBytes=1000 TotalRetainTopics=2")?;
-    run(&cluster, 0, "tenant set acme TotalRetainMessageSpaceBytes=10")?;
+    run(&cluster, 0, "tenant set acme TotalRetainMessageSpaceBytes=22")?;
 
     let mut sleeper = Client::connect(cluster.mqtt(0), &stored("acme", "sleeper"))?;
     assert_eq!(sleeper.subscribe("queue", 1)?, 1);
@@ -287,6 +287,32 @@ fn a_quota_is_named_to_the_client_and_each_loss_is_counted() -> io::Result<()> {
     wait_until("the will waits", LIMIT, || Ok(node.metric("hermod_sessions{state=\"connected\"}")? == 0.0))?;
     assert!(node.run(&["tenant", "set", "acme", "Enabled=false"])?.0);
     dropped("tenant_disabled")
+}
+
+#[test]
+fn byte_quotas_count_topics_and_empty_messages() -> io::Result<()> {
+    let node = node("tenants: {acme: {TotalRetainMessageSpaceBytes: 100, TotalPersistentSessionSpaceBytes: 1}}\n")?;
+    let mut publisher = Client::connect(node.mqtt(), &live("acme", "publisher"))?;
+    assert_eq!(publisher.publish(&["level"; 4].map(|level| level.repeat(5)).join("/"), "x", 1, true)?, QUOTA_EXCEEDED);
+    assert!(publisher.publish("queue/kept", "x", 1, true)? < 0x80);
+    let mut sleeper = Client::connect(node.mqtt(), &stored("acme", "sleeper"))?;
+    sleeper.be_silent();
+    sleeper.subscribe("queue/#", 1)?;
+    drop(sleeper);
+    wait_until("the queues are full", LIMIT, || Ok(publisher.publish("queue", "x", 1, false)? == QUOTA_EXCEEDED))?;
+    assert_eq!(publisher.publish("queue/kept", "", 1, true)?, 0, "it deletes a message");
+    assert_eq!(publisher.publish("queue/kept", "", 1, true)?, QUOTA_EXCEEDED, "it would only be queued");
+
+    // A retained message with QoS 0 is not queued, but its deletion is.
+    let topic = format!("queue/{}", "x".repeat(35));
+    let mut retain_and_delete = || {
+        publisher.publish(&topic, "x", 0, true)?;
+        assert!(publisher.publish("barrier", "", 1, true)? < 0x80);
+        publisher.publish(&topic, "", 1, true)
+    };
+    assert_eq!(retain_and_delete()?, 0);
+    assert!((0..120).any(|_| retain_and_delete().unwrap() == QUOTA_EXCEEDED));
+    Ok(())
 }
 
 #[test]

@@ -13,7 +13,7 @@ use tracing::warn;
 
 impl Node {
     /// Returns the reason why the tenant has no room to store a message, if there is one. `of_queues` is the result of
-    /// [`Tenant::queue_shortage`]. A message that deletes a retained one always has room.
+    /// [`Tenant::queue_shortage`].
     #[inline]
     pub fn shortage(&self, tenant: &Tenant, of_queues: Option<Shortage>, message: &Message) -> Option<Shortage> {
         let for_retaining = message.retain.then(|| tenant.retain_shortage(&self.retain, message)).flatten();
@@ -22,12 +22,13 @@ impl Node {
 
     #[cold]
     fn would_queue(&self, tenant: &Tenant, message: &Message) -> bool {
-        if message.qos == QoS::AtMostOnce || message.retain && message.payload.is_empty() {
+        if message.qos == QoS::AtMostOnce {
             return false;
         }
         let (mut found, live) = (Receivers::default(), self.live_read());
         self.receivers(&tenant.id, message, None, DeliveryPath::default(), &live, &mut found);
-        !found.inboxes.is_empty()
+        drop(live);
+        !found.inboxes.is_empty() && !tenant.grant_deletion(&self.retain, message)
     }
 
     /// Counts a refusal. Writes a log line and an event about it, unless the tenant had one for this reason lately.

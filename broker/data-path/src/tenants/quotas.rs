@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// Time between two reports that one tenant has reached one quota.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Minimum number of bytes by which deletions of retained messages may exceed the quota for queues.
+const DELETABLE_MARGIN: u64 = 4096;
 
 /// Nodes send each other their usage in this order, so a new quota belongs at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +139,8 @@ pub(super) struct Limits {
     /// Number of persistent subscriptions that this node has granted since the last census.
     granted: AtomicU64,
     has_full_queues: AtomicBool,
+    /// Bytes of deletions that may still be queued while the queues are full.
+    deletable: AtomicU64,
     exceeds_disk_share: AtomicBool,
     refusals: Mutex<[Refusals; Shortage::COUNT]>,
 }
@@ -155,6 +159,11 @@ impl Tenant {
         limits.connects.share(settings.total_connect_per_second, others.sum[Quota::ConnectRate], others.connecting);
         limits.inbound.share(settings.total_inbound_bytes_per_second, others.sum[Quota::InboundRate], others.reading);
         let is_full = Quota::SessionBytes.limit(&settings).is_some_and(|limit| all[Quota::SessionBytes] >= limit);
+        if !limits.has_full_queues.load(Ordering::Relaxed) {
+            // Enough for all retained messages, with a margin for those that this census has missed.
+            let deletable = all[Quota::RetainBytes].saturating_add(settings.total_session_bytes.max(DELETABLE_MARGIN));
+            limits.deletable.store(deletable, Ordering::Relaxed);
+        }
         limits.has_full_queues.store(is_full, Ordering::Relaxed);
     }
 
@@ -210,8 +219,8 @@ impl Tenant {
     pub(crate) fn retain_shortage(&self, store: &RetainStore, message: &Message) -> Option<Shortage> {
         let settings = self.settings();
         let [topics_max, bytes_max] = [Quota::RetainTopics, Quota::RetainBytes].map(|quota| quota.limit(&settings));
-        let (disk, bytes) = (self.disk_shortage(), message.payload.len() as u64);
-        if bytes == 0 || topics_max.or(bytes_max).is_none() && disk.is_none() {
+        let (disk, bytes) = (self.disk_shortage(), message.cost() as u64);
+        if message.payload.is_empty() || topics_max.or(bytes_max).is_none() && disk.is_none() {
             return None;
         }
         let used = store.usage_of(&self.id);
@@ -227,9 +236,25 @@ impl Tenant {
         };
         // The disk is read only for a message that has no room as a new one.
         shortage(None)?;
-        let topic = TopicFilter::new(message.topic.as_str().to_owned()).ok();
-        let old = topic.and_then(|topic| store.matches(&self.id, &topic, None, 1).ok()?.pop());
-        shortage(old.map(|old| old.payload.len() as u64))
+        shortage(self.retained_size(store, message))
+    }
+
+    /// Returns the size of the retained message that `message` would replace, if there is one.
+    fn retained_size(&self, store: &RetainStore, message: &Message) -> Option<u64> {
+        let topic = TopicFilter::new(message.topic.as_str().to_owned()).ok()?;
+        Some(store.matches(&self.id, &topic, None, 1).ok()?.pop()?.cost() as u64)
+    }
+
+    /// Returns whether a message may be queued despite a shortage, because it deletes a retained message that is at
+    /// least as large. Counts it then, so that a tenant can't fill its queues by retaining and deleting in turn.
+    pub(crate) fn grant_deletion(&self, store: &RetainStore, message: &Message) -> bool {
+        let bytes = message.cost() as u64;
+        let spend = |left: u64| left.checked_sub(bytes);
+        message.retain
+            && message.payload.is_empty()
+            && self.retained_size(store, message).is_some_and(|freed| bytes <= freed)
+            && (!self.limits.has_full_queues.load(Ordering::Relaxed)
+                || self.limits.deletable.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok())
     }
 
     /// Counts a refusal. Returns the number of refusals since the last report, if it is time for the next one.

@@ -197,8 +197,8 @@ macro_rules! client_settings {
                 /// Tenant quota for topics with a retained message. Retained messages on additional topics are
                 /// rejected, as if the disk were full. 0: no limit.
                 total_retain_topics: u64 = 0, "TotalRetainTopics" in 0..=u64::MAX, "topics";
-                /// Tenant quota for the total payload size of retained messages. Messages that would exceed it are
-                /// rejected, as if the disk were full. 0: no limit.
+                /// Tenant quota for retained messages, including topics and properties. Messages that would exceed it
+                /// are rejected, as if the disk were full. 0: no limit.
                 total_retain_bytes: u64 = 0, "TotalRetainMessageSpaceBytes" in 0..=u64::MAX, "B";
                 /// Tenant quota for inbound bandwidth across the cluster. Clients that send faster are throttled, not
                 /// disconnected. 0: no limit.
