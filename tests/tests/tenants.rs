@@ -238,8 +238,19 @@ fn the_rates_of_a_tenant_are_limited_for_all_its_clients_together() -> io::Resul
     // This message costs a pause of more than an hour, which ends with the quota.
     assert!(node.run(&["tenant", "set", "slow", "TotalInboundBytesPerSecond=1"])?.0);
     clients[0].publish("t", &"x".repeat(5000), 1, false)?;
+    let mut ping = Vec::new();
+    wire::ping(&mut ping);
+    for client in [0, 1, 0, 1] {
+        clients[client].send(&ping)?;
+        clients[client].wait("PINGRESP", |packet| (*packet == Incoming::PingResp).then_some(()))?;
+    }
+    let mut held = Vec::new();
+    let publish = Publish { dup: false, qos: 0, retain: true, packet_id: 0, topic: b"held", payload: b"x" };
+    wire::publish(&mut held, Level::V5, &publish);
+    clients[0].send(&held)?;
     assert!(node.run(&["tenant", "set", "slow", "TotalInboundBytesPerSecond=0"])?.0);
     assert_eq!(clients[0].drain()?, []);
+    wait_until("the held message is published", LIMIT, || Ok(retained(node.mqtt(), "slow")? == ["held x"]))?;
     Ok(())
 }
 

@@ -59,6 +59,8 @@ pub(crate) struct Conn {
 #[derive(Default)]
 pub(super) struct Rare {
     pub(super) publishing: Publishing,
+    /// Time until which the tenant's bandwidth quota holds back all packets except pings and acknowledgments.
+    pub(super) over_quota_until: Option<Instant>,
     pub(super) asking: Asking,
     pub(super) streams: Readings,
     /// Last message that the client got on each topic with recent messages. It is compared with the retained message of

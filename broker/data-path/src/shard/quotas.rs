@@ -48,7 +48,8 @@ impl Shard {
     /// Ends a pause of reading if the quota that caused it was changed.
     pub(super) fn end_pause(&self, conn: &mut Conn) {
         let (now, has_own_limit) = (self.node.clock.now(), conn.session.settings().in_bound_band_width > 0);
-        if conn.input.throttle.is_used() && !has_own_limit && !conn.identity.tenant.sends_too_fast(now) {
+        let Some(rare) = &mut conn.rare else { return };
+        if rare.over_quota_until.take_if(|_| !conn.identity.tenant.sends_too_fast(now)).is_some() && !has_own_limit {
             conn.input.throttle = Throttle::default();
             conn.wake();
         }

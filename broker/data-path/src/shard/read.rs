@@ -56,6 +56,12 @@ fn is_publish(first: Option<&u8>) -> bool {
     matches!(first, Some(0x30..0x40))
 }
 
+/// Returns whether the packet with this first byte waits for the bandwidth quota of its tenant. PUBACK, PUBREC, PUBREL,
+/// PUBCOMP, PINGREQ and DISCONNECT don't.
+fn is_metered(first: Option<&u8>) -> bool {
+    !matches!(first, None | Some(0x40..0x80 | 0xc0..0xf0))
+}
+
 impl Input {
     pub(super) fn new(packet_bytes_max: u32) -> Self {
         Self {
@@ -132,6 +138,10 @@ impl Conn {
         }
     }
 
+    fn over_quota_until(&self, now: Instant) -> Option<Instant> {
+        self.rare.as_ref()?.over_quota_until.filter(|until| now < *until)
+    }
+
     /// Returns whether reading from the client is paused.
     pub(super) fn is_paused(&self) -> bool {
         self.session.inbound_paused() || self.must_wait(self.input.bytes.first(), false)
@@ -159,12 +169,14 @@ impl Shard {
         self.read(conn, cx, step)
     }
 
-    /// Decodes bytes of earlier reads. Returns whether they contained a complete packet that need not wait any more.
+    /// Decodes bytes of earlier reads. Returns whether they contained a complete packet that need not wait any more,
+    /// or one that pauses reading.
     fn decode_waiting(self: &Rc<Self>, conn: &mut Conn, step: &mut Step) -> bool {
         let mut bytes = std::mem::take(&mut conn.input.bytes);
         let before = bytes.len();
         self.decode(conn, &mut bytes, step);
-        let is_decoded = bytes.len() < before || !conn.is_open();
+        let is_decoded =
+            bytes.len() < before || !conn.is_open() || conn.input.throttle.next_start(step.at.now).is_some();
         if !bytes.is_empty() {
             conn.input.bytes = bytes;
         }
@@ -187,6 +199,7 @@ impl Shard {
         }
         let bytes_max = match step.size {
             0 => SHORT_READ_BYTES,
+            _ if conn.over_quota_until(at.now).is_some() => SHORT_READ_BYTES,
             _ if !is_long && self.node.tenants.compete() => SHARED_READ_BYTES,
             _ => usize::MAX,
         };
@@ -196,11 +209,16 @@ impl Shard {
                 self.metrics.bytes_received.add(count as u64);
                 // The incomplete packet is in the buffer now. Clearing keeps the memory for its next part.
                 conn.input.bytes.clear();
-                let delay = self.throttle_reading(conn, at.now, count);
+                let delay = conn.input.throttle.record(at.now, count, conn.session.settings().in_bound_band_width);
+                // Only the login tells whose quota applies.
+                let is_claimed = conn.identity.is_claimed;
                 conn.input.packet_due = None;
                 // A client that sends a large packet over a slow line can't send a PINGREQ meanwhile.
                 conn.session.progress(at.now);
-                self.decode(conn, &mut buffer, step);
+                let has_metered = self.decode(conn, &mut buffer, step);
+                let pause = is_claimed.then(|| conn.identity.tenant.count_read(self.index, at.now, count as u64));
+                let pause = pause.flatten().filter(|_| has_metered);
+                let delay = pause.map_or(delay, |pause| delay.max(self.hold_back(conn, at.now, pause, buffer.first())));
                 // The client does not have to make up for the delay by the bandwidth limit.
                 conn.input.packet_due = conn.input.packet_due.and_then(|due| due.checked_add(delay));
             }
@@ -241,26 +259,34 @@ impl Shard {
         Poll::Ready(())
     }
 
-    /// Counts bytes that were read against the bandwidth limits. Returns the time until the next read.
-    fn throttle_reading(&self, conn: &mut Conn, now: Instant, bytes: usize) -> Duration {
-        let delay = conn.input.throttle.record(now, bytes, conn.session.settings().in_bound_band_width);
-        // Only the login tells whose quota applies.
-        let tenant = Some(&conn.identity.tenant).filter(|_| conn.identity.is_claimed);
-        let Some(pause) = tenant.and_then(|tenant| tenant.count_read(self.index, now, bytes as u64)) else {
-            return delay;
-        };
-        conn.input.throttle.pause(now + pause);
+    /// Holds back the next metered packet of a client whose tenant has exceeded its bandwidth quota. `next` is the
+    /// first byte that is not decoded yet. Returns the time until the next read.
+    #[cold]
+    fn hold_back(&self, conn: &mut Conn, now: Instant, pause: Duration, next: Option<&u8>) -> Duration {
+        conn.rare().over_quota_until = Some(now + pause);
         self.report_shortage(conn, Shortage::Quota(Quota::InboundRate), "paused reading from", "");
-        delay.max(pause)
+        if !is_metered(next) {
+            return Duration::ZERO;
+        }
+        conn.input.throttle.pause(now + pause);
+        pause
     }
 
     /// Decodes packets, and passes them to the session until one must wait. Leaves the remaining bytes in `bytes`.
-    fn decode(self: &Rc<Self>, conn: &mut Conn, bytes: &mut BytesMut, step: &mut Step) {
+    /// Returns whether it has met a packet that [is metered](is_metered).
+    fn decode(self: &Rc<Self>, conn: &mut Conn, bytes: &mut BytesMut, step: &mut Step) -> bool {
         let Step { at, size, ref mut published } = *step;
-        let mut packets = false;
+        let (mut packets, mut has_metered, over_quota_until) = (false, false, conn.over_quota_until(at.now));
         conn.input.has_more = false;
         while conn.is_open() && !conn.session.inbound_paused() && !conn.must_wait(bytes.first(), !published.is_empty())
         {
+            if is_metered(bytes.first()) {
+                has_metered = true;
+                if let Some(until) = over_quota_until {
+                    conn.input.throttle.pause(until);
+                    break;
+                }
+            }
             if published.len() >= size && is_publish(bytes.first()) {
                 conn.input.has_more = true;
                 break;
@@ -283,7 +309,7 @@ impl Shard {
                     }
                     let event = Event::Malformed { reason: error.reason_code(), detail: error.to_string() };
                     self.handle(conn, at, event, published);
-                    return;
+                    return has_metered;
                 }
             }
         }
@@ -291,10 +317,12 @@ impl Shard {
             bytes.clear();
         }
         let waits = conn.input.has_more
+            || has_metered && over_quota_until.is_some()
             || !conn.is_open()
             || conn.session.inbound_paused()
             || conn.must_wait(bytes.first(), !published.is_empty());
         conn.input.await_rest(bytes.len(), packets, waits, at.now, self.node.limits.packet_timeout);
+        has_metered || is_metered(bytes.first())
     }
 
     fn count_received(&self, conn: &Conn, packet: &Packet) {
