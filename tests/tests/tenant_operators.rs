@@ -475,6 +475,10 @@ fn the_token_of_a_tenant_is_no_way_around_its_quotas() -> io::Result<()> {
     is_refused(("PUT /sub", ""), "TotalPersistentSubscriptions")?;
     assert_eq!(send(&node, &token, retained, None)?.0, 200, "it replaces a retained message");
     assert!(run(&node, "events --tenant acme")?.contains("refused a message from the HTTP API"));
+    run(&node, "tenant set acme TotalInboundBytesPerSecond=1")?;
+    let large = ("POST /api/v1/publish", r#"{"topic": "a/topic/that/takes/half/a/minute", "payload": "x"}"#);
+    assert_eq!(send(&node, &token, large, None)?.0, 200);
+    is_refused(retained, "TotalInboundBytesPerSecond")?;
     run(&node, "tenant set acme Enabled=false")?;
     is_refused(retained, "is disabled")
 }

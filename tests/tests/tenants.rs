@@ -327,6 +327,20 @@ fn byte_quotas_count_topics_and_empty_messages() -> io::Result<()> {
 }
 
 #[test]
+fn a_subscription_to_a_stream_counts_until_it_ends() -> io::Result<()> {
+    let node = node("tenants: {acme: {TotalTransientSubscriptions: 1}}\n")?;
+    assert!(node.run(&["stream", "create", "log", "--tenant", "acme", "t", "--max-size", "1MB"])?.0);
+    let log = "$share/stream:log/#";
+    let [mut reader, mut other] =
+        ["reader", "other"].map(|id| Client::connect(node.mqtt(), &live("acme", id)).unwrap());
+    assert!(reader.subscribe("$share/stream:missing/#", 1)? >= 0x80);
+    assert_eq!([reader.subscribe(log, 1)?, reader.subscribe(log, 1)?], [1, 1]);
+    assert_eq!([other.subscribe(log, 1)?, other.subscribe("t", 1)?], [QUOTA_EXCEEDED; 2]);
+    drop(reader);
+    wait_until("there is room", LIMIT, || Ok(other.subscribe(log, 1)? == 1))
+}
+
+#[test]
 fn the_statistics_under_sys_are_those_of_the_own_tenant() -> io::Result<()> {
     let node = node("")?;
     let _others = ["a", "b", "c"].map(|id| Client::connect(node.mqtt(), &live("other", id)).unwrap());

@@ -238,10 +238,22 @@ fn over_quota(node: &Node, tenant: &Tenant, shortage: Shortage, message: &Messag
     AskError::conflict(shortage.text())
 }
 
+/// Waits until the tenant's bandwidth quota allows a message.
+async fn throttle(node: &Node, tenant: &TenantId, message: &Message) -> Result<(), AskError> {
+    let tenant = node.tenants.find(tenant);
+    let wait = tenant.count_request(node.clock.now(), message);
+    let wait = wait.map_err(|shortage| over_quota(node, &tenant, shortage, message))?;
+    if !wait.is_zero() {
+        tokio::time::sleep(wait).await;
+    }
+    Ok(())
+}
+
 /// Publishes a message of an operator. Returns whether any client subscribes to the topic.
 pub(crate) async fn publish(node: &Arc<Node>, tenant: &TenantId, publish: Publish) -> Result<bool, AskError> {
     let message = Arc::new(message(node, tenant, publish)?);
     check_enabled(node, tenant)?;
+    throttle(node, tenant, &message).await?;
     publish_message(node, Entrance::Http, tenant, message).await
 }
 
@@ -270,6 +282,7 @@ pub(crate) async fn publish_message(
 pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> Result<(), AskError> {
     let message = message(node, tenant, Publish { retain: true, ..publish })?;
     check_enabled(node, tenant)?;
+    throttle(node, tenant, &message).await?;
     check_conditions(node, Entrance::Http).await?;
     let account = node.tenants.find(tenant);
     if let Some(shortage) = node.shortage(&account, None, &message) {

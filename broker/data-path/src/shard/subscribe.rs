@@ -133,15 +133,35 @@ impl Shard {
             let streams = stored.map(|(index, entry)| self.open_stream(conn, *index, entry, is_new(entry))).collect();
             self.subscribe_inbox(request, inbox, added, streams);
         } else {
-            let streams: Vec<_> =
-                request.granted.extract_if(.., |(_, entry)| entry.filter.stream().is_some()).collect();
-            let open = |(index, entry): (usize, SubscribeEntry)| {
-                let is_new = conn.subscriptions.filters.insert(entry.filter.to_text().into());
-                self.open_stream(conn, index, &entry, is_new)
-            };
-            let streams = streams.into_iter().map(open).collect();
+            let streams = self.open_live_streams(conn, &mut request, recount);
             self.subscribe_live(conn, request, streams, recount);
         }
+    }
+
+    /// Takes the subscriptions to streams out of a clean session's request, and opens those that the quota allows.
+    fn open_live_streams(
+        self: &Rc<Self>,
+        conn: &mut Conn,
+        request: &mut Request,
+        recount: Option<Recount>,
+    ) -> Vec<ToStream> {
+        let mut streams = Vec::new();
+        for (index, entry) in request.granted.extract_if(.., |(_, entry)| entry.filter.stream().is_some()) {
+            let (tenant, text) = (&conn.identity.tenant, entry.filter.to_text().into_boxed_str());
+            let is_new = !conn.subscriptions.filters.contains(&text);
+            let (quota, mut live) = (tenant.transient_subscriptions_max(recount), self.node.live_write());
+            if is_new && live.subscriptions_of(&tenant.id) >= quota {
+                drop(live);
+                request.outcomes[index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
+                self.report_over_quota(conn, Quota::TransientSubscriptions, &[text]);
+                continue;
+            }
+            live.add_stream(&tenant.id, &entry.filter, conn.me);
+            drop(live);
+            conn.subscriptions.filters.insert(text);
+            streams.push(self.open_stream(conn, index, &entry, is_new));
+        }
+        streams
     }
 
     fn open_stream(self: &Rc<Self>, conn: &mut Conn, index: usize, entry: &SubscribeEntry, is_new: bool) -> ToStream {
@@ -157,6 +177,7 @@ impl Shard {
             self.report_refused_stream(&conn, &filter, &refused.why);
             if is_new {
                 conn.subscriptions.filters.remove(&*filter.to_text());
+                self.node.live_write().remove(&conn.identity.tenant.id, &filter, me);
             }
             (outcomes[index], why) = (refused.outcome, refused.why);
         }

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// Time between two reports that one tenant has reached one quota.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Maximum time for which the bandwidth quota delays an HTTP request.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Minimum number of bytes by which deletions of retained messages may exceed the quota for queues.
 const DELETABLE_MARGIN: u64 = 4096;
 
@@ -180,6 +182,18 @@ impl Tenant {
     pub(crate) fn count_read(&self, shard: u16, now: Instant, bytes: u64) -> Option<Duration> {
         self.meter.of_shard(shard).read_bytes.add(bytes);
         self.limits.inbound.take(now, bytes)
+    }
+
+    /// Counts a message from the HTTP API against the bandwidth quota. Returns the time for which it must wait, or
+    /// refuses it if that would be longer than [`REQUEST_WAIT_MAX`].
+    pub fn count_request(&self, now: Instant, message: &Message) -> Result<Duration, Shortage> {
+        let (wait, bytes) = (self.limits.inbound.take(now, 0).unwrap_or_default(), message.cost() as u64);
+        if wait > REQUEST_WAIT_MAX {
+            return Err(Shortage::Quota(Quota::InboundRate));
+        }
+        self.meter.requested_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.limits.inbound.take(now, bytes);
+        Ok(wait)
     }
 
     /// Returns whether the clients of the tenant have sent more than its quota allows.

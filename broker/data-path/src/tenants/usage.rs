@@ -179,13 +179,15 @@ pub struct Meter {
     shards: Box<[CachePadded<ShardCounters>]>,
     /// Number of clients on this node.
     pub(super) connections: AtomicU64,
+    /// Bytes of the messages from the HTTP API.
+    pub(super) requested_bytes: AtomicU64,
     tally: Mutex<Tally>,
 }
 
 impl Meter {
     pub(super) fn new(shards: usize) -> Self {
         let shards = (0..shards).map(|_| CachePadded::default()).collect();
-        Self { shards, connections: AtomicU64::new(0), tally: Mutex::default() }
+        Self { shards, connections: AtomicU64::new(0), requested_bytes: AtomicU64::new(0), tally: Mutex::default() }
     }
 
     /// Returns the counters that only the shard with this index may change.
@@ -218,7 +220,8 @@ impl Tenant {
         let (meter, mut tally) = (&self.meter, self.meter.tally());
         let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);
         let rate = |now: u64, before: u64| (now.saturating_sub(before).saturating_mul(1000)).div_ceil(millis);
-        let (connects, read_bytes) = (meter.sum(|it| &it.connects), meter.sum(|it| &it.read_bytes));
+        let connects = meter.sum(|it| &it.connects);
+        let read_bytes = meter.sum(|it| &it.read_bytes) + meter.requested_bytes.load(Ordering::Relaxed);
         let mut own = std::mem::take(&mut tally.next_own);
         own[Quota::Connections] = self.connections_here();
         own[Quota::ConnectRate] = rate(connects, tally.connects);

@@ -8,7 +8,7 @@ use base_types::{Message, QoS, SharedFilter, SubscriptionFilter, SubscriptionOpt
 use inbox_api::SubscriptionCount;
 use mqtt_auth::{Access, Principal};
 use retain_store::api::Position;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::RandomState;
 use std::sync::atomic::{AtomicU64, Ordering};
 use topic_trie::TopicTrie;
@@ -18,6 +18,8 @@ use topic_trie::TopicTrie;
 #[derive(Debug, Default)]
 pub struct LiveTable {
     tenants: HashMap<TenantId, Tenant, foldhash::fast::RandomState>,
+    /// Subscriptions to streams. They match no messages here, and only count toward the quota of their tenant.
+    streams: HashMap<TenantId, HashSet<(SessionRef, String)>>,
     /// Hasher that chooses the member for each publisher in ordered shared subscriptions (`$oshare`).
     ordered: RandomState,
     subscriptions: SubscriptionCount,
@@ -75,12 +77,19 @@ impl LiveTable {
     }
 
     pub(crate) fn subscriptions_of(&self, tenant: &TenantId) -> u64 {
-        self.tenants.get(tenant).map_or(0, |of_tenant| of_tenant.subscriptions)
+        let to_streams = self.streams.get(tenant).map_or(0, |streams| streams.len() as u64);
+        self.tenants.get(tenant).map_or(0, |of_tenant| of_tenant.subscriptions) + to_streams
     }
 
     /// Returns each tenant that has subscriptions, with their number.
     pub fn subscriptions_by_tenant(&self) -> Vec<(TenantId, u64)> {
-        self.tenants.iter().map(|(tenant, of_tenant)| (tenant.clone(), of_tenant.subscriptions)).collect()
+        let tenants = self.tenants.keys().chain(self.streams.keys().filter(|it| !self.tenants.contains_key(*it)));
+        tenants.map(|tenant| (tenant.clone(), self.subscriptions_of(tenant))).collect()
+    }
+
+    /// Counts a subscription to a stream, until [`Self::remove`].
+    pub(crate) fn add_stream(&mut self, tenant: &TenantId, filter: &SubscriptionFilter, session: SessionRef) {
+        self.streams.entry(tenant.detached()).or_default().insert((session, filter.to_text()));
     }
 
     /// Returns all topic filters with a subscription, each once.
@@ -222,6 +231,15 @@ impl LiveTable {
 
     pub(crate) fn remove(&mut self, tenant: &TenantId, filter: &SubscriptionFilter, session: SessionRef) -> Removed {
         let nothing = Removed { existed: false, last: false };
+        if filter.stream().is_some()
+            && let Some(streams) = self.streams.get_mut(tenant)
+        {
+            let existed = streams.remove(&(session, filter.to_text()));
+            if streams.is_empty() {
+                self.streams.remove(tenant);
+            }
+            return Removed { existed, last: false };
+        }
         let Some(of_tenant) = self.tenants.get_mut(tenant) else { return nothing };
         let removed = match filter {
             SubscriptionFilter::Normal(filter) => {
