@@ -1,5 +1,6 @@
 //! Sessions of one range on a node: proposes changes to their Raft group, and reads the node's own replica.
 
+mod expired;
 mod insert;
 mod pending_attach;
 mod read_disk;

@@ -514,6 +514,18 @@ impl InboxStore {
         found
     }
 
+    /// Starts to remove a tenant's expired messages from the queues in the ranges that this node leads. Reads all of
+    /// its unsent messages.
+    ///
+    /// # Errors
+    /// When the storage engine fails.
+    pub async fn discard_expired(&self, tenant: &TenantId) -> Result<(), InboxError> {
+        for range in self.ranges().all().iter().filter(|range| range.leads()) {
+            range.discard_expired(tenant).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the tenants that have persistent sessions. If there are several ranges, returns only those with sessions
     /// in the ranges that this node leads.
     pub fn tenants(&self) -> BTreeSet<TenantId> {

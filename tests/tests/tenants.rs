@@ -341,6 +341,21 @@ fn a_subscription_to_a_stream_counts_until_it_ends() -> io::Result<()> {
 }
 
 #[test]
+fn expired_messages_of_an_offline_client_hold_no_quota() -> io::Result<()> {
+    let node = node("tenants: {acme: {TotalPersistentSessionSpaceBytes: 5}}\n")?;
+    let mut sleeper = Client::connect(node.mqtt(), &stored("acme", "sleeper"))?;
+    sleeper.subscribe("queue", 1)?;
+    sleeper.disconnect()?;
+    // PUBLISH with QoS 1 and a Message Expiry Interval of 1 s.
+    let mut publisher = Client::connect(node.mqtt(), &live("acme", "publisher"))?;
+    publisher.send(b"\x32\x10\x00\x05queue\x00\x01\x05\x02\x00\x00\x00\x01x")?;
+    let expired = || Ok(node.metric("hermod_messages_dropped_total{cause=\"expired\"}")? == 1.0);
+    wait_until("the message is removed", Duration::from_secs(30), expired)?;
+    let mut publisher = Client::connect(node.mqtt(), &live("acme", "publisher"))?;
+    wait_until("there is room", LIMIT, || Ok(publisher.publish("queue", "x", 1, false)? == 0))
+}
+
+#[test]
 fn the_statistics_under_sys_are_those_of_the_own_tenant() -> io::Result<()> {
     let node = node("")?;
     let _others = ["a", "b", "c"].map(|id| Client::connect(node.mqtt(), &live("other", id)).unwrap());

@@ -1,6 +1,8 @@
 //! Counts what each tenant uses on this node once a second, shares it by gossip, and adds the figures of the other
 //! nodes.
 
+mod expired;
+
 use crate::cluster::is_draining;
 use base_cluster::Cluster;
 use base_types::{NodeId, NodeRun, TenantId};
@@ -11,6 +13,7 @@ use hermod_data_path::tenants::quotas::Quota;
 use hermod_data_path::tenants::usage::Figures;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -47,6 +50,8 @@ struct Census {
 pub(super) async fn run(node: Arc<Node>, cluster: Option<Cluster>, stop: CancellationToken) {
     let keys = std::array::from_fn(|part| format!("tenant-usage/{part}"));
     let mut last = node.clock.now();
+    let searched = Arc::clone(&node);
+    let mut search = pin!(expired::run(&searched));
     let mut census = Census { node, cluster, keys, parts: HashMap::new(), draining: Vec::new() };
     loop {
         let now = census.node.clock.now();
@@ -55,6 +60,7 @@ pub(super) async fn run(node: Arc<Node>, cluster: Option<Cluster>, stop: Cancell
             () = stop.cancelled() => return,
             () = tokio::time::sleep(COUNT_EVERY) => {}
             () = census.follow_drains() => {}
+            () = &mut search => {}
         }
     }
 }

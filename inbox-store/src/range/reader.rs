@@ -147,7 +147,7 @@ impl QueueReader {
     }
 
     /// Lets the timer task remove messages that have expired in their queue.
-    fn report_expired(&self, version: SessionVersion, expired: &[u64]) {
+    pub(super) fn report_expired(&self, version: SessionVersion, expired: &[u64]) {
         if !expired.is_empty() {
             self.expired.lock().add(version, expired);
             self.shared.wake.notify_one();

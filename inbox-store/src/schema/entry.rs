@@ -131,6 +131,18 @@ pub(crate) fn decode_account(value: &[u8]) -> Result<(u64, Option<BodyId>), Wire
     }
 }
 
+/// Decodes only the expiry time of a queue entry.
+pub(crate) fn decode_expiry(value: &[u8]) -> Result<Option<WallMs>, WireError> {
+    if value.first().is_some_and(|flags| flags & EXPIRES == 0) {
+        return Ok(None);
+    }
+    // The flags, the cost and the time take at most 21 bytes.
+    let mut r = Reader::new(Bytes::copy_from_slice(value.get(..21).unwrap_or(value)));
+    r.u8()?;
+    r.varint()?;
+    Ok(Some(WallMs(r.varint()?)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,6 +173,7 @@ mod tests {
             encode(&head, &body, &mut out);
             let shared = match &body { EntryBody::Shared(id) => Some(*id), EntryBody::Inline(_) => None };
             prop_assert_eq!(decode_account(&out), Ok((head.cost, shared)));
+            prop_assert_eq!(decode_expiry(&out), Ok(head.expires_at));
             prop_assert_eq!(decode(out.into()), Ok((head, body)));
         }
 

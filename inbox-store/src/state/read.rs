@@ -136,6 +136,23 @@ impl State {
             .collect()
     }
 
+    /// Examines `max` of a tenant's sessions after the client `after`. Returns the last client, and for each queue with
+    /// unsent messages its session number and their numbers.
+    pub(crate) fn unsent(
+        &self,
+        tenant: &TenantId,
+        after: Option<&ClientId>,
+        max: usize,
+    ) -> (Option<ClientId>, Vec<(u64, Range<u64>)>) {
+        let (mut last, mut unsent) = (None, Vec::new());
+        for (id, incarnation) in self.names_from(tenant, after).take_while(|(id, _)| id.tenant == *tenant).take(max) {
+            last = Some(&id.client);
+            let Some(Inbox { seqs, queue, .. }) = self.inboxes.get(incarnation).map(|inbox| &**inbox) else { continue };
+            unsent.extend(seqs.lowest_from(queue.sent_upto).map(|first| (*incarnation, first..seqs.next())));
+        }
+        (last.cloned(), unsent)
+    }
+
     /// Examines `max` sessions from the number `from` on, and adds the queues that are filled to `millionths`, or wait
     /// for an absent member of a shared subscription. Returns the number of the next session.
     pub(crate) fn queues(

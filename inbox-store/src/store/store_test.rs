@@ -791,6 +791,27 @@ async fn an_attach_that_nobody_learned_of_is_undone_and_fires_no_will() {
 }
 
 #[tokio::test]
+async fn a_search_removes_the_expired_messages_that_were_not_sent() {
+    let node = Node::new();
+    for name in ["a", "b", "connected"] {
+        let version = node.attach(attach(name, 100)).await;
+        for lives in [5, 100, 5, 5, 100] {
+            let message = Arc::new(base_types::Message { expires_at: Some(START.plus_secs(lives)), ..message(b"x") });
+            node.store.insert(Insert { message, ..insert(b"", vec![to(name, version.incarnation)]) }).await.unwrap();
+        }
+        let sent_first = Commit { sent_upto: Some(2), ..Commit::default() };
+        node.store.commit(&inbox(name), version, sent_first).await.unwrap();
+        if name != "connected" {
+            node.detach(name, version, WillFate::Discard).await;
+        }
+    }
+    node.pass(Duration::from_secs(6));
+    node.store.discard_expired(&TenantId::default()).await.unwrap();
+    eventually(|| (node.store.stats().expired == 6).then_some(())).await;
+    assert_eq!(node.store.stats().queued_messages, 9);
+}
+
+#[tokio::test]
 async fn what_expired_in_the_queue_is_left_out_removed_and_counted() {
     let node = Node::new();
     let version = node.attach(attach("c", 100)).await;

@@ -228,6 +228,12 @@ impl Tenant {
         is_full.then_some(Shortage::Quota(Quota::SessionBytes)).or_else(|| self.disk_shortage())
     }
 
+    /// Returns whether the queues have used nine tenths of their quota, or the tenant exceeds its share of the disk.
+    pub fn has_nearly_full_queues(&self) -> bool {
+        let is_near = |limit: u64| self.meter.tally().all[Quota::SessionBytes] >= limit - limit / 10;
+        Quota::SessionBytes.limit(&self.settings()).is_some_and(is_near) || self.disk_shortage().is_some()
+    }
+
     /// Returns the reason why a message may not become the retained one of its topic, if there is one. A message that
     /// needs no more room than the one that it replaces always may.
     pub(crate) fn retain_shortage(&self, store: &RetainStore, message: &Message) -> Option<Shortage> {
