@@ -4,6 +4,7 @@
 //! A node with a replica of the sessions knows this from its replica ([`State`](crate::state::State)). A node without a
 //! replica keeps a [`SessionIndex`], and asks the leader for the changes.
 
+use crate::will_only::WillOnly;
 use base_types::{ClientKey, NodeId, NodeRun, TenantId};
 use bytestring::ByteString;
 use inbox_api::SessionVersion;
@@ -25,6 +26,8 @@ pub(crate) trait KnownSessions {
     fn has_will(&self, inbox: &ClientKey) -> bool;
     /// Returns the number of sessions of a tenant.
     fn count_of(&self, tenant: &TenantId) -> u64;
+    /// Returns the sessions that end with their connection.
+    fn will_only(&self) -> &WillOnly;
 }
 
 /// Entry of the index, as the leader describes it.
@@ -42,6 +45,8 @@ pub(crate) struct ListedSession {
     pub(crate) owner: ByteString,
     /// Node process to which the client is connected.
     pub(crate) holder: Option<NodeRun>,
+    /// Whether the session ends with its connection. Leaders before 0.4.0 never say so.
+    pub(crate) is_will_only: bool,
 }
 
 /// Index of all persistent sessions. It takes about 300 bytes for each, and does not grow with the queues.
@@ -50,6 +55,7 @@ pub(crate) struct SessionIndex {
     node: NodeId,
     clients: BTreeMap<ClientKey, (Option<ListedSession>, bool)>,
     counts: BTreeMap<TenantId, u64>,
+    will_only: WillOnly,
     held_here: u64,
     /// Number that the next new session gets at least.
     next_incarnation: u64,
@@ -58,7 +64,8 @@ pub(crate) struct SessionIndex {
 impl SessionIndex {
     /// Creates an empty index for a node.
     pub(crate) fn new(node: NodeId) -> Self {
-        Self { node, clients: BTreeMap::new(), counts: BTreeMap::new(), held_here: 0, next_incarnation: 1 }
+        let (clients, counts, will_only) = Default::default();
+        Self { node, clients, counts, will_only, held_here: 0, next_incarnation: 1 }
     }
 
     fn session(&self, inbox: &ClientKey) -> Option<&ListedSession> {
@@ -88,7 +95,11 @@ impl SessionIndex {
             let of_tenant = self.counts.entry(client.tenant.clone()).or_default();
             *of_tenant = *of_tenant + has - had;
         }
+        if let Some(before) = &before {
+            self.will_only.set(&client.tenant, before.version.incarnation, false);
+        }
         if let Some(session) = &session {
+            self.will_only.set(&client.tenant, session.version.incarnation, session.is_will_only);
             self.next_incarnation = self.next_incarnation.max(session.version.incarnation + 1);
         }
         let lost = before.filter(|_| was_here).map(|before| before.version);
@@ -140,5 +151,9 @@ impl KnownSessions for SessionIndex {
 
     fn count_of(&self, tenant: &TenantId) -> u64 {
         self.counts.get(tenant).copied().unwrap_or(0)
+    }
+
+    fn will_only(&self) -> &WillOnly {
+        &self.will_only
     }
 }

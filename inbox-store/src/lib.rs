@@ -47,6 +47,7 @@ mod streams;
 mod tail;
 mod timer;
 mod transfer;
+mod will_only;
 
 #[cfg(test)]
 mod testing;

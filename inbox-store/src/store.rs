@@ -477,10 +477,26 @@ impl InboxStore {
         self.ranges().all().iter().map(|range| range.stored_messages()).sum()
     }
 
-    /// Returns how many stored sessions a tenant has, as far as this node knows, to be compared with the tenant's
-    /// limit. Cheap.
+    /// Returns how many stored sessions a tenant has, as far as this node knows. Cheap.
     pub fn count_of(&self, tenant: &TenantId) -> u64 {
         self.ranges().all().iter().map(|range| range.count_of(tenant)).sum()
+    }
+
+    /// Like [`Self::count_of`], but without the sessions that end with their connection, such as those that only hold a
+    /// will.
+    pub fn persistent_count_of(&self, tenant: &TenantId) -> u64 {
+        let count = |range: &Arc<SessionRange>| {
+            let known = range.shared().known();
+            known.count_of(tenant).saturating_sub(known.will_only().count_of(tenant))
+        };
+        self.ranges().all().iter().map(count).sum()
+    }
+
+    /// Returns whether a client has a session that outlasts its connection, as far as this node knows.
+    pub fn is_persistent(&self, inbox: &ClientKey) -> bool {
+        let range = self.range_of(inbox);
+        let known = range.shared().known();
+        known.incarnation(inbox).is_some_and(|incarnation| !known.will_only().has(&inbox.tenant, incarnation))
     }
 
     /// Returns at most `max` persistent sessions of a tenant for operators, ordered by client id, beginning after the

@@ -334,17 +334,18 @@ fn filters_are_limited_for_each_session_and_each_packet() -> io::Result<()> {
 
 #[test]
 fn a_tenant_keeps_as_many_sessions_as_it_may_and_a_client_beyond_is_refused_with_the_reason() -> io::Result<()> {
-    let node = node(&["MaxSessionsPerTenant=4"])?;
+    let node = node(&["MaxSessionsPerTenant=3"])?;
     let mortal =
         Connect { will: Some(Will { topic: "w", payload: "gone", delay: 0 }), ..Connect::clean(Level::V4, "mortal") };
     for name in ["a", "b"] {
         Client::connect(node.mqtt(), &Connect::persistent(Level::V5, name))?.disconnect()?;
     }
+    let _will = Client::connect(node.mqtt(), &mortal)?;
     let connected = Client::connect(node.mqtt(), &Connect::persistent(Level::V4, "c"))?;
-    let will = Client::connect(node.mqtt(), &mortal)?;
     let refused = |level, code| -> io::Result<()> {
         assert_eq!(Client::refused(node.mqtt(), &Connect::persistent(level, "one-more"))?, code);
-        assert_eq!(Client::refused(node.mqtt(), &Connect { level, client_id: "will", ..mortal })?, code);
+        let _will = Client::connect(node.mqtt(), &Connect { level, client_id: "will", ..mortal })?;
+        assert_eq!(Client::refused(node.mqtt(), &Connect::persistent(level, "will"))?, code);
         Ok(())
     };
     refused(Level::V4, 3)?;
@@ -360,7 +361,7 @@ fn a_tenant_keeps_as_many_sessions_as_it_may_and_a_client_beyond_is_refused_with
     drop(Client::connect(node.mqtt(), &anew)?);
     refused(Level::V5, 0x97)?;
     // The end of a session makes room for another session.
-    will.disconnect()?;
+    Client::connect(node.mqtt(), &Connect::clean(Level::V5, "a"))?.disconnect()?;
     wait_until("a new session is accepted", LIMIT, || {
         Ok(Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "one-more")).is_ok())
     })?;

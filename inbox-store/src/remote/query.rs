@@ -122,16 +122,20 @@ fn read_position(r: &mut Reader) -> Result<Position, WireError> {
     Ok(Position { range, index: r.varint()? })
 }
 
+/// First byte of a listed session that ends with its connection. Nodes before 0.4.0 treat it like 1, a persistent one.
+const WILL_ONLY: u8 = 2;
+
 fn put_clients(out: &mut BytesMut, clients: &[ListedClient]) {
     put_varint(out, clients.len() as u64);
     for ListedClient { client, session, has_will } in clients {
         put_inbox(out, client);
         out.put_u8(u8::from(*has_will));
-        put_option(out, session.as_ref(), |out, session| {
+        out.put_u8(session.as_ref().map_or(0, |session| if session.is_will_only { WILL_ONLY } else { 1 }));
+        if let Some(session) = session {
             put_version(out, session.version);
             put_prefixed(out, session.owner.as_bytes());
             put_option(out, session.holder.as_ref(), |out, run| put_run(out, *run));
-        });
+        }
     }
 }
 
@@ -144,10 +148,14 @@ fn read_client(r: &mut Reader) -> Result<ClientKey, WireError> {
 fn read_clients(r: &mut Reader) -> Result<Vec<ListedClient>, WireError> {
     read_list(r, |r| {
         let (client, has_will) = (read_client(r)?, r.u8()? != 0);
-        let session = read_option(r, |r| {
-            let (version, owner) = (read_version(r)?, r.text("user name")?.to_string().into());
-            Ok(ListedSession { version, owner, holder: read_option(r, read_run)? })
-        })?;
+        let session = match r.u8()? {
+            0 => None,
+            kind => {
+                let (version, owner) = (read_version(r)?, r.text("user name")?.to_string().into());
+                let holder = read_option(r, read_run)?;
+                Some(ListedSession { version, owner, holder, is_will_only: kind == WILL_ONLY })
+            }
+        };
         Ok(ListedClient { client, session, has_will })
     })
 }
@@ -456,8 +464,10 @@ mod tests {
 
     #[test]
     fn answers_survive_the_wire_and_every_cut_is_refused() {
-        let session = ListedSession { version: version(), owner: "ann".into(), holder: Some(RUN) };
+        let session = ListedSession { version: version(), owner: "ann".into(), holder: Some(RUN), is_will_only: false };
+        let will_only = ListedSession { is_will_only: true, ..session.clone() };
         let clients = vec![
+            ListedClient { client: inbox("w"), session: Some(will_only), has_will: false },
             ListedClient { client: inbox("a"), session: Some(session), has_will: false },
             ListedClient { client: inbox("b"), session: None, has_will: true },
         ];

@@ -156,6 +156,7 @@ impl State {
         }
         inbox.save_record(space);
         inbox.save_cursor(space);
+        self.will_only.set(&id.tenant, version.incarnation, from.expiry_secs == 0);
         self.name(id, version.incarnation);
         self.ledger.stats.inboxes += 1;
         self.inboxes.insert(version.incarnation, Box::new(inbox));

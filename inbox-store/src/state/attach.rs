@@ -102,6 +102,7 @@ impl State {
             }
         };
         self.journal.record(&inbox.id);
+        self.will_only.set(&inbox.id.tenant, version.incarnation, attach.expiry_secs == 0);
         if attach.node.node == self.config.node || self.remote_nodes.contains(attach.node.node) {
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
         }
@@ -272,6 +273,7 @@ impl State {
         // If the session is disconnected already, this is a repeated command whose first reply was lost.
         if inbox.record.is_attached() {
             inbox.record.expiry_secs = expiry_secs.unwrap_or(inbox.record.expiry_secs);
+            self.will_only.set(&inbox.id.tenant, version.incarnation, inbox.record.expiry_secs == 0);
             self.leave(cx, version.incarnation, fate, space)?;
         }
         Ok(reply::done())

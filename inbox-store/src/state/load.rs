@@ -121,6 +121,7 @@ impl State {
             self.timers.insert((at, Timer::Expire(incarnation)));
         }
         self.name(id.clone(), incarnation);
+        self.will_only.set(&id.tenant, incarnation, record.expiry_secs == 0);
         self.inboxes.insert(incarnation, Box::new(Inbox::new(id, record)));
     }
 

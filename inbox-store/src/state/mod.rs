@@ -39,6 +39,7 @@ use crate::schema::inbox::Holder;
 use crate::schema::source::SourceKind;
 use crate::schema::spreading::Spreading;
 use crate::streams::StreamsState;
+use crate::will_only::WillOnly;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, NodeRun, SubscriptionFilter, TenantId, WallMs};
 use bytes::Bytes;
@@ -62,6 +63,7 @@ pub(crate) struct State {
     names: BTreeMap<Arc<ClientKey>, u64>,
     /// Number of persistent sessions of each tenant.
     counts: BTreeMap<TenantId, u64>,
+    will_only: WillOnly,
     /// Wills whose connection has ended.
     wills: BTreeMap<SessionVersion, WaitingWill>,
     /// Versions of the wills in `wills`, by client.
@@ -153,6 +155,7 @@ impl State {
             inboxes: BTreeMap::new(),
             names: BTreeMap::new(),
             counts: BTreeMap::new(),
+            will_only: WillOnly::default(),
             wills: BTreeMap::new(),
             wills_of: BTreeMap::new(),
             will_gone: false,
@@ -372,6 +375,7 @@ impl State {
         if self.names.get(&inbox.id) == Some(&incarnation) {
             self.unname(&inbox.id);
         }
+        self.will_only.set(&inbox.id.tenant, incarnation, false);
         self.let_go(inbox.record.holder);
         self.cached.remove(&incarnation);
         inbox.drop_tail(&mut self.ledger);

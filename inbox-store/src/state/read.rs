@@ -11,6 +11,7 @@ use crate::limits;
 use crate::schema::ended::RemainingQueue;
 use crate::schema::inbox::Holder;
 use crate::tail::Page;
+use crate::will_only::WillOnly;
 use base_types::{ClientId, ClientKey, NodeRun, PacketId, TenantId, WallMs};
 use bytestring::ByteString;
 use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, QueueFill, QueueLimits, SessionVersion};
@@ -201,14 +202,14 @@ impl State {
         std::iter::successors(first, next).collect()
     }
 
-    /// Returns each tenant that has sessions, with their number and their usage.
+    /// Returns each tenant that has sessions, with the number of persistent ones and their usage.
     pub(crate) fn usage(&self) -> Vec<(TenantId, u64, TenantUsage)> {
         // Both maps have the same order, and only a tenant with sessions has a usage.
         let mut used = self.ledger.tenants.iter().peekable();
         let each = self.counts.iter().map(|(tenant, sessions)| {
             while used.next_if(|(other, _)| *other < tenant).is_some() {}
             let usage = used.next_if(|(other, _)| *other == tenant).map(|(_, usage)| *usage);
-            (tenant.clone(), *sessions, usage.unwrap_or_default())
+            (tenant.clone(), sessions.saturating_sub(self.will_only.count_of(tenant)), usage.unwrap_or_default())
         });
         each.collect()
     }
@@ -305,6 +306,10 @@ impl KnownSessions for State {
     fn count_of(&self, tenant: &TenantId) -> u64 {
         self.counts.get(tenant).copied().unwrap_or(0)
     }
+
+    fn will_only(&self) -> &WillOnly {
+        &self.will_only
+    }
 }
 
 #[cfg(test)]
@@ -333,7 +338,7 @@ impl State {
             (
                 self.next_incarnation,
                 &self.names,
-                (&self.counts, &self.ledger.tenants),
+                (&self.counts, &self.will_only, &self.ledger.tenants),
                 inboxes,
                 wills,
                 &self.holders,

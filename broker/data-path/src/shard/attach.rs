@@ -232,11 +232,11 @@ impl Shard {
             conn.report.refusal = Some(Reason::WillDenied);
             return Err(ReasonCode::NotAuthorized.into());
         }
-        let is_stored = request.expiry_secs > 0 || request.will.is_some();
+        let is_persistent = request.expiry_secs > 0;
         let (tenant, now) = (&conn.identity.tenant, self.node.clock.now());
         let is_here = || self.node.registry.find(id).is_some();
         let is_reachable = |node| self.node.other_nodes.is_reachable(node);
-        let applicant = Applicant { id, is_stored, is_here: &is_here, recount, is_reachable: &is_reachable };
+        let applicant = Applicant { id, is_persistent, is_here: &is_here, recount, is_reachable: &is_reachable };
         let admission = match tenant.admit(&self.node.inbox, applicant, now) {
             Ok(admission) => admission,
             Err(Quota::Connections) if recount.is_none() && self.node.other_nodes.is_in_cluster() => {

@@ -49,8 +49,8 @@ impl Drop for Admission {
 /// Client that wants to connect.
 pub(crate) struct Applicant<'a> {
     pub(crate) id: &'a ClientKey,
-    /// Whether the client needs a stored session, because it wants a persistent one or has a will.
-    pub(crate) is_stored: bool,
+    /// Whether the client wants a session that outlasts its connection.
+    pub(crate) is_persistent: bool,
     /// Returns whether this node has an older connection of the client, which the new one replaces.
     pub(crate) is_here: &'a dyn Fn() -> bool,
     /// Replaces the last census, after the client was found to exceed the connection quota by it.
@@ -64,7 +64,7 @@ impl Tenant {
     pub(crate) fn admit(
         self: &Arc<Self>,
         store: &InboxStore,
-        Applicant { id, is_stored, is_here, recount, is_reachable }: Applicant<'_>,
+        Applicant { id, is_persistent, is_here, recount, is_reachable }: Applicant<'_>,
         now: Instant,
     ) -> Result<Admission, Quota> {
         let settings = self.settings();
@@ -78,12 +78,12 @@ impl Tenant {
         }
         let mut admission = Admission(None);
         if let Some(max) = Quota::Sessions.limit(&settings)
-            && is_stored
-            && store.incarnation(id).is_none()
+            && is_persistent
+            && !store.is_persistent(id)
         {
             let before = self.limits.admitted.fetch_add(1, Ordering::Relaxed);
             admission.0 = Some(Arc::clone(self));
-            if store.count_of(&self.id).saturating_add(before) >= max {
+            if store.persistent_count_of(&self.id).saturating_add(before) >= max {
                 return Err(Quota::Sessions);
             }
         }

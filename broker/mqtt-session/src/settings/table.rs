@@ -181,9 +181,9 @@ macro_rules! client_settings {
                 /// Tenant quota for new connections per second. Additional clients are refused with Quota exceeded. 0:
                 /// no limit.
                 total_connect_per_second: u64 = 0, "TotalConnectPerSecond" in 0..=u64::MAX, "clients/s";
-                /// Tenant quota for sessions in the session store. Every session that is persistent or has a will
-                /// counts, whether or not its client is connected. A client that would exceed the quota is refused with
-                /// Quota exceeded. MaxSessionsPerTenant is an alias for this key. 0: no limit.
+                /// Tenant quota for persistent sessions, whether or not their clients are connected. A client that
+                /// would exceed the quota is refused with Quota exceeded. MaxSessionsPerTenant is an alias for this
+                /// key. 0: no limit.
                 total_persistent_sessions: u64 = 0, "TotalPersistentSessions" in 0..=u64::MAX, "sessions";
                 /// Tenant quota for subscriptions in persistent sessions. Additional subscriptions are rejected with
                 /// Quota exceeded. 0: no limit.
