@@ -59,6 +59,8 @@ pub struct RangeStats {
     pub replica: ReplicaId,
     /// Current Raft role of the replica.
     pub role: Role,
+    /// Whether the replica is the leader, and a quorum answers it.
+    pub leads: bool,
     /// Current Raft term of the replica.
     pub term: u64,
     /// Leader that the replica knows, if any.

@@ -552,10 +552,22 @@ impl InboxStore {
     /// A tenant comes once for each of these ranges, and once more for each of its streams there. The first value has a
     /// bit for each eighth of the sessions that the range has.
     pub fn usage(&self) -> impl Iterator<Item = (u8, (TenantId, u64, TenantUsage))> {
+        self.usage_where(SessionRange::leads)
+    }
+
+    /// Like [`Self::usage`], for the replicas on this node that don't lead. They may lag.
+    pub fn followed_usage(&self) -> impl Iterator<Item = (u8, (TenantId, u64, TenantUsage))> {
+        self.usage_where(|range| !range.leads() && !range.is_remote())
+    }
+
+    fn usage_where(
+        &self,
+        is_meant: fn(&SessionRange) -> bool,
+    ) -> impl Iterator<Item = (u8, (TenantId, u64, TenantUsage))> {
         let ranges = self.ranges();
         let eighths = move |index: usize| if ranges.only().is_some() { u8::MAX } else { 1 << index };
-        let led = ranges.all().iter().enumerate().filter(|(_, range)| range.leads());
-        led.flat_map(move |(index, range)| range.usage().into_iter().map(move |usage| (eighths(index), usage)))
+        let meant = ranges.all().iter().enumerate().filter(move |(_, range)| is_meant(range));
+        meant.flat_map(move |(index, range)| range.usage().into_iter().map(move |usage| (eighths(index), usage)))
     }
 
     /// Returns all that is stored about one session, with at most `max` queued messages from number `from_seq` on. The

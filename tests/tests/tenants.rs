@@ -154,7 +154,16 @@ fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
         }
         assert!(!cluster.get(2, "/metrics")?.1.contains("acme"), "the names of tenants need a token");
         if round == 0 {
-            (0..3).try_for_each(|node| cluster.kill(node))?;
+            (1..3).try_for_each(|node| cluster.kill(node))?;
+            wait_until("the last node leads nothing, and has lost the others", LIMIT, || {
+                let metrics = cluster.get(0, "/metrics")?.1;
+                let mut leaders = metrics.lines().filter(|line| line.starts_with("hermod_range_leader"));
+                Ok(leaders.all(|line| line.ends_with(" 0")) && show(&cluster, 0, "few")?["clients"].as_u64() < Some(2))
+            })?;
+            let shown = show(&cluster, 0, "acme")?;
+            let mut quotas = shown["quotas"].as_array().into_iter().flatten();
+            assert!(quotas.any(|it| it["name"] == "TotalRetainTopics" && it["used"] == 2), "{shown}");
+            cluster.kill(0)?;
             cluster.launch_all(LIMIT)?;
         }
     }

@@ -473,6 +473,7 @@ impl Replica {
             range: self.range,
             replica: self.id,
             role: if matches!(phase, Phase::Stopped(_)) { Role::Stopped } else { self.role(metrics.state) },
+            leads: matches!(phase, Phase::Leading),
             term: metrics.current_term,
             leader: metrics.current_leader,
             voters: metrics.membership_config.voter_ids().count(),

@@ -2,7 +2,7 @@
 //! label values of the counters.
 
 use super::readiness::Ready;
-use base_kv::{Host, KvObserver, Role};
+use base_kv::{Host, KvObserver};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::counters;
 use management::model::Alarm;
@@ -72,7 +72,7 @@ fn read_ranges(host: &Host, out: &mut Samples) {
     for range in stats.ranges {
         let id = range.range.to_string();
         let labels = [range.store, id.as_str()];
-        out.add(&table::RANGE_LEADER, &labels, f64::from(u8::from(range.role == Role::Leader)));
+        out.add(&table::RANGE_LEADER, &labels, f64::from(u8::from(range.leads)));
         out.add(&table::RANGE_TERM, &labels, range.term as f64);
         out.add(&table::RANGE_LAST_INDEX, &labels, range.last_index as f64);
         out.add(&table::RANGE_COMMITTED_INDEX, &labels, range.committed_index as f64);

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::Tenant;
 use hermod_data_path::tenants::quotas::Quota;
-use hermod_data_path::tenants::usage::Figures;
+use hermod_data_path::tenants::usage::{Figures, Tally};
+use inbox_store::TenantUsage;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::pin::pin;
@@ -111,6 +112,8 @@ impl Census {
     fn take(&mut self, passed: Duration) {
         self.count_stored();
         self.add_other_nodes();
+        // Local replicas stand in for ranges without a leader.
+        self.count_ranges(self.node.inbox.followed_usage(), !self.node.retain.leads(), Tally::add_unreported);
         let tenants = self.node.tenants.all();
         self.expect_failovers(&tenants);
         let (mut changed, mut connected, mut in_use, mut stored) = ([false; PARTS], 0, 0, 0);
@@ -141,13 +144,24 @@ impl Census {
 
     /// Counts the subscriptions on this node, and the data in the ranges that it leads.
     fn count_stored(&self) {
+        self.count_ranges(self.node.inbox.usage(), self.node.retain.leads(), Tally::add_own);
+        for (tenant, subscriptions) in self.node.live_subscriptions_by_tenant() {
+            let tenant = self.node.tenants.find(&tenant);
+            tenant.meter.tally().add_own(0, &[(Quota::TransientSubscriptions, subscriptions)]);
+        }
+    }
+
+    /// Passes the usage in session ranges to `add`, and that of the retained messages if `with_retained`.
+    fn count_ranges(
+        &self,
+        sessions: impl Iterator<Item = (u8, (TenantId, u64, TenantUsage))>,
+        with_retained: bool,
+        add: impl Fn(&mut Tally, u64, &[(Quota, u64)]),
+    ) {
         let add = |tenant: &TenantId, ranges: u64, used: &[(Quota, u64)]| {
-            let tenant = self.node.tenants.find(tenant);
-            let mut tally = tenant.meter.tally();
-            used.iter().for_each(|(quota, more)| tally.next_own[*quota] += more);
-            tally.next_own.ranges |= ranges;
+            add(&mut self.node.tenants.find(tenant).meter.tally(), ranges, used);
         };
-        for (eighths, (tenant, sessions, usage)) in self.node.inbox.usage() {
+        for (eighths, (tenant, sessions, usage)) in sessions {
             let subscriptions = (Quota::PersistentSubscriptions, usage.subscriptions);
             add(
                 &tenant,
@@ -155,12 +169,8 @@ impl Census {
                 &[(Quota::Sessions, sessions), subscriptions, (Quota::SessionBytes, usage.bytes)],
             );
         }
-        for (tenant, usage) in if self.node.retain.leads() { self.node.retain.usage() } else { Vec::new() } {
+        for (tenant, usage) in if with_retained { self.node.retain.usage() } else { Vec::new() } {
             add(&tenant, RETAIN_RANGE, &[(Quota::RetainTopics, usage.topics), (Quota::RetainBytes, usage.bytes)]);
-        }
-        let transient = self.node.live_subscriptions_by_tenant();
-        for (tenant, subscriptions) in transient {
-            add(&tenant, 0, &[(Quota::TransientSubscriptions, subscriptions)]);
         }
     }
 

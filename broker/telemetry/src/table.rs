@@ -186,7 +186,7 @@ metrics! {
         QUEUED_BYTES [], Gauge, "hermod_queued_bytes", "bytes",
             "Size of the messages in hermod_queued_messages, counted once per session.";
         RANGE_LEADER ["store", "range"], Gauge, "hermod_range_leader", "1",
-            "1 if this node is the range's Raft leader, otherwise 0.";
+            "1 if this node leads the range with a quorum, otherwise 0.";
         RANGE_TERM ["store", "range"], Gauge, "hermod_range_term", "1",
             "The range's current Raft term.";
         RANGE_LAST_INDEX ["store", "range"], Gauge, "hermod_range_last_index", "entries",

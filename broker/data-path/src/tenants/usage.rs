@@ -168,9 +168,26 @@ pub struct Tally {
     pub all: Figures,
     pub next_own: Figures,
     pub next_others: Others,
+    /// Data in local replicas of ranges that no leader has reported. It counts here, but is not shared.
+    next_unreported: Figures,
     /// Counters of the last census that are in `own` only as rates.
     connects: u64,
     read_bytes: u64,
+}
+
+impl Tally {
+    /// Counts data in the ranges that this node leads.
+    pub fn add_own(&mut self, ranges: u64, used: &[(Quota, u64)]) {
+        used.iter().for_each(|(quota, more)| self.next_own[*quota] += more);
+        self.next_own.ranges |= ranges;
+    }
+
+    /// Counts data in a replica that does not lead, unless a leader has reported its ranges to the next census.
+    pub fn add_unreported(&mut self, ranges: u64, used: &[(Quota, u64)]) {
+        if (self.next_own.ranges | self.next_others.sum.ranges) & ranges == 0 {
+            used.iter().for_each(|(quota, more)| self.next_unreported[*quota] += more);
+        }
+    }
 }
 
 /// Counters of a tenant.
@@ -237,6 +254,7 @@ impl Tenant {
         let (has_changed, others) = (own != tally.own, std::mem::take(&mut tally.next_others));
         let mut all = own;
         all += &others.sum;
+        all += &tally.next_unreported;
         // After a change of leader, the figures of the old one last for some seconds, and must not count twice.
         if others.overlap || own.ranges & others.sum.ranges != 0 {
             STORED.into_iter().for_each(|quota| all[quota] = all[quota].min(tally.all[quota]));
@@ -256,6 +274,22 @@ mod tests {
     use super::*;
     use base_types::{Incarnation, NodeId, TenantId};
     use std::sync::Arc;
+
+    #[test]
+    fn a_local_replica_counts_only_while_no_leader_reports_its_range() {
+        let tenant = Tenant::new(TenantId::default(), Arc::default(), 1);
+        let node = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+        let census = |reported: u64| {
+            let mut leader = Figures { ranges: reported, ..Figures::default() };
+            leader[Quota::SessionBytes] = 100;
+            tenant.meter.tally().next_others.add(node, false, &leader);
+            tenant.meter.tally().add_unreported(0b01, &[(Quota::SessionBytes, 7)]);
+            let (has_changed, all) = tenant.complete_census(Duration::from_secs(1));
+            assert!(!has_changed, "there is nothing to share");
+            all[Quota::SessionBytes]
+        };
+        assert_eq!([0b11, 0b10, 0b11].map(census), [100, 107, 100]);
+    }
 
     #[test]
     fn a_range_counts_once_while_its_old_and_its_new_leader_report_it() {
