@@ -64,6 +64,7 @@ mod quotas;
 mod read;
 mod report;
 mod retained;
+mod review;
 mod serve;
 mod session;
 mod streams;
@@ -182,6 +183,7 @@ impl Shard {
     async fn run(self: Rc<Self>) {
         let flusher = critical("output of a shard").spawn_local(Rc::clone(&self).flush_loop());
         let timers = critical("timers of a shard").spawn_local(Rc::clone(&self).timer_loop());
+        let reviews = critical("subscription reviews of a shard").spawn_local(Rc::clone(&self).review_loop());
         let mut commands = Vec::new();
         while !(self.shutting_down.get() && self.conns.borrow().is_empty()) {
             self.mailbox.arrived().await;
@@ -197,6 +199,7 @@ impl Shard {
         self.send_batches();
         flusher.abort();
         timers.abort();
+        reviews.abort();
         self.forget_output();
     }
 

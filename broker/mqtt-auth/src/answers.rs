@@ -156,6 +156,12 @@ impl Answers {
         }
     }
 
+    /// Like [`Self::ask`], but returns true only if the service itself has denied the action, not if it has failed.
+    pub async fn denies(&self, client: &Principal, action: &Action) -> bool {
+        let is_denial = |known: &Known| !known.allow && known.answered.is_some();
+        !self.ask(client, action).await && self.known.lock().get(&self.question(client, action)).is_some_and(is_denial)
+    }
+
     async fn ask_service(&self, question: Question, client: &Principal, action: &Action) -> bool {
         let answer = timeout(DEADLINE, self.service.ask(&client.tenant, client.user.as_ref(), action)).await;
         let now = Instant::now();

@@ -44,6 +44,8 @@ pub(crate) enum Reason {
     RightsChanged,
     /// The client's certificate was revoked after the TLS handshake, or its CA was removed.
     CertificateRevoked,
+    /// The authorization service denies a subscription that it had allowed.
+    SubscriptionWithdrawn,
     /// The tenant of the client has reached a quota.
     Quota { setting: &'static str, text: &'static str },
     /// The clients of the tenant may not connect.
@@ -81,6 +83,7 @@ impl Reason {
             Self::WillDenied => "an access rule denies publishing to the topic of the will",
             Self::RightsChanged => "the users or access rules have changed, and deny the connection now",
             Self::CertificateRevoked => "the client's certificate is revoked, or its CA is no longer trusted",
+            Self::SubscriptionWithdrawn => "the authorization service now denies a subscription of the client",
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::OtherGroup => "the tenant of the client has another group of nodes than this node",
@@ -92,7 +95,7 @@ impl Reason {
     fn setting(self) -> Option<&'static str> {
         match self {
             Self::Login(Login::AnonymousNotAllowed | Login::NotLocal) => Some("allowAnonymous"),
-            Self::Login(Login::BadCredentials) | Self::RightsChanged => Some("auth"),
+            Self::Login(Login::BadCredentials) | Self::RightsChanged | Self::SubscriptionWithdrawn => Some("auth"),
             Self::ConnectDenied | Self::WillDenied => Some("auth.aclFile"),
             Self::CertificateRevoked => Some("sslConfig"),
             Self::Quota { setting, .. } => Some(setting),

@@ -51,6 +51,12 @@ fn stream_right(entry: &SubscribeEntry) -> Option<String> {
     Some(Subscription::parse(&entry.filter, WallMs(u64::MAX))?.ok()?.right())
 }
 
+/// Returns the actions that a service must allow for a subscription.
+pub(super) fn subscribing(entry: &SubscribeEntry) -> Vec<Action> {
+    let filters = [entry.filter.to_text()].into_iter().chain(stream_right(entry));
+    filters.map(|filter| Action::Subscribe { filter, qos: entry.options.qos }).collect()
+}
+
 /// Returns the action of publishing a message.
 pub(super) fn publishing(message: &Message) -> Action {
     Action::Publish { topic: message.topic.clone(), qos: message.qos, retain: message.retain }

@@ -301,6 +301,11 @@ impl Shard {
                     is_fenced = !self.node.inbox.owns(&id, version);
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
+                    if attached.subscriptions.iter().filter(|it| conn.keep_for_review(&it.0, it.1)).count() > 0 {
+                        // A device that connects only briefly would miss the periodic reviews.
+                        let (me, shard) = (conn.me, Rc::clone(self));
+                        self.spawn_for(me, async move { shard.review(me).await });
+                    }
                     self.resume_retained(conn, &mut attached);
                     for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
                         self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });

@@ -177,7 +177,7 @@ impl Shard {
         Some(ReasonCode::NotAuthorized)
     }
 
-    fn connections(&self) -> Vec<Rc<RefCell<Conn>>> {
+    pub(super) fn connections(&self) -> Vec<Rc<RefCell<Conn>>> {
         self.conns.borrow().iter().map(|(_, (_, conn))| Rc::clone(conn)).collect()
     }
 }

@@ -119,6 +119,9 @@ impl Shard {
         recount: Option<Recount>,
     ) {
         let (granted, outcomes) = self.check_filters(conn, entries, allowed);
+        for (_, entry) in &granted {
+            conn.keep_for_review(&entry.filter, entry.options);
+        }
         let is_stored = conn.session.has_inbox();
         let stored = granted.iter().filter(|_| is_stored).map(|(_, entry)| &entry.filter);
         let turn = conn.subscriptions.begin(stored);
@@ -501,6 +504,7 @@ impl Shard {
         if let Some(conn) = self.find(me) {
             let mut conn = conn.borrow_mut();
             conn.subscriptions.end();
+            conn.forget_refused();
             conn.stop_unsubscribed(self.node.clock.now());
             conn.retained.extend(cursors);
         }
