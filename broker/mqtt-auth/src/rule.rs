@@ -90,3 +90,27 @@ pub(crate) fn entry(allow: bool, topic: &str, client: &str, user: Option<&str>) 
     };
     Some(Entry::new(allow, pattern))
 }
+
+/// Returns the [`entry`] for each way to read a topic filter. In `caf%c3%a9`, `%c` may be a placeholder or the start of
+/// a percent-encoded byte, so a rule that denies applies to both.
+pub(crate) fn readings(
+    allow: bool,
+    topic: &str,
+    client: &str,
+    user: Option<&str>,
+) -> impl Iterator<Item = Entry> + use<> {
+    // No topic filter or inserted name contains a null character, so it can stand in for a literal `%`.
+    let mut masked = topic.to_owned();
+    for (at, _) in topic.match_indices("%c").filter(|_| !allow) {
+        if topic.as_bytes().get(at + 2).is_some_and(u8::is_ascii_hexdigit) {
+            masked.replace_range(at..=at, "\0");
+        }
+    }
+    let encoded = (masked != topic).then(|| entry(allow, &masked, client, user)).flatten().map(|mut entry| {
+        if let Pattern::Filter(filter) = &mut entry.pattern {
+            *filter = filter.replace('\0', "%").into();
+        }
+        entry
+    });
+    entry(allow, topic, client, user).into_iter().chain(encoded)
+}

@@ -2,7 +2,7 @@
 
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
-use crate::rule::entry;
+use crate::rule::readings;
 use base_types::{QoS, TopicFilter};
 use serde_json::Value;
 
@@ -63,8 +63,11 @@ impl TokenRules {
 
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
         let mut compiled = Compiled { subscribe: Some(Vec::new()), ..Compiled::default() };
-        for rule in &self.rules {
-            let Some(Entry { allow, pattern, .. }) = entry(rule.allow, &rule.topic, client, user) else { continue };
+        let entries = self
+            .rules
+            .iter()
+            .flat_map(|rule| readings(rule.allow, &rule.topic, client, user).map(move |it| (rule, it)));
+        for (rule, Entry { allow, pattern, .. }) in entries {
             let exact = match &pattern {
                 Pattern::Filter(filter) if rule.is_exact => Some(filter.clone()),
                 _ => None,
@@ -266,6 +269,15 @@ mod tests {
         let filter = SubscriptionFilter::parse(&"s/#".into()).unwrap();
         let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
         assert_eq!(subscribe, [true, false, false]);
+    }
+
+    #[test]
+    fn a_denial_applies_to_a_percent_encoded_topic() {
+        let topics = ["caf%c3%a9", "${username}/%c3%a9/%c", "%cafe"];
+        let rights = of(&json!([{"permission": "deny", "topics": topics}]));
+        for (topic, want) in [("caf%c3%a9", false), ("ann/%c3%a9/c1", false), ("c1afe", false), ("cafe", true)] {
+            assert_eq!((publishes(&rights, topic, false), subscribes(&rights, topic)), (want, want), "{topic}");
+        }
     }
 
     #[test]
