@@ -6,6 +6,7 @@ use crate::mosquitto::MosquittoHash;
 use argon2::password_hash::PasswordHasher;
 use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use base64ct::{Base64Unpadded, Encoding};
 use std::ops::RangeInclusive;
 
 /// Maximum memory, in KiB, that a hash in the users file may require. The limit keeps a mistake in the file from
@@ -150,11 +151,7 @@ pub fn check_hash(text: &str) -> Result<(), PasswordError> {
     if let Some((_, name)) = OTHERS.iter().find(|(start, _)| text.starts_with(start)) {
         return Err(PasswordError::Algorithm(name));
     }
-    let hash = PasswordHash::new(text).map_err(|_| PasswordError::NoHash)?;
-    if hash.algorithm.as_str() != "argon2id" || hash.hash.is_none() || hash.salt.is_none() {
-        return Err(PasswordError::NoHash);
-    }
-    let params = Params::try_from(&hash).map_err(|_| PasswordError::NoHash)?;
+    let params = Argon2Hash::parse(text).ok_or(PasswordError::NoHash)?.params;
     if params.m_cost() > MEMORY_KIB_MAX {
         return Err(PasswordError::Memory(params.m_cost()));
     }
@@ -177,7 +174,7 @@ pub fn is_slow_hash(text: &str) -> bool {
     if MosquittoHash::is_one(text) {
         return MosquittoHash::parse(text).is_some_and(|hash| hash.iterations() > 250_000);
     }
-    let params = PasswordHash::new(text).ok().and_then(|hash| Params::try_from(&hash).ok());
+    let params = Argon2Hash::parse(text).map(|hash| hash.params);
     params.is_some_and(|params| u64::from(params.m_cost()) * u64::from(params.t_cost()) > 4 * 65_536)
 }
 
@@ -189,6 +186,28 @@ fn is_bcrypt(hash: &str) -> bool {
 /// message.
 const OTHERS: [(&str, &str); 5] =
     [("$argon2i$", "argon2i"), ("$argon2d$", "argon2d"), ("$1$", "MD5"), ("$5$", "SHA-256"), ("$scrypt$", "scrypt")];
+
+/// An argon2id hash in PHC format.
+struct Argon2Hash {
+    version: Version,
+    params: Params,
+    salt: Vec<u8>,
+    wanted: Output,
+}
+
+impl Argon2Hash {
+    fn parse(text: &str) -> Option<Self> {
+        // `PasswordHash` accepts salts of up to 48 bytes, and Mosquitto's have 64.
+        let (rest, output) = text.rsplit_once('$')?;
+        let (head, salt) = rest.rsplit_once('$')?;
+        let salt =
+            Base64Unpadded::decode_vec(salt).ok().filter(|salt| (argon2::MIN_SALT_LEN..=64).contains(&salt.len()))?;
+        let hash = PasswordHash::new(&format!("{head}$AAAAAAAAAAA${output}")).ok()?;
+        let version = hash.version.map_or(Ok(Version::default()), Version::try_from).ok()?;
+        let params = Params::try_from(&hash).ok().filter(|_| hash.algorithm.as_str() == "argon2id")?;
+        Some(Self { version, params, salt, wanted: hash.hash? })
+    }
+}
 
 /// Compares passwords with hashes. It keeps the memory for the next password, because the operating system takes long
 /// to provide new memory.
@@ -212,18 +231,14 @@ impl Checker {
 
     /// Computes the argon2 output for a password, and returns it with the expected output from the hash.
     fn output(&mut self, password: &[u8], hash: &str) -> Option<(Output, Output)> {
-        let hash = PasswordHash::new(hash).ok()?;
-        let (salt, wanted) = (hash.salt?, hash.hash?);
-        let algorithm = Algorithm::try_from(hash.algorithm.as_str()).ok()?;
-        let version = hash.version.map_or(Ok(Version::default()), Version::try_from).ok()?;
-        let params = Params::try_from(&hash).ok()?;
+        let Argon2Hash { version, params, salt, wanted } = Argon2Hash::parse(hash)?;
         let blocks = params.block_count();
         if self.0.len() < blocks {
             self.0.resize(blocks, Block::new());
         }
         let mut found = [0; Output::MAX_LENGTH];
         let found = found.get_mut(..wanted.len())?;
-        let argon2 = Argon2::new(algorithm, version, params);
+        let argon2 = Argon2::new(Algorithm::Argon2id, version, params);
         argon2.hash_password_into_with_memory(password, &salt, found, self.0.as_mut_slice()).ok()?;
         Some((Output::new(found).ok()?, wanted))
     }
@@ -235,6 +250,16 @@ mod tests {
 
     fn verify(password: &[u8], hash: &str) -> bool {
         Checker::default().verify(password, hash)
+    }
+
+    /// The reference implementation made this hash, with the parameters and lengths of Mosquitto 2.1.
+    #[test]
+    fn an_argon2id_hash_of_mosquitto_is_accepted() {
+        let hash = "$argon2id$v=19$m=47104,t=1,p=1$\
+            AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw$\
+            MnuulMmxma625WPunDrVU6MHMxE5VxwW/PAfK0LeGGNDb5QMWQe4+f02MAk9WavU+xktBb0hRzTmLCOcEegmjA";
+        assert_eq!(check_hash(hash), Ok(()));
+        assert!(verify(b"willow-58", hash) && !verify(b"willow-59", hash) && !is_slow_hash(hash));
     }
 
     #[test]

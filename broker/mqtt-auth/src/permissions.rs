@@ -30,6 +30,8 @@ pub(crate) struct Compiled {
     /// Rules for SUBSCRIBE. `None` if `receive` decides: then the client may subscribe to a filter if it may receive
     /// what the filter matches.
     pub(crate) subscribe: Option<Vec<FilterEntry>>,
+    /// Rules for UNSUBSCRIBE, which is allowed if none applies.
+    pub(crate) unsubscribe: Vec<FilterEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,7 +134,7 @@ impl Compiled {
             publish: vec![publish],
             retain: vec![Entry::allow_all()],
             receive: vec![Entry::allow_all()],
-            subscribe: None,
+            ..Self::default()
         }
     }
 
@@ -150,6 +152,7 @@ impl Compiled {
         self.publish.extend(next.publish);
         self.retain.extend(next.retain);
         self.receive.extend(next.receive);
+        self.unsubscribe.extend(next.unsubscribe);
         self
     }
 }
@@ -179,7 +182,7 @@ impl Permissions {
     /// they are for its will, and for the messages that match its subscriptions.
     pub(crate) fn as_granted(generation: u64, connect: bool) -> Self {
         let all = || vec![Entry::allow_all()];
-        let rules = Compiled { publish: all(), retain: all(), receive: all(), subscribe: None };
+        let rules = Compiled { publish: all(), retain: all(), receive: all(), ..Compiled::default() };
         Self::ruled(generation, connect, rules)
     }
 
@@ -226,6 +229,13 @@ impl Permissions {
     pub fn may_receive(&self, topic: &TopicName) -> bool {
         let Some(rules) = &self.rules else { return true };
         rules.receive.iter().find(|entry| entry.pattern.matches(topic.as_str())).is_some_and(|entry| entry.allow)
+    }
+
+    /// Returns whether the client may remove a subscription. Only Mosquitto's Dynamic Security rules can deny that.
+    #[must_use]
+    pub fn may_unsubscribe(&self, filter: &SubscriptionFilter) -> bool {
+        let mut entries = self.rules.iter().flat_map(|rules| &rules.unsubscribe);
+        entries.find(|entry| entry.filters.contain(filter)).is_none_or(|entry| entry.allow)
     }
 
     /// Returns whether the client may subscribe to a filter with this QoS. For a shared subscription

@@ -75,7 +75,7 @@ impl RuleList {
             publish: entries(Action::Publish),
             retain: entries(Action::Retain),
             receive: entries(Action::Subscribe),
-            subscribe: None,
+            ..Compiled::default()
         }
     }
 }

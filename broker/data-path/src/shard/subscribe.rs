@@ -31,7 +31,7 @@ use tracing::{debug, warn};
 const LATE_ROUTE_TRIES: u32 = 8;
 
 /// Id for changes of subscriptions that an operator requested. The session of the client ignores their outcomes.
-const OF_OPERATOR: OpId = OpId(u64::MAX);
+pub(super) const OF_OPERATOR: OpId = OpId(u64::MAX);
 
 /// Subscriptions of one session.
 #[derive(Default)]

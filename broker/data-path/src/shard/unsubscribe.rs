@@ -3,9 +3,11 @@
 use super::Shard;
 use super::ask::Asked;
 use super::connection::Conn;
+use super::subscribe::OF_OPERATOR;
 use super::subscribe_order::Turn;
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
+use crate::records::counters;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::{InboxError, SessionVersion};
@@ -13,6 +15,13 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, OpId, UnsubscribeOutcome};
 use std::rc::Rc;
 use tracing::debug;
+
+/// An UNSUBSCRIBE that has not taken effect yet.
+struct Request {
+    op: OpId,
+    /// Ascending indexes of the filters that the ACL rules don't let the client remove.
+    denied: Vec<usize>,
+}
 
 impl Shard {
     pub(super) fn unsubscribe(self: &Rc<Self>, conn: &mut Conn, op: OpId, filters: Vec<SubscriptionFilter>) {
@@ -23,7 +32,9 @@ impl Shard {
         }
     }
 
-    pub(super) fn unsubscribe_now(self: &Rc<Self>, conn: &mut Conn, op: OpId, filters: Vec<SubscriptionFilter>) {
+    pub(super) fn unsubscribe_now(self: &Rc<Self>, conn: &mut Conn, op: OpId, mut filters: Vec<SubscriptionFilter>) {
+        let denied = if op == OF_OPERATOR { Vec::new() } else { self.take_denied(conn, &mut filters) };
+        let request = Request { op, denied };
         let is_stored = conn.session.has_inbox();
         let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
         let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();
@@ -34,17 +45,30 @@ impl Shard {
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
         {
-            self.unsubscribe_inbox((conn.me, turn), inbox, op, filters);
+            self.unsubscribe_inbox((conn.me, turn), inbox, request, filters);
         } else {
-            self.unsubscribe_live(conn, turn, op, &filters, existed);
+            self.unsubscribe_live(conn, turn, request, &filters, existed);
         }
+    }
+
+    /// Takes out the filters that the client may not unsubscribe from, and returns their indexes.
+    fn take_denied(&self, conn: &mut Conn, filters: &mut Vec<SubscriptionFilter>) -> Vec<usize> {
+        let permissions = conn.identity.permissions(&self.node.access).clone();
+        let denied: Vec<_> = (0..filters.len()).filter(|at| !permissions.may_unsubscribe(&filters[*at])).collect();
+        if let Some(first) = denied.first() {
+            self.node.metrics.node().denied.add(counters::SUBSCRIBE, denied.len() as u64);
+            let (wall, client, filter) = (self.node.clock.wall(), conn.session.client_id(), &filters[*first]);
+            self.trace_denied(wall, &conn.identity.tenant.id, client, None, format_args!("UNSUBSCRIBE from {filter}"));
+            filters.retain(|filter| permissions.may_unsubscribe(filter));
+        }
+        denied
     }
 
     fn unsubscribe_live(
         self: &Rc<Self>,
         conn: &Conn,
         mut turn: Turn,
-        op: OpId,
+        request: Request,
         filters: &[SubscriptionFilter],
         existed: Vec<bool>,
     ) {
@@ -64,7 +88,7 @@ impl Shard {
             // The subscription is removed even if its route remains: a route without a subscriber is harmless.
             drop(committed.await);
             turn.wait().await;
-            shard.unsubscribed(me, op, outcomes);
+            shard.unsubscribed(me, request, outcomes);
         });
     }
 
@@ -72,7 +96,7 @@ impl Shard {
         self: &Rc<Self>,
         (me, mut turn): (SessionRef, Turn),
         (id, version): (ClientKey, SessionVersion),
-        op: OpId,
+        request: Request,
         filters: Vec<SubscriptionFilter>,
     ) {
         let shard = Rc::clone(self);
@@ -102,11 +126,19 @@ impl Shard {
                 }
             };
             turn.wait().await;
-            shard.unsubscribed(me, op, outcomes);
+            shard.unsubscribed(me, request, outcomes);
         });
     }
 
-    fn unsubscribed(self: &Rc<Self>, me: SessionRef, op: OpId, outcomes: Vec<UnsubscribeOutcome>) {
+    fn unsubscribed(
+        self: &Rc<Self>,
+        me: SessionRef,
+        Request { op, denied }: Request,
+        mut outcomes: Vec<UnsubscribeOutcome>,
+    ) {
+        for index in denied {
+            outcomes.insert(index, UnsubscribeOutcome::Refused(ReasonCode::NotAuthorized));
+        }
         if let Some(conn) = self.find(me) {
             conn.borrow_mut().subscriptions.end();
         }
@@ -121,4 +153,46 @@ impl Shard {
 
 fn outcome(existed: bool) -> UnsubscribeOutcome {
     if existed { UnsubscribeOutcome::Removed } else { UnsubscribeOutcome::NotFound }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Cluster, clean, persistent, publish};
+    use base_types::{PacketId, QoS};
+    use mqtt_auth::{Access, AccessConfig, Anonymous, ProviderSpec};
+    use mqtt_codec::{Packet, ReasonCode, Unsubscribe, Version};
+    use retain_store::RetainConfig;
+
+    const RULES: &str = r#"{
+        "defaultACLAccess": {"publishClientSend": true, "publishClientReceive": true, "subscribe": true, "unsubscribe": true},
+        "anonymousGroup": "guests",
+        "groups": [{"groupname": "guests", "roles": [{"rolename": "guest"}]}],
+        "roles": [{"rolename": "guest", "acls": [{"acltype": "unsubscribePattern", "topic": "alarm/+", "allow": false}]}]
+    }"#;
+
+    #[tokio::test]
+    async fn a_subscription_stays_if_a_rule_denies_its_removal() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, RULES).unwrap();
+        let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options: serde_json::json!(file.path()) }];
+        let config = AccessConfig { providers, anonymous: Anonymous::Always, ..AccessConfig::default() };
+        let cluster = Cluster::start_with(1, RetainConfig::default(), Access::open(config).unwrap()).await;
+        for connect in [clean(Version::V5, "clean"), persistent(Version::V5, "persistent")] {
+            let mut device = cluster.connect(0, connect).await;
+            device.subscribe_all(["alarm/fire", "news"], QoS::AtLeastOnce).await;
+            for (filters, wanted) in [
+                (&["alarm/fire"][..], &[ReasonCode::NotAuthorized][..]),
+                (&["alarm/fire", "news"], &[ReasonCode::NotAuthorized, ReasonCode::Success]),
+            ] {
+                let (packet_id, filters) = (PacketId::MIN, filters.iter().map(|it| (*it).into()).collect());
+                device.send(Packet::Unsubscribe(Unsubscribe { packet_id, user_properties: Vec::new(), filters })).await;
+                let Some(Packet::UnsubAck(ack)) = device.answer().await else { panic!("no UNSUBACK") };
+                assert_eq!(ack.reason_codes, wanted);
+            }
+            for topic in ["news", "alarm/fire"] {
+                device.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
+            }
+            assert_eq!(device.payload().await, "alarm/fire");
+        }
+    }
 }

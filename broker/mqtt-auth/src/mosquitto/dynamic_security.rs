@@ -54,6 +54,8 @@ struct DefaultAccess {
     publish_client_send: bool,
     publish_client_receive: bool,
     subscribe: bool,
+    /// If this is missing, clients may unsubscribe.
+    unsubscribe: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -238,20 +240,22 @@ impl DynamicSecurity {
             let by_default = by_default.then(|| [Entry::new(false, control()), Entry::allow_all()]);
             entries.chain(by_default.into_iter().flatten()).collect()
         };
-        let mut subscribe = Vec::new();
+        let of_role = |role: &Role, literal: AclKind, pattern: AclKind| -> Vec<FilterEntry> {
+            let of = |kind| role.acls.iter().filter(move |acl| acl.kind == kind);
+            let literals =
+                of(literal).map(|acl| FilterEntry::new(acl.allow, Filters::Literally(acl.topic.as_str().into())));
+            let patterns = of(pattern).filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
+            literals.chain(patterns.map(|it| FilterEntry::new(it.allow, Filters::WithinLevels(it.pattern)))).collect()
+        };
+        let (mut subscribe, mut unsubscribe) = (Vec::new(), Vec::new());
         for role in roles {
             if !role.allow_wildcards {
                 subscribe.push(FilterEntry::new(false, Filters::Wildcards));
             }
-            let of = |kind| role.acls.iter().filter(move |acl| acl.kind == kind);
-            subscribe.extend(
-                of(AclKind::SubscribeLiteral)
-                    .map(|acl| FilterEntry::new(acl.allow, Filters::Literally(acl.topic.as_str().into()))),
-            );
-            let patterns = of(AclKind::SubscribePattern);
-            let patterns = patterns.filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
-            subscribe.extend(patterns.map(|entry| FilterEntry::new(entry.allow, Filters::WithinLevels(entry.pattern))));
+            subscribe.extend(of_role(role, AclKind::SubscribeLiteral, AclKind::SubscribePattern));
+            unsubscribe.extend(of_role(role, AclKind::UnsubscribeLiteral, AclKind::UnsubscribePattern));
         }
+        unsubscribe.extend(default.unsubscribe.map(|allow| FilterEntry::new(allow, Filters::All)));
         subscribe.push(FilterEntry::new(false, Filters::Within(control())));
         subscribe.push(FilterEntry::new(default.subscribe, Filters::All));
         Compiled {
@@ -259,6 +263,7 @@ impl DynamicSecurity {
             retain: vec![Entry::allow_all()],
             receive: entries(AclKind::PublishClientReceive, default.publish_client_receive),
             subscribe: Some(subscribe),
+            unsubscribe,
         }
     }
 }
