@@ -484,6 +484,23 @@ fn the_token_of_a_tenant_is_no_way_around_its_quotas() -> io::Result<()> {
 }
 
 #[test]
+fn restores_of_different_tenants_can_overlap() -> io::Result<()> {
+    let node = start()?;
+    let begin = |tenant: &str| {
+        let wanted = json!({ "backup": "00000000000000ff", "atMillis": 1, "only": [format!("tenant:{tenant}")] });
+        io::Result::Ok(serde_json::from_str::<Value>(&call(&node, "POST /api/v1/restore", &wanted)?)?)
+    };
+    let tenants = ["acme", "other", "default"];
+    let begun = tenants.map(|tenant| begin(tenant).unwrap());
+    for (tenant, begun) in tenants.into_iter().zip(begun) {
+        assert_eq!(begin(tenant)?, json!({ "run": begun["run"], "goesOn": true }), "{tenant}");
+        call(&node, &format!("POST /api/v1/restore/{}/end", begun["run"].as_str().unwrap()), &json!({}))?;
+        assert_eq!(begin(tenant)?["goesOn"], false, "{tenant}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_command_that_misses_a_client_names_its_tenant() -> io::Result<()> {
     let node = start()?;
     let mut flood = connect(&node, "acme", "ann", "flood")?;

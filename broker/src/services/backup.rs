@@ -61,8 +61,8 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Maximum number of settings about backups that the nodes share.
-pub(super) const NOTES_MAX: usize = 10;
+/// Maximum number of settings about backups that the nodes share. Each unfinished restore of a tenant has one.
+pub(super) const NOTES_MAX: usize = 1000;
 /// Name of the shared setting with the last backup.
 const LAST: &str = "last";
 /// Number of blocks that may wait until the receiver takes them.

@@ -27,7 +27,7 @@ use std::time::Duration;
 use stream_api::Piece;
 use tokio_util::sync::CancellationToken;
 
-/// Name of the shared setting with the restore in progress.
+/// Name of the shared setting with the restore in progress. That of a tenant is named `restore/TENANT`.
 const RESTORE: &str = "restore";
 /// Name of the shared setting with the number of the backup from which the whole cluster was restored.
 const RESTORED: &str = "restored";
@@ -52,11 +52,31 @@ struct Progress {
     wanted: ToRestore,
     /// Time at which the restore went on, in milliseconds since 1970. It is up to [`NOTED_EVERY`] too early.
     active_millis: u64,
+    /// Whether the restore is noted under the name of its tenant, which releases before 0.4.0 never do.
+    #[serde(default)]
+    is_of_tenant: bool,
 }
 
 impl Progress {
     fn read(notes: &SharedSettings) -> Option<Self> {
         serde_json::from_value(notes.get(RESTORE).value).ok()
+    }
+
+    /// Returns the restores of the cluster and of all tenants.
+    fn all(notes: &SharedSettings) -> Vec<Self> {
+        let entries = Arc::clone(&notes.entries().borrow());
+        let restores = entries.iter().filter(|(name, _)| name.split('/').next() == Some(RESTORE));
+        restores.filter_map(|(_, entry)| serde_json::from_value(entry.value.clone()).ok()).collect()
+    }
+
+    /// Returns the tenant that the restore names.
+    fn tenant(&self) -> Option<&str> {
+        self.wanted.only.iter().find_map(|part| part.strip_prefix("tenant:"))
+    }
+
+    /// Returns the name of the shared setting with this restore.
+    fn name(&self) -> String {
+        if self.is_of_tenant { format!("{RESTORE}/{}", self.tenant().unwrap_or_default()) } else { RESTORE.to_owned() }
     }
 
     /// Returns whether the restore fills an empty cluster.
@@ -144,12 +164,12 @@ impl Backups {
     /// Lets all nodes know that a restore goes on.
     async fn note_restore(&self, progress: Progress) -> Result<(), AskError> {
         let progress = Progress { active_millis: self.node.clock.wall().0, ..progress };
-        self.notes.set(RESTORE, json!(progress)).await.map_err(not_agreed)
+        self.notes.set(&progress.name(), json!(progress)).await.map_err(not_agreed)
     }
 
     /// Begins a restore, or continues the same one after an interruption.
     pub(crate) async fn begin_restore(&self, wanted: ToRestore) -> Result<Restore, AskError> {
-        if let Some(progress) = self.restoring().filter(|progress| progress.wanted == wanted) {
+        if let Some(progress) = Progress::all(&self.notes).into_iter().find(|progress| progress.wanted == wanted) {
             let run = progress.run.clone();
             self.note_restore(progress).await?;
             return Ok(Restore { run, goes_on: true });
@@ -158,14 +178,17 @@ impl Backups {
             self.refuse_data(WallMs(wanted.at_millis)).await?;
         }
         let run = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
-        self.note_restore(Progress { run: run.clone(), wanted, active_millis: 0 }).await?;
+        let progress = Progress { run: run.clone(), wanted, active_millis: 0, is_of_tenant: false };
+        // The default tenant is also restored without being named.
+        let is_of_tenant = progress.tenant().is_some_and(|tenant| tenant != TenantId::default().as_str());
+        self.note_restore(Progress { is_of_tenant, ..progress }).await?;
         Ok(Restore { run, goes_on: false })
     }
 
     /// Returns whether the cluster has only what clients have stored after the moment `backup`, because they were back
     /// before the operator.
     fn has_only_newer_data(&self, backup: WallMs) -> bool {
-        let is_untouched = self.users.users.names().is_empty() && self.restoring().is_none();
+        let is_untouched = self.users.users.names().is_empty() && Progress::all(&self.notes).is_empty();
         let mut has_older = self.oldest_session().is_some_and(|oldest| oldest <= backup);
         let read = self.node.retain.snapshot(&mut |retained| retained.has_older(backup).map(|it| has_older |= it));
         is_untouched && self.notes.get(RESTORED).value.is_null() && read.is_ok() && !has_older
@@ -215,7 +238,7 @@ impl Backups {
 
     /// Returns the restore `run` and its number. From time to time, lets all nodes know that it goes on.
     async fn restore_goes_on(&self, run: &str) -> Result<(Progress, u64), AskError> {
-        let progress = self.restoring().filter(|progress| progress.run == run);
+        let progress = Progress::all(&self.notes).into_iter().find(|progress| progress.run == run);
         let Some((progress, source)) = progress.zip(run_number(run)) else {
             return Err(AskError::absent(format!("there is no restore with the number {run:?}")));
         };
@@ -229,7 +252,7 @@ impl Backups {
     pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<Option<Restored>, AskError> {
         let (progress, source) = self.restore_goes_on(run).await?;
         let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
-        self.route_search.forget();
+        self.route_search.forget(run);
         let Sorted { mut sessions, wills, retained, settings, streams } = Sorted::read(block, source)?;
         let mut added =
             self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;
@@ -319,11 +342,14 @@ impl Backups {
             return Ok(RestoreEnd { is_unfinished: true, ..RestoreEnd::default() });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
-        let end = self.open_streams(&progress.wanted.backup).await?;
+        // Another restore of this backup may still be filling the streams of its own tenant.
+        let default = TenantId::default();
+        let tenant = (!progress.is_whole()).then(|| progress.tenant().unwrap_or(default.as_str()));
+        let end = self.open_streams(&progress.wanted.backup, tenant).await?;
         if progress.is_whole() {
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }
-        self.notes.set(RESTORE, Value::Null).await.map_err(not_agreed)?;
+        self.notes.set(&progress.name(), Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
         if progress.is_whole() {
             self.node.conditions.set(Condition::Restoring, false);

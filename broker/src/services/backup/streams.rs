@@ -102,9 +102,13 @@ impl Backups {
     }
 
     /// Opens the streams that a restore has filled, and says which of them an operator has to know about.
-    pub(super) async fn open_streams(&self, backup: &str) -> Result<RestoreEnd, AskError> {
+    pub(super) async fn open_streams(&self, backup: &str, tenant: Option<&str>) -> Result<RestoreEnd, AskError> {
         let (streams, mut end) = (self.node.inbox.streams(), RestoreEnd::default());
-        let is_own = |stream: &Stream| stream.stage != Stage::Deleted && comes_from(backup, stream);
+        let is_own = |stream: &Stream| {
+            stream.stage != Stage::Deleted
+                && comes_from(backup, stream)
+                && tenant.is_none_or(|it| it == stream.tenant.as_str())
+        };
         let has_own = |catalog: Catalog| catalog.streams.values().any(|view| is_own(&view.stream));
         if !streams.are_known() || !has_own(streams.catalog(None, true).await) {
             return Ok(end);

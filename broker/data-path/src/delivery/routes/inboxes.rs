@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use management::Condition;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -87,25 +87,36 @@ pub async fn ensure_routes(node: &Node) -> Result<u64, String> {
 
 /// Search like [`ensure_routes`] that may take several requests of an operator. Each continues the one before.
 #[derive(Default)]
-pub struct RouteSearch(Mutex<Option<(String, Search)>>);
+pub struct RouteSearch(Mutex<VecDeque<(String, Search)>>);
+
+/// Maximum number of unfinished searches. Beyond it, the one that has waited longest has to start again.
+const SEARCHES_MAX: usize = 64;
 
 type Search = BoxFuture<'static, Result<u64, String>>;
 
 impl RouteSearch {
     /// Begins or continues the search of the import or restore `run`. Returns `None` if it is not done within `limit`.
     pub async fn go_on(&self, node: &Arc<Node>, run: &str, limit: Duration) -> Option<Result<u64, String>> {
-        let (node, begun) = (Arc::clone(node), self.0.lock().take().filter(|(of, _)| of == run));
-        let mut search = begun.map_or_else(|| async move { ensure_routes(&node).await }.boxed(), |(_, search)| search);
+        let (node, begun) = (Arc::clone(node), self.take(run));
+        let mut search = begun.unwrap_or_else(|| async move { ensure_routes(&node).await }.boxed());
         let done = tokio::time::timeout(limit, &mut search).await.ok();
         if done.is_none() {
-            *self.0.lock() = Some((run.to_owned(), search));
+            let mut searches = self.0.lock();
+            searches.truncate(SEARCHES_MAX - 1);
+            searches.push_front((run.to_owned(), search));
         }
         done
     }
 
-    /// Ends the search, because more sessions arrive.
-    pub fn forget(&self) {
-        self.0.lock().take();
+    /// Ends the search of `run`, because more of its sessions arrive.
+    pub fn forget(&self, run: &str) {
+        self.take(run);
+    }
+
+    fn take(&self, run: &str) -> Option<Search> {
+        let mut searches = self.0.lock();
+        let index = searches.iter().position(|(of, _)| of == run)?;
+        searches.remove(index).map(|(_, search)| search)
     }
 }
 
