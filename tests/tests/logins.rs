@@ -370,3 +370,23 @@ fn operators_never_mix_up_the_clients_of_two_tenants() -> io::Result<()> {
     assert!(ours.closed()?.is_some());
     Ok(())
 }
+
+#[test]
+fn the_check_of_a_configuration_warns_about_defaults_that_expose_data() -> io::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let (config, users) = (scratch.path().join("node.yml"), scratch.path().join("users"));
+    fs::write(&users, format!("ann:$6$c2FsdA==${}==\n", "A".repeat(86)))?;
+    let warnings = |host: &str, old: &str| {
+        let text = format!(
+            "{{mqttServiceConfig: {{server: {{tcpListener: {{host: {host}}}}}}}, apiServerConfig: {{host: {host}}}, \
+             tenants: {{acme: {{MaximumQoS: 1}}}}, auth: {{usersFile: {users:?}, renamedUsers: [{old}=bob]}}}}"
+        );
+        fs::write(&config, text)?;
+        let checked = Command::new(hermod()?).args(["config", "check", "--config"]).arg(&config).output()?;
+        let text = String::from_utf8_lossy(&checked.stderr);
+        assert!(checked.status.success(), "{text}");
+        io::Result::Ok(["$SYS/events/#", "public routes", "auth.renamedUsers"].map(|part| text.contains(part)))
+    };
+    assert_eq!([warnings("0.0.0.0", "ann")?, warnings("127.0.0.1", "gone")?], [[true; 3], [false; 3]]);
+    Ok(())
+}

@@ -6,9 +6,9 @@ use crate::cluster::check_certificates;
 use clap::{Args, Subcommand};
 use hermod_data_path::machine::certificates::revocation_warnings;
 use management::words::count;
-use mqtt_auth::{Access, Anonymous};
+use mqtt_auth::{Access, Anonymous, Users};
 use mqtt_transport::{Tls, TlsError};
-use node_config::{Loaded, SslConfig};
+use node_config::{Loaded, NodeConfig, SslConfig};
 
 /// Check or print a node's configuration
 #[derive(Args, Debug)]
@@ -47,6 +47,7 @@ pub fn run_config(args: &ConfigArgs) -> Result<(), CliError> {
         return output::print(loaded.print());
     }
     check_files(&loaded)?;
+    lenient_defaults(&loaded.config).into_iter().for_each(output::warn);
     let set = count(loaded.sources.iter().count() as u64, "value");
     output::line(format_args!("the configuration is valid; it sets {set}, and the others have their defaults"))?;
     let config = &loaded.config;
@@ -95,6 +96,37 @@ pub(super) fn check_files(loaded: &Loaded) -> Result<(), CliError> {
         problems.extend(check_certificates(tls).err().map(|error| format!("clusterConfig.tls: {error}")));
     }
     if problems.is_empty() { Ok(()) } else { Err(CliError::Files(problems)) }
+}
+
+/// Returns warnings about defaults that expose data in this configuration. Stricter ones would break existing setups.
+fn lenient_defaults(config: &NodeConfig) -> Vec<String> {
+    let (auth, api, mut warnings) = (&config.auth, &config.api_server, Vec::new());
+    let mut exposed = config.mqtt_service.server.listeners().filter(|it| it.enable && !it.hosts.is_loopback());
+    if auth.acl_file.is_none() && exposed.any(|listener| listener.auth.acl_file.is_none()) {
+        warnings.push(
+            "without ACL rules, every client can read the IDs, usernames and addresses of its tenant's other clients; \
+             deny subscriptions to $SYS/events/#"
+                .to_owned(),
+        );
+    }
+    if api.enable && !api.hosts.is_loopback() && !config.tenants.0.is_empty() {
+        warnings.push(
+            "tenants that can reach apiServerConfig.httpPort can read /metrics, /cluster and the other public routes \
+             without an API token; block these routes in a proxy"
+                .to_owned(),
+        );
+    }
+    let users = auth.users_file.as_deref().and_then(|file| Users::read(file).ok());
+    for rename in
+        auth.renamed_users.iter().filter(|it| users.as_ref().is_some_and(|users| users.hash(&it.old).is_some()))
+    {
+        let (old, new) = (&rename.old, &rename.new);
+        warnings.push(format!(
+            "user {old:?} can take over the sessions of {new:?} (auth.renamedUsers); remove {old:?} once its devices have \
+             switched"
+        ));
+    }
+    warnings
 }
 
 /// Loads the TLS files of a port, and warns about gaps in its revocation checks.
