@@ -59,6 +59,8 @@ impl Alarm {
     /// Replaces the subject.
     #[must_use]
     pub fn of(self, what: String) -> Self {
+        // A subject may contain a name that a tenant chose, and terminals print it.
+        let what = if what.contains(char::is_control) { what.escape_debug().collect() } else { what };
         Self { condition: Some(self.condition()), what, ..self }
     }
 
@@ -148,5 +150,11 @@ mod tests {
             |condition: Condition| condition.because("meter-7".to_owned()).of("meter-7".to_owned()).without_names();
         assert_eq!(of(Condition::QueueFilling), Condition::QueueFilling.alarm());
         assert_eq!(of(Condition::DiskFilling).cause, "meter-7");
+    }
+
+    #[test]
+    fn a_subject_has_no_control_characters() {
+        let alarm = Condition::StreamGroupBehind.alarm().of("stream a\u{1b}[2J/log".to_owned());
+        assert_eq!(alarm.what, r"stream a\u{1b}[2J/log");
     }
 }
