@@ -38,6 +38,7 @@ const LAYERS: &[&[&str]] = &[
         "dist-worker",
         "inbox-store",
         "management",
+        "metadata-store",
         "mqtt-auth",
         "mqtt-client",
         "mqtt-session",

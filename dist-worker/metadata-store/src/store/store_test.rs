@@ -1,0 +1,352 @@
+//! Tests of changes on three nodes: with a quorum, without one, and during the import.
+
+mod fixture;
+
+use super::*;
+use crate::command::Step;
+use crate::{MetadataCoproc, Row, Table, Usage};
+use base_kv_api::testing::{CoprocHarness, MemSpace};
+use base_types::{TenantId, WallMs};
+use bytes::Bytes;
+use fixture::{Cluster, Neighbor};
+use futures_util::FutureExt;
+
+fn tenant(name: &'static str) -> TenantId {
+    TenantId::new(name).unwrap()
+}
+
+fn key(table: Table, name: &str) -> Key {
+    Key::new(table, &tenant("acme"), name)
+}
+
+fn ann() -> Key {
+    key(Table::Users, "ann")
+}
+
+/// Writes a row, on the condition that nobody else has.
+fn set(key: &Key, value: &'static str) -> impl Fn(&mut Draft<'_>) {
+    move |draft| {
+        draft.get(key);
+        draft.put(key.clone(), value.into(), None);
+    }
+}
+
+fn edit(key: &Key, suffix: &'static str) -> impl Fn(&mut Draft<'_>) {
+    move |draft| draft.get(key).into_iter().for_each(|row| draft.put(key.clone(), row.value + suffix, None))
+}
+
+fn revoke(key: &Key) -> impl Fn(&mut Draft<'_>) {
+    move |draft| {
+        draft.remove(key);
+        draft.mark_as_revocation();
+    }
+}
+
+fn ban(key: &Key, until: Option<u64>) -> impl Fn(&mut Draft<'_>) {
+    move |draft| {
+        draft.put(key.clone(), "banned".into(), until.map(WallMs));
+        draft.mark_as_revocation();
+    }
+}
+
+fn row(value: &str) -> Row {
+    let version = Version { number: 1, node: NodeId(9) };
+    Row { version, created: version, changed: WallMs(1), until: None, value: value.into() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_is_overtaken_is_drafted_again() {
+    let (cluster, ann) = (Cluster::start().await, ann());
+    let race = async |first: &dyn Fn(&mut Draft<'_>)| {
+        let is_first = AtomicBool::new(true);
+        let overtaken = cluster.change(0, |draft| {
+            edit(&ann, "+password")(draft);
+            if is_first.swap(false, Ordering::Relaxed) {
+                // Node 0 has not applied this change when it proposes its own.
+                cluster.group.hold(0);
+                assert_eq!(cluster.change(1, first).now_or_never(), Some(Outcome::Committed));
+            }
+        });
+        tokio::join!(overtaken, async { cluster.group.release(0) }).0
+    };
+    cluster.change(0, set(&ann, "ann")).await;
+    assert_eq!(race(&edit(&ann, "+rules")).await, Outcome::Committed);
+    assert_eq!(cluster.values(&ann), ["ann+rules+password"; 3]);
+    assert_eq!(race(&revoke(&ann)).await, Outcome::Unchanged);
+    assert_eq!(cluster.values(&ann), [""; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cut_off_node_revokes_everywhere_grants_only_on_its_side_and_commits_later() {
+    let (mut cluster, ann, bob, eve) =
+        (Cluster::start().await, ann(), key(Table::Users, "bob"), key(Table::Bans, "eve"));
+    cluster.change(0, set(&ann, "ann")).await;
+    cluster.cut_off(2);
+    assert!(matches!(cluster.change(2, revoke(&ann)).await, Outcome::Pending(_)));
+    assert!(matches!(cluster.change(2, ban(&eve, None)).await, Outcome::Pending(_)));
+    cluster.change(2, set(&bob, "bob")).await;
+    cluster.change(2, edit(&bob, "+rules")).await;
+    let strict = Author { requires_commit: true, ..Author::default() };
+    assert!(matches!(cluster.change_as(2, &strict, revoke(&bob)).await, Err(ChangeError::NoQuorum)));
+    cluster.restart(2);
+    cluster.gossip().await;
+    assert_eq!([&ann, &eve, &bob].map(|key| cluster.values(key)), [[""; 3], ["banned"; 3], ["", "", "bob+rules"]]);
+
+    assert_eq!(cluster.heal(2).await, [""; 0]);
+    cluster.restart(2);
+    assert!(cluster.stores[2].queue().borrow().changes().is_empty());
+    assert_eq!([&ann, &eve, &bob].map(|key| cluster.values(key)), [[""; 3], ["banned"; 3], ["bob+rules"; 3]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_change_does_not_undo_those_of_the_majority() {
+    let (cluster, [ann, bob, eve]) = (Cluster::start().await, ["ann", "bob", "eve"].map(|it| key(Table::Users, it)));
+    for user in [&ann, &bob, &eve] {
+        cluster.change(0, set(user, "old")).await;
+    }
+    cluster.cut_off(2);
+    cluster.change(2, edit(&ann, "+rules")).await;
+    cluster.change(2, revoke(&bob)).await;
+    cluster.change(2, revoke(&eve)).await;
+    cluster.change(0, revoke(&ann)).await;
+    cluster.change(0, edit(&bob, "+password")).await;
+    cluster.change(0, revoke(&eve)).await;
+    cluster.change(0, set(&eve, "another person")).await;
+    assert_eq!(
+        cluster.heal(2).await,
+        ["\"ann\" has changed in the users meanwhile", "\"eve\" has changed in the users meanwhile"]
+    );
+    assert_eq!([&ann, &bob, &eve].map(|key| cluster.values(key)), [[""; 3], [""; 3], ["another person"; 3]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_token_changes_nothing_through_a_cut_off_node() {
+    let (cluster, token, ann) = (Cluster::start().await, key(Table::Tokens, "leaked"), ann());
+    cluster.change(0, set(&token, "hash")).await;
+    cluster.change(0, set(&ann, "ann")).await;
+    let thief = Author {
+        token: Some((token.clone(), cluster.stores[0].view().cached_row(&token).unwrap().version)),
+        ..Author::default()
+    };
+    cluster.cut_off(2);
+    cluster.change(0, revoke(&token)).await;
+    assert!(matches!(cluster.change_as(1, &thief, revoke(&ann)).await, Err(ChangeError::TokenRemoved)));
+    assert!(matches!(cluster.change_as(2, &thief, revoke(&ann)).await, Ok(Outcome::Pending(_))));
+    cluster.gossip().await;
+    assert_eq!(cluster.values(&ann), ["ann", "ann", ""]);
+    assert_eq!(cluster.heal(2).await.len(), 1);
+    assert_eq!(cluster.values(&ann), ["ann"; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_whose_reply_was_lost_is_not_applied_twice() {
+    let (cluster, ann) = (Cluster::start().await, ann());
+    cluster.faults(2).loses_replies = true;
+    assert!(matches!(cluster.change(2, set(&ann, "ann")).await, Outcome::Pending(_)));
+    assert_eq!(cluster.change(0, revoke(&ann)).await, Outcome::Committed);
+    assert_eq!(cluster.values(&ann), [""; 3]);
+    assert_eq!(cluster.heal(2).await, [""; 0]);
+    assert_eq!(cluster.values(&ann), [""; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_removal_of_a_pending_user_waits_for_the_node_that_added_it() {
+    let (cluster, ann) = (Cluster::start().await, ann());
+    [1, 2].into_iter().for_each(|node| cluster.cut_off(node));
+    cluster.change(1, set(&ann, "ann")).await;
+    cluster.gossip().await;
+    assert_eq!(cluster.values(&ann), ["", "ann", "ann"]);
+    cluster.change(2, revoke(&ann)).await;
+    for node in [2, 1, 2] {
+        assert_eq!(cluster.heal(node).await, [""; 0]);
+    }
+    assert!(cluster.stores.iter().all(|store| store.queue().borrow().changes().is_empty()));
+    assert_eq!(cluster.values(&ann), [""; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenants_and_grants_leave_room_in_the_queue_for_revocations() {
+    let cluster = Cluster::start().await;
+    cluster.change(0, set(&ann(), "ann")).await;
+    cluster.cut_off(0);
+    let of_tenant = Author { tenant: Some(tenant("acme")), ..Author::default() };
+    for (author, size, fitting) in [(of_tenant, 5 << 10, 3), (Author::default(), 100 << 10, 6)] {
+        let add = |draft: &mut Draft<'_>| draft.put(key(Table::Users, "large"), "x".repeat(size), None);
+        for _ in 0..fitting {
+            cluster.change_as(0, &author, add).await.unwrap();
+        }
+        assert!(matches!(cluster.change_as(0, &author, add).await, Err(ChangeError::QueueFull)));
+    }
+    assert!(matches!(cluster.change(0, revoke(&ann())).await, Outcome::Pending(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_refuses_grants_but_not_revocations() {
+    let (cluster, ann) = (Cluster::start().await, ann());
+    cluster.change(0, set(&ann, "ann")).await;
+    cluster.faults(0).is_disk_full = true;
+    let edited = cluster.change_as(0, &Author::default(), edit(&ann, "+")).await;
+    assert!(matches!(edited, Err(ChangeError::Range(MutateError::NoSpace { .. }))));
+    assert_eq!(cluster.change(0, revoke(&ann)).await, Outcome::Committed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_at_its_limit_gets_the_room_of_expired_rows_and_limits_nobody_else() {
+    let cluster = Cluster::start().await;
+    let author = |name| Author { tenant: Some(tenant(name)), rows_max: vec![(Table::Bans, 2)], ..Author::default() };
+    let (acme, [a, b, c]) = (author("acme"), ["a", "b", "c"].map(|name| key(Table::Bans, name)));
+    cluster.change_as(0, &acme, ban(&a, Some(1_001_000))).await.unwrap();
+    cluster.change_as(0, &acme, ban(&b, None)).await.unwrap();
+    assert!(matches!(cluster.change_as(0, &acme, ban(&c, None)).await, Err(ChangeError::Full(_))));
+    cluster.change_as(0, &acme, ban(&b, None)).await.unwrap();
+    cluster.change_as(0, &author("zeta"), ban(&Key::new(Table::Bans, &tenant("zeta"), "a"), None)).await.unwrap();
+    cluster.clock.advance(Duration::from_secs(1));
+    cluster.change_as(0, &acme, ban(&c, None)).await.unwrap();
+    assert_eq!([&a, &b, &c].map(|key| cluster.values(key)), [[""; 3], ["banned"; 3], ["banned"; 3]]);
+    assert_eq!(cluster.change(0, ban(&a, None)).await, Outcome::Committed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenants_together_leave_a_tenth_of_a_table_to_operators() {
+    let cluster = Cluster::start().await;
+    let add = |rows: std::ops::Range<u32>| {
+        move |draft: &mut Draft<'_>| {
+            rows.clone().for_each(|it| draft.put(key(Table::Bridges, &it.to_string()), String::new(), None))
+        }
+    };
+    let of_tenant = Author { tenant: Some(tenant("acme")), ..Author::default() };
+    cluster.change_as(0, &of_tenant, add(0..230)).await.unwrap();
+    assert!(matches!(cluster.change_as(0, &of_tenant, add(230..231)).await, Err(ChangeError::Full(_))));
+    cluster.change(0, add(230..256)).await;
+    assert!(matches!(cluster.change_as(0, &Author::default(), add(256..257)).await, Err(ChangeError::Full(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn clearing_a_tenant_leaves_tenants_with_similar_names() {
+    let cluster = Cluster::start().await;
+    let keys = ["acm", "acme", "acme2"].map(|name| Key::new(Table::Tokens, &tenant(name), "é"));
+    for key in &keys {
+        cluster.change(0, set(key, "hash")).await;
+    }
+    cluster.change(1, |draft| draft.clear(Table::Tokens, &tenant("acme"))).await;
+    assert_eq!(keys.each_ref().map(|key| cluster.values(key)), [["hash"; 3], [""; 3], ["hash"; 3]]);
+    let counted =
+        |tables: Tables<'_>| Ok((tables.usage(&Scope::Table(Table::Tokens))?, tables.tenants(Table::Tokens, 9)?));
+    let expected = (Usage { rows: 2, bytes: 12 }, vec![tenant("acm"), tenant("acme2")]);
+    assert_eq!(cluster.stores[2].view().read(counted).unwrap(), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_replays_history_lifts_no_ban_and_revives_no_token() {
+    let (cluster, token, eve) = (Cluster::start().await, key(Table::Tokens, "old"), key(Table::Bans, "eve"));
+    cluster.change(0, set(&token, "hash")).await;
+    let past = cluster.group.space(0);
+    cluster.change(0, revoke(&token)).await;
+    cluster.change(0, ban(&eve, None)).await;
+    let view = cluster.stores[0].view();
+    for keys in [MemSpace::default(), past] {
+        *cluster.faults(0) = fixture::Faults { keys: Some(keys), is_cut_off: true, ..Default::default() };
+        assert!(!cluster.stores[0].catch_up().await);
+        assert!(matches!(view.read(|_| Ok(())), Err(Unavailable::Behind)));
+        assert!(view.cached_row(&eve).is_some() && view.cached_row(&token).is_none());
+    }
+    // After a recovery, this replica is all that is left.
+    cluster.faults(0).is_cut_off = false;
+    assert!(cluster.stores[0].catch_up().await);
+    assert!(view.cached_row(&eve).is_none() && view.cached_row(&token).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_joins_another_cluster_brings_no_rows_and_no_pending_changes() {
+    let (cluster, [trial, pending]) = (Cluster::start().await, ["trial", "pending"].map(|it| key(Table::Tokens, it)));
+    let (store, other_cluster) = (&cluster.stores[2], cluster.group.space(2));
+    cluster.change(2, set(&trial, "hash")).await;
+    cluster.cut_off(2);
+    cluster.change(2, set(&pending, "hash")).await;
+    *cluster.faults(2) = fixture::Faults { lineage: 7, keys: Some(other_cluster), ..Default::default() };
+    store.view().refresh().unwrap_err();
+    assert_eq!(store.view().cached(&Scope::Table(Table::Tokens)), []);
+    assert!(store.catch_up().await);
+    assert_eq!(store.view().cached(&Scope::Table(Table::Tokens)), []);
+    assert_eq!(store.commit_pending().await[0].why, "this node has joined another cluster");
+    assert_eq!(cluster.values(&pending), [""; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_that_is_interrupted_at_any_step_leaves_nothing_behind() {
+    let large = row(&"x".repeat(40 << 10));
+    let users =
+        |names: &[&str]| names.iter().map(|name| (key(Table::Users, name), Some(large.clone()))).collect::<Vec<_>>();
+    // The commands are Begin, two with users, and Finish.
+    for commands in 0..4 {
+        let cluster = Cluster::unimported();
+        cluster.stores[0].view().set_interim(&users(&["a", "b", "stale"]));
+        cluster.stores[1].view().set_interim(&users(&["a", "b", "c"]));
+        cluster.faults(0).commands_left = Some(commands);
+        cluster.stores[0].import().await.unwrap_err();
+        assert_eq!(cluster.values(&key(Table::Users, "a")).map(|value| value.is_empty()), [false, false, true]);
+
+        cluster.stores[1].import().await.unwrap();
+        cluster.faults(0).commands_left = None;
+        cluster.stores[0].import().await.unwrap_err();
+        let rows = cluster.stores[0].view().read(|tables| tables.page(&Scope::Table(Table::Users), None, 9)).unwrap();
+        assert_eq!(rows.into_iter().map(|(key, row)| (key, Some(row))).collect::<Vec<_>>(), users(&["a", "b", "c"]));
+    }
+}
+
+/// Interim rows that only one node has.
+struct Local(Arc<View>, AtomicBool);
+
+#[async_trait]
+impl Interim for Local {
+    fn is_frozen(&self) -> bool {
+        self.1.load(Ordering::Relaxed)
+    }
+
+    async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+        self.0.set_interim(&rows.into_iter().map(|(key, value)| (key, value.as_deref().map(row))).collect::<Vec<_>>());
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_go_to_the_interim_rows_until_these_are_frozen_and_then_wait_for_the_import() {
+    let (cluster, ann) = (Cluster::unimported(), ann());
+    let interim = Arc::new(Local(Arc::clone(cluster.stores[0].view()), AtomicBool::new(false)));
+    cluster.stores[0].set_interim(Some(interim.clone()));
+    assert_eq!(cluster.change(0, set(&ann, "ann")).await, Outcome::Replicated);
+    cluster.cut_off(0);
+    assert!(matches!(cluster.change(0, edit(&ann, "+alone")).await, Outcome::Unconfirmed(_)));
+    cluster.heal(0).await;
+    interim.1.store(true, Ordering::Relaxed);
+    assert!(matches!(cluster.change(0, edit(&ann, "+frozen")).await, Outcome::Pending(_)));
+    cluster.stores[0].import().await.unwrap();
+    assert_eq!(cluster.heal(0).await, [""; 0]);
+    assert_eq!(cluster.values(&ann), ["ann+alone+frozen"; 3]);
+}
+
+#[test]
+fn replicas_agree_and_the_stored_format_stays() {
+    let mut harness = CoprocHarness::new(|| MetadataCoproc::new(Neighbor).0);
+    let mut apply = |command: Bytes| postcard::from_bytes::<Reply>(&harness.apply(WallMs(1), command)).unwrap();
+    let [first, second] = [1, 2].map(|number| Version { number, node: NodeId(3) });
+    let writes = vec![Write::Put { key: ann(), value: "{}".into(), until: None }];
+    let txn =
+        Command::Txn(Txn { id: second, at: WallMs(5), conditions: Vec::new(), writes, limits: Vec::new() }).encode();
+    assert_eq!(&txn[..], b"\x80\x01\x00\x02\x03\x05\x00\x01\x00\x00\x04acme\x03ann\x02{}\x00\x00");
+    assert_eq!(apply(txn.clone()), Err(Refusal::NotImported));
+    assert_eq!(apply(Bytes::from_static(b"\x80\x02")), Err(Refusal::Malformed));
+    assert_eq!([first, second].map(|id| apply(Command::Import(id, Step::Begin).encode())), [Ok(()), Ok(())]);
+    let finished = [first, second].map(|id| apply(Command::Import(id, Step::Finish(WallMs(4))).encode()));
+    assert_eq!((finished, apply(txn)), ([Err(Refusal::Superseded), Ok(())], Ok(())));
+    harness.check();
+    let stored: Vec<(&[u8], &[u8])> = harness.space().pairs().map(|(key, value)| (&key[..], &value[..])).collect();
+    let expected: [(&[u8], &[u8]); 5] = [
+        (b"\x80h", b"\x02\x05"),
+        (b"\x80n\0\0\0\0\0\0\0\x03", b"\x02\x00"),
+        (b"\x80r\x00acme\0ann", b"\x02\x03\x02\x03\x05\x00\x02{}"),
+        (b"\x80u\x00", b"\x01\x05"),
+        (b"\x80u\x00acme", b"\x01\x05"),
+    ];
+    assert_eq!(stored, expected);
+}

@@ -1,0 +1,148 @@
+//! Transactions: writes that take effect together, and only if their conditions and limits hold.
+//!
+//! These types are in the Raft log: don't reorder their fields or variants.
+
+use crate::tables::{self, Tables};
+use crate::{Key, Row, Scope, Table, Usage, Version};
+use base_kv_api::{KvError, KvRead, KvSpace, Overlay, Writes};
+use base_types::WallMs;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Txn {
+    pub(crate) id: Version,
+    pub(crate) at: WallMs,
+    pub(crate) conditions: Vec<(Key, Expect)>,
+    pub(crate) writes: Vec<Write>,
+    pub(crate) limits: Vec<Limit>,
+}
+
+/// State that a transaction requires of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Expect {
+    Absent,
+    Version(Version),
+    /// The row is absent, or is still the one that this transaction created. It may have been edited.
+    NotRecreated(Version),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Write {
+    Put {
+        key: Key,
+        value: String,
+        until: Option<WallMs>,
+    },
+    Delete(Key),
+    /// Deletes the row if it has expired.
+    Purge(Key),
+    /// Deletes all rows that have the table and the tenant of this key.
+    Clear(Key),
+}
+
+/// Size beyond which a scope must not grow. A scope that is larger already may still shrink.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limit {
+    /// Rows that the limit applies to.
+    pub scope: Scope,
+    /// Their maximum size.
+    pub max: Usage,
+}
+
+/// Reason why a command had no effect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Refusal {
+    /// This row does not meet its condition.
+    Conflict(Key),
+    Full(Limit),
+    /// A later transaction of the same node has been decided, or another import has begun or finished.
+    Superseded,
+    NotImported,
+    Malformed,
+}
+
+impl Expect {
+    fn holds(self, row: Option<&Row>) -> bool {
+        match self {
+            Self::Absent => row.is_none(),
+            Self::Version(version) => row.is_some_and(|row| row.version == version),
+            Self::NotRecreated(created) => row.is_none_or(|row| row.created == created),
+        }
+    }
+}
+
+impl Write {
+    pub(crate) fn key(&self) -> &Key {
+        let (Self::Put { key, .. } | Self::Delete(key) | Self::Purge(key) | Self::Clear(key)) = self;
+        key
+    }
+
+    fn affects(&self, other: &Key) -> bool {
+        match self {
+            Self::Clear(key) => Scope::Tenant(key.table, key.tenant.clone()).contains(other),
+            write => write.key() == other,
+        }
+    }
+}
+
+impl Txn {
+    /// Returns the writes that the transaction makes to `keys`, or the reason why it makes none.
+    pub(crate) fn effect(&self, keys: &dyn KvRead) -> Result<Result<Writes, Refusal>, KvError> {
+        for (key, expect) in &self.conditions {
+            if !expect.holds(Tables(keys).get(key)?.as_ref()) {
+                return Ok(Err(Refusal::Conflict(key.clone())));
+            }
+        }
+        let mut space = Overlay::new(keys);
+        self.writes.iter().try_for_each(|write| self.write(write, &mut space))?;
+        for limit @ Limit { scope, max } in &self.limits {
+            let (before, after) = (Tables(keys).usage(scope)?, Tables(&space).usage(scope)?);
+            if after.rows > max.rows.max(before.rows) || after.bytes > max.bytes.max(before.bytes) {
+                return Ok(Err(Refusal::Full(limit.clone())));
+            }
+        }
+        Ok(Ok(space.into_writes()))
+    }
+
+    fn write(&self, write: &Write, space: &mut dyn KvSpace) -> Result<(), KvError> {
+        match write {
+            Write::Put { key, value, until } => {
+                let created = Tables(space).get(key)?.map_or(self.id, |row| row.created);
+                let row = Row { version: self.id, created, changed: self.at, until: *until, value: value.clone() };
+                tables::set_row(space, key, Some(&row))
+            }
+            Write::Purge(key) if !Tables(space).get(key)?.is_some_and(|row| row.has_expired(self.at)) => Ok(()),
+            Write::Purge(key) | Write::Delete(key) => tables::set_row(space, key, None),
+            Write::Clear(key) => tables::clear(space, key.table, &key.tenant),
+        }
+    }
+
+    /// Returns the new value of each row that the transaction writes, or `None` if it deletes the row.
+    pub(crate) fn rows(&self, tables: Tables<'_>) -> Result<Vec<(Key, Option<String>)>, KvError> {
+        let mut rows = Vec::new();
+        for write in &self.writes {
+            match write {
+                Write::Put { key, value, .. } => rows.push((key.clone(), Some(value.clone()))),
+                Write::Purge(key) | Write::Delete(key) => rows.push((key.clone(), None)),
+                Write::Clear(key) => {
+                    let cleared = tables.page(&Scope::Tenant(key.table, key.tenant.clone()), None, usize::MAX)?;
+                    rows.extend(cleared.into_iter().map(|(key, _)| (key, None)));
+                }
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Returns the tables to which the transaction may add rows.
+    pub(crate) fn growing_tables(&self) -> impl Iterator<Item = Table> {
+        let is_put = |table| self.writes.iter().any(|it| matches!(it, Write::Put { key, .. } if key.table == table));
+        Table::ALL.into_iter().filter(move |table| is_put(*table))
+    }
+
+    /// Returns whether this transaction reads or changes a row that `earlier` writes.
+    pub(crate) fn depends_on(&self, earlier: &Self) -> bool {
+        let writes = |txn: &Self, key| txn.writes.iter().any(|write| write.affects(key));
+        self.conditions.iter().any(|(key, _)| writes(earlier, key))
+            || earlier.writes.iter().any(|write| writes(self, write.key()))
+    }
+}

@@ -1,0 +1,346 @@
+//! The rows that are in force on this node.
+//!
+//! They are the rows of the node's replica, or the interim rows before the import, with the pending changes on top.
+//!
+//! The view never moves back in time by itself. A replica that replaces another one starts empty and replays history,
+//! so the view is [`Unavailable`] until that replica has caught up. Meanwhile its watchers keep the last rows.
+
+use crate::tables::{self, Tables};
+use crate::txn::Txn;
+use crate::{Feed, Head, Key, Row, Scope, Table, Touched};
+use base_kv_api::{KvError, KvRead, Layer, Overlay, RangeClient, Visit, Writes};
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Reason why this node can't read the tables.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Unavailable {
+    /// The replica is missing, or may lack changes that this node has seen.
+    #[error("this node has no up-to-date replica of the users, tokens and other settings")]
+    Behind,
+    /// The storage has failed.
+    #[error(transparent)]
+    Storage(#[from] KvError),
+}
+
+/// Change of a row in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// Row that has changed.
+    pub key: Key,
+    /// Its previous content; `None` if it was added.
+    pub before: Option<Row>,
+    /// Its new content; `None` if it was deleted.
+    pub after: Option<Row>,
+}
+
+type Watcher = Box<dyn Fn(&[Change]) + Send>;
+type UserWatcher = Box<dyn Fn(&Touched) + Send>;
+
+/// The rows that are in force on this node.
+pub struct View {
+    range: Arc<dyn RangeClient>,
+    feed: Feed,
+    layers: RwLock<Layers>,
+    /// The rows of the cached tables, as the watchers know them.
+    cache: RwLock<BTreeMap<Key, Row>>,
+    /// Locked during a refresh, so that watchers get changes in order.
+    followers: Mutex<Followers>,
+}
+
+#[derive(Default)]
+struct Layers {
+    /// Latest position of a replica that was known to be up to date.
+    trusted: Option<Position>,
+    interim: Writes,
+    pending: Writes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Position {
+    lineage: Option<u64>,
+    changes: u64,
+}
+
+#[derive(Default)]
+struct Followers {
+    watchers: Vec<(Table, Watcher)>,
+    user_watchers: Vec<UserWatcher>,
+    /// Pending transactions that this node honors, in order.
+    pending: Vec<Txn>,
+    /// Whether a refresh has succeeded, so that the watchers know the rows.
+    is_loaded: bool,
+}
+
+impl View {
+    /// Creates the view. It trusts the replica if there is one already.
+    pub(crate) fn new(range: Arc<dyn RangeClient>, feed: Feed) -> Self {
+        let view =
+            Self { range, feed, layers: RwLock::default(), cache: RwLock::default(), followers: Mutex::default() };
+        view.trust();
+        view
+    }
+
+    /// Reads the rows in force from the replica. Keep `with` short: updates wait for it.
+    ///
+    /// # Errors
+    /// Fails while the replica is behind, or if the storage fails.
+    pub fn read<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, KvError>) -> Result<T, Unavailable> {
+        let layers = self.layers.read_recursive();
+        self.read_base(&layers, |base| with(Tables(&Layer::new(base, &layers.pending))))
+    }
+
+    /// Like [`Self::read`], without the pending changes.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn read_committed<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, KvError>) -> Result<T, Unavailable> {
+        self.read_base(&self.layers.read_recursive(), |base| with(Tables(base)))
+    }
+
+    /// Returns the position of the replica, or `None` if it is missing or its tables are not imported yet.
+    #[must_use]
+    pub fn head(&self) -> Option<Head> {
+        self.read_replica(|keys| Tables(keys).head()).ok().flatten()
+    }
+
+    /// Returns the rows in force from memory, even while the replica is behind. Users are not kept in memory.
+    #[must_use]
+    pub fn cached(&self, scope: &Scope) -> Vec<(Key, Row)> {
+        let cache = self.cache.read();
+        let rows: Box<dyn Iterator<Item = _>> = match scope {
+            Scope::Table(table) => Box::new(cache.iter().skip_while(|(key, _)| key.table < *table)),
+            Scope::Tenant(table, tenant) => Box::new(cache.range(Key::new(*table, tenant, "")..)),
+        };
+        rows.take_while(|(key, _)| scope.contains(key)).map(|(key, row)| (key.clone(), row.clone())).collect()
+    }
+
+    /// Returns one of the rows of [`Self::cached`].
+    #[must_use]
+    pub fn cached_row(&self, key: &Key) -> Option<Row> {
+        self.cache.read().get(key).cloned()
+    }
+
+    /// Calls `watcher` with all rows of a table as soon as they are known, even if there are none, and later with each
+    /// change. It may read the view, and must not block. For users, see [`Self::watch_users`].
+    pub fn watch(&self, table: Table, watcher: impl Fn(&[Change]) + Send + 'static) {
+        let mut followers = self.followers.lock();
+        if followers.is_loaded {
+            let rows = self.cached(&Scope::Table(table)).into_iter();
+            watcher(&rows.map(|(key, row)| Change { key, before: None, after: Some(row) }).collect::<Vec<_>>());
+        }
+        followers.watchers.push((table, Box::new(watcher)));
+    }
+
+    /// Calls `watcher` whenever users may have changed. It may read the view, and must not block.
+    pub fn watch_users(&self, watcher: impl Fn(&Touched) + Send + 'static) {
+        self.followers.lock().user_watchers.push(Box::new(watcher));
+    }
+
+    /// Waits until there may be something to [refresh](Self::refresh). Only one task may wait.
+    pub async fn changed(&self) {
+        self.feed.sent().await;
+    }
+
+    /// Passes all changes so far to the watchers.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`]. The watchers then keep their rows, unless those belong to another cluster.
+    pub fn refresh(&self) -> Result<(), Unavailable> {
+        let mut followers = self.followers.lock();
+        let mut touched = if followers.is_loaded { self.feed.take() } else { Touched::All };
+        // Whether a pending transaction takes effect can change with any row.
+        followers.pending.iter().for_each(|txn| touched.add_writes(txn));
+        let changes = self.reload(&followers.pending, &touched);
+        let was_loaded = std::mem::replace(&mut followers.is_loaded, changes.is_ok());
+        match changes {
+            Ok(changes) => {
+                self.announce(&followers, changes, !was_loaded);
+                followers.announce_users(touched);
+                Ok(())
+            }
+            Err(error) => {
+                if self.has_other_lineage() {
+                    let removals = differences(&self.cache.read(), &BTreeMap::new());
+                    self.announce(&followers, removals, false);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Declares that the replica is up to date, even if it lacks changes that this node has seen.
+    pub(crate) fn trust(&self) {
+        if let Ok(position) = self.read_replica(|keys| self.position(keys)) {
+            self.layers.write().trusted = Some(position);
+        }
+    }
+
+    /// Sets the pending transactions that this node honors.
+    pub(crate) fn set_pending(&self, pending: Vec<Txn>) {
+        let mut followers = self.followers.lock();
+        if followers.pending != pending {
+            let mut touched = Touched::default();
+            std::mem::replace(&mut followers.pending, pending).iter().for_each(|txn| touched.add_writes(txn));
+            self.feed.send(touched);
+        }
+    }
+
+    /// Writes or deletes interim rows, which are in force until the tables are imported.
+    pub fn set_interim(&self, rows: &[(Key, Option<Row>)]) {
+        let (mut layers, mut touched) = (self.layers.write(), Touched::default());
+        let before = Layer::new(&Empty, &layers.interim);
+        let mut space = Overlay::new(&before);
+        for (key, row) in rows {
+            touched.add(key);
+            // Rows in memory are always readable.
+            drop(tables::set_row(&mut space, key, row.as_ref()));
+        }
+        let writes = space.into_writes();
+        layers.interim.absorb(writes);
+        self.feed.send(touched);
+    }
+
+    /// Reads the interim rows, whether or not they are in force.
+    pub fn read_interim<T>(&self, with: impl FnOnce(Tables<'_>) -> T) -> T {
+        with(Tables(&Layer::new(&Empty, &self.layers.read_recursive().interim)))
+    }
+
+    /// Deletes all interim rows.
+    pub fn clear_interim(&self) {
+        self.layers.write().interim = Writes::default();
+        self.feed.send(Touched::All);
+    }
+
+    pub(crate) fn lineage(&self) -> Option<u64> {
+        self.range.lineage().map(|range| range.lineage)
+    }
+
+    fn has_other_lineage(&self) -> bool {
+        let trusted = self.layers.read_recursive().trusted.and_then(|trusted| trusted.lineage);
+        trusted.zip(self.lineage()).is_some_and(|(trusted, now)| trusted != now)
+    }
+
+    fn position(&self, keys: &dyn KvRead) -> Result<Position, KvError> {
+        Ok(Position { lineage: self.lineage(), changes: Tables(keys).head()?.map_or(0, |head| head.changes) })
+    }
+
+    fn read_replica<T>(&self, with: impl FnOnce(&dyn KvRead) -> Result<T, KvError>) -> Result<T, Unavailable> {
+        let (mut with, mut found) = (Some(with), None);
+        // This fails without a replica. Errors of `with` end up in `found`.
+        drop(self.range.read(&mut |keys| {
+            found = with.take().map(|with| with(keys));
+            Ok(())
+        }));
+        Ok(found.ok_or(Unavailable::Behind)??)
+    }
+
+    /// Reads the rows below the pending changes.
+    fn read_base<T>(
+        &self,
+        layers: &Layers,
+        with: impl FnOnce(&dyn KvRead) -> Result<T, KvError>,
+    ) -> Result<T, Unavailable> {
+        let trusted = layers.trusted.ok_or(Unavailable::Behind)?;
+        let found = self.read_replica(|keys| match self.position(keys)? {
+            Position { lineage, changes } if lineage != trusted.lineage || changes < trusted.changes => Ok(None),
+            Position { changes: 0, .. } => with(&Layer::new(&Empty, &layers.interim)).map(Some),
+            Position { .. } => with(keys).map(Some),
+        });
+        found?.ok_or(Unavailable::Behind)
+    }
+
+    /// Applies the pending transactions to the current rows, and returns how the result differs from the cache.
+    fn reload(&self, pending: &[Txn], touched: &Touched) -> Result<Vec<Change>, Unavailable> {
+        let (position, writes, changes) = self.read_base(&self.layers.read_recursive(), |base| {
+            let mut writes = Writes::default();
+            for txn in pending {
+                if !Tables(base).has_decided(txn.id)?
+                    && let Ok(more) = txn.effect(&Layer::new(base, &writes))?
+                {
+                    writes.absorb(more);
+                }
+            }
+            let changes = self.compare(Tables(&Layer::new(base, &writes)), touched)?;
+            Ok((self.position(base)?, writes, changes))
+        })?;
+        let mut layers = self.layers.write();
+        layers.pending = writes;
+        if let Some(trusted) = layers.trusted.as_mut().filter(|trusted| trusted.lineage == position.lineage) {
+            trusted.changes = trusted.changes.max(position.changes);
+        }
+        Ok(changes)
+    }
+
+    fn compare(&self, tables: Tables<'_>, touched: &Touched) -> Result<Vec<Change>, KvError> {
+        let (cache, mut rows) = (self.cache.read(), BTreeMap::new());
+        let Touched::Keys(keys) = touched else {
+            for table in Table::ALL.into_iter().filter(|table| table.is_cached()) {
+                rows.extend(tables.page(&Scope::Table(table), None, usize::MAX)?);
+            }
+            return Ok(differences(&cache, &rows));
+        };
+        let mut known = BTreeMap::new();
+        for key in keys.iter().filter(|key| key.table.is_cached()) {
+            known.extend(cache.get(key).map(|row| (key.clone(), row.clone())));
+            rows.extend(tables.get(key)?.map(|row| (key.clone(), row)));
+        }
+        Ok(differences(&known, &rows))
+    }
+
+    /// Updates the cache, and calls the watchers of the changed tables, or all of them.
+    fn announce(&self, followers: &Followers, changes: Vec<Change>, to_all: bool) {
+        let mut by_table: BTreeMap<Table, Vec<Change>> = BTreeMap::new();
+        let mut cache = self.cache.write();
+        for change in changes {
+            match &change.after {
+                Some(row) => cache.insert(change.key.clone(), row.clone()),
+                None => cache.remove(&change.key),
+            };
+            by_table.entry(change.key.table).or_default().push(change);
+        }
+        drop(cache);
+        for (table, watcher) in &followers.watchers {
+            match by_table.get(table) {
+                Some(changes) => watcher(changes),
+                None if to_all => watcher(&[]),
+                None => {}
+            }
+        }
+    }
+}
+
+impl Followers {
+    fn announce_users(&self, mut touched: Touched) {
+        if let Touched::Keys(keys) = &mut touched {
+            keys.retain(|key| key.table == Table::Users);
+        }
+        if touched != Touched::default() {
+            self.user_watchers.iter().for_each(|watcher| watcher(&touched));
+        }
+    }
+}
+
+fn differences(before: &BTreeMap<Key, Row>, after: &BTreeMap<Key, Row>) -> Vec<Change> {
+    let keys = before.keys().chain(after.keys().filter(|key| !before.contains_key(key)));
+    let changed = keys.filter(|key| before.get(key) != after.get(key));
+    changed
+        .map(|key| Change { key: key.clone(), before: before.get(key).cloned(), after: after.get(key).cloned() })
+        .collect()
+}
+
+/// Key space without keys.
+struct Empty;
+
+impl KvRead for Empty {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, KvError> {
+        Ok(None)
+    }
+
+    fn scan(&self, _: Range<&[u8]>, _: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError> {
+        Ok(())
+    }
+}
