@@ -425,6 +425,12 @@ tenantSettings:
   # Tenant quota for inbound bandwidth across the cluster. Clients that send faster are throttled, not disconnected. 0:
   # no limit. (0 to 2⁶⁴-1 B/s)
   TotalInboundBytesPerSecond: 0
+  # Number of users up to which the tenant's own API tokens can add more. 0: no limit. (0 to 4294967295 users)
+  MaxUsers: 5000
+  # The same limit for API tokens. (0 to 4294967295 tokens)
+  MaxApiTokens: 20
+  # The same limit for bans. (0 to 4294967295 bans)
+  MaxBans: 1000
 
 # Per-tenant overrides of tenantSettings, such as `acme: {TotalConnections: 5000}`. Configure the same values on all
 # nodes, or use `hermod tenant set`, which takes precedence (docs/tenants.md).

@@ -20,6 +20,7 @@ mod stores;
 mod tasks;
 
 use crate::cluster::{self, Membership};
+use crate::metadata::{self, Metadata};
 use crate::operators::readiness::{Failure, FailureKind, Ready};
 use crate::operators::{capacity, gauges};
 pub(crate) use access::{access_config, tls_files};
@@ -111,7 +112,17 @@ pub(crate) async fn start(
     let listeners: Arc<[_]> = sockets.listeners.into();
     tasks::start(&node, &network, membership.as_ref(), stores.queues, &stop);
     tasks::reload(config, access, Arc::clone(&certificates), &node, membership.as_ref(), &stop);
-    let users = tasks::share_users(users, config, &network, &node, &stop);
+    let metadata = metadata::Parts {
+        node: &node,
+        host: &stores.host,
+        range: stores.ranges[0].1.clone(),
+        feed: stores.metadata,
+        mesh: &network.mesh,
+        membership: membership.as_ref(),
+        data_dir: &config.data_dir,
+        users: users.clone(),
+    };
+    let metadata = Metadata::start(metadata, &stop);
     let threads = tasks::start_shards(&node).map_err(StartError::Thread)?;
 
     // Show the node to the other nodes and to operators.
@@ -121,6 +132,7 @@ pub(crate) async fn start(
         node: Arc::clone(&node),
         host: Arc::clone(&stores.host),
         status,
+        metadata,
         limit: limit.clone(),
         listeners,
         certificates,
@@ -145,12 +157,11 @@ pub(crate) async fn start(
         );
     }
     let (host, joined) = (&stores.host, membership.as_ref());
-    let parts = HttpParts { loaded, node: &node, host, membership: joined, users: &users, ready: &ready, logs, mqtt };
+    let parts = HttpParts { loaded, node: &node, host, membership: joined, users, ready: &ready, logs, mqtt };
     http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
     Ok(Running {
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,
-        users,
         node,
         host: stores.host,
         membership,
@@ -187,7 +198,7 @@ impl Running {
         let ready = Arc::clone(&self.ready);
         let started = async {
             self.wait_for_stores().await;
-            self.users.wait_until_current().await;
+            ready.metadata.wait_until_current().await;
             self.resume_sessions().await;
         };
         select(pin!(started), pin!(listeners.refuse_while_starting(&ready))).await;

@@ -28,8 +28,8 @@ mod other_cluster;
 mod regions;
 mod reports;
 pub(crate) mod room;
-mod shared_settings;
-mod shared_users;
+pub(crate) mod shared_settings;
+pub(crate) mod shared_users;
 mod status;
 mod successors;
 
@@ -42,6 +42,7 @@ pub(crate) use control::Control;
 pub(crate) use dead_nodes::run_dead_nodes;
 pub(crate) use facts::is_draining;
 pub(crate) use history_events::{Home, describe_member, log_recovery, range_recovered};
+pub(crate) use lineage::{archive_file, peers_of_lineage};
 pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};
 pub(crate) use other_cluster::{count_gossiped_metadata, run as watch_other_clusters};

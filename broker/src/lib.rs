@@ -5,6 +5,7 @@
 
 mod boot;
 mod cluster;
+mod metadata;
 mod operators;
 mod services;
 

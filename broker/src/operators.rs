@@ -27,8 +27,10 @@ mod subscriptions;
 mod tenants;
 mod users;
 
-use crate::cluster::{Membership, SharedUsers, Status};
-use crate::services::errors::{not_agreed, refused};
+use crate::cluster::{Membership, Status};
+use crate::metadata::Metadata;
+use crate::services::editor::Editor;
+use crate::services::errors::refused;
 use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
 use crate::services::{self, Services};
@@ -37,14 +39,16 @@ use base_cluster::MemberState;
 use base_kv::Host;
 use base_rpc::{Handler, Mesh, Reply, Service};
 use base_task::{isolated, service};
-use base_types::{NodeRun, TenantId};
+use base_types::{NodeId, NodeRun, TenantId};
 use bytes::Bytes;
 use figures::Reported;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::routes::RouteSearch;
-use management::model::{BackupOptions, Restored};
+use management::model::{BackupOptions, Changed, Restored};
 use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
+use metadata_store::Version;
+use mqtt_auth::ClusterUsers;
 use node_config::{InForce, Loaded};
 use parking_lot::Mutex;
 use readiness::Ready;
@@ -55,7 +59,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use telemetry::LogHandle;
+use telemetry::{Caller, LogHandle};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -79,7 +83,8 @@ pub(crate) struct Nodes {
     /// Time at which this node first saw each alarm of another node, in milliseconds since 1970, with the same key.
     alarms_of_others: Mutex<BTreeMap<String, u64>>,
     services: Services,
-    users: Arc<SharedUsers>,
+    metadata: Arc<Metadata>,
+    users: ClusterUsers,
     /// Search for missing routes at the end of an import.
     route_search: RouteSearch,
 }
@@ -90,7 +95,7 @@ pub(crate) struct Parts<'a> {
     pub(crate) host: &'a Arc<Host>,
     pub(crate) loaded: &'a Loaded,
     pub(crate) membership: Option<Arc<Membership>>,
-    pub(crate) users: Arc<SharedUsers>,
+    pub(crate) users: ClusterUsers,
     /// Address of this node's HTTP interface. If the node runs alone, without a cluster, operators see it under this
     /// address.
     pub(crate) alone_at: SocketAddr,
@@ -124,8 +129,15 @@ impl Nodes {
         let name = name.map_or_else(|| address.clone(), |name| name.as_str().to_owned());
         let me = NodeName { id: node.run.node.to_string(), name, address };
         node.events.name_node(me.name.clone());
-        let parts =
-            services::Parts { node, host, loaded, membership: membership.as_ref(), users: &users, name: &me.name };
+        let metadata = Arc::clone(&ready.metadata);
+        let parts = services::Parts {
+            node,
+            host,
+            loaded,
+            membership: membership.as_ref(),
+            metadata: &metadata,
+            name: &me.name,
+        };
         let services = Services::start(parts, own_tokens, stop);
         let nodes = Arc::new(Self {
             node: Arc::clone(node),
@@ -142,6 +154,7 @@ impl Nodes {
             alarms: Mutex::default(),
             alarms_of_others: Mutex::default(),
             services,
+            metadata,
             users,
             route_search: RouteSearch::default(),
         });
@@ -160,6 +173,10 @@ impl Nodes {
     }
 
     async fn answer(&self, question: Question) -> Result<Value, AskError> {
+        self.answer_with(&Editor::committing(&self.metadata.store, self.membership.as_deref()), question).await
+    }
+
+    async fn answer_with(&self, editor: &Editor<'_>, question: Question) -> Result<Value, AskError> {
         let (node, me) = (&self.node, &self.me);
         let Services { backups, bans, bridges, drain, history, rebalance, tokens, .. } = &self.services;
         let (tenant, question) = match question {
@@ -196,9 +213,9 @@ impl Nodes {
 
             Traffic => node.events.traffic.topics(tenant),
             Trace(search) => self.trace(tenant, &search)?,
-            Events(search) => self.events(search).await,
+            Events(search) => self.events(self.since_reuse(tenant, search)).await,
             Incidents { since_millis } => incidents::since(node, None, since_millis),
-            TenantIncidents { since_millis } => incidents::since(node, Some(tenant), since_millis),
+            TenantIncidents { since_millis } => incidents::since(node, Some(tenant), since_millis.max(self.reused_at(tenant))),
             ClientsByTenant { kind, value } => clients::by_tenant(node, kind, &value),
             BusiestTenants { order, limit } => clients::busiest_tenants(node, me, order, limit),
             OfGoneNodes(question) => self.of_gone_nodes(tenant, *question).await?,
@@ -256,28 +273,30 @@ impl Nodes {
             HasTenants => node.tenants.are_several(),
             Tenants => self.tenants(),
             Tenant { name } => self.tenant(name)?,
-            ChangeTenant { name, changes } => self.change_tenant(name, changes).await?,
-            DisableTenant { name } => self.disable_tenant(name).await?,
+            ChangeTenant { name, changes } => self.change_tenant(editor, name, changes).await?,
+            DisableTenant { name } => self.disable_tenant(editor, name).await?,
             EndSessionsOfTenant { name } => self.end_sessions_of_tenant(name).await?,
-            DeleteTenant { name } => self.delete_tenant(name).await?,
+            DeleteTenant { name } => self.delete_tenant(editor, name).await?,
 
             Bridges => bridges.list(),
-            SetBridge { edit, waiting } => bridges.set(edit, waiting).await?,
-            RemoveBridge { name } => bridges.remove(&name).await?,
+            SetBridge { edit, waiting } => bridges.set(editor, edit, waiting).await?,
+            RemoveBridge { name } => bridges.remove(editor, &name).await?,
 
+            ApplyChange { pending } =>
+                self.metadata.apply_change(pending.map(|(number, node)| Version { number, node: NodeId(node) })).await,
             Bans => bans.list(tenant),
             AllBans => bans.list_all(),
-            AddBan(ban) => bans.add(tenant, ban).await?,
-            RemoveBan { kind, value } => bans.remove(tenant, kind, &value).await?,
+            AddBan(ban) => services::bans::add(editor, tenant, ban).await?,
+            RemoveBan { kind, value } => services::bans::remove(editor, tenant, kind, &value).await?,
             Tokens => tokens.list(tenant),
-            AddToken(token) => tokens.add(token).await?,
-            RemoveToken { name } => tokens.remove(tenant, &name).await.map_err(not_agreed)?,
-            Users => self.user_names(tenant)?,
+            AddToken(token) => services::tokens::add(editor, token).await?,
+            RemoveToken { name } => services::tokens::remove(editor, tenant, &name).await?,
+            Users => self.user_names(tenant).await?,
             User { name } => self.user(tenant, &name)?,
-            AddUser(user) => self.add_user(tenant, user).await?,
-            ChangeUser(user) => self.change_user(tenant, user).await?,
-            ImportUsers(users) => self.import_users(tenant, users).await?,
-            RemoveUser { name } => self.remove_user(tenant, name).await?,
+            AddUser(user) => self.add_user(editor, tenant, user).await?,
+            ChangeUser(user) => self.change_user(editor, tenant, user).await?,
+            ImportUsers(users) => self.import_users(editor, tenant, users).await?,
+            RemoveUser { name } => self.remove_user(editor, tenant, &name).await?,
             Rules => self.rules_file.as_deref().map(read_text).transpose().map_err(refused)?,
         }
     }
@@ -318,6 +337,12 @@ impl management::Cluster for Nodes {
             return Err(AskError::Away(format!("the node has not answered for {} s", since.elapsed().as_secs())));
         }
         call(&*membership.rpc, member.run.node, &question).await
+    }
+
+    async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
+        let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.services.tokens.author(caller));
+        let answer = self.answer_with(&editor, question).await?;
+        Ok(Changed::new(answer, editor.into_warning()))
     }
 
     async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {

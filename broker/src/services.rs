@@ -3,10 +3,11 @@
 //! (`docs/decisions/tasks.md`).
 
 mod backup;
-mod bans;
+pub(crate) mod bans;
 mod bridges;
 mod census;
 pub(crate) mod drain;
+pub(crate) mod editor;
 pub(crate) mod errors;
 pub(crate) mod history;
 mod losses;
@@ -20,12 +21,13 @@ mod sys_topics;
 pub(crate) mod tenants;
 pub(crate) mod tokens;
 
-use crate::cluster::{Membership, SharedSettings, SharedUsers};
+use crate::cluster::{Membership, SharedSettings};
+use crate::metadata::Metadata;
 use backup::Backups;
-use bans::{BANS_MAX, SharedBans};
+use bans::Bans;
 use base_kv::Host;
 use base_task::service;
-use bridges::{BRIDGES_MAX, Bridges};
+use bridges::Bridges;
 use drain::Drain;
 use hermod_data_path::delivery::node::Node;
 use history::History;
@@ -34,13 +36,13 @@ use rebalance::Rebalance;
 use std::sync::Arc;
 use streams::StreamService;
 use tenants::TenantSettings;
-use tokens::{LOGINS_MAX, OwnToken, TOKENS_MAX, Tokens};
+use tokens::{LOGINS_MAX, OwnToken, Tokens};
 use tokio_util::sync::CancellationToken;
 
 /// The services that answer operators.
 pub(crate) struct Services {
     pub(crate) backups: Backups,
-    pub(crate) bans: SharedBans,
+    pub(crate) bans: Bans,
     pub(crate) bridges: Arc<Bridges>,
     pub(crate) drain: Arc<Drain>,
     pub(crate) history: Arc<History>,
@@ -58,7 +60,7 @@ pub(crate) struct Parts<'a> {
     pub(crate) loaded: &'a Loaded,
     /// Membership in the cluster; `None` for a node without a cluster.
     pub(crate) membership: Option<&'a Arc<Membership>>,
-    pub(crate) users: &'a Arc<SharedUsers>,
+    pub(crate) metadata: &'a Metadata,
     /// Name of this node for operators.
     pub(crate) name: &'a str,
 }
@@ -66,7 +68,7 @@ pub(crate) struct Parts<'a> {
 impl Services {
     /// Starts all services. They end when `stop` is cancelled.
     pub(crate) fn start(parts: Parts<'_>, own_tokens: Vec<OwnToken>, stop: &CancellationToken) -> Self {
-        let Parts { node, host, loaded, membership, .. } = parts;
+        let Parts { node, host, loaded, membership, metadata, .. } = parts;
         let (config, cluster) = (&loaded.config, membership.map(|membership| membership.cluster.clone()));
         let (own, stopped) = (|| Arc::clone(node), || stop.clone());
         let shared = |name, max| {
@@ -75,17 +77,16 @@ impl Services {
             settings
         };
 
-        let bans = SharedBans { node: own(), settings: shared("bans", BANS_MAX) };
-        service("bans", stop, bans.clone().run(stopped()));
-        let tokens = Tokens::new(shared("tokens", TOKENS_MAX), shared("logins", LOGINS_MAX), own_tokens);
-        let tenants = TenantSettings::new(parts, shared("tenants", tenants::VALUES_MAX));
+        let bans = Bans::new(node, metadata.view());
+        let tokens = Tokens::new(node, metadata.view(), shared("logins", LOGINS_MAX), own_tokens);
+        let tenants = TenantSettings::new(parts);
         service("tenant settings", stop, Arc::clone(&tenants).run(stopped()));
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
         let streams = StreamService::new(parts);
         service("streams", stop, streams.clone().run(config.streams.0.clone(), stopped()));
-        let bridges = Bridges::new(parts, shared("bridges", BRIDGES_MAX));
+        let bridges = Bridges::new(parts);
         service("bridges", stop, Arc::clone(&bridges).run(stopped()));
-        let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX), &bans, &tokens, &tenants);
+        let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX));
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
 
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));

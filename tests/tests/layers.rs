@@ -55,7 +55,7 @@ const LAYERS: &[&[&str]] = &[
 /// Source folders of the two largest crates with their modules, the lowest one last. The files of a module may use only
 /// those of lower modules.
 const MODULES: [(&str, &[&str]); 2] = [
-    ("broker/src", &["cli", "boot", "operators", "services", "cluster"]),
+    ("broker/src", &["cli", "boot", "operators", "services", "metadata", "cluster"]),
     ("broker/data-path/src", &["shard", "sessions", "delivery", "tenants", "records", "machine"]),
 ];
 

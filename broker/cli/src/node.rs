@@ -9,7 +9,7 @@ use management::model::Member;
 use node_config::{Secret, TOKEN_FILE};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use tokio::runtime::Runtime;
@@ -39,7 +39,18 @@ pub(crate) struct Node {
     is_found: bool,
     /// Tenant of the clients and messages; `None` for the default tenant.
     tenant: Option<String>,
+    requires_commit: bool,
+    /// Whether the user was told that a change is not committed.
+    has_warned: Cell<bool>,
     runtime: Runtime,
+}
+
+/// Argument of the commands that change users, tokens, bans, tenant settings, bridges or ACL rules.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CommitArgs {
+    /// Fail if the change can't be committed now. Default: without a quorum, leave it pending and print a warning
+    #[arg(long, global = true)]
+    require_commit: bool,
 }
 
 impl NodeArgs {
@@ -81,7 +92,8 @@ impl NodeArgs {
             }
         };
         let found = if token.is_none() { self.find_token(&api) } else { None };
-        Ok(Node { is_found: found.is_some(), token: token.or(found), api, tenant: None, runtime: runtime()? })
+        let (is_found, token, has_warned) = (found.is_some(), token.or(found), Cell::new(false));
+        Ok(Node { api, token, is_found, tenant: None, requires_commit: false, has_warned, runtime: runtime()? })
     }
 
     /// Returns the token in the data directory of a node on this machine, if this command may read it. Another program
@@ -138,6 +150,11 @@ impl Node {
         Self { tenant, ..self }
     }
 
+    /// Applies `--require-commit` to all further requests.
+    pub(crate) fn committing(self, args: &CommitArgs) -> Self {
+        Self { requires_commit: args.require_commit, ..self }
+    }
+
     /// Sends a request with the token. If the token was found in the data directory of another node, sends the request
     /// again without it.
     fn send<T>(&self, request: impl AsyncFn(Option<&str>) -> Result<T, CliError>) -> Result<T, CliError> {
@@ -156,7 +173,17 @@ impl Node {
             let separator = if path.contains('?') { '&' } else { '?' };
             path = format!("{path}{separator}tenant={}", escape(tenant));
         }
-        self.send(async |token| http::ask(&self.api, method.clone(), &path, token, content).await)
+        if self.requires_commit && method != Method::GET {
+            path = format!("{path}{}requireCommit=true", if path.contains('?') { '&' } else { '?' });
+        }
+        let answer = self.send(async |token| http::ask(&self.api, method.clone(), &path, token, content).await)?;
+        // A command with several requests warns once.
+        if let Some(warning) = answer["warning"].as_str().filter(|_| answer["committed"] == false)
+            && !self.has_warned.replace(true)
+        {
+            output::warn(format_args!("{warning}"));
+        }
+        Ok(answer)
     }
 
     pub(crate) fn get(&self, path: &str) -> Result<Value, CliError> {

@@ -3,7 +3,7 @@
 mod emqx;
 
 use super::manage::InTenant;
-use super::node::{Node, escape, read as read_answer};
+use super::node::{CommitArgs, Node, escape, read as read_answer};
 use super::{CliError, output, password};
 use base_files::FileError;
 use clap::{Args, Subcommand};
@@ -42,6 +42,8 @@ Examples:
 pub struct UserArgs {
     #[command(subcommand)]
     command: UserCommand,
+    #[command(flatten)]
+    commit: CommitArgs,
     #[command(flatten)]
     access: InTenant,
 }
@@ -146,7 +148,7 @@ impl OwnRules {
 /// Fails if the user name or the password can't be used, if the users file can't be changed, or if a node refuses the
 /// change. The users are then unchanged, unless the error says otherwise.
 pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
-    let node = || args.access.node_for("/api/v1/users");
+    let node = || args.access.node_for("/api/v1/users").map(|node| node.committing(&args.commit));
     if args.access.has_tenant() && args.command.has_file() {
         return Err(CliError::Usage("a users file has no tenants: leave out --file or --tenant".into()));
     }

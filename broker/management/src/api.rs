@@ -16,6 +16,7 @@ mod users;
 
 use crate::Ask;
 use crate::cluster::{Cluster, OfTenant};
+use crate::model::Changed;
 use crate::{Problem, bifromq, pages};
 use axum::Router;
 use axum::http::{StatusCode, Uri};
@@ -25,7 +26,7 @@ use parameters::{Content, Parameters};
 use std::fmt;
 use std::sync::Arc;
 pub(crate) use telemetry::AUDIT;
-use telemetry::{Gate, Role};
+use telemetry::{Caller, Gate, Role};
 pub(crate) use users::{add as add_user, change as change_user, remove as remove_user};
 
 /// Maximum size of a request body in bytes. For the payload of a message, the setting `MaxUserPayloadBytes` may set a
@@ -75,13 +76,19 @@ impl Management {
     }
 
     /// Sends an operator's request to this node only. This is enough for data of this node, for data that all nodes
-    /// share, and for changes that any node can make.
+    /// share, and for actions that any node can take.
     pub(crate) async fn ask_here<Q: Ask>(&self, question: Q) -> Result<Q::Answer, Problem> {
         let nodes = self.cluster.nodes();
         let here = nodes
             .first()
             .ok_or_else(|| Problem::Unavailable("this node is still starting: its name is not known yet".to_owned()))?;
         Ok(self.cluster.ask_one(here, question).await?)
+    }
+
+    /// See [`Cluster::change`].
+    pub(crate) async fn commit<Q: Ask>(&self, caller: &Caller, question: Q) -> Result<Changed<Q::Answer>, Problem> {
+        let Changed { answer, warning, .. } = self.cluster.change(caller, question.into()).await?;
+        Ok(Changed::new(Q::decode(answer)?, warning))
     }
 }
 

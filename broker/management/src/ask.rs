@@ -304,6 +304,11 @@ questions! {
         /// Name of the bridge.
         name: String,
     } -> (String, String);
+    /// Puts a change of users, tokens or other settings into force, which another node has just made.
+    ApplyChange {
+        /// Number and node of the change if it is pending; `None` if it is committed.
+        pending: Option<(u64, u64)>,
+    } -> ();
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.

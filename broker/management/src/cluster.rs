@@ -1,7 +1,7 @@
 //! Trait with which this crate sends operators' requests to the nodes, and a function that sends one request to all
 //! nodes.
 
-use crate::model::{BackupOptions, Missing, OfGoneNodes, Restored};
+use crate::model::{BackupOptions, Changed, Missing, OfGoneNodes, Restored};
 use crate::{Ask, Problem, Question, ask};
 use async_trait::async_trait;
 use axum::body::Bytes;
@@ -10,7 +10,7 @@ use futures_util::future::{join, join_all};
 use serde_json::Value;
 use std::io;
 use std::sync::Arc;
-use telemetry::Denied;
+use telemetry::{Caller, Denied};
 use tokio::sync::mpsc;
 
 /// Id, name and address of a node in the cluster.
@@ -68,6 +68,15 @@ impl AskError {
         Self::Status(StatusCode::NOT_FOUND, why.to_string())
     }
 
+    /// Appends a remark to the message.
+    #[must_use]
+    pub fn and(mut self, remark: &str) -> Self {
+        let (Self::Away(why) | Self::Refused(why) | Self::TooLarge(why) | Self::Status(_, why) | Self::Failed(why)) =
+            &mut self;
+        *why = format!("{why}; {remark}");
+        self
+    }
+
     /// Returns the error for a request that the current state of the cluster does not allow.
     pub fn conflict(why: impl ToString) -> Self {
         Self::Status(StatusCode::CONFLICT, why.to_string())
@@ -102,6 +111,17 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns an error when the node doesn't answer, or refuses the request.
     async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError>;
 
+    /// Lets this node change users, tokens, bans, tenant settings, bridges or ACL rules on behalf of `caller`.
+    ///
+    /// # Errors
+    /// Returns an error when the node refuses the change.
+    async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
+        let _ = caller;
+        let here =
+            self.nodes().into_iter().next().ok_or_else(|| AskError::Failed("this node is starting".to_owned()))?;
+        Ok(Changed::new(self.ask(&here, question).await?, None))
+    }
+
     /// Begins a backup of the cluster on this node. Returns the parts of the file as they are read. After an error, the
     /// backup is not complete.
     ///
@@ -131,6 +151,16 @@ pub(crate) struct OfTenant {
     pub(crate) is_confined: bool,
 }
 
+impl OfTenant {
+    fn confine(&self, question: Question) -> Result<Question, AskError> {
+        if self.is_confined && !question.stays_in_tenant() {
+            let denied = Denied::Tenant { tenant: self.tenant.clone() };
+            return Err(AskError::Status(StatusCode::FORBIDDEN, denied.to_string()));
+        }
+        Ok(Question::OfTenant { tenant: self.tenant.clone(), question: Box::new(question) })
+    }
+}
+
 #[async_trait]
 impl Cluster for OfTenant {
     fn nodes(&self) -> Vec<NodeName> {
@@ -142,12 +172,11 @@ impl Cluster for OfTenant {
     }
 
     async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError> {
-        if self.is_confined && !question.stays_in_tenant() {
-            let denied = Denied::Tenant { tenant: self.tenant.clone() };
-            return Err(AskError::Status(StatusCode::FORBIDDEN, denied.to_string()));
-        }
-        let question = Question::OfTenant { tenant: self.tenant.clone(), question: Box::new(question) };
-        self.cluster.ask(node, question).await
+        self.cluster.ask(node, self.confine(question)?).await
+    }
+
+    async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
+        self.cluster.change(caller, self.confine(question)?).await
     }
 }
 

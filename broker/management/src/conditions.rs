@@ -175,6 +175,17 @@ conditions! {
         .blocks(&[Ready, Connect, Publish])
         .omits_connack()
         .alert("HermodNotReady");
+    AccessUnknown "access_unknown" =>
+        row("access", Warning, Local, "this node accepts no clients until it has copied the users and bans again")
+        .blocks(&[Ready, Connect, Will])
+        .omits_connack();
+    AccessDamaged "access_damaged" =>
+        row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")
+        .blocks(&[Ready, Connect, Will])
+        .remedy(
+            "Stop the node, restore the file if you have a copy, delete the one that ends with .damaged in the data \
+             directory, and start the node",
+        );
     Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")
         .blocks(&[Ready])
         .alert("HermodNotReady");
@@ -251,6 +262,9 @@ conditions! {
         .remedy("Put the CA's current list into crlFile; the node loads it without a restart");
     AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a file with users or ACL rules is invalid")
         .remedy("Correct the file: its old content stays in force until then");
+    AccessNotMigrated "access_not_migrated" =>
+        row("upgrade", Warning, Node, "users and tokens are not in the route store yet, so changes stay pending")
+        .remedy("Start or evict the nodes that are down, and restart those that the cause names");
     ListenerFull "listener_full" => row("listener", Warning, Node, "a listener has reached its connection limit")
         .remedy("Raise its maxConnections");
     GroupUnserved "group_unserved" => row("groups of nodes", Critical, Node, "no node accepts the clients of a tenant");
@@ -294,6 +308,9 @@ conditions! {
         row("streams", Warning, Clients, "retention is about to remove messages that a group has not read")
         .remedy(SEE_NAMES)
         .alert("HermodStreamGroupBehind");
+    ChangesPending "changes_pending" =>
+        row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
+        .remedy("They are committed once their node has a quorum. If that node is lost, repeat them");
     BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is not connected, so it passes no messages on")
         .remedy("`hermod bridges` shows the cause");
 

@@ -4,6 +4,7 @@ mod access;
 mod alarm;
 mod backup;
 mod bridge;
+mod change;
 mod client;
 mod event;
 mod health;
@@ -23,6 +24,7 @@ pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdi
 pub use alarm::Alarm;
 pub use backup::{Backup, BackupOptions, Restore, RestoreEnd, Restored, RestoredPart, SessionReplica, ToRestore};
 pub use bridge::{Bridge, BridgeEdit};
+pub use change::*;
 pub use client::{
     Client, ClientPage, ClientView, Connection, EndedSessions, NotChanged, Order, Part, Search, Session,
     SleepingSession, State, Subscription, Traffic, WaitingMessage, Will,

@@ -4,6 +4,7 @@ mod listeners;
 
 use crate::account_files::DynamicSecurityFile;
 use crate::accounts::Passwords;
+use crate::cluster_users::ClusterAccounts;
 use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::known_devices::KnownDevices;
 use crate::limiter::{Limiter, Verdict};
@@ -377,19 +378,27 @@ impl Access {
                 Err(_) => return Decision::Refuse(Refusal::Invalid("the user name can't be a client id")),
             }
         }
-        let acceptance = self.acceptance(Some(provider), grant.rights.clone());
+        let mut acceptance = self.acceptance(Some(provider), grant.rights.clone());
+        if let Some(user) = &grant.user
+            && self.providers.get(provider).is_some_and(|(name, _)| name == ClusterAccounts::NAME)
+        {
+            let Ok(user) = self.cluster_users.connect(&grant.tenant, user) else {
+                return Decision::Refuse(Refusal::Unavailable);
+            };
+            acceptance.user = Some(user);
+        }
         Decision::Accept(Box::new(grant), acceptance)
     }
 
     fn acceptance(&self, provider: Option<usize>, rights: Rights) -> Acceptance {
-        Acceptance { listener: self.listener.as_ref().map(|listener| listener.index), provider, rights }
+        Acceptance { listener: self.listener.as_ref().map(|listener| listener.index), provider, rights, user: None }
     }
 
     fn guess<'a>(&self, info: &'a ConnectInfo) -> Option<Guess<'a>> {
         let name = info.username.as_deref().filter(|_| !self.providers.is_empty() && info.exchange.is_none())?;
         let password = self.fingerprints.of(&self.realm_of(name), info.password.as_deref().unwrap_or_default());
         let counted_as = self.known_devices.counted_as(name, &info.client_id);
-        Some(Guess { name, counted_as, peer: info.peer, password, generation: self.generation() })
+        Some(Guess { name, counted_as, peer: info.peer, password, generation: self.generation_of_all() })
     }
 
     /// Refuses a client without asking the providers, if it has sent too many wrong passwords, or the same one before.
@@ -467,6 +476,9 @@ impl Access {
     /// of which only the stored session is known, all providers are asked: the same name from two providers is the same
     /// user.
     fn standing(&self, client: &Principal) -> Standing {
+        if let Some(Acceptance { user: Some(user), .. }) = &client.accepted {
+            return user.standing();
+        }
         if let Some(Acceptance { provider: Some(index), rights, .. }) = &client.accepted {
             return match self.providers.get(*index).map(|(_, provider)| provider.standing(client)) {
                 Some(Standing::NoList) => Standing::Listed(rights.clone()),
@@ -495,11 +507,17 @@ impl Access {
         }
     }
 
-    /// Returns a number that grows whenever the permissions of a client may have changed. The call costs two atomic
-    /// loads.
+    /// Returns a number that grows whenever the permissions of a connected client may have changed. The call costs two
+    /// atomic loads.
     #[must_use]
     pub fn generation(&self) -> u64 {
-        self.generation.load(Ordering::Acquire) + self.cluster_users.generation()
+        self.generation.load(Ordering::Acquire) + self.cluster_users.changes_of_rights()
+    }
+
+    /// Like [`Self::generation`], but also grows when a password changes, or a user who is not connected.
+    #[must_use]
+    pub fn generation_of_all(&self) -> u64 {
+        self.generation.load(Ordering::Acquire) + self.cluster_users.changes()
     }
 }
 

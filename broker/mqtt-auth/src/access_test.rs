@@ -1,7 +1,7 @@
 //! Tests of [`Access`]: logins, login limits, access rules and reloads.
 
 use super::*;
-use crate::{Account, Exchange, HashCost, Subscribing, UserChange, UserName, Users, hash_password};
+use crate::{Exchange, HashCost, Subscribing, UserName, Users, hash_password};
 use async_trait::async_trait;
 use base_types::{ClientId, QoS, SubscriptionFilter, TenantId, TopicName, WallMs};
 use bytes::Bytes;
@@ -206,7 +206,7 @@ async fn a_remembered_password_counts_until_its_line_changes() {
     let path = files.directory.path().join("users");
     assert_eq!(login(&access, &connect(Some("ann"), "secret", HERE)).await, accepted(Some("ann")));
     let is_remembered =
-        |access: &Access, hash: &str| access.fingerprints.is_right(hash, &access.fingerprints.of(hash, b"secret"));
+        |access: &Access, hash: &str| access.fingerprints.is_right(&access.fingerprints.of(hash, b"secret"));
     let old = Users::read(&path).unwrap().hash("ann").unwrap().to_owned();
     assert!(is_remembered(&access, &old));
 
@@ -220,7 +220,6 @@ async fn a_remembered_password_counts_until_its_line_changes() {
     users.change("ann", &hash_password(b"changed", HashCost::minimal()).unwrap()).unwrap();
     users.write(&path).unwrap();
     access.reload().unwrap();
-    assert!(!is_remembered(&access, &old));
     let refused = Err(Refusal::BadCredentials);
     assert_eq!(login(&access, &connect(Some("ann"), "secret", HERE)).await, refused);
     assert_eq!(login(&access, &connect(Some("ann"), "changed", HERE)).await, accepted(Some("ann")));
@@ -665,56 +664,7 @@ fn a_password_is_never_shown() {
     assert!(shown.contains("ann") && !shown.contains("hunter2") && !shown.contains("104"), "{shown}");
 }
 
-/// Returns an [`Access`] with the user ann in a file, whose password is `file`.
-fn with_cluster_users(users: &ClusterUsers, rules: Option<&str>) -> (Files, Access) {
-    let mut files = Files::new(&[("ann", "file")], rules);
-    files.config.providers.insert(0, ProviderSpec { name: "clusterUsers".into(), options: json!({}) });
-    files.config.cluster_users = users.clone();
-    let access = files.open();
-    (files, access)
-}
-
-fn changed(name: &str, at: u64, password: Option<&str>, acl: Option<serde_json::Value>) -> UserChange {
-    let hash = |password: &str| hash_password(password.as_bytes(), HashCost::minimal()).unwrap();
-    let account = password.map(|password| Account::new(&hash(password), acl).unwrap());
-    UserChange { name: name.into(), version: (at, 1), account }
-}
-
-#[tokio::test]
-async fn a_name_in_the_cluster_and_in_a_file_belongs_to_the_cluster() {
-    let users = ClusterUsers::default();
-    let (_files, access) = with_cluster_users(&users, None);
-    assert!(users.is_in_use());
-    assert_eq!(login(&access, &connect(Some("ann"), "file", HERE)).await, accepted(Some("ann")));
-    assert_eq!(login(&access, &connect(Some("ann"), "cluster", HERE)).await, Err(Refusal::BadCredentials));
-    // The change is in force at once, also for a password that was wrong a moment ago.
-    users.merge([changed("ann", 1, Some("cluster"), None), changed("bob", 1, Some("b"), None)]);
-    assert_eq!(login(&access, &connect(Some("ann"), "file", HERE)).await, Err(Refusal::BadCredentials));
-    assert_eq!(login(&access, &connect(Some("ann"), "cluster", HERE)).await, accepted(Some("ann")));
-    assert_eq!(login(&access, &connect(Some("bob"), "b", HERE)).await, accepted(Some("bob")));
-    users.merge([changed("ann", 2, None, None), changed("bob", 2, None, None)]);
-    assert_eq!(login(&access, &connect(Some("ann"), "file", HERE)).await, accepted(Some("ann")));
-    assert_eq!(login(&access, &connect(Some("bob"), "b", HERE)).await, Err(Refusal::BadCredentials));
-}
-
-#[tokio::test]
-async fn users_of_the_cluster_have_their_own_rules_or_those_of_the_node() {
-    let users = ClusterUsers::default();
-    let (_files, access) = with_cluster_users(&users, Some("rules: [{allow: publish, topics: 'node'}]"));
-    users.merge([
-        changed("own", 1, Some("x"), Some(json!({ "pub": ["own/%u"] }))),
-        changed("both", 1, Some("x"), Some(json!([{ "permission": "allow", "action": "publish", "topic": "own/%u" }]))),
-        changed("plain", 1, Some("x"), None),
-    ]);
-    let may =
-        |user: &str, name: &str| access.permissions(&principal(Some(user), "c")).may_publish(&topic(name), Q1, false);
-    for (user, own, node) in [("own", true, false), ("both", true, true), ("plain", false, true)] {
-        assert_eq!((may(user, &format!("own/{user}")), may(user, "node")), (own, node), "{user}");
-    }
-    let before = access.generation();
-    users.merge([changed("own", 2, None, None)]);
-    assert!(access.generation() > before && !access.permissions(&principal(Some("own"), "c")).may_connect());
-}
-
+#[path = "access/cluster_users_test.rs"]
+mod cluster_users_test;
 #[path = "access/listeners_test.rs"]
 mod listeners_test;

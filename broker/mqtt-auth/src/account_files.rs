@@ -54,7 +54,7 @@ impl Provider for UsersFile {
     }
 
     fn reload(&self, force: bool) -> Result<bool, ProviderError> {
-        reload(&self.file, &self.passwords, force)
+        Ok(self.file.reload(force)?.is_some())
     }
 
     fn has_tenants(&self) -> bool {
@@ -127,7 +127,7 @@ impl Provider for DynamicSecurityFile {
     }
 
     fn reload(&self, force: bool) -> Result<bool, ProviderError> {
-        reload(&self.file, &self.passwords, force)
+        Ok(self.file.reload(force)?.is_some())
     }
 
     fn has_tenants(&self) -> bool {
@@ -151,10 +151,4 @@ pub(crate) fn answer<T>(
         (Checked::Right(accounts), Some(user)) => accept(&accounts, user).map_or_else(Answer::Refuse, Answer::Accept),
         (Checked::Wrong | Checked::Right(_), _) => Answer::Refuse(Refusal::BadCredentials),
     }
-}
-
-fn reload<T: Accounts>(file: &WatchedFile<T>, passwords: &Passwords, force: bool) -> Result<bool, ProviderError> {
-    let Some(old) = file.reload(force)? else { return Ok(false) };
-    passwords.forget_old(&*old, &*file.content());
-    Ok(true)
 }

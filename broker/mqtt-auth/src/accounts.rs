@@ -3,7 +3,6 @@
 use crate::fingerprint::Fingerprints;
 use crate::verifier::{PasswordCheck, Verifier};
 use crate::{ConnectInfo, Refusal};
-use std::collections::HashSet;
 use std::sync::Arc;
 
 /// User names with the hashes of their passwords.
@@ -17,8 +16,6 @@ pub(crate) trait Accounts: Send + Sync + 'static {
 
     /// Returns whether there is a user with this name, with or without a password.
     fn has(&self, name: &str) -> bool;
-
-    fn hashes(&self) -> Box<dyn Iterator<Item = &str> + '_>;
 }
 
 /// Checks passwords for all providers that have their hashes.
@@ -78,16 +75,9 @@ impl Passwords {
 
     async fn is_right(&self, hash: &str, password: &[u8]) -> Result<bool, Refusal> {
         let fingerprint = self.fingerprints.of(hash, password);
-        if self.fingerprints.is_right(hash, &fingerprint) {
+        if self.fingerprints.is_right(&fingerprint) {
             return Ok(true);
         }
         self.verifier.check(PasswordCheck { hash: hash.into(), password: password.into(), fingerprint }).await
-    }
-
-    /// Forgets the passwords whose hashes are no longer in use.
-    pub(crate) fn forget_old(&self, old: &dyn Accounts, new: &dyn Accounts) {
-        let new: HashSet<&str> = new.hashes().collect();
-        let old: HashSet<&str> = old.hashes().filter(|hash| !new.contains(hash)).collect();
-        self.fingerprints.forget(|hash| old.contains(hash));
     }
 }

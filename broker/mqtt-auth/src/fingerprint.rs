@@ -3,11 +3,14 @@
 use parking_lot::Mutex;
 use ring::hmac;
 use ring::rand::SystemRandom;
-use std::collections::HashMap;
+use std::collections::HashSet;
+
+/// Number of correct passwords that are always remembered. Up to twice as many are, in about 60 MB.
+const REMEMBERED: usize = 450_000;
 
 /// HMAC of one password together with its hash from the users file, or with its user name. It reveals nothing about
 /// either without the random key, which only this process has.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
@@ -25,9 +28,30 @@ impl Fingerprint {
 pub(crate) struct Fingerprints {
     /// HMAC key, generated at random when the process starts.
     key: hmac::Key,
-    /// Fingerprints of the passwords that were found correct, by their hash in the users file. A user has one hash, so
-    /// the map never has more entries than the users file.
-    right: Mutex<HashMap<Box<str>, Fingerprint>>,
+    right: Mutex<Recent>,
+}
+
+/// Recently used fingerprints. When `newer` is full, it replaces `older`.
+#[derive(Default)]
+struct Recent {
+    newer: HashSet<Fingerprint>,
+    older: HashSet<Fingerprint>,
+}
+
+impl Recent {
+    fn add(&mut self, fingerprint: Fingerprint, capacity: usize) {
+        if self.newer.len() >= capacity {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(fingerprint);
+    }
+
+    fn renew(&mut self, fingerprint: &Fingerprint, capacity: usize) -> bool {
+        if self.older.remove(fingerprint) {
+            self.add(*fingerprint, capacity);
+        }
+        self.newer.contains(fingerprint)
+    }
 }
 
 impl std::fmt::Debug for Fingerprints {
@@ -53,20 +77,15 @@ impl Fingerprints {
         Fingerprint(fingerprint)
     }
 
-    /// Returns whether an earlier login has shown that the password with this fingerprint matches `hash`.
-    pub(crate) fn is_right(&self, hash: &str, fingerprint: &Fingerprint) -> bool {
-        // The duration of this comparison reveals nothing: without the key, an attacker can't compute the fingerprint
-        // of a guessed password.
-        self.right.lock().get(hash) == Some(fingerprint)
+    /// Returns whether an earlier login has shown that the password and the hash with this fingerprint match.
+    pub(crate) fn is_right(&self, fingerprint: &Fingerprint) -> bool {
+        // The duration of this lookup reveals nothing: without the key, an attacker can't compute the fingerprint of a
+        // guessed password.
+        self.right.lock().renew(fingerprint, REMEMBERED)
     }
 
-    pub(crate) fn found_right(&self, hash: &str, fingerprint: Fingerprint) {
-        self.right.lock().insert(hash.into(), fingerprint);
-    }
-
-    /// Removes the fingerprints of passwords whose hash is no longer in use.
-    pub(crate) fn forget(&self, is_gone: impl Fn(&str) -> bool) {
-        self.right.lock().retain(|hash, _| !is_gone(hash));
+    pub(crate) fn found_right(&self, fingerprint: Fingerprint) {
+        self.right.lock().add(fingerprint, REMEMBERED);
     }
 }
 
@@ -78,14 +97,23 @@ mod tests {
     fn a_password_is_recognised_for_its_hash_and_in_its_process_only() {
         let here = Fingerprints::new().unwrap();
         let fingerprint = here.of("hash", b"password");
-        assert!(!here.is_right("hash", &fingerprint));
-        here.found_right("hash", fingerprint);
-        assert!(here.is_right("hash", &here.of("hash", b"password")));
-        assert!(!here.is_right("hash", &here.of("hash", b"passwort")));
-        assert!(!here.is_right("other", &here.of("other", b"password")));
+        assert!(!here.is_right(&fingerprint));
+        here.found_right(fingerprint);
+        assert!(here.is_right(&here.of("hash", b"password")));
+        assert!(!here.is_right(&here.of("hash", b"passwort")));
+        assert!(!here.is_right(&here.of("other", b"password")));
         assert!(here.of("ab", b"c") != here.of("a", b"bc"));
         assert!(Fingerprints::new().unwrap().of("hash", b"password") != fingerprint);
-        here.forget(|hash| hash == "hash");
-        assert!(!here.is_right("hash", &fingerprint));
+    }
+
+    #[test]
+    fn only_passwords_that_are_no_longer_used_are_forgotten() {
+        let (mut recent, number) = (Recent::default(), |byte| Fingerprint([byte; 32]));
+        recent.add(number(0), 4);
+        for byte in 1..100 {
+            recent.add(number(byte), 4);
+            assert!(recent.renew(&number(0), 4));
+        }
+        assert!(!recent.renew(&number(1), 4) && recent.newer.len() + recent.older.len() <= 8);
     }
 }

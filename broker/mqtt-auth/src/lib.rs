@@ -44,7 +44,7 @@ mod watched_file;
 pub use access::{Access, AccessConfig, AccessDigests, AccessError, Anonymous, ListenerAccess};
 pub use acl::AclError;
 pub use answers::{Action, Answers, Ask, Verdict};
-pub use cluster_users::{Account, ClusterUsers, Merged, UserChange};
+pub use cluster_users::{Account, ClusterUsers, UserSource, UsersUnavailable};
 pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;
 pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, is_slow_hash, random_password};

@@ -1,5 +1,6 @@
 //! Interface of the providers of authentication, with the data that they exchange with the broker.
 
+use crate::cluster_users::ConnectedUser;
 use crate::{Answers, Rules, UserName};
 use async_trait::async_trait;
 use base_types::{ClientId, TenantId, WallMs};
@@ -212,6 +213,8 @@ pub struct Acceptance {
     /// Index of the provider in the list; `None` for a client without a user name, which no provider had to accept.
     pub(crate) provider: Option<usize>,
     pub(crate) rights: Rights,
+    /// Current rights of a user of the cluster, which replace `rights`.
+    pub(crate) user: Option<Arc<ConnectedUser>>,
 }
 
 impl Principal {

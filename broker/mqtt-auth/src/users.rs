@@ -213,10 +213,6 @@ impl Accounts for Users {
     fn has(&self, name: &str) -> bool {
         self.users.contains_key(name)
     }
-
-    fn hashes(&self) -> Box<dyn Iterator<Item = &str> + '_> {
-        Box::new(self.users.values().map(|(_, hash)| hash.as_str()))
-    }
 }
 
 /// Begins to replace a users file. If the path is a symbolic link, the link stays and its target is replaced.

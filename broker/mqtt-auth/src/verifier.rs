@@ -110,10 +110,10 @@ impl Thread {
             let PasswordCheck { hash, password, fingerprint } = claim;
             // Many devices may share an account: while this login waited, the same password may have been checked for
             // another one.
-            let known = self.shared.fingerprints.is_right(&hash, &fingerprint);
+            let known = self.shared.fingerprints.is_right(&fingerprint);
             let right = known || checker.verify(&password, &hash);
             if right && !known {
-                self.shared.fingerprints.found_right(&hash, fingerprint);
+                self.shared.fingerprints.found_right(fingerprint);
             }
             self.shared.queue.lock().checked(since, self.shared.threads_max);
             // Sending fails if the client has disconnected, which is fine.
@@ -213,9 +213,9 @@ mod tests {
             let hash = hash_password(password, HashCost::minimal()).unwrap();
             let fingerprint = fingerprints.of(&hash, password);
             let (answer, answered) = oneshot::channel();
-            let claim = PasswordCheck { hash: hash.clone().into(), password: password.into(), fingerprint };
+            let claim = PasswordCheck { hash: hash.into(), password: password.into(), fingerprint };
             verifier.0.queue.lock().waiting.push_back(Waiting { claim, since: Instant::now(), answer });
-            (answered, move |known: &Fingerprints| known.is_right(&hash, &fingerprint))
+            (answered, move |known: &Fingerprints| known.is_right(&fingerprint))
         };
         let (left, left_is_known) = login(b"left");
         let (mut stays, stays_is_known) = login(b"stays");

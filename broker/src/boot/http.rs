@@ -1,7 +1,8 @@
 //! Starts the HTTP server of a node, with metrics, health checks, and the API for operators.
 
 use super::private;
-use crate::cluster::{Membership, SharedUsers};
+use crate::cluster::Membership;
+use crate::metadata::Metadata;
 use crate::operators::readiness::Ready;
 use crate::operators::{Nodes, Parts, probes};
 use crate::services::tokens::OwnToken;
@@ -12,6 +13,7 @@ use base_kv::Host;
 use base_task::Supervisor;
 use hermod_data_path::delivery::node::Node;
 use management::{Management, Problem};
+use mqtt_auth::ClusterUsers;
 use mqtt_transport::Tls;
 use node_config::Loaded;
 use std::net::SocketAddr;
@@ -31,7 +33,7 @@ pub(super) struct HttpParts<'a> {
     pub(super) node: &'a Arc<Node>,
     pub(super) host: &'a Arc<Host>,
     pub(super) membership: Option<&'a Arc<Membership>>,
-    pub(super) users: &'a Arc<SharedUsers>,
+    pub(super) users: ClusterUsers,
     pub(super) ready: &'a Arc<Ready>,
     pub(super) logs: LogHandle,
     /// URLs at which MQTT clients connect to this node.
@@ -58,7 +60,7 @@ pub(super) fn serve(
             host,
             loaded,
             membership: membership.cloned(),
-            users: Arc::clone(users),
+            users,
             alone_at: sockets.first().map_or(SocketAddr::from(([127, 0, 0, 1], 0)), |(address, _)| *address),
             mqtt,
             ready: Arc::clone(ready),
@@ -78,10 +80,12 @@ pub(super) fn serve(
         changed.events.record_change(changed.calendar.wall(), tenant, text);
     });
     let state = ApiState { metrics: Arc::clone(&node.metrics), logs: Some(logs), gate: Arc::clone(&gate) };
+    let tokens_are_current = from_fn_with_state((Arc::clone(&gate), Arc::clone(&ready.metadata)), with_current_tokens);
     let management = Management::new(nodes, gate);
     let management =
         management::router(Arc::new(management)).layer(from_fn_with_state(ready.supervisor, unless_failed));
     let router = telemetry::router(Arc::new(state)).merge(probes::router(Arc::clone(ready))).merge(management);
+    let router = router.layer(tokens_are_current);
     let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
     base_task::service(
         "HTTP server",
@@ -96,6 +100,18 @@ async fn unless_failed(State(supervisor): State<&'static Supervisor>, request: R
     let Some(failure) = supervisor.failure() else { return next.run(request).await };
     let why = format!("this node has stopped serving, because {failure}; restart it, and ask another node meanwhile");
     Problem::Unavailable(why).into_response()
+}
+
+/// Delays a request with a stored token during the first seconds of the node, until it knows the latest tokens.
+async fn with_current_tokens(
+    State((gate, metadata)): State<(Arc<Gate>, Arc<Metadata>)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if gate.depends_on_stored_tokens(request.headers()) {
+        metadata.wait_for_first_attempt().await;
+    }
+    next.run(request).await
 }
 
 /// Returns the tokens that belong to this node: the one in its configuration, and the one in its data directory.

@@ -10,12 +10,8 @@ use node_config::NodeConfig;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-
-/// Minimum time between two checks whether connected clients may stay, after users of the cluster were changed.
-const CHECK_AT_MOST_EVERY: Duration = Duration::from_millis(200);
 
 /// Returns the time between two checks whether users, access rules or certificates have changed. If it is configured as
 /// 0, the node reads these files again only after SIGHUP.
@@ -23,19 +19,6 @@ pub(super) fn interval(config: &NodeConfig) -> Duration {
     match config.auth.reload_interval_sec {
         0 => Duration::MAX,
         secs => Duration::from_secs(u64::from(secs)),
-    }
-}
-
-/// Applies removed and changed users of the cluster to connected clients, until `stop` is cancelled.
-pub(super) async fn follow_users(mut ended: watch::Receiver<()>, node: Arc<Node>, stop: CancellationToken) {
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            ended = ended.changed() => if ended.is_err() { return },
-        }
-        node.recheck_access();
-        // Each shard checks all its clients, so a script that removes many users must not cause a check for each.
-        tokio::time::sleep(CHECK_AT_MOST_EVERY).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! A running node: how it begins to serve clients, and how it shuts down.
 
 use super::sockets::MqttSocket;
-use crate::cluster::{Membership, SharedUsers};
+use crate::cluster::Membership;
 use crate::operators::readiness::Ready;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
@@ -68,7 +68,6 @@ impl Listeners {
 /// Parts of a running node that are needed to serve clients and to stop the node.
 pub(crate) struct Running {
     pub(super) ready: Arc<Ready>,
-    pub(super) users: Arc<SharedUsers>,
     pub(super) node: Arc<Node>,
     pub(super) host: Arc<Host>,
     /// Membership in the cluster; `None` for a node without a cluster.

@@ -15,6 +15,7 @@ use hermod_data_path::delivery::store_events::StoreEvents;
 use hermod_data_path::delivery::tasks::StoreQueues;
 use hermod_data_path::sessions::{self, SESSIONS};
 use inbox_store::{Division, InboxConfig, InboxStore};
+use metadata_store::{Feed, MetadataCoproc};
 use node_config::NodeConfig;
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::sync::Arc;
@@ -30,6 +31,8 @@ pub(super) struct Stores {
     pub(super) dist: Arc<DistWorker>,
     pub(super) inbox: Arc<InboxStore>,
     pub(super) retain: Arc<RetainStore>,
+    /// Changes of the tables with users and other settings, which share the range of `dist`.
+    pub(super) metadata: Feed,
     pub(super) events: Arc<StoreEvents>,
     pub(super) queues: StoreQueues,
     /// Handle of each store's Raft group (range), with the name of the store.
@@ -52,6 +55,7 @@ impl Stores {
         let client = |store: usize| Arc::new(ranges[store].1.clone()) as Arc<dyn RangeClient>;
 
         let (coproc, index) = DistCoproc::new(me);
+        let (coproc, metadata) = MetadataCoproc::new(coproc);
         host.register(RangeSpec::whole(STORES[0]), Box::new(coproc))?;
         let dist = DistWorker::new(client(0), index);
         let (own_routes, routes_lost) = OwnRoutes::new();
@@ -73,7 +77,7 @@ impl Stores {
         let queues = StoreQueues { events: event_queues, routes_lost, read_by_publish: client(0) };
         crate::cluster::count_gossiped_metadata(&host, config.data_dir.clone());
         host.start().await?;
-        Ok(Self { host, dist: Arc::new(dist), inbox, retain: Arc::new(retain), events, queues, ranges })
+        Ok(Self { host, dist: Arc::new(dist), inbox, retain: Arc::new(retain), metadata, events, queues, ranges })
     }
 
     /// Creates the missing Raft groups (ranges) of the stores on a node without a cluster. In a cluster, the balancers

@@ -2,7 +2,7 @@
 
 use super::network::Network;
 use super::reload;
-use crate::cluster::{self, Membership, SharedUsers};
+use crate::cluster::{self, Membership};
 use base_task::service;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::tasks;
@@ -10,7 +10,7 @@ use hermod_data_path::delivery::tasks::StoreQueues;
 use hermod_data_path::machine::certificates::Certificates;
 use hermod_data_path::machine::disk::run_disk;
 use hermod_data_path::shard;
-use mqtt_auth::{Access, ClusterUsers};
+use mqtt_auth::Access;
 use node_config::NodeConfig;
 use std::io;
 use std::sync::Arc;
@@ -67,21 +67,6 @@ pub(super) fn reload(
         stop,
         reload::reload_files(access, cluster, certificates, Arc::clone(node), every, stop.clone()),
     );
-}
-
-/// Reads the users of the cluster, and starts the tasks that keep them up to date until `stop` is cancelled.
-pub(super) fn share_users(
-    users: ClusterUsers,
-    config: &NodeConfig,
-    network: &Network,
-    node: &Arc<Node>,
-    stop: &CancellationToken,
-) -> Arc<SharedUsers> {
-    let cluster = network.cluster.as_ref().map(|cluster| cluster.gossip.clone());
-    let users = SharedUsers::open(users, &config.data_dir, Arc::clone(&network.mesh), cluster);
-    service("shared users", stop, Arc::clone(&users).run(stop.clone()));
-    service("ended users", stop, reload::follow_users(users.ended(), Arc::clone(node), stop.clone()));
-    users
 }
 
 /// Starts the threads that serve the clients (shards).

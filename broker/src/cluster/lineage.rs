@@ -14,7 +14,7 @@ use base_kv::Host;
 use base_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tracing::warn;
 
 /// The store whose lineage identifies the cluster.
@@ -46,6 +46,14 @@ pub(super) fn publish_at_start(cluster: &Cluster, host: &Host) {
     if let Err(error) = cluster.publish(AT_START, facts::encode_replicas(&host.replicas(STORE))) {
         warn!(%error, "this node can't share the lineage of its stores by gossip; restart this node");
     }
+}
+
+/// Returns the other live nodes that have a replica of this lineage, or have not reported their replicas yet.
+pub(crate) fn peers_of_lineage(cluster: &Cluster, lineage: Option<u64>) -> Vec<NodeId> {
+    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
+    let replicas = |node| facts.get(node, &facts::replicas_key(STORE)).cloned();
+    let live = members.live_peers().map(|member| member.run.node);
+    live.filter(|node| replicas(*node).is_none_or(|replicas| facts::decode_lineage(replicas) == lineage)).collect()
 }
 
 /// Lineages of the replicas on all nodes.
@@ -195,19 +203,25 @@ impl Owner {
     }
 }
 
-/// Moves a file or directory of the data directory to [`ARCHIVE`].
-fn archive(name: &str, path: &Path) -> io::Result<()> {
-    let Some(file) = path.file_name().filter(|_| path.exists()) else { return Ok(()) };
+/// Moves a file or directory of the data directory to [`ARCHIVE`], and returns its new path. Blocks.
+pub(crate) fn archive_file(path: &Path) -> io::Result<PathBuf> {
     let directory = path.with_file_name(ARCHIVE);
-    let archived = directory.join(format!("{}-{}", now_millis(), file.display()));
+    let archived = directory.join(format!("{}-{}", now_millis(), path.file_name().unwrap_or_default().display()));
     std::fs::create_dir_all(&directory)?;
     std::fs::rename(path, &archived)?;
-    warn!(
-        path = %archived.display(),
-        "this node has joined another cluster, and uses the {name} of that cluster; its own {name} are archived in {}",
-        archived.display()
-    );
-    std::fs::File::open(directory)?.sync_all()
+    std::fs::File::open(directory)?.sync_all().map(|()| archived)
+}
+
+fn archive(name: &str, path: &Path) -> io::Result<()> {
+    if path.exists() {
+        let archived = archive_file(path)?;
+        warn!(
+            path = %archived.display(),
+            "this node has joined another cluster, and uses the {name} of that cluster; its own {name} are archived in {}",
+            archived.display()
+        );
+    }
+    Ok(())
 }
 
 async fn blocking(io: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
@@ -307,7 +321,7 @@ mod tests {
         std::fs::write(&obstacle, "").unwrap();
         let mut owner = Owner::new(stamp(Some(TRIAL), None), true);
         assert!(owner.follow(&lineages(Some(REAL), &[]), &[], || true));
-        let overwrite = |path: std::path::PathBuf| move || std::fs::write(path, "theirs");
+        let overwrite = |path: PathBuf| move || std::fs::write(path, "theirs");
         owner.write("bans", &path, overwrite(path.clone())).await.unwrap_err();
         std::fs::remove_file(&obstacle).unwrap();
         owner.write("bans", &path, overwrite(path.clone())).await.unwrap();

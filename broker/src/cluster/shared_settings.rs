@@ -1,4 +1,5 @@
-//! Settings that operators change while the cluster runs, such as bans, tokens and options of balancers.
+//! Settings that operators change while the cluster runs, such as the options of balancers. Until all nodes
+//! run 0.4.0, tokens, bans, tenant settings and bridges are among them.
 //!
 //! Each node keeps all these settings on its disk, and shares them by gossip. It adopts settings of other nodes that
 //! are newer than its own. This needs no majority, so operators can change settings even after the cluster has lost its
@@ -119,8 +120,13 @@ pub(super) fn millis(time: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn file(name: &str, data_dir: &Path) -> PathBuf {
+pub(crate) fn file(name: &str, data_dir: &Path) -> PathBuf {
     data_dir.join(format!("{name}.json"))
+}
+
+/// Returns whether these bytes are a file with settings.
+pub(crate) fn is_readable(bytes: &[u8]) -> bool {
+    decode(bytes).is_some()
 }
 
 /// Returns whether the data directory has settings of this kind that are in force. Blocks.
@@ -256,15 +262,6 @@ impl SharedSettings {
     /// Fails if the change was not written on this node, or not confirmed by all live nodes.
     pub(crate) async fn set(&self, key: &str, value: Value) -> Result<(), AgreeError> {
         self.set_all(vec![(key.to_owned(), value)]).await
-    }
-
-    /// Adds settings on all live nodes. Settings that exist already stay as they are.
-    ///
-    /// # Errors
-    /// Fails like [`Self::set`].
-    pub(crate) async fn add(&self, mut settings: Vec<(String, Value)>) -> Result<(), AgreeError> {
-        settings.retain(|(key, _)| self.get(key).value.is_null());
-        self.set_all(settings).await
     }
 
     /// Changes several settings on all live nodes. The value null removes a setting.

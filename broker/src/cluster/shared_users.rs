@@ -1,4 +1,4 @@
-//! Spreads changes of the cluster's users to all nodes, and keeps the users on the disk of this node.
+//! Replicates the users as releases up to 0.3.0 do, until all nodes are upgraded.
 //!
 //! The node where an operator changes a user calls all live nodes, so the change is in force on all of them at once. If
 //! a node misses the call, it gets the change later: nodes share digests of their users by gossip, and a node whose
@@ -7,16 +7,20 @@
 //!
 //! The users belong to a [lineage](super::lineage), so a node that joins another cluster archives its own.
 
+mod directory;
+
 use super::lineage::{Lineages, Owner, Peer, Stamp};
 use super::shared_settings::{AgreeError, now_millis};
 use base_cluster::{Cluster, Joined, MemberState};
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
-use base_types::{NodeId, NodeRun, TenantId};
+use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
+use directory::PARTS;
+pub(crate) use directory::{Directory, UserChange};
 use futures_util::future::join_all;
-use mqtt_auth::{Account, ClusterUsers, UserChange};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,11 +32,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Folder in the data directory. Each part of the users has a file in it.
-const FOLDER: &str = "users";
+pub(crate) const FOLDER: &str = "users";
 /// Gossip key of a node's [`Summary`].
-const KEY: &str = "users";
+pub(crate) const KEY: &str = "users";
 const ORIGIN_FILE: &str = "origin.json";
 const LINEAGE_FILE: &str = "lineage.json";
+/// Maximum number and size of the users that older releases accept.
+const USERS_MAX: usize = 100_000;
+const BYTES_MAX: usize = 64 << 20;
 /// Time between two comparisons with the digests of other nodes.
 const EVERY: Duration = Duration::from_millis(500);
 /// Time limit for the answer of another node.
@@ -63,7 +70,7 @@ impl Summary {
 }
 
 /// Request of another node.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Request {
     /// Adds changes that an operator has made on the other node.
@@ -76,7 +83,7 @@ enum Request {
 
 /// Users of the cluster, as this node knows them.
 pub(crate) struct SharedUsers {
-    pub(crate) users: ClusterUsers,
+    users: watch::Sender<Directory>,
     folder: PathBuf,
     me: NodeId,
     mesh: Arc<dyn Mesh>,
@@ -84,24 +91,15 @@ pub(crate) struct SharedUsers {
     cluster: Option<Cluster>,
     /// Locked while this node writes the files of the users, so that two changes can't write the same file.
     owner: Mutex<Owner>,
-    /// Notified when users were removed or changed, so that their clients may have to leave.
-    ended: watch::Sender<()>,
     /// Whether this node has compared its users with all live nodes after its start.
     is_current: watch::Sender<bool>,
 }
 
 impl SharedUsers {
     /// Reads the users from the disk, and answers other nodes that ask for them.
-    pub(crate) fn open(
-        users: ClusterUsers,
-        data_dir: &Path,
-        mesh: Arc<dyn Mesh>,
-        cluster: Option<Cluster>,
-    ) -> Arc<Self> {
-        let folder = data_dir.join(FOLDER);
-        for part in 0..ClusterUsers::PARTS {
-            users.merge(read::<Vec<UserChange>>(&file(&folder, part)).unwrap_or_default());
-        }
+    pub(crate) fn open(data_dir: &Path, mesh: Arc<dyn Mesh>, cluster: Option<Cluster>) -> Arc<Self> {
+        let (folder, mut users) = (data_dir.join(FOLDER), Directory::default());
+        users.merge(files(data_dir).filter_map(|file| read::<Vec<UserChange>>(&file)).flatten());
         let origin = read::<(u64, u64)>(&folder.join(ORIGIN_FILE)).map(|(at, node)| (at, NodeId(node)));
         let mut stamp = Stamp { lineage: read(&folder.join(LINEAGE_FILE)), origin };
         // A node without a cluster uses its users whatever their stamp is, so they now belong to its own stores.
@@ -111,24 +109,27 @@ impl SharedUsers {
         {
             warn!(%error, "this node can't write to {}; check the disk", folder.display());
         }
-        let owner = Mutex::new(Owner::new(stamp, has_changes(&users)));
+        let owner = Mutex::new(Owner::new(stamp, !users.is_empty()));
         let opened = Arc::new(Self {
-            users,
+            users: watch::Sender::new(users),
             folder,
             me: mesh.me().node,
             mesh: Arc::clone(&mesh),
             cluster,
             owner,
-            ended: watch::Sender::default(),
             is_current: watch::Sender::default(),
         });
         mesh.serve(Service::USERS, Arc::new(Answering(Arc::clone(&opened))));
         opened
     }
 
-    /// Returns a receiver that is notified when users were removed or changed.
-    pub(crate) fn ended(&self) -> watch::Receiver<()> {
-        self.ended.subscribe()
+    pub(crate) fn users(&self) -> watch::Receiver<Directory> {
+        self.users.subscribe()
+    }
+
+    /// Drops all users from memory.
+    pub(crate) fn forget(&self) {
+        self.users.send_replace(Directory::default());
     }
 
     /// Waits until this node has the changes that were made while it was stopped. Otherwise a removed user could log in
@@ -183,13 +184,12 @@ impl SharedUsers {
     async fn follow(&self, lineages: &Lineages, peers: &[Peer]) -> bool {
         let mut owner = self.owner.lock().await;
         let before = *owner;
-        let gives_up = owner.follow(lineages, peers, || has_changes(&self.users));
+        let gives_up = owner.follow(lineages, peers, || !self.users.borrow().is_empty());
         if gives_up {
-            self.users.clear();
-            self.ended.send_replace(());
+            self.forget();
         }
         if *owner != before
-            && let Err(error) = self.store(&mut owner, Vec::new()).await
+            && let Err(error) = self.store(&mut owner, BTreeSet::new()).await
         {
             self.warn_unwritten(&error);
         }
@@ -207,7 +207,7 @@ impl SharedUsers {
     /// Fetches the parts of the users that differ from those of another node. Returns whether this node has them now.
     async fn fetch(&self, from: NodeId, theirs: &[u64]) -> bool {
         for (part, digest) in theirs.iter().enumerate() {
-            if self.users.digests().get(part).is_none_or(|mine| mine == digest) {
+            if self.users.borrow().digests().get(part).is_none_or(|mine| mine == digest) {
                 continue;
             }
             let Ok(answer) = self.call(from, &Request::Part(part)).await else { return false };
@@ -220,7 +220,7 @@ impl SharedUsers {
     }
 
     fn publish(&self, cluster: &Cluster, owner: &Owner) {
-        let (stamp, digests) = (owner.stamp(), self.users.digests());
+        let (stamp, digests) = (owner.stamp(), self.users.borrow().digests());
         let parts = owner.has_earlier_releases().then(|| digests.clone());
         let summary = Summary { origin: origin_of(stamp), parts, lineage: stamp.lineage, digests: Some(digests) };
         let shared = serde_json::to_vec(&summary).map(|text| cluster.publish(KEY, text));
@@ -229,48 +229,35 @@ impl SharedUsers {
         }
     }
 
-    /// Changes users on all live nodes. `None` removes a user.
+    /// Changes users on all live nodes. The value null removes a user.
     ///
     /// # Errors
     /// Fails if the change was not written on this node, or not confirmed by all live nodes.
-    pub(crate) async fn change(&self, users: Vec<(String, Option<Account>)>) -> Result<(), AgreeError> {
-        let changes: Vec<UserChange> = users
-            .into_iter()
-            .map(|(name, account)| {
-                let before = self.users.last_change(&name).map_or(0, |change| change.version.0);
-                UserChange { version: (now_millis().max(before + 1), self.me.0), name, account }
-            })
-            .collect();
-        if !self.users.has_room_for(&changes) {
-            let (max, mib) = (ClusterUsers::MAX, ClusterUsers::BYTES_MAX >> 20);
-            return Err(AgreeError::TooLarge(format!("a cluster can have up to {max} users with {mib} MiB together")));
+    pub(crate) async fn change(&self, users: &[(String, Value)]) -> Result<(), AgreeError> {
+        let before = self.users.borrow().clone();
+        let change = |(name, account): &(String, Value)| {
+            let at = now_millis().max(before.version(name).map_or(0, |(at, _)| at + 1));
+            UserChange {
+                name: name.clone(),
+                version: (at, self.me.0),
+                account: Some(account.clone()).filter(|it| !it.is_null()),
+            }
+        };
+        let (changes, mut after): (Vec<_>, _) = (users.iter().map(change).collect(), before.clone());
+        after.merge(changes.clone());
+        // Two nodes may have taken the last room at the same time. Then users can still be removed.
+        if after.users > USERS_MAX.max(before.users) || after.bytes > BYTES_MAX.max(before.bytes) {
+            return Err(AgreeError::TooLarge(format!(
+                "until all nodes are upgraded, a cluster can have up to {USERS_MAX} users with {} MiB together",
+                BYTES_MAX >> 20
+            )));
         }
         let written = self.apply(changes.clone()).await;
         self.tell_others(&changes).await?;
         written.map_err(|error| AgreeError::Write { path: self.folder.clone(), error })?;
-        let is_mine = |change: &UserChange| {
-            self.users.last_change(&change.name).is_none_or(|last| last.version == change.version)
-        };
+        let is_mine =
+            |change: &UserChange| self.users.borrow().version(&change.name).is_none_or(|it| it == change.version);
         if changes.iter().all(is_mine) { Ok(()) } else { Err(AgreeError::Conflict) }
-    }
-
-    /// Removes all users of a tenant, and returns their number.
-    ///
-    /// # Errors
-    /// Fails like [`Self::change`]. Another call removes the users that are left.
-    pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<usize, AgreeError> {
-        let names = self.users.names_in(tenant);
-        // The size of a call to another node is limited.
-        for some in names.chunks(1000) {
-            self.change(some.iter().map(|name| (ClusterUsers::key(tenant, name), None)).collect()).await?;
-        }
-        Ok(names.len())
-    }
-
-    /// Returns the tenants that have users, except for the default one.
-    pub(crate) fn tenants(&self) -> BTreeSet<String> {
-        let keys = self.users.names();
-        keys.iter().filter_map(|key| ClusterUsers::split_key(key).0).map(str::to_owned).collect()
     }
 
     async fn tell_others(&self, changes: &[UserChange]) -> Result<(), AgreeError> {
@@ -332,16 +319,14 @@ impl SharedUsers {
     }
 
     async fn merge(&self, owner: &mut Owner, changes: Vec<UserChange>) -> io::Result<()> {
-        let merged = self.users.merge(changes);
-        if merged.has_old_users {
-            self.ended.send_replace(());
-        }
-        self.store(owner, merged.parts.into_iter().collect()).await
+        let mut parts = BTreeSet::new();
+        self.users.send_modify(|users| parts = users.merge(changes));
+        self.store(owner, parts).await
     }
 
     /// Writes these parts of the users to the disk, after their stamp if that has changed.
-    async fn store(&self, owner: &mut Owner, parts: Vec<usize>) -> io::Result<()> {
-        let (folder, users, stamp) = (self.folder.clone(), self.users.clone(), owner.unwritten_stamp());
+    async fn store(&self, owner: &mut Owner, parts: BTreeSet<usize>) -> io::Result<()> {
+        let (folder, users, stamp) = (self.folder.clone(), self.users.borrow().clone(), owner.unwritten_stamp());
         let written = owner.write(KEY, &self.folder, move || {
             stamp.map_or(Ok(()), |stamp| write_stamp(&folder, stamp))?;
             parts.iter().try_for_each(|part| write(&folder, &file(&folder, *part), &users.part(*part)))
@@ -377,15 +362,17 @@ fn summaries(cluster: &Cluster) -> BTreeMap<NodeId, (Bytes, Summary)> {
 
 /// Returns whether the data directory has users. Blocks.
 pub(super) fn are_stored(data_dir: &Path) -> bool {
-    let folder = data_dir.join(FOLDER);
-    let mut changes =
-        (0..ClusterUsers::PARTS).filter_map(|part| read::<Vec<UserChange>>(&file(&folder, part))).flatten();
-    changes.any(|change| change.account.is_some())
+    files(data_dir).filter_map(|file| read::<Vec<UserChange>>(&file)).flatten().any(|change| change.account.is_some())
 }
 
-/// Returns whether there are users, or records of removed ones.
-fn has_changes(users: &ClusterUsers) -> bool {
-    (0..ClusterUsers::PARTS).any(|part| !users.part(part).is_empty())
+/// Returns the files that can have users.
+pub(crate) fn files(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    (0..PARTS).map(|part| file(&data_dir.join(FOLDER), part))
+}
+
+/// Returns whether these bytes are a file with users.
+pub(crate) fn is_readable(bytes: &[u8]) -> bool {
+    serde_json::from_slice::<Vec<UserChange>>(bytes).is_ok()
 }
 
 fn origin_of(stamp: Stamp) -> Option<(u64, u64)> {
@@ -439,8 +426,12 @@ impl Handler for Answering {
         let Ok(request) = serde_json::from_slice::<Request>(&body) else { return };
         let users = Arc::clone(&self.0);
         match request {
-            Request::Part(part) => reply.send(serde_json::to_vec(&users.users.part(part)).unwrap_or_default().into()),
-            Request::Digests => reply.send(serde_json::to_vec(&users.users.digests()).unwrap_or_default().into()),
+            Request::Part(part) => {
+                reply.send(serde_json::to_vec(&users.users.borrow().part(part)).unwrap_or_default().into())
+            }
+            Request::Digests => {
+                reply.send(serde_json::to_vec(&users.users.borrow().digests()).unwrap_or_default().into())
+            }
             Request::Change(changes) => {
                 base_task::isolated("request for users").spawn(async move {
                     match users.apply_from(from.node, changes).await {
@@ -460,14 +451,24 @@ mod tests {
     use super::*;
     use base_rpc::MemHub;
     use base_types::Incarnation;
-    use mqtt_auth::{HashCost, hash_password};
 
     fn open(folder: &Path, mesh: Arc<dyn Mesh>) -> Arc<SharedUsers> {
-        SharedUsers::open(ClusterUsers::default(), folder, mesh, None)
+        SharedUsers::open(folder, mesh, None)
     }
 
-    fn account() -> Option<Account> {
-        Account::new(&hash_password(b"x", HashCost::minimal()).unwrap(), None).ok()
+    fn account() -> Value {
+        serde_json::json!({ "hash": "x" })
+    }
+
+    impl SharedUsers {
+        fn names(&self) -> Vec<String> {
+            let users = self.users.borrow().changes_since(&Directory::default());
+            users.into_iter().filter(|user| user.account.is_some()).map(|user| user.name).collect()
+        }
+
+        fn digests(&self) -> Vec<u64> {
+            self.users.borrow().digests()
+        }
     }
 
     #[tokio::test]
@@ -476,17 +477,17 @@ mod tests {
         let run = |node| NodeRun { node: NodeId(node), incarnation: Incarnation(1) };
         let meshes = [1, 2].map(|node| Arc::new(links.enter(run(node))) as Arc<dyn Mesh>);
         let here = open(folders[0].path(), Arc::clone(&meshes[0]));
-        here.change(vec![("ann".into(), account()), ("bob".into(), account())]).await.unwrap();
-        here.change(vec![("ann".into(), None)]).await.unwrap();
+        here.change(&[("ann".into(), account()), ("bob".into(), account())]).await.unwrap();
+        here.change(&[("ann".into(), Value::Null)]).await.unwrap();
         let again = open(folders[0].path(), Arc::clone(&meshes[0]));
-        assert_eq!((again.users.names(), again.users.digests()), (vec!["bob".to_owned()], here.users.digests()));
+        assert_eq!((again.names(), again.digests()), (vec!["bob".to_owned()], here.digests()));
 
         let there = open(folders[1].path(), Arc::clone(&meshes[1]));
-        let old = UserChange { name: "ann".into(), version: (1, 2), account: account() };
+        let old = UserChange { name: "ann".into(), version: (1, 2), account: Some(account()) };
         there.apply(vec![old]).await.unwrap();
-        assert!(there.fetch(NodeId(1), &here.users.digests()).await);
-        assert_eq!(there.users.names(), ["bob"], "a removed user does not come back");
-        assert_eq!(there.users.digests(), here.users.digests());
+        assert!(there.fetch(NodeId(1), &here.digests()).await);
+        assert_eq!(there.names(), ["bob"], "a removed user does not come back");
+        assert_eq!(there.digests(), here.digests());
     }
 
     #[tokio::test]
@@ -495,14 +496,14 @@ mod tests {
         let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
         let mesh: Arc<dyn Mesh> = Arc::new(links.enter(run));
         let users = open(folder.path(), Arc::clone(&mesh));
-        users.change(vec![("ann".into(), account())]).await.unwrap();
+        users.change(&[("ann".into(), account())]).await.unwrap();
         assert!(!users.follow(&Lineages::with_replica(7), &[]).await);
-        assert!(users.users.names() == ["ann"] && are_stored(folder.path()));
+        assert!(users.names() == ["ann"] && are_stored(folder.path()));
         assert!(users.follow(&Lineages::with_replica(8), &[]).await);
-        assert!(users.users.names().is_empty() && !are_stored(folder.path()));
+        assert!(users.names().is_empty() && !are_stored(folder.path()));
         let archived = std::fs::read_dir(folder.path().join("archived-settings")).unwrap().next().unwrap().unwrap();
         std::fs::remove_dir_all(&users.folder).unwrap();
         std::fs::rename(archived.path(), &users.folder).unwrap();
-        assert_eq!(open(folder.path(), mesh).users.names(), ["ann"]);
+        assert_eq!(open(folder.path(), mesh).names(), ["ann"]);
     }
 }

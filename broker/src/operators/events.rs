@@ -19,6 +19,17 @@ impl Nodes {
         Ok(trace)
     }
 
+    /// Returns the time at which a tenant took over the name of a deleted one, whose events it must not see (P13).
+    pub(super) fn reused_at(&self, tenant: &TenantId) -> u64 {
+        self.services.tenants.reused_at(tenant).map_or(0, |at| at.0)
+    }
+
+    /// Limits a search to the time since [`Self::reused_at`].
+    pub(super) fn since_reuse(&self, tenant: &TenantId, search: EventSearch) -> EventSearch {
+        let reused_at = Some(self.reused_at(tenant)).filter(|at| *at > 0);
+        EventSearch { since_millis: search.since_millis.max(reused_at), ..search }
+    }
+
     /// Returns events of this node, the newest first.
     pub(super) async fn events(&self, search: EventSearch) -> Vec<Event> {
         let (node, history) = (Arc::clone(&self.node), Arc::clone(&self.services.history));
@@ -38,6 +49,7 @@ impl Nodes {
         let ids = gone.clone();
         let history = Arc::clone(&self.services.history);
         let events = async move |search: EventSearch| {
+            let search = self.since_reuse(tenant, search);
             let found = isolated("operator request").spawn_blocking(move || {
                 let mut found: Vec<Arc<Event>> = gone.iter().flat_map(|id| history.events(id, &search)).collect();
                 found.sort_by_key(|event| std::cmp::Reverse(event.at_millis));

@@ -2,6 +2,7 @@
 //! show. They decide whether the node is ready and healthy.
 
 use crate::cluster::{STORES, Status};
+use crate::metadata::Metadata;
 use base_cluster::Problem;
 use base_kv::{Host, HostStats, RangeStats, Role};
 use base_task::Supervisor;
@@ -25,6 +26,7 @@ pub(crate) struct Ready {
     pub(crate) host: Arc<Host>,
     /// State of the cluster; `None` for a node without a cluster.
     pub(crate) status: Option<Arc<Status>>,
+    pub(crate) metadata: Arc<Metadata>,
     pub(crate) limit: ConnectionLimit,
     /// Connections of each listener.
     pub(crate) listeners: Arc<[Arc<ListenerConnections>]>,
@@ -125,6 +127,7 @@ impl Ready {
         }
         alarms.extend(self.node.disk.warning());
         alarms.extend(self.certificates.warnings());
+        alarms.extend(self.metadata.alarms());
         for listener in self.listeners.iter().filter(|listener| listener.is_full()) {
             let cause = format!("it has {} and takes no more", count(listener.count() as u64, "connection"));
             alarms.push(Condition::ListenerFull.because(cause).of(format!("listener {}", listener.name)));

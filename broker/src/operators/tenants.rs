@@ -1,7 +1,9 @@
 //! Shows the tenants to operators, as a list and as metrics, and deletes the data of one.
 
 use super::{Nodes, ending};
-use crate::services::errors::{not_agreed, refused};
+use crate::services::editor::Editor;
+use crate::services::errors::refused;
+use crate::services::tenants::{begin_deletion, finish_deletion, is_disabled};
 use base_types::{Message, QoS, TenantId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -11,7 +13,7 @@ use hermod_data_path::tenants::quotas::{Quota, Shortage};
 use hermod_data_path::tenants::usage::{Tally, Traffic};
 use management::AskError;
 use management::model::{self, DeletedTenant, EndedSessions, QuotaUse};
-use node_config::Overrides;
+use metadata_store::Table;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +27,6 @@ const LABELLED_MAX: usize = 100;
 const AT_ONCE: usize = 1024;
 /// Time after which a step of a deletion ends, although data is left. The next request continues.
 const STEP_WITHIN: Duration = Duration::from_secs(3);
-const ENABLED: &str = "Enabled";
 
 fn id(name: String) -> Result<TenantId, AskError> {
     TenantId::new(name).map_err(|error| refused(format_args!("this is no name of a tenant: {error}")))
@@ -33,6 +34,10 @@ fn id(name: String) -> Result<TenantId, AskError> {
 
 fn failed(error: impl ToString) -> AskError {
     AskError::Failed(error.to_string())
+}
+
+fn was_enabled(tenant: &TenantId) -> AskError {
+    AskError::conflict(format!("the tenant {:?} was enabled while it was deleted", tenant.as_str()))
 }
 
 /// Deletes all retained messages of a tenant.
@@ -54,7 +59,7 @@ async fn delete_retained(node: &Node, tenant: &TenantId) -> Result<(), AskError>
 }
 
 impl Nodes {
-    fn describe(&self, tenant: &Tenant, set: Option<&Overrides>) -> model::Tenant {
+    fn describe(&self, tenant: &Tenant) -> model::Tenant {
         let (all, settings) = (tenant.meter.tally().all, tenant.settings());
         let used = |quota: Quota| {
             Some(QuotaUse { name: quota.name().to_owned(), used: all[quota], limit: quota.limit(&settings)? })
@@ -72,17 +77,18 @@ impl Nodes {
             received_per_second: all[Traffic::ReceivedPerSecond],
             sent_per_second: all[Traffic::SentPerSecond],
             quotas,
-            settings: self.services.tenants.overrides(&tenant.id, set),
+            settings: self.services.tenants.overrides(&tenant.id),
         }
     }
 
     /// Returns the tenants that have users, tokens, bans, streams or bridges. They may have nothing else.
     fn named_tenants(&self) -> BTreeSet<TenantId> {
+        let of_users = self.metadata.view().read(|tables| tables.tenants(Table::Users, usize::MAX)).unwrap_or_default();
         let tokens = self.services.tokens.list(&TenantId::default()).into_iter().map(|token| token.tenant);
         let bans = self.services.bans.list_all().into_iter().map(|ban| ban.tenant);
-        let names = tokens.chain(bans).flatten().chain(self.users.tenants());
+        let names = tokens.chain(bans).flatten();
         let of_streams = self.node.dist.stream_routes().into_iter().map(|route| route.tenant);
-        let others = of_streams.chain(self.services.bridges.tenants());
+        let others = of_streams.chain(self.services.bridges.tenants()).chain(of_users);
         names.filter_map(|name| TenantId::new(name).ok()).chain(others).collect()
     }
 
@@ -96,30 +102,30 @@ impl Nodes {
 
     pub(super) fn tenants(&self) -> Vec<model::Tenant> {
         let mut all: Vec<_> = self.named_tenants().iter().map(|id| self.node.tenants.find(id)).collect();
-        all.extend(self.node.tenants.all());
+        let is_gone = |it: &Arc<Tenant>| self.services.tenants.is_deleted(&it.id) && !it.meter.tally().all.is_in_use();
+        all.extend(self.node.tenants.all().into_iter().filter(|tenant| !is_gone(tenant)));
         all.sort_by(|a, b| a.id.cmp(&b.id));
         all.dedup_by(|a, b| a.id == b.id);
-        let set = self.services.tenants.set_by_operators();
-        all.iter().map(|tenant| self.describe(tenant, set.get(&tenant.id))).collect()
+        all.iter().map(|tenant| self.describe(tenant)).collect()
     }
 
     pub(super) fn tenant(&self, name: String) -> Result<model::Tenant, AskError> {
-        let (id, set) = (id(name)?, self.services.tenants.set_by_operators());
-        Ok(self.describe(&*self.existing(&id)?, set.get(&id)))
+        Ok(self.describe(&*self.existing(&id(name)?)?))
     }
 
     pub(super) async fn change_tenant(
         &self,
+        editor: &Editor<'_>,
         name: String,
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<model::Tenant, AskError> {
-        let (id, settings) = (id(name)?, &self.services.tenants);
-        settings.change(&id, changes).await?;
+        let id = id(name)?;
+        self.services.tenants.change(editor, &id, changes).await?;
         // A tenant without data is forgotten with its last setting.
-        Ok(self.describe(&self.node.tenants.find(&id), settings.set_by_operators().get(&id)))
+        Ok(self.describe(&self.node.tenants.find(&id)))
     }
 
-    pub(super) async fn disable_tenant(&self, name: String) -> Result<(), AskError> {
+    pub(super) async fn disable_tenant(&self, editor: &Editor<'_>, name: String) -> Result<(), AskError> {
         let id = id(name)?;
         if id == TenantId::default() {
             return Err(refused(
@@ -127,19 +133,18 @@ impl Nodes {
             ));
         }
         self.existing(&id)?;
-        self.services.tenants.change(&id, [(ENABLED.to_owned(), Some(false.to_string()))].into()).await?;
-        // First the tokens, with which somebody could add data again.
-        self.services.tokens.remove_tenant(&id).await.map(drop).map_err(not_agreed)
+        let what = format!("delete the tenant {:?}", id.as_str());
+        let begun = editor.edit(&what, |draft| {
+            begin_deletion(draft, &id);
+            Ok(())
+        });
+        begun.await
     }
 
     /// Returns a tenant that is being deleted. An operator may have enabled it again meanwhile.
     fn disabled(&self, name: String) -> Result<TenantId, AskError> {
         let id = id(name)?;
-        let set = self.services.tenants.set_by_operators().remove(&id).unwrap_or_default();
-        match set.get(ENABLED).is_some_and(|enabled| *enabled == false.to_string()) {
-            true => Ok(id),
-            false => Err(AskError::conflict(format!("the tenant {:?} was enabled while it was deleted", id.as_str()))),
-        }
+        if self.node.tenants.settings(&id).enabled { Err(was_enabled(&id)) } else { Ok(id) }
     }
 
     pub(super) async fn end_sessions_of_tenant(&self, name: String) -> Result<u64, AskError> {
@@ -160,7 +165,7 @@ impl Nodes {
         Ok(ended)
     }
 
-    pub(super) async fn delete_tenant(&self, name: String) -> Result<DeletedTenant, AskError> {
+    pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
         let (id, node) = (self.disabled(name)?, &self.node);
         node.inbox.linearize().await.map_err(failed)?;
         node.retain.fresh().await.map_err(failed)?;
@@ -174,12 +179,12 @@ impl Nodes {
         let mut streams = 0;
         if !is_unfinished {
             streams = self.delete_streams(&id).await?;
-            self.services.bridges.remove_tenant(&id).await?;
-            self.users.remove_tenant(&id).await.map_err(not_agreed)?;
-            self.services.bans.remove_tenant(&id).await?;
-            let set = self.services.tenants.set_by_operators().remove(&id).unwrap_or_default();
-            let others = set.into_keys().filter(|name| name != ENABLED).map(|name| (name, None));
-            self.services.tenants.change(&id, others.collect()).await?;
+            self.services.bridges.remove_tenant(editor, &id).await?;
+            let what = format!("delete the users of the tenant {:?}", id.as_str());
+            let finished = editor.edit(&what, |draft| {
+                is_disabled(draft, &id).then(|| finish_deletion(draft, &id)).ok_or_else(|| was_enabled(&id))
+            });
+            finished.await?;
         }
         Ok(DeletedTenant { sessions: 0, streams, retained_messages: before.saturating_sub(left), is_unfinished })
     }

@@ -2,12 +2,15 @@
 //! file of a node only be listed. A users file has only users of the default tenant.
 
 use super::Nodes;
-use crate::services::errors::not_agreed;
+use crate::services::editor::{Editor, refuse_if_deleted};
 use base_types::TenantId;
 use management::AskError;
 use management::model::{Hidden, User, UserEdit};
+use metadata_store::{Draft, Key, Row, Scope, Table, Unavailable, View};
 use mqtt_auth::{Account, ClusterUsers, HashCost, PasswordError, Users, check_random, hash_password, is_slow_hash};
 use serde_json::Value;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Maximum length of the name of a user, in bytes.
 const NAME_MAX: usize = 1024;
@@ -15,6 +18,23 @@ const NAME_MAX: usize = 1024;
 const ACL_MAX: usize = 8192;
 /// Maximum number of users in one import.
 const IMPORT_MAX: usize = 1000;
+const NAMES_PER_READ: usize = 10_000;
+
+/// Users that a request may write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expect {
+    New,
+    Existing,
+    Any,
+}
+
+fn key(tenant: &TenantId, name: &str) -> Key {
+    Key::new(Table::Users, tenant, name)
+}
+
+fn failed(error: impl ToString) -> AskError {
+    AskError::Failed(error.to_string())
+}
 
 fn refused(why: impl Into<String>) -> AskError {
     AskError::Refused(why.into())
@@ -54,54 +74,59 @@ fn account(edit: &UserEdit, before: Option<&Account>) -> Result<Account, AskErro
     Account::new(&hash, acl).map_err(|why| refused(format!("user {name:?}: {why}")))
 }
 
-/// Checks requests on a thread that may be busy for long, because password hashes are slow on purpose.
-async fn accounts(
-    tenant: TenantId,
-    edits: Vec<(UserEdit, Option<Account>)>,
-) -> Result<Vec<(String, Option<Account>)>, AskError> {
-    let accounts = move || {
-        let each = edits.into_iter().map(|(edit, before)| {
-            let account = account(&edit, before.as_ref())?;
-            // The same threads check the passwords of all tenants.
-            if tenant != TenantId::default() && is_slow_hash(account.hash()) {
-                let name = &edit.name;
-                return Err(refused(format!(
-                    "the password hash of {name:?} is too slow for a user of a tenant; set a new password"
-                )));
-            }
-            Ok((ClusterUsers::key(&tenant, &edit.name), Some(account)))
-        });
-        each.collect()
+/// Checks a request, and replaces its password with the hash. Blocks, because password hashes are slow on purpose.
+fn hashed(tenant: &TenantId, edit: UserEdit, before: Option<&Account>) -> Result<UserEdit, AskError> {
+    let account = account(&edit, before)?;
+    // The same threads check the passwords of all tenants.
+    if *tenant != TenantId::default() && is_slow_hash(account.hash()) {
+        let name = &edit.name;
+        return Err(refused(format!(
+            "the password hash of {name:?} is too slow for a user of a tenant; set a new password"
+        )));
+    }
+    let password_hash = edit.password.as_ref().map(|_| Hidden(account.hash().to_owned())).or(edit.password_hash);
+    Ok(UserEdit { password: None, password_hash, ..edit })
+}
+
+/// Returns the names of a tenant's users in alphabetical order. Blocks.
+fn names(view: &View, tenant: &TenantId) -> Result<Vec<String>, Unavailable> {
+    let (scope, mut names) = (Scope::Tenant(Table::Users, tenant.clone()), Vec::<String>::new());
+    loop {
+        let after = names.last().map(|name| key(tenant, name));
+        let page = view.read(|tables| tables.page(&scope, after.as_ref(), NAMES_PER_READ))?;
+        if page.is_empty() {
+            return Ok(names);
+        }
+        names.extend(page.into_iter().map(|(key, _)| key.name));
+    }
+}
+
+/// Refuses a new user who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`, and
+/// `acme/ann` of the default tenant. `in_file` are the users in this node's file.
+fn check_login(draft: &mut Draft<'_>, tenant: &TenantId, name: &str, in_file: Option<&Users>) -> Result<(), AskError> {
+    let (login, is_taken) = if *tenant == TenantId::default() {
+        let other = ClusterUsers::split_login(name).and_then(|(tenant, name)| draft.get(&key(&tenant, name)));
+        (name.to_owned(), other.is_some())
+    } else if tenant.as_str().contains('/') {
+        return Err(refused("a tenant with a slash in its name can't have users, because they log in as TENANT/USER"));
+    } else {
+        let login = format!("{}/{name}", tenant.as_str());
+        let is_in_file = in_file.is_some_and(|users| users.hash(&login).is_some());
+        let is_taken = draft.get(&key(&TenantId::default(), &login)).is_some() || is_in_file;
+        (login, is_taken)
     };
-    base_task::isolated("operator request")
-        .spawn_blocking(accounts)
-        .await
-        .map_err(|error| AskError::Failed(error.to_string()))?
+    if is_taken { Err(AskError::conflict(format!("another user logs in as {login:?} already"))) } else { Ok(()) }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, AskError> + Send + 'static,
+) -> Result<T, AskError> {
+    base_task::isolated("operator request").spawn_blocking(work).await.map_err(failed)?
 }
 
 impl Nodes {
-    fn cluster_user(&self, tenant: &TenantId, name: &str) -> Option<Account> {
-        self.users.users.last_change(&ClusterUsers::key(tenant, name))?.account
-    }
-
-    /// Refuses new users who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`,
-    /// and `acme/ann` of the default tenant.
-    fn check_logins<'a>(&self, tenant: &TenantId, mut names: impl Iterator<Item = &'a str>) -> Result<(), AskError> {
-        let default = TenantId::default();
-        let taken = if *tenant == default {
-            names.find(|name| self.users.users.tenant_of_login(name).is_some()).map(str::to_owned)
-        } else if tenant.as_str().contains('/') {
-            return Err(refused(
-                "a tenant with a slash in its name can't have users, because they log in as TENANT/USER",
-            ));
-        } else {
-            // The error would show the path of the file, and a line of it, to the administrator of a tenant.
-            let in_file = self.users_in_file(&default).ok().flatten();
-            let is_in_file = |login: &str| in_file.as_ref().is_some_and(|users| users.hash(login).is_some());
-            let mut logins = names.map(|name| format!("{}/{name}", tenant.as_str()));
-            logins.find(|login| self.cluster_user(&default, login).is_some() || is_in_file(login))
-        };
-        taken.map_or(Ok(()), |login| Err(AskError::conflict(format!("another user logs in as {login:?} already"))))
+    fn user_row(&self, tenant: &TenantId, name: &str) -> Result<Option<Row>, AskError> {
+        self.metadata.view().read(|tables| tables.get(&key(tenant, name))).map_err(failed)
     }
 
     fn users_in_file(&self, tenant: &TenantId) -> Result<Option<Users>, AskError> {
@@ -111,76 +136,162 @@ impl Nodes {
 
     /// Returns the names of a tenant's users in the cluster and in the users file. Returns `None` if this node does not
     /// check user names.
-    pub(super) fn user_names(&self, tenant: &TenantId) -> Result<Option<Vec<String>>, AskError> {
+    pub(super) async fn user_names(&self, tenant: &TenantId) -> Result<Option<Vec<String>>, AskError> {
         let in_file = self.users_in_file(tenant)?;
-        if in_file.is_none() && !self.users.users.is_in_use() {
+        if in_file.is_none() && !self.users.is_in_use() {
             return Ok(None);
         }
-        let mut names = self.users.users.names_in(tenant);
-        names.extend(in_file.iter().flat_map(Users::names).map(str::to_owned));
-        names.sort_unstable();
-        names.dedup();
-        Ok(Some(names))
+        let (view, tenant) = (Arc::clone(self.metadata.view()), tenant.clone());
+        blocking(move || {
+            let mut names = names(&view, &tenant).map_err(failed)?;
+            names.extend(in_file.iter().flat_map(Users::names).map(str::to_owned));
+            names.sort();
+            names.dedup();
+            Ok(Some(names))
+        })
+        .await
     }
 
     pub(super) fn user(&self, tenant: &TenantId, name: &str) -> Result<User, AskError> {
-        let change =
-            self.users.users.last_change(&ClusterUsers::key(tenant, name)).filter(|change| change.account.is_some());
+        let row = self.user_row(tenant, name)?;
         let is_in_file = self.users_in_file(tenant)?.is_some_and(|users| users.hash(name).is_some());
-        if change.is_none() && !is_in_file {
+        if row.is_none() && !is_in_file {
             return Err(AskError::absent(format!("there is no user {name:?}")));
         }
         Ok(User {
             name: name.to_owned(),
-            is_in_cluster: change.is_some(),
+            is_in_cluster: row.is_some(),
             is_in_file,
-            changed_millis: change.as_ref().map(|change| change.version.0),
-            acl: change.and_then(|change| change.account?.acl().cloned()),
+            changed_millis: row.as_ref().map(|row| row.changed.0),
+            acl: row.and_then(|row| Account::from_json(&row.value)?.acl().cloned()),
         })
     }
 
-    pub(super) async fn add_user(&self, tenant: &TenantId, edit: UserEdit) -> Result<(), AskError> {
-        if self.cluster_user(tenant, &edit.name).is_some() {
-            let why = format!("the cluster has a user {:?} already; `hermod user passwd` changes passwords", edit.name);
-            return Err(AskError::conflict(why));
-        }
-        self.set_users(tenant, vec![(edit, None)]).await
+    pub(super) async fn add_user(
+        &self,
+        editor: &Editor<'_>,
+        tenant: &TenantId,
+        edit: UserEdit,
+    ) -> Result<(), AskError> {
+        let what = format!("add the user {:?}", edit.name);
+        self.set_users(editor, &what, tenant, vec![edit], Expect::New).await
     }
 
-    pub(super) async fn change_user(&self, tenant: &TenantId, edit: UserEdit) -> Result<(), AskError> {
-        let before = self.cluster_user(tenant, &edit.name).ok_or_else(|| self.no_user(tenant, &edit.name))?;
-        self.set_users(tenant, vec![(edit, Some(before))]).await
+    pub(super) async fn change_user(
+        &self,
+        editor: &Editor<'_>,
+        tenant: &TenantId,
+        edit: UserEdit,
+    ) -> Result<(), AskError> {
+        let what = format!("edit the user {:?}", edit.name);
+        self.set_users(editor, &what, tenant, vec![edit], Expect::Existing).await
     }
 
     /// Adds users, or replaces those with the same names.
-    pub(super) async fn import_users(&self, tenant: &TenantId, edits: Vec<UserEdit>) -> Result<(), AskError> {
+    pub(super) async fn import_users(
+        &self,
+        editor: &Editor<'_>,
+        tenant: &TenantId,
+        edits: Vec<UserEdit>,
+    ) -> Result<(), AskError> {
         if edits.len() > IMPORT_MAX {
             return Err(refused(format!("one request can import up to {IMPORT_MAX} users")));
         }
-        let with_account = |edit: UserEdit| {
-            let before = self.cluster_user(tenant, &edit.name);
-            (edit, before)
-        };
-        self.set_users(tenant, edits.into_iter().map(with_account).collect()).await
+        self.set_users(editor, "import users", tenant, edits, Expect::Any).await
     }
 
-    async fn set_users(&self, tenant: &TenantId, edits: Vec<(UserEdit, Option<Account>)>) -> Result<(), AskError> {
-        if !self.users.users.is_in_use() {
+    /// Checks all requests against the users that this node knows, and then writes them in batches. Each batch is
+    /// checked again, against the users at its commit.
+    async fn set_users(
+        &self,
+        editor: &Editor<'_>,
+        what: &str,
+        tenant: &TenantId,
+        edits: Vec<UserEdit>,
+        expect: Expect,
+    ) -> Result<(), AskError> {
+        let edits = self.prepare_users(editor, tenant, edits, expect).await?;
+        // The error would show the path of the file, and a line of it, to the administrator of a tenant.
+        let in_file = self.users_in_file(&TenantId::default()).ok().flatten();
+        let size = |edit: &UserEdit| {
+            let rules = edit.acl.as_ref().map_or(0, |acl| acl.to_string().len());
+            tenant.as_str().len()
+                + edit.name.len()
+                + edit.password_hash.as_ref().map_or(ACL_MAX, |it| it.0.len())
+                + rules
+        };
+        let mut written = 0;
+        for batch in Editor::batches(&edits, size) {
+            let changed = editor.edit(what, |draft| {
+                refuse_if_deleted(draft, tenant)?;
+                for edit in batch {
+                    let before = draft.get(&key(tenant, &edit.name));
+                    self.check_expected(tenant, &edit.name, before.is_some(), expect)?;
+                    if before.is_none() {
+                        check_login(draft, tenant, &edit.name, in_file.as_ref())?;
+                    }
+                    let account = account(edit, before.and_then(|row| Account::from_json(&row.value)).as_ref())?;
+                    draft.put(key(tenant, &edit.name), account.to_json(), None);
+                }
+                Ok(())
+            });
+            changed.await.map_err(|error| match edits[..written].last() {
+                Some(last) => {
+                    error.and(&format!("the first {written} users of the request were imported, up to {:?}", last.name))
+                }
+                None => error,
+            })?;
+            written += batch.len();
+        }
+        Ok(())
+    }
+
+    /// Refuses invalid requests before anything is written, and hashes the passwords.
+    async fn prepare_users(
+        &self,
+        editor: &Editor<'_>,
+        tenant: &TenantId,
+        edits: Vec<UserEdit>,
+        expect: Expect,
+    ) -> Result<Vec<UserEdit>, AskError> {
+        let rows = edits.iter().map(|edit| self.user_row(tenant, &edit.name)).collect::<Result<Vec<_>, _>>()?;
+        edits
+            .iter()
+            .zip(&rows)
+            .try_for_each(|(edit, row)| self.check_expected(tenant, &edit.name, row.is_some(), expect))?;
+        if !self.users.is_in_use() {
             let why = "this node does not check user names, so no user could log in: add `auth: {providers: \
                        [clusterUsers]}` to the configuration of all nodes, and restart them";
             return Err(AskError::conflict(why));
         }
-        let new = edits.iter().filter(|(_, before)| before.is_none());
-        self.check_logins(tenant, new.map(|(edit, _)| edit.name.as_str()))?;
-        let accounts = accounts(tenant.clone(), edits).await?;
-        self.users.change(accounts).await.map_err(not_agreed)
+        let new: BTreeSet<_> =
+            edits.iter().zip(&rows).filter(|(_, row)| row.is_none()).map(|(edit, _)| &edit.name).collect();
+        editor.check_room(Table::Users, new.len() as u64)?;
+        let tenant = tenant.clone();
+        blocking(move || {
+            let accounts = rows.iter().map(|row| Account::from_json(&row.as_ref()?.value));
+            edits.into_iter().zip(accounts).map(|(edit, before)| hashed(&tenant, edit, before.as_ref())).collect()
+        })
+        .await
     }
 
-    pub(super) async fn remove_user(&self, tenant: &TenantId, name: String) -> Result<(), AskError> {
-        if self.cluster_user(tenant, &name).is_none() {
-            return Err(self.no_user(tenant, &name));
+    fn check_expected(&self, tenant: &TenantId, name: &str, exists: bool, expect: Expect) -> Result<(), AskError> {
+        match (expect, exists) {
+            (Expect::New, true) => Err(AskError::conflict(format!(
+                "the cluster has a user {name:?} already; `hermod user passwd` changes passwords"
+            ))),
+            (Expect::Existing, false) => Err(self.no_user(tenant, name)),
+            _ => Ok(()),
         }
-        self.users.change(vec![(ClusterUsers::key(tenant, &name), None)]).await.map_err(not_agreed)
+    }
+
+    pub(super) async fn remove_user(&self, editor: &Editor<'_>, tenant: &TenantId, name: &str) -> Result<(), AskError> {
+        let what = format!("remove the user {name:?}");
+        let removed = editor.edit(&what, |draft| {
+            draft.mark_as_revocation();
+            Ok(draft.remove(&key(tenant, name)))
+        });
+        if removed.await? { Ok(()) } else { Err(self.no_user(tenant, name)) }
     }
 
     fn no_user(&self, tenant: &TenantId, name: &str) -> AskError {

@@ -21,19 +21,16 @@ mod elsewhere;
 mod late;
 mod pace;
 mod restore;
+mod settings;
 mod streams;
 mod survivors;
 
-use crate::cluster::SharedUsers;
 use crate::cluster::{Membership, SharedSettings};
 use crate::services::Parts;
-use crate::services::bans::SharedBans;
 use crate::services::errors::not_agreed;
 use crate::services::peers;
 use crate::services::streams::StreamService;
-use crate::services::tenants::TenantSettings;
-use crate::services::tokens::Tokens;
-use backup_file::{Head, Record, SettingKind, Writer};
+use backup_file::{Head, Record, Writer};
 use base_kv::Host;
 use base_kv_api::{KvError, Visit};
 use base_types::Message;
@@ -49,10 +46,11 @@ use management::AskError;
 use management::Condition;
 use management::ask;
 use management::model::{Backup, BackupOptions};
-use mqtt_auth::{ClusterUsers, PasswordError, random_password};
+use metadata_store::Store;
+use mqtt_auth::{PasswordError, random_password};
 use pace::Pace;
 use retain_store::RetainedSnapshot;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -78,10 +76,7 @@ pub(crate) struct Backups {
     membership: Option<Arc<Membership>>,
     /// Name of the cluster in the head of a backup.
     cluster: String,
-    users: Arc<SharedUsers>,
-    bans: Arc<SharedSettings>,
-    tokens: Arc<SharedSettings>,
-    tenants: Arc<SharedSettings>,
+    store: Arc<Store>,
     /// Search for missing routes at the end of a restore.
     route_search: RouteSearch,
     /// The last backup, and the restore that is in progress.
@@ -93,22 +88,13 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    pub(crate) fn new(
-        parts: Parts<'_>,
-        notes: Arc<SharedSettings>,
-        bans: &SharedBans,
-        tokens: &Tokens,
-        tenants: &TenantSettings,
-    ) -> Self {
+    pub(crate) fn new(parts: Parts<'_>, notes: Arc<SharedSettings>) -> Self {
         Self {
             node: Arc::clone(parts.node),
             host: Arc::clone(parts.host),
             membership: parts.membership.cloned(),
             cluster: parts.membership.map_or(parts.name, |membership| &membership.status.env).to_owned(),
-            users: Arc::clone(parts.users),
-            bans: Arc::clone(&bans.settings),
-            tokens: tokens.created(),
-            tenants: Arc::clone(&tenants.shared),
+            store: Arc::clone(&parts.metadata.store),
             route_search: RouteSearch::default(),
             notes,
             turn: Arc::default(),
@@ -162,13 +148,7 @@ impl Backups {
             node: Arc::clone(&self.node),
             host: Arc::clone(&self.host),
             membership: self.membership.clone(),
-            users: self.users.users.clone(),
-            settings: [
-                (SettingKind::Ban, &self.bans),
-                (SettingKind::Token, &self.tokens),
-                (SettingKind::Tenant, &self.tenants),
-            ]
-            .map(|(kind, settings)| (kind, Arc::clone(settings))),
+            store: Arc::clone(&self.store),
             cluster: self.cluster.clone(),
             with_streams: options.streams.unwrap_or(true) && self.node.inbox.streams().are_known(),
             without_quorum,
@@ -247,8 +227,7 @@ struct Source {
     node: Arc<Node>,
     host: Arc<Host>,
     membership: Option<Arc<Membership>>,
-    users: ClusterUsers,
-    settings: [(SettingKind, Arc<SharedSettings>); 3],
+    store: Arc<Store>,
     /// Name of the cluster, or of this node if it runs alone.
     cluster: String,
     with_streams: bool,
@@ -294,6 +273,9 @@ impl Source {
         node.retain.snapshot(&mut |before| {
             let at_millis = node.clock.wall().0;
             let (_, unconfirmed) = commit()?;
+            if !self.runtime.block_on(self.store.catch_up()) {
+                return Err(failed("the route store, which has the users and tokens, has no quorum"));
+            }
             self.runtime.block_on(node.inbox.linearize()).map_err(failed)?;
             // If the sessions are in several ranges, each one is read on the node that leads it.
             let (ranges, has_all) = node.inbox.replicas();
@@ -343,18 +325,7 @@ impl Source {
 
     /// Writes the users, bans, tokens and settings of tenants.
     fn write_settings(&self, writer: &mut Writer<Blocks<'_>>) -> io::Result<()> {
-        for name in self.users.names() {
-            let Some(account) = self.users.last_change(&name).and_then(|change| change.account) else { continue };
-            let value = json!(account).to_string();
-            writer.add(&Record::Setting { kind: SettingKind::User, key: name, value })?;
-        }
-        for (kind, settings) in &self.settings {
-            let entries = settings.entries().borrow().clone();
-            for (key, entry) in entries.iter().filter(|(_, entry)| entry.value != Value::Null) {
-                writer.add(&Record::Setting { kind: *kind, key: key.clone(), value: entry.value.to_string() })?;
-            }
-        }
-        Ok(())
+        settings::write(self.store.view(), &mut |record| writer.add(record))
     }
 
     /// Writes the retained messages, and then the sessions.

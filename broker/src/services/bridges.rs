@@ -6,8 +6,8 @@
 mod running;
 
 use super::Parts;
-use super::errors::{not_agreed, refused};
-use crate::cluster::SharedSettings;
+use super::editor::{Editor, refuse_if_deleted};
+use super::errors::refused;
 use base_types::{TenantId, TopicFilter, filter_covers};
 use hermod_data_path::delivery::arrival::ConnectionLimit;
 use hermod_data_path::delivery::node::Node;
@@ -17,18 +17,17 @@ use management::AskError;
 use management::Condition;
 use management::model::{Bridge, BridgeEdit};
 use management::words::count;
+use metadata_store::{Key, Scope, Table, View};
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
 use running::Running;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of bridges that operators can add while the cluster runs.
-pub(crate) const BRIDGES_MAX: usize = 256;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time without a connection after which a bridge is a problem.
 const ALARM_AFTER: Duration = Duration::from_secs(30);
@@ -39,21 +38,30 @@ const OUTPUT_BYTES: usize = 256 << 20;
 pub(crate) struct Bridges {
     node: Arc<Node>,
     name: String,
-    shared: Arc<SharedSettings>,
+    view: Arc<View>,
     in_file: Vec<Definition>,
     running: Mutex<BTreeMap<String, Running>>,
 }
 
+fn key(name: &str) -> Key {
+    Key::new(Table::Bridges, &TenantId::default(), name)
+}
+
+fn read(name: &str, json: &str) -> Option<Definition> {
+    Definition::read(name, &serde_json::from_str(json).ok()?).ok()
+}
+
 impl Bridges {
-    pub(super) fn new(parts: Parts<'_>, shared: Arc<SharedSettings>) -> Arc<Self> {
+    pub(super) fn new(parts: Parts<'_>) -> Arc<Self> {
         let (node, in_file) = (Arc::clone(parts.node), parts.loaded.config.bridges.0.clone());
-        Arc::new(Self { node, name: parts.name.to_owned(), shared, in_file, running: Mutex::default() })
+        let view = Arc::clone(parts.metadata.view());
+        Arc::new(Self { node, name: parts.name.to_owned(), view, in_file, running: Mutex::default() })
     }
 
     /// Returns all bridges by their names. Those in the file win.
     fn definitions(&self) -> BTreeMap<String, Definition> {
-        let entries = self.shared.entries().borrow().clone();
-        let shared = entries.iter().filter_map(|(name, entry)| Definition::read(name, &entry.value).ok());
+        let rows = self.view.cached(&Scope::Table(Table::Bridges)).into_iter();
+        let shared = rows.filter_map(|(key, row)| read(&key.name, &row.value));
         let all = shared.filter(|bridge| !bridge.names_files()).chain(self.in_file.iter().cloned());
         all.map(|bridge| (bridge.name.clone(), bridge)).collect()
     }
@@ -82,6 +90,7 @@ impl Bridges {
     /// Adds or changes a bridge, for which `waiting` messages are queued. That is `None` if no node knows.
     pub(crate) async fn set(
         &self,
+        editor: &Editor<'_>,
         BridgeEdit { name, keys }: BridgeEdit,
         waiting: Option<u64>,
     ) -> Result<(), AskError> {
@@ -98,29 +107,42 @@ impl Bridges {
             ));
         }
         let mut others = self.definitions();
-        others.remove(&name).map_or(Ok(()), |old| check_change(&old, &bridge, waiting))?;
+        others.remove(&name);
         if let Some(other) = others.values().find(|other| other.competes_with(&bridge)) {
             let why =
                 format!("the bridge {:?} has this client id at the same broker; choose another `clientId`", other.name);
             return Err(AskError::conflict(why));
         }
-        self.shared.set(&name, bridge.source).await.map_err(not_agreed)
+        let what = format!("set the bridge {name:?}");
+        let changed = editor.edit(&what, |draft| {
+            refuse_if_deleted(draft, &bridge.session.tenant)?;
+            let old = draft.get(&key(&name)).and_then(|old| read(&name, &old.value));
+            old.map_or(Ok(()), |old| check_change(&old, &bridge, waiting))?;
+            draft.put(key(&name), bridge.source.to_string(), None);
+            Ok(())
+        });
+        changed.await
     }
 
     /// Removes a bridge from all nodes, and returns the tenant and the client id of its session.
-    pub(crate) async fn remove(&self, name: &str) -> Result<(String, String), AskError> {
+    pub(crate) async fn remove(&self, editor: &Editor<'_>, name: &str) -> Result<(String, String), AskError> {
         self.check_not_in_file(name)?;
         let why = || AskError::absent(format!("there is no bridge {name:?}; `hermod bridges` lists the bridges"));
-        let session = self.definitions().remove(name).ok_or_else(why)?.session;
-        self.shared.set(name, Value::Null).await.map_err(not_agreed)?;
+        let what = format!("remove the bridge {name:?}");
+        let removed = editor.edit(&what, |draft| {
+            let row = draft.peek(&key(name)).filter(|_| draft.remove(&key(name)));
+            draft.mark_as_revocation();
+            row.and_then(|row| read(name, &row.value)).ok_or_else(why)
+        });
+        let session = removed.await?.session;
         Ok((session.tenant.as_str().to_owned(), session.client.as_str().to_owned()))
     }
 
     /// Removes the bridges of a tenant from all nodes, except those in the configuration.
-    pub(crate) async fn remove_tenant(&self, tenant: &TenantId) -> Result<(), AskError> {
+    pub(crate) async fn remove_tenant(&self, editor: &Editor<'_>, tenant: &TenantId) -> Result<(), AskError> {
         for (name, bridge) in self.definitions() {
             if bridge.session.tenant == *tenant && !self.in_file.contains(&bridge) {
-                self.remove(&name).await?;
+                self.remove(editor, &name).await?;
             }
         }
         Ok(())
@@ -134,7 +156,9 @@ impl Bridges {
     /// Runs the bridges whose sessions this node leads, until `stop`.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let limit = ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES));
-        let (mut changes, mut definitions) = (self.shared.entries(), self.definitions());
+        let (changed, mut definitions) = (Arc::new(Notify::new()), self.definitions());
+        let notifier = Arc::clone(&changed);
+        self.view.watch(Table::Bridges, move |_| notifier.notify_one());
         let follow = async {
             let mut unattended_since = None;
             loop {
@@ -142,7 +166,7 @@ impl Bridges {
                 let is_unattended = self.in_file.iter().any(|bridge| self.is_unattended(bridge));
                 unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
                 self.update_alarm(unattended_since);
-                if timeout(LOOK_EVERY, changes.changed()).await.is_ok() {
+                if timeout(LOOK_EVERY, changed.notified()).await.is_ok() {
                     definitions = self.definitions();
                 }
             }

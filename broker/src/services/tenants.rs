@@ -3,29 +3,27 @@
 
 use super::Parts;
 use super::census::COUNT_EVERY;
-use crate::cluster::SharedSettings;
-use crate::services::errors::{not_agreed, refused};
+use super::editor::{DELETED, Editor, REUSED, deletion_of};
+use super::errors::refused;
 use base_cluster::Cluster;
-use base_types::TenantId;
+use base_types::{TenantId, WallMs};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::groups::{Groups, LABEL};
 use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;
+use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use mqtt_session::Settings;
 use node_config::{Overrides, SettingError, override_setting, setting_name};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-/// Maximum number of values that operators have set for tenants.
-pub(crate) const VALUES_MAX: usize = 10_000;
-/// Separates the tenant from the name of the setting in the key of a value. No tenant contains it.
-const SEPARATOR: char = '\0';
+const ENABLED: &str = "Enabled";
 /// Gossip key of [`ForClients`].
 const FOR_CLIENTS: &str = "for-clients";
 
@@ -44,87 +42,144 @@ struct ForClients {
 pub(crate) struct TenantSettings {
     node: Arc<Node>,
     cluster: Option<Cluster>,
-    pub(crate) shared: Arc<SharedSettings>,
+    view: Arc<View>,
     in_file: BTreeMap<TenantId, Overrides>,
     own: ForClients,
-    /// Groups of nodes that tenants name. Locked while settings are applied, so that the latest ones win.
+    /// Settings of the tenants that have their own.
+    configured: Mutex<HashMap<TenantId, Arc<Settings>>>,
+    /// Groups of nodes that tenants name.
     named_groups: Mutex<BTreeSet<String>>,
 }
 
-fn key(tenant: &TenantId, name: &str) -> String {
-    format!("{}{SEPARATOR}{name}", tenant.as_str())
+fn key(tenant: &TenantId, name: &str) -> Key {
+    Key::new(Table::Settings, tenant, name)
+}
+
+fn values(rows: Vec<(Key, Row)>) -> Overrides {
+    rows.into_iter().filter_map(|(key, row)| Some((key.name, serde_json::from_str(&row.value).ok()?))).collect()
+}
+
+/// Returns whether an operator has disabled a tenant, and makes the change depend on that.
+pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
+    draft.get(&key(tenant, ENABLED)).is_some_and(|row| row.value == json!("false").to_string())
+}
+
+/// Begins to delete a tenant: disables it, removes its tokens, and keeps anybody from adding users or tokens.
+pub(crate) fn begin_deletion(draft: &mut Draft<'_>, tenant: &TenantId) {
+    draft.put(key(tenant, ENABLED), json!("false").to_string(), None);
+    draft.put(deletion_of(tenant), DELETED.to_owned(), None);
+    draft.clear(Table::Tokens, tenant);
+    draft.mark_as_revocation();
+}
+
+/// Deletes the users, bans and settings of a tenant. It stays disabled, because its clients may have JWTs.
+pub(crate) fn finish_deletion(draft: &mut Draft<'_>, tenant: &TenantId) {
+    [Table::Users, Table::Bans, Table::Settings].into_iter().for_each(|table| draft.clear(table, tenant));
+    begin_deletion(draft, tenant);
 }
 
 impl TenantSettings {
     /// Puts the settings in force, before the node accepts clients.
-    pub(crate) fn new(parts: Parts<'_>, shared: Arc<SharedSettings>) -> Arc<Self> {
+    pub(crate) fn new(parts: Parts<'_>) -> Arc<Self> {
         let config = &parts.loaded.config;
         let label = config.cluster.labels.all().get(LABEL).cloned();
         let settings = Arc::new(Self {
             node: Arc::clone(parts.node),
             cluster: parts.membership.map(|membership| membership.cluster.clone()),
-            shared,
+            view: Arc::clone(parts.metadata.view()),
             in_file: config.tenants.0.iter().cloned().collect(),
             own: ForClients { label, address: config.cluster.client_address.clone(), is_drained: false },
+            configured: Mutex::default(),
             named_groups: Mutex::default(),
         });
-        settings.apply();
+        settings.apply(settings.in_file.keys());
+        let weak = Arc::downgrade(&settings);
+        settings.view.watch(Table::Settings, move |changes| {
+            if let Some(settings) = weak.upgrade() {
+                settings.apply(changes.iter().map(|change| &change.key.tenant));
+                settings.apply_queue_limits();
+            }
+        });
         settings
     }
 
-    /// Returns the values that operators have set while the cluster ran.
-    pub(crate) fn set_by_operators(&self) -> BTreeMap<TenantId, Overrides> {
-        let (entries, mut all) = (self.shared.entries().borrow().clone(), BTreeMap::<_, Overrides>::new());
-        for (key, entry) in entries.iter() {
-            if let (Some((tenant, name)), Some(value)) = (key.split_once(SEPARATOR), entry.value.as_str())
-                && let Ok(tenant) = TenantId::new(tenant.to_owned())
-            {
-                all.entry(tenant).or_default().insert(name.to_owned(), value.to_owned());
-            }
-        }
-        all
+    /// Returns the values of a tenant that replace the defaults.
+    pub(crate) fn overrides(&self, tenant: &TenantId) -> Overrides {
+        self.with_file(tenant, &values(self.view.cached(&Scope::Tenant(Table::Settings, tenant.clone()))))
     }
 
-    /// Returns the values of a tenant that replace the defaults. `set` has those of operators.
-    pub(crate) fn overrides(&self, tenant: &TenantId, set: Option<&Overrides>) -> Overrides {
-        let all = self.in_file.get(tenant).into_iter().chain(set).flatten();
+    /// Adds the values in the configuration file to those that operators have `set`.
+    fn with_file(&self, tenant: &TenantId, set: &Overrides) -> Overrides {
+        let all = self.in_file.get(tenant).into_iter().chain([set]).flatten();
         all.map(|(name, value)| (setting_name(name), value.clone())).collect()
+    }
+
+    /// Returns whether a tenant is deleted, and has no setting except that it is disabled.
+    pub(crate) fn is_deleted(&self, tenant: &TenantId) -> bool {
+        self.view.cached_row(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED)
+            && self.overrides(tenant).len() == 1
+    }
+
+    /// Returns the time at which the name of a deleted tenant was put to use again.
+    pub(crate) fn reused_at(&self, tenant: &TenantId) -> Option<WallMs> {
+        self.view.cached_row(&deletion_of(tenant)).filter(|row| row.value == REUSED).map(|row| row.changed)
     }
 
     fn set(&self, settings: &mut Settings, name: &str, value: &str) -> Result<(), SettingError> {
         override_setting(settings, name, value, self.cluster.is_some())
     }
 
-    /// Changes settings of a tenant on all live nodes. `None` returns to the value in the configuration.
+    /// Changes settings of a tenant. `None` returns to the value in the configuration.
     pub(crate) async fn change(
         &self,
+        editor: &Editor<'_>,
         tenant: &TenantId,
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<(), AskError> {
-        let mut set = self.set_by_operators().remove(tenant).unwrap_or_default();
-        let mut entries = Vec::new();
+        let changes: BTreeMap<_, _> = changes.into_iter().map(|(name, value)| (setting_name(&name), value)).collect();
+        let names: Vec<&str> = changes.keys().map(String::as_str).collect();
+        let what = format!("set {} for the tenant {:?}", names.join(", "), tenant.as_str());
+        editor.edit(&what, |draft| self.plan(draft, tenant, &changes)).await
+    }
+
+    fn plan(
+        &self,
+        draft: &mut Draft<'_>,
+        tenant: &TenantId,
+        changes: &BTreeMap<String, Option<String>>,
+    ) -> Result<(), AskError> {
+        let mut set = values(draft.peek_all(Table::Settings, tenant));
         for (name, value) in changes {
-            let name = setting_name(&name);
-            let was_set = set.remove(&name).is_some();
-            match self.set(&mut Settings::default(), &name, value.as_deref().unwrap_or_default()) {
+            let was_set = set.remove(name).is_some();
+            match self.set(&mut Settings::default(), name, value.as_deref().unwrap_or_default()) {
                 Ok(()) => {}
                 Err(error) if value.is_none() && (was_set || matches!(error, SettingError::Value(_))) => {}
                 Err(error) => return Err(refused(format_args!("{name}: {error}"))),
             }
             set.extend(value.clone().map(|value| (name.clone(), value)));
-            entries.push((key(tenant, &name), value.map_or(Value::Null, Value::String)));
+            match value {
+                Some(value) => draft.put(key(tenant, name), json!(value).to_string(), None),
+                None => _ = draft.remove(&key(tenant, name)),
+            }
         }
-        if let Some(contradiction) = self.resolve(tenant, Some(&set)).contradictions().pop() {
+        let settings = self.resolve(tenant, self.with_file(tenant, &set));
+        if let Some(contradiction) = settings.contradictions().pop() {
             return Err(refused(contradiction));
         }
-        let agreed = self.shared.set_all(entries).await;
-        self.apply();
-        agreed.map_err(not_agreed)
+        if !settings.enabled && changes.keys().eq([ENABLED]) {
+            draft.mark_as_revocation();
+            return Ok(());
+        }
+        changes.keys().for_each(|name| drop(draft.get(&key(tenant, name))));
+        if draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED) && settings.enabled {
+            draft.put(deletion_of(tenant), REUSED.to_owned(), None);
+        }
+        Ok(())
     }
 
-    fn resolve(&self, tenant: &TenantId, set: Option<&Overrides>) -> Settings {
+    fn resolve(&self, tenant: &TenantId, overrides: Overrides) -> Settings {
         let mut settings = Settings::clone(&self.node.tenants.defaults);
-        for (name, value) in self.overrides(tenant, set) {
+        for (name, value) in overrides {
             if let Err(error) = self.set(&mut settings, &name, &value) {
                 let tenant = tenant.as_str();
                 warn!(
@@ -136,22 +191,27 @@ impl TenantSettings {
         settings
     }
 
-    /// Gives each tenant its settings, and disconnects the clients of disabled ones.
-    fn apply(&self) {
-        let mut named_groups = self.named_groups.lock();
-        let set = self.set_by_operators();
-        let tenants: BTreeSet<_> = self.in_file.keys().chain(set.keys()).collect();
-        let own: HashMap<_, _> =
-            tenants.into_iter().map(|id| (id.clone(), Arc::new(self.resolve(id, set.get(id))))).collect();
-        let all = || own.values().chain([&self.node.tenants.defaults]);
-        *named_groups = all().filter_map(|settings| settings.node_group.clone()).collect();
-        self.node.tenants.configure(&own);
-        self.node.inbox.set_limits(TenantLimits {
-            defaults: self.node.tenants.defaults.queue_limits(),
-            own: own.iter().map(|(id, settings)| (id.clone(), settings.queue_limits())).collect(),
-        });
+    /// Gives these tenants their current settings, and disconnects the clients of disabled ones.
+    fn apply<'a>(&self, changed: impl Iterator<Item = &'a TenantId>) {
+        let mut configured = self.configured.lock();
+        for id in changed.collect::<BTreeSet<_>>() {
+            match self.overrides(id) {
+                overrides if overrides.is_empty() && !self.in_file.contains_key(id) => configured.remove(id),
+                overrides => configured.insert(id.clone(), Arc::new(self.resolve(id, overrides))),
+            };
+        }
+        self.node.tenants.configure(&configured);
+        let (all, mut named_groups) =
+            (configured.values().chain([&self.node.tenants.defaults]), self.named_groups.lock());
+        *named_groups = all.filter_map(|settings| settings.node_group.clone()).collect();
         self.update_groups(&named_groups);
         self.node.recheck_access();
+    }
+
+    /// Applies the queue limits to offline sessions too. That must wait until this node knows what operators have set.
+    fn apply_queue_limits(&self) {
+        let own = self.configured.lock().iter().map(|(id, settings)| (id.clone(), settings.queue_limits())).collect();
+        self.node.inbox.set_limits(TenantLimits { defaults: self.node.tenants.defaults.queue_limits(), own });
     }
 
     fn own(&self) -> ForClients {
@@ -191,11 +251,9 @@ impl TenantSettings {
         self.node.tenants.groups.store(Arc::new(groups));
     }
 
-    /// Applies the settings whenever they change, and follows the groups of the nodes, until `stop`.
+    /// Follows the groups of the nodes, until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let (mut entries, mut shared) = (self.shared.entries(), ForClients::default());
-        // The settings may have changed since the start.
-        entries.mark_changed();
+        let mut shared = ForClients::default();
         loop {
             let own = self.own();
             if let Some(cluster) = self.cluster.as_ref().filter(|_| own != shared) {
@@ -207,7 +265,6 @@ impl TenantSettings {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(COUNT_EVERY) => self.update_groups(&self.named_groups.lock()),
-                changed = entries.changed() => if changed.is_err() { return } else { self.apply() },
             }
         }
     }

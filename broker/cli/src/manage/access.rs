@@ -3,6 +3,7 @@
 use super::table::{Table, shown};
 use super::{InTenant, escape, output, path, read};
 use crate::CliError;
+use crate::node::CommitArgs;
 use clap::{Args, Subcommand, ValueEnum};
 use management::model::{Ban, BanKind, Banned, ListedBan, NewToken, Token};
 use management::words::{exists_in, moment, now_millis};
@@ -17,6 +18,8 @@ use serde_json::json;
 pub struct BanArgs {
     #[command(subcommand)]
     command: BanCommand,
+    #[command(flatten)]
+    commit: CommitArgs,
     #[command(flatten)]
     access: InTenant,
 }
@@ -89,7 +92,7 @@ impl BanArgs {
     /// # Errors
     /// Fails if the node can't be reached or refuses the request.
     pub fn run(&self) -> Result<(), CliError> {
-        let node = self.access.node()?;
+        let node = self.access.node()?.committing(&self.commit);
         match &self.command {
             BanCommand::List => self.access.print(node.get("/api/v1/bans?allTenants=true")?, |bans: Vec<ListedBan>| {
                 let mut table = Table::new(["tenant", "kind", "value", "ends (UTC)", "by", "why"]);
@@ -145,6 +148,8 @@ pub struct TokenArgs {
     #[command(subcommand)]
     command: TokenCommand,
     #[command(flatten)]
+    commit: CommitArgs,
+    #[command(flatten)]
     access: InTenant,
 }
 
@@ -177,7 +182,7 @@ impl TokenArgs {
     /// # Errors
     /// Fails if the node can't be reached or refuses the request.
     pub fn run(&self) -> Result<(), CliError> {
-        let node = self.access.node_for("/api/v1/tokens")?;
+        let node = self.access.node_for("/api/v1/tokens")?.committing(&self.commit);
         match &self.command {
             TokenCommand::List => self.access.print(node.get("/api/v1/tokens")?, |tokens: Vec<Token>| {
                 let mut table = Table::new(["tenant", "name", "role", "ends (UTC)"]);

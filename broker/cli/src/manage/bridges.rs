@@ -3,6 +3,7 @@
 use super::table::Table;
 use super::{Access, escape, output};
 use crate::CliError;
+use crate::node::CommitArgs;
 use clap::{Args, Subcommand};
 use management::model::Bridge;
 use management::words::size;
@@ -20,6 +21,8 @@ use std::path::PathBuf;
 pub struct BridgesArgs {
     #[command(subcommand)]
     action: Option<Action>,
+    #[command(flatten)]
+    commit: CommitArgs,
     #[command(flatten)]
     access: Access,
 }
@@ -47,7 +50,7 @@ impl BridgesArgs {
     /// Fails if the file has a mistake, or if the asked node can't be reached or refuses the request.
     pub fn run(&self) -> Result<(), CliError> {
         const PATH: &str = "/api/v1/bridges";
-        let api = self.access.node()?;
+        let api = self.access.node()?.committing(&self.commit);
         match &self.action {
             None => self.access.print(api.get(PATH)?, |bridges: Vec<Bridge>| render(&bridges)),
             Some(Action::Set { name, file }) => {

@@ -4,7 +4,7 @@ use super::table::{Table, shown};
 use super::{Access, escape, name_last_backup, output, read};
 use crate::CliError;
 use crate::ask::confirmed;
-use crate::node::Node;
+use crate::node::{CommitArgs, Node};
 use clap::{Args, Subcommand};
 use management::model::{DeletedTenant, Tenant};
 use management::words::{count, grouped, size};
@@ -80,6 +80,8 @@ pub struct TenantArgs {
     #[command(subcommand)]
     command: TenantCommand,
     #[command(flatten)]
+    commit: CommitArgs,
+    #[command(flatten)]
     access: Access,
 }
 
@@ -134,7 +136,7 @@ impl TenantArgs {
     /// Fails if the node can't be reached or refuses the request, or if a deletion is not confirmed or can't be
     /// completed.
     pub fn run(&self) -> Result<(), CliError> {
-        let node = self.access.node()?;
+        let node = self.access.node()?.committing(&self.commit);
         let change = |name: &str, changes: Map<String, Value>| {
             let answer = node.put("/api/v1/tenants", &json!({ "name": name, "settings": changes }))?;
             self.access.print(answer, |tenant: Tenant| settings(&tenant))

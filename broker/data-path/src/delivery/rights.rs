@@ -18,7 +18,7 @@ pub(crate) struct StoredRights(RwLock<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Value of [`Access::generation`](mqtt_auth::Access::generation) for these permissions.
+    /// Value of [`mqtt_auth::Access::generation_of_all`] for these permissions.
     generation: u64,
     clients: HashMap<ClientKey, (ByteString, Vec<Permissions>)>,
 }
@@ -40,7 +40,7 @@ impl Node {
             return false;
         }
         let allows = |rights: &[Permissions]| rights.iter().any(|rights| rights.may_receive(topic));
-        let generation = self.access.generation();
+        let generation = self.access.generation_of_all();
         {
             let known = self.rights.0.read();
             if known.generation == generation

@@ -4,7 +4,7 @@ use crate::testing::{Cluster, Device, clean, persistent, publish};
 use async_trait::async_trait;
 use base_types::{ClientId, QoS, TenantId, TopicName, WallMs};
 use bytes::Bytes;
-use management::model::{Ban, BanKind};
+use management::model::BanKind;
 use mqtt_auth::{
     Access, AccessConfig, Anonymous, Answer, ConnectInfo, Grant, HashCost, Provider, ProviderSpec, Refusal, Rights,
     Rules, UserName, Users, hash_password,
@@ -101,14 +101,7 @@ async fn the_same_user_of_two_providers_has_one_session() {
 #[tokio::test]
 async fn a_ban_applies_to_the_verified_user_name() {
     let cluster = start(true).await;
-    let ban = |value: &str| Ban {
-        kind: BanKind::User,
-        value: value.into(),
-        until_millis: None,
-        why: String::new(),
-        by: String::new(),
-    };
-    cluster.members[0].node.bans.replace(vec![(TenantId::default(), ban("bob"))]);
+    cluster.members[0].node.bans.set(&TenantId::default(), BanKind::User, "bob", Some(WallMs(u64::MAX)));
     let connect = |badge| with_badge(clean(Version::V5, "c"), badge);
     assert_eq!(refusal(&cluster, connect("badge:bob")).await, ReasonCode::Banned);
     assert_eq!(refusal(&cluster, connect("badge:ann")).await, ReasonCode::Success);
@@ -162,14 +155,7 @@ async fn tokens_and_bans_end_by_the_date_after_it_was_corrected() {
     let cluster = start(true).await;
     let node = &cluster.members[0].node;
     let end = |after: Duration| node.clock.wall().plus_secs(after.as_secs()).0;
-    let ban = Ban {
-        kind: BanKind::Client,
-        value: "c".into(),
-        until_millis: Some(end(HOUR)),
-        why: String::new(),
-        by: String::new(),
-    };
-    node.bans.replace(vec![(TenantId::default(), ban)]);
+    node.bans.set(&TenantId::default(), BanKind::Client, "c", Some(WallMs(end(HOUR))));
     let connect = |end: u64| {
         let password = Some(Bytes::from(format!("badge:ann:@{end}")));
         Connect { username: Some("whoever".into()), password, ..clean(Version::V5, "c") }

@@ -5,19 +5,13 @@ use super::{Management, Role};
 use crate::Problem;
 use crate::access::in_tenant;
 use crate::ask;
-use crate::model::{self, Ban, BanKind, ListedBan, NewToken, Token};
+use crate::model::{self, Ban, BanKind, Changed, ListedBan, NewToken, Token};
 use crate::words::{DEFAULT_TENANT, exists_in};
 use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::Arc;
 use telemetry::{Caller, audit};
-
-/// Maximum size of the bans up to which the token of a tenant can add one, in bytes of JSON. All tenants share the room
-/// for bans.
-const TENANT_BAN_BYTES: usize = 32 << 10;
-/// Maximum number of tokens up to which the token of a tenant can create one. All tenants share the room for tokens.
-const TENANT_TOKENS: usize = 20;
 
 pub(super) fn routes() -> [Route; 7] {
     use Role::{Administer, Operate, View};
@@ -27,20 +21,24 @@ pub(super) fn routes() -> [Route; 7] {
             .in_tenant(),
         Route::new(POST, "/bans", Operate, "Bans a client, a user or an address, and disconnects it")
             .take(async |management, caller, ban| management.ban(&caller, ban).await)
+            .commits()
             .in_tenant(),
         Route::new(DELETE, "/bans", Operate, "Removes a ban")
             .act(async |management, caller, of: Banned| {
-                management.remove_ban(&caller, of.kind, &of.value).await.map(|()| Done { count: 1 })
+                management.remove_ban(&caller, of.kind, &of.value).await.map(Done::one)
             })
+            .commits()
             .in_tenant(),
         Route::new(GET, "/tokens", Administer, "Lists the tokens of this interface").ask(ask::Tokens).in_tenant(),
         Route::new(POST, "/tokens", Administer, "Creates a token; its secret is shown only in this response")
             .take(async |management, caller, token| management.add_token(&caller, token).await)
+            .commits()
             .in_tenant(),
         Route::new(DELETE, "/tokens/{name}", Administer, "Removes a token")
             .act(async |management, caller, of: OneToken| {
-                management.remove_token(&caller, &of.name).await.map(|()| Done { count: 1 })
+                management.remove_token(&caller, &of.name).await.map(Done::one)
             })
+            .commits()
             .in_tenant(),
         Route::new(GET, "/rules", View, "Shows the file with the access rules").ask(ask::Rules),
     ]
@@ -98,30 +96,22 @@ impl Management {
     }
 
     /// Bans a client, a user or an address.
-    pub(crate) async fn ban(&self, caller: &Caller, ban: Ban) -> Result<model::Banned, Problem> {
+    pub(crate) async fn ban(&self, caller: &Caller, ban: Ban) -> Result<Changed<model::Banned>, Problem> {
         let caller = &for_ban(caller, ban.kind)?;
         let ban = Ban { by: caller.name.clone(), ..ban };
-        if self.is_confined {
-            let mut bans = self.ask_here(ask::Bans).await?;
-            bans.retain(|other| (other.kind, &other.value) != (ban.kind, &ban.value));
-            if serde_json::json!(bans).to_string().len() >= TENANT_BAN_BYTES {
-                let kib = TENANT_BAN_BYTES >> 10;
-                return Err(Problem::Conflict(format!("the bans of the tenant have {kib} KiB already; remove one")));
-            }
-        }
         // Afterwards, the clients are no longer connected.
         let hits = self.hits(ban.kind, &ban.value).await;
-        self.ask_here(ask::AddBan(ban.clone())).await?;
+        let changed = self.commit(caller, ask::AddBan(ban.clone())).await?;
         let Ban { kind, value, until_millis: until, why, .. } = ban;
         audit!(self.gate, caller, { until, why, }, "banned the {} {value:?}", kind.name());
-        Ok(hits)
+        Ok(changed.with(hits))
     }
 
     /// Removes the ban of a client, a user or an address.
-    pub(crate) async fn remove_ban(&self, caller: &Caller, kind: BanKind, value: &str) -> Result<(), Problem> {
+    pub(crate) async fn remove_ban(&self, caller: &Caller, kind: BanKind, value: &str) -> Result<Changed<()>, Problem> {
         let caller = &for_ban(caller, kind)?;
-        let was_there: bool = self.ask_here(ask::RemoveBan { kind, value: value.to_owned() }).await?;
-        if !was_there {
+        let removed = self.commit(caller, ask::RemoveBan { kind, value: value.to_owned() }).await?;
+        if !removed.answer {
             let others = if self.is_confined { Vec::new() } else { self.ask_here(ask::AllBans).await? };
             let same = others.into_iter().filter(|it| it.ban.kind == kind && it.ban.value == value);
             let tenants: Vec<_> = same.map(|it| it.tenant.unwrap_or_else(|| DEFAULT_TENANT.to_owned())).collect();
@@ -129,34 +119,32 @@ impl Management {
             return Err(Problem::Absent(format!("the {} {value:?} is not banned{there}", kind.name())));
         }
         audit!(self.gate, caller, {}, "removed the ban of the {} {value:?}", kind.name());
-        Ok(())
+        Ok(removed.with(()))
     }
 
     /// Creates a token for the HTTP interface. It is valid for the tenant of the request, if there is one.
-    pub(crate) async fn add_token(self: &Arc<Self>, caller: &Caller, token: Token) -> Result<NewToken, Problem> {
+    pub(crate) async fn add_token(
+        self: &Arc<Self>,
+        caller: &Caller,
+        token: Token,
+    ) -> Result<Changed<NewToken>, Problem> {
         let (caller, management) = in_tenant(caller.clone(), self, token.tenant.clone())?;
-        if caller.is_confined {
-            let tokens = management.ask_here(ask::Tokens).await?;
-            if tokens.iter().filter(|other| other.name != token.name).count() >= TENANT_TOKENS {
-                return Err(Problem::Conflict(format!("the tenant has {TENANT_TOKENS} tokens already; remove one")));
-            }
-        }
         let token = Token { tenant: caller.tenant.clone(), ..token };
-        let made = management.ask_here(ask::AddToken(token.clone())).await?;
+        let made = management.commit(&caller, ask::AddToken(token.clone())).await?;
         let Token { name, role, until_millis: until, .. } = token;
         audit!(self.gate, &caller, { role, until, }, "created the token {name:?}");
         Ok(made)
     }
 
     /// Removes a token for the HTTP interface.
-    pub(crate) async fn remove_token(&self, caller: &Caller, name: &str) -> Result<(), Problem> {
-        let was_there: bool = self.ask_here(ask::RemoveToken { name: name.to_owned() }).await?;
-        if !was_there {
+    pub(crate) async fn remove_token(&self, caller: &Caller, name: &str) -> Result<Changed<()>, Problem> {
+        let removed = self.commit(caller, ask::RemoveToken { name: name.to_owned() }).await?;
+        if !removed.answer {
             let same = self.ask_here(ask::Tokens).await?.into_iter().filter(|token| token.name == name);
             let tenants: Vec<String> = same.filter_map(|token| token.tenant).collect();
             return Err(Problem::Absent(format!("there is no token {name:?}{}", exists_in(&tenants))));
         }
         audit!(self.gate, caller, {}, "removed the token {name:?}");
-        Ok(())
+        Ok(removed.with(()))
     }
 }

@@ -14,25 +14,27 @@ pub(super) fn routes() -> [Route; 3] {
     [
         Route::new(GET, "/bridges", View, "Lists the bridges with their states and queues")
             .read(async |management, _: NoQuery| Ok(management.bridges().await)),
-        Route::new(PUT, "/bridges", Administer, "Adds or changes a bridge").take(
-            async |management, caller, edit: BridgeEdit| {
+        Route::new(PUT, "/bridges", Administer, "Adds or changes a bridge")
+            .take(async |management, caller, edit: BridgeEdit| {
                 let name = edit.name.clone();
                 let old = management.bridges().await.into_iter().find(|bridge| bridge.name == name);
-                management.ask_here(ask::SetBridge { edit, waiting: old.and_then(|old| old.waiting()) }).await?;
+                let waiting = old.and_then(|old| old.waiting());
+                let changed = management.commit(&caller, ask::SetBridge { edit, waiting }).await?;
                 audit!(management.gate, &caller, {}, "set the bridge {name:?}");
-                Ok(Done { count: 1 })
-            },
-        ),
-        Route::new(DELETE, "/bridges/{name}", Administer, "Removes a bridge with its waiting messages").act(
-            async |management, caller, OneBridge { name }| {
-                let (tenant, client) = management.ask_here(ask::RemoveBridge { name: name.clone() }).await?;
+                Ok(Done::one(changed))
+            })
+            .commits(),
+        Route::new(DELETE, "/bridges/{name}", Administer, "Removes a bridge with its waiting messages")
+            .act(async |management, caller, OneBridge { name }| {
+                let removed = management.commit(&caller, ask::RemoveBridge { name: name.clone() }).await?;
+                let (tenant, client) = removed.answer.clone();
                 // If its leader is missing, the session expires later.
                 ask_all(&*management.of_tenant(tenant, false).cluster, &ask::EndSessions { client_ids: vec![client] })
                     .await;
                 audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
-                Ok(Done { count: 1 })
-            },
-        ),
+                Ok(Done::one(removed))
+            })
+            .commits(),
     ]
 }
 

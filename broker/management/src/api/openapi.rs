@@ -4,6 +4,7 @@
 use super::{BODY_MAX, Content, Management, Parameters, Problem};
 use crate::Ask;
 use crate::access::{enter, open};
+use crate::model::Changed;
 use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::handler::Handler;
 use axum::http::request::Parts;
@@ -22,6 +23,9 @@ use telemetry::{Caller, Role, audit};
 
 /// Path below which the HTTP API has its routes, except for those that are older ([`Route::at_root`]).
 const BASE: &str = "/api/v1";
+
+/// Query parameter with which a request refuses to leave its change pending.
+const REQUIRE_COMMIT: &str = "requireCommit";
 
 /// Method of a route: its name in the OpenAPI document, and in axum.
 #[derive(Clone, Copy)]
@@ -62,6 +66,8 @@ pub(super) struct Route {
     answer: Option<SchemaOf>,
     /// Whether requests can name a tenant.
     is_in_tenant: bool,
+    /// Whether requests can ask for [`REQUIRE_COMMIT`].
+    commits: bool,
     handler: MethodRouter<Arc<Management>>,
 }
 
@@ -74,8 +80,20 @@ impl Route {
         summary: &'static str,
     ) -> Self {
         let (needs, handler) = (needs.into(), MethodRouter::new());
-        let is_in_tenant = false;
-        Self { method, base: BASE, path, needs, summary, query: None, body: None, answer: None, is_in_tenant, handler }
+        let (query, body, answer) = (None, None, None);
+        Self {
+            method,
+            base: BASE,
+            path,
+            needs,
+            summary,
+            query,
+            body,
+            answer,
+            is_in_tenant: false,
+            commits: false,
+            handler,
+        }
     }
 
     /// Answers with what this node answers to `question`.
@@ -170,6 +188,11 @@ impl Route {
         Self { is_in_tenant: true, handler: self.handler.layer(from_fn(take_tenant)), ..self }
     }
 
+    /// Lets requests have the parameter [`REQUIRE_COMMIT`]. The route must respond with [`Changed`].
+    pub(super) fn commits(self) -> Self {
+        Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }
+    }
+
     /// Moves the route out of `/api/v1`. This is only for routes that are older than that path.
     pub(super) fn at_root(self) -> Self {
         Self { base: "", ..self }
@@ -218,6 +241,11 @@ impl Route {
                         lists of events, incidents, tokens and the busiest clients then cover all tenants.";
             parameters.push(json!({ "name": "tenant", "in": "query", "description": text, "required": false, "schema": { "type": "string" } }));
         }
+        if self.commits {
+            let text = "Whether the request fails with status 503 if the change can't be committed now. By default, the \
+                        change becomes pending, and the response has `committed: false`.";
+            parameters.push(json!({ "name": REQUIRE_COMMIT, "in": "query", "description": text, "required": false, "schema": { "type": "boolean" } }));
+        }
         let error = json!({ "$ref": "#/components/responses/Error" });
         let mut answer = json!({ "description": "Done" });
         if let Some(schema) = self.answer {
@@ -245,32 +273,46 @@ struct Tenant(Option<String>);
 
 /// Returns the caller of a request if it may use the route, and the interface for the tenant of the request.
 fn let_in(parts: &mut Parts, management: Arc<Management>, needs: Role) -> Result<(Caller, Arc<Management>), Problem> {
-    match parts.extensions.remove() {
-        Some(Tenant(named)) => enter(parts, &management, needs, named),
-        None => Ok((open(parts, &management, needs)?, management)),
-    }
+    let (caller, management) = match parts.extensions.remove() {
+        Some(Tenant(named)) => enter(parts, &management, needs, named)?,
+        None => (open(parts, &management, needs)?, management),
+    };
+    Ok((Caller { requires_commit: parts.extensions.get::<RequiresCommit>().is_some(), ..caller }, management))
 }
 
-/// Takes the parameter `tenant` out of the query of a request, and hands it to the handler.
-async fn take_tenant(mut request: Request, next: Next) -> Response {
-    request.extensions_mut().insert(Tenant(None));
-    if let Some((rest, tenant)) = split_tenant(request.uri()) {
-        match Uri::try_from(rest) {
-            Ok(uri) => *request.uri_mut() = uri,
-            Err(error) => return Problem::Wrong(error.to_string()).into_response(),
-        }
-        request.extensions_mut().insert(tenant);
+/// Marks a request with [`REQUIRE_COMMIT`].
+#[derive(Clone)]
+struct RequiresCommit;
+
+/// Takes the parameter [`REQUIRE_COMMIT`] out of the query of a request, and hands it to the handler.
+async fn take_require_commit(mut request: Request, next: Next) -> Response {
+    match take_parameter(&mut request, REQUIRE_COMMIT).as_ref().map(Option::as_deref) {
+        Ok(None | Some("false")) => {}
+        Ok(Some("true")) => drop(request.extensions_mut().insert(RequiresCommit)),
+        Ok(Some(_)) => return Problem::Wrong(format!("{REQUIRE_COMMIT}: must be true or false")).into_response(),
+        Err(problem) => return problem.clone().into_response(),
     }
     next.run(request).await
 }
 
-/// Returns a URI without its parameter `tenant`, and this tenant.
-fn split_tenant(uri: &Uri) -> Option<(String, Tenant)> {
-    let parameters = form_urlencoded::parse(uri.query()?.as_bytes());
-    let (tenants, rest): (Vec<_>, Vec<_>) = parameters.partition(|(name, _)| name == "tenant");
-    let (_, tenant) = tenants.into_iter().next_back()?;
+/// Takes the parameter `tenant` out of the query of a request, and hands it to the handler.
+async fn take_tenant(mut request: Request, next: Next) -> Response {
+    match take_parameter(&mut request, "tenant") {
+        Ok(tenant) => drop(request.extensions_mut().insert(Tenant(tenant))),
+        Err(problem) => return problem.into_response(),
+    }
+    next.run(request).await
+}
+
+/// Removes a parameter from the query of a request, and returns its last value.
+fn take_parameter(request: &mut Request, wanted: &str) -> Result<Option<String>, Problem> {
+    let parameters = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
+    let (mut found, rest): (Vec<_>, Vec<_>) = parameters.partition(|(name, _)| name == wanted);
+    let Some(value) = found.pop().map(|(_, value)| value.into_owned()) else { return Ok(None) };
     let rest = form_urlencoded::Serializer::new(String::new()).extend_pairs(rest).finish();
-    Some((format!("{}?{rest}", uri.path()), Tenant(Some(tenant.into_owned()))))
+    let uri = Uri::try_from(format!("{}?{rest}", request.uri().path()));
+    *request.uri_mut() = uri.map_err(|error| Problem::Wrong(error.to_string()))?;
+    Ok(Some(value))
 }
 
 /// Converts the fields of a struct into descriptions of query parameters.
@@ -364,4 +406,11 @@ async fn wrong_method(method: axum::http::Method, uri: Uri) -> Response {
 pub(crate) struct Done {
     /// Number of clients, messages or other objects that were changed.
     pub(super) count: usize,
+}
+
+impl Done {
+    /// Returns the response to a change of one object.
+    pub(super) fn one<T>(changed: Changed<T>) -> Changed<Self> {
+        changed.with(Self { count: 1 })
+    }
 }

@@ -4,7 +4,7 @@ use super::openapi::{DELETE, GET, PUT, Route};
 use super::{Management, Role};
 use crate::access::in_tenant;
 use crate::cluster::ask_all;
-use crate::model::{DeletedTenant, Tenant};
+use crate::model::{Changed, DeletedTenant, Tenant};
 use crate::{Problem, ask};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -18,8 +18,12 @@ pub(super) fn routes() -> [Route; 4] {
     [
         Route::new(GET, "/tenants", View, "Lists the tenants with their usage, quotas and settings").ask(ask::Tenants),
         Route::new(GET, "/tenants/{name}", View, "Shows a tenant").act(show).in_tenant(),
-        Route::new(PUT, "/tenants", Administer, "Changes settings and quotas of a tenant on all nodes").take(change),
-        Route::new(DELETE, "/tenants/{name}", Administer, "Disables a tenant, and deletes all its data").act(delete),
+        Route::new(PUT, "/tenants", Administer, "Changes settings and quotas of a tenant on all nodes")
+            .take(change)
+            .commits(),
+        Route::new(DELETE, "/tenants/{name}", Administer, "Disables a tenant, and deletes all its data")
+            .act(delete)
+            .commits(),
     ]
 }
 
@@ -47,7 +51,7 @@ async fn show(management: Arc<Management>, caller: Caller, OneTenant { name }: O
     management.of_cluster().ask_here(ask::Tenant { name }).await
 }
 
-async fn change(management: Arc<Management>, caller: Caller, change: TenantChange) -> Result<Tenant, Problem> {
+async fn change(management: Arc<Management>, caller: Caller, change: TenantChange) -> Result<Changed<Tenant>, Problem> {
     let TenantChange { name, settings } = change;
     let text = |(key, value): (String, Value)| match value {
         Value::Null => Ok((key, None)),
@@ -56,7 +60,7 @@ async fn change(management: Arc<Management>, caller: Caller, change: TenantChang
         Value::Array(_) | Value::Object(_) => Err(Problem::Wrong(format!("{key}: must be a single value"))),
     };
     let changes = settings.into_iter().map(text).collect::<Result<BTreeMap<_, _>, _>>()?;
-    let tenant = management.ask_here(ask::ChangeTenant { name: name.clone(), changes: changes.clone() }).await?;
+    let tenant = management.commit(&caller, ask::ChangeTenant { name: name.clone(), changes: changes.clone() }).await?;
     let each =
         changes.iter().map(|(key, value)| value.as_ref().map_or(format!("unset {key}"), |it| format!("{key}={it}")));
     let changed = each.collect::<Vec<_>>().join(", ");
@@ -68,13 +72,14 @@ async fn delete(
     management: Arc<Management>,
     caller: Caller,
     OneTenant { name }: OneTenant,
-) -> Result<DeletedTenant, Problem> {
-    management.ask_here(ask::DisableTenant { name: name.clone() }).await?;
+) -> Result<Changed<DeletedTenant>, Problem> {
+    let disabled = management.commit(&caller, ask::DisableTenant { name: name.clone() }).await?;
     // If a node does not answer, its sessions are left, and the next question finds that out.
     let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;
     let sessions = ended.all.iter().map(|(_, sessions)| sessions).sum();
-    let deleted = DeletedTenant { sessions, ..management.ask_here(ask::DeleteTenant { name: name.clone() }).await? };
+    let Changed { answer, warning, .. } = management.commit(&caller, ask::DeleteTenant { name: name.clone() }).await?;
+    let deleted = DeletedTenant { sessions, ..answer };
     let part = if deleted.is_unfinished { "a part of " } else { "" };
     audit!(management.gate, &caller, { sessions, }, "deleted {part}the tenant {name:?}");
-    Ok(deleted)
+    Ok(Changed::new(deleted, warning.or(disabled.warning)))
 }

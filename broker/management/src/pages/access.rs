@@ -3,7 +3,7 @@
 use super::{Actor, Administrator, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::ask;
 use crate::findings::Grade;
-use crate::model::{Ban, BanKind, ListedBan, NewToken, Token};
+use crate::model::{Ban, BanKind, Changed, ListedBan, NewToken, Token};
 use crate::words::{count, filters, list, now_millis};
 use crate::{Management, Problem};
 use askama::Template;
@@ -59,6 +59,18 @@ pub(super) struct Did {
     pub(super) value: String,
 }
 
+/// Value of [`Did::did`] after a change that is not committed.
+pub(super) const PENDING: &str = "pending";
+pub(super) const PENDING_NOTICE: &str = "The change is not committed, because this node has no quorum. It is in force \
+    here, and is committed when the quorum returns. If this node is lost first, repeat the change.";
+
+impl<T> Changed<T> {
+    /// Returns the value of [`Did::did`] for this change.
+    pub(super) fn did<'a>(&self, action: &'a str) -> &'a str {
+        if self.warning.is_some() { PENDING } else { action }
+    }
+}
+
 /// Query parameter with the kind of a new ban that has hit nobody.
 #[derive(Deserialize)]
 pub(super) struct Missed {
@@ -88,6 +100,7 @@ pub(super) async fn bans(
             }
         }),
         "remove" => Some(format!("{value} is no longer banned.")),
+        PENDING => Some(PENDING_NOTICE.to_owned()),
         _ => None,
     };
 
@@ -115,19 +128,22 @@ pub(super) async fn change_bans(
 ) -> Result<Redirect, Failure> {
     let (kind, value) = (form.kind()?, form.value.trim().to_owned());
     let mut missed = "";
-    if what == "remove" {
-        management.remove_ban(&caller, kind, &value).await?;
+    let did = if what == "remove" {
+        let removed = management.remove_ban(&caller, kind, &value).await?;
         if !client.is_empty() {
-            return Ok(Redirect::to(&link("/ui/client", &[("id", &client), ("did", "unban")])));
+            return Ok(Redirect::to(&link("/ui/client", &[("id", &client), ("did", removed.did("unban"))])));
         }
+        removed.did(&what)
     } else {
         let until_millis = ban_time(&form.hours)?;
         let ban = Ban { kind, value: value.clone(), until_millis, why: form.why, by: String::new() };
-        if management.ban(&caller, ban).await?.clients == Some(0) {
+        let added = management.ban(&caller, ban).await?;
+        if added.answer.clients == Some(0) {
             missed = kind.name();
         }
-    }
-    Ok(Redirect::to(&link("/ui/bans", &[("did", &what), ("value", &value), ("missed", missed)])))
+        added.did(&what)
+    };
+    Ok(Redirect::to(&link("/ui/bans", &[("did", did), ("value", &value), ("missed", missed)])))
 }
 
 #[derive(Template)]
@@ -146,7 +162,11 @@ pub(super) async fn tokens(
     Query(Did { did, value }): Query<Did>,
 ) -> Result<Html<String>, Failure> {
     let mut shown = management.tokens_page(&visitor).await?;
-    shown.frame.done = (did == "remove").then(|| format!("The token {value} was removed."));
+    shown.frame.done = match did.as_str() {
+        "remove" => Some(format!("The token {value} was removed.")),
+        PENDING => Some(PENDING_NOTICE.to_owned()),
+        _ => None,
+    };
     Ok(page(&shown))
 }
 
@@ -168,12 +188,13 @@ pub(super) async fn change_tokens(
     Form(ChangedToken { r#do: what, name, role, hours }): Form<ChangedToken>,
 ) -> Result<Response, Failure> {
     if what == "remove" {
-        management.remove_token(&caller, &name).await?;
-        return Ok(Redirect::to(&link("/ui/tokens", &[("did", "remove"), ("value", &name)])).into_response());
+        let did = management.remove_token(&caller, &name).await?.did("remove");
+        return Ok(Redirect::to(&link("/ui/tokens", &[("did", did), ("value", &name)])).into_response());
     }
     let token = Token { name: name.trim().to_owned(), role, until_millis: ban_time(&hours)?, tenant: None };
-    let NewToken { token: secret } = management.add_token(&caller, token).await?;
+    let Changed { answer: NewToken { token: secret }, warning, .. } = management.add_token(&caller, token).await?;
     let mut shown = management.tokens_page(&visitor).await?;
+    shown.frame.done = warning.map(|_| PENDING_NOTICE.to_owned());
     shown.made = Some((name, secret));
     Ok(([(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))], page(&shown)).into_response())
 }

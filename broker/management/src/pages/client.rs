@@ -1,7 +1,7 @@
 //! Dashboard page about one client: its connection, its session, and what has happened to it, also if it never got in.
 //! On this page, an operator can disconnect the client, ban it, remove its bans, and end its session.
 
-use super::access::{BanForm, DURATIONS, ban_time};
+use super::access::{BanForm, DURATIONS, PENDING, PENDING_NOTICE, ban_time};
 use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
 use crate::api::Change;
 
@@ -92,6 +92,7 @@ pub(super) async fn show(
         "end" => Some(format!("The session of {client} was deleted.")),
         "ban" => Some(format!("{client} is banned.")),
         "unban" => Some("The ban was removed.".to_owned()),
+        PENDING => Some(PENDING_NOTICE.to_owned()),
         _ => None,
     };
     let more_events = if events.len() > EVENTS { link("/ui/events", &[("search", &client)]) } else { String::new() };
@@ -170,7 +171,7 @@ pub(super) async fn act(
     Query(Wanted { id: client, .. }): Query<Wanted>,
     Form(action): Form<Action>,
 ) -> Result<Redirect, Failure> {
-    let did = action.r#do.as_str();
+    let mut did = action.r#do.as_str();
     let change = match did {
         "ban" => None,
         "end" if action.sure.is_none() => {
@@ -185,7 +186,8 @@ pub(super) async fn act(
     if is_banned {
         let why = if action.form.why.is_empty() { "banned in the dashboard" } else { &action.form.why }.to_owned();
         let (value, until_millis) = (client.clone(), ban_time(&action.form.hours)?);
-        management.ban(&caller, Ban { kind: BanKind::Client, value, until_millis, why, by: String::new() }).await?;
+        let ban = Ban { kind: BanKind::Client, value, until_millis, why, by: String::new() };
+        did = management.ban(&caller, ban).await?.did(if change == Some(Change::EndSession) { did } else { "ban" });
     }
     if let Some(change) = change {
         let changed = management.change_clients(&caller, change, vec![client.clone()]).await;
@@ -194,6 +196,5 @@ pub(super) async fn act(
             changed?;
         }
     }
-    let did = if is_banned && change != Some(Change::EndSession) { "ban" } else { did };
     Ok(Redirect::to(&link("/ui/client", &[("id", &client), ("did", did)])))
 }

@@ -1,6 +1,6 @@
 //! Dashboard page with the users who may connect over MQTT.
 
-use super::access::Did;
+use super::access::{Did, PENDING, PENDING_NOTICE};
 use super::{Administrator, Failure, Frame, InTenant, Visitor, link, show as page};
 
 use crate::api::{add_user, change_user, remove_user};
@@ -45,6 +45,7 @@ pub(super) async fn show(
     frame.done = match did.as_str() {
         "save" => Some(format!("The user {value} was saved.")),
         "remove" => Some(format!("The user {value} was removed.")),
+        PENDING => Some(PENDING_NOTICE.to_owned()),
         _ => None,
     };
     let names: Option<Vec<String>> = management.ask_here(ask::Users).await?;
@@ -74,17 +75,16 @@ pub(super) async fn change(
     InTenant(Administrator(caller), management): InTenant<Administrator>,
     Form(ChangedUser { r#do: what, name, password }): Form<ChangedUser>,
 ) -> Result<Redirect, Failure> {
-    if what == "remove" {
-        remove_user(Arc::clone(&management), caller, name.clone()).await?;
+    let changed = if what == "remove" {
+        remove_user(Arc::clone(&management), caller, name.clone()).await?
     } else {
-        let names: Option<Vec<String>> = management.ask_here(ask::Users).await?;
-        let is_known = names.is_some_and(|names| names.contains(&name));
+        let is_known = management.ask_here(ask::User { name: name.clone() }).await.is_ok();
         let (password, is_random, password_hash, acl) = (Some(Hidden(password)), false, None, None);
         let user = UserEdit { name: name.clone(), password, is_random, password_hash, acl };
         match is_known {
             true => change_user(management, caller, user).await?,
             false => add_user(management, caller, user).await?,
-        };
-    }
-    Ok(Redirect::to(&link("/ui/users", &[("did", &what), ("value", &name)])))
+        }
+    };
+    Ok(Redirect::to(&link("/ui/users", &[("did", changed.did(&what)), ("value", &name)])))
 }

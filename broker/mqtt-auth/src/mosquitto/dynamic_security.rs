@@ -281,10 +281,6 @@ impl Accounts for DynamicSecurity {
     fn has(&self, name: &str) -> bool {
         self.0.users.contains_key(name)
     }
-
-    fn hashes(&self) -> Box<dyn Iterator<Item = &str> + '_> {
-        Box::new(self.0.users.values().filter_map(|user| user.hash.as_deref()))
-    }
 }
 
 #[cfg(test)]

@@ -203,6 +203,12 @@ macro_rules! client_settings {
                 /// Tenant quota for inbound bandwidth across the cluster. Clients that send faster are throttled, not
                 /// disconnected. 0: no limit.
                 total_inbound_bytes_per_second: u64 = 0, "TotalInboundBytesPerSecond" in 0..=u64::MAX, "B/s";
+                /// Number of users up to which the tenant's own API tokens can add more. 0: no limit.
+                max_users: u32 = 5000, "MaxUsers" in 0..=4_294_967_295, "users";
+                /// The same limit for API tokens.
+                max_api_tokens: u32 = 20, "MaxApiTokens" in 0..=4_294_967_295, "tokens";
+                /// The same limit for bans.
+                max_bans: u32 = 1000, "MaxBans" in 0..=4_294_967_295, "bans";
             }
         }
     };

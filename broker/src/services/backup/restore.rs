@@ -18,7 +18,6 @@ use management::AskError;
 use management::Condition;
 use management::model::{Restore, RestoreEnd, Restored, ToRestore};
 use management::words::{count, list};
-use mqtt_auth::Account;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::iter::successors;
@@ -188,7 +187,7 @@ impl Backups {
     /// Returns whether the cluster has only what clients have stored after the moment `backup`, because they were back
     /// before the operator.
     fn has_only_newer_data(&self, backup: WallMs) -> bool {
-        let is_untouched = self.users.users.names().is_empty() && Progress::all(&self.notes).is_empty();
+        let is_untouched = Progress::all(&self.notes).is_empty();
         let mut has_older = self.oldest_session().is_some_and(|oldest| oldest <= backup);
         let read = self.node.retain.snapshot(&mut |retained| retained.has_older(backup).map(|it| has_older |= it));
         is_untouched && self.notes.get(RESTORED).value.is_null() && read.is_ok() && !has_older
@@ -216,13 +215,14 @@ impl Backups {
             let why = format!("{} did not answer, so it is not known whether the cluster is empty", list(&silent));
             return Err(AskError::Failed(why));
         }
+        let users = self.count_users().await?;
         let found = [
             count(sessions, "session"),
             count(node.retain.topic_count() as u64, "retained message"),
-            count(self.users.users.names().len() as u64, "user"),
+            count(users, "user"),
         ];
         let found: Vec<String> = found.into_iter().filter(|found| !found.starts_with("0 ")).collect();
-        if found.is_empty() || self.has_only_newer_data(backup) {
+        if found.is_empty() || users == 0 && self.has_only_newer_data(backup) {
             return Ok(());
         }
         let begun = self.restoring().filter(Progress::is_whole);
@@ -287,51 +287,6 @@ impl Backups {
             self.node.inbox.import_will(client, (source, number, connection), will)
         })
         .await?;
-        Ok(added)
-    }
-
-    /// Adds users, bans, tokens and settings of tenants, except for existing ones, which stay as they are.
-    async fn restore_settings(&self, settings: Vec<(SettingKind, String, Value)>) -> Result<Restored, AskError> {
-        if settings.is_empty() {
-            return Ok(Restored::default());
-        }
-        let (mut users, mut bans, mut tokens, mut tenants) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let now = self.node.calendar.wall().0;
-        for (kind, key, value) in settings {
-            if value["untilMillis"].as_u64().is_some_and(|until| until <= now) {
-                continue;
-            }
-            match kind {
-                SettingKind::Ban => bans.push((key, value)),
-                SettingKind::Token => tokens.push((key, value)),
-                SettingKind::Tenant => tenants.push((key, value)),
-                SettingKind::User if self.users.users.last_change(&key).is_some_and(|it| it.account.is_some()) => {}
-                SettingKind::User => {
-                    let account: Result<Account, _> = serde_json::from_value(value);
-                    let account = account.map_err(|error| error.to_string()).and_then(|account| {
-                        Account::new(account.hash(), account.acl().cloned()).map(|_| account).map_err(str::to_owned)
-                    });
-                    let wrong = |why| AskError::Refused(format!("the user {key:?} in the backup is not valid: {why}"));
-                    users.push((key.clone(), Some(account.map_err(wrong)?)));
-                }
-            }
-        }
-        let missing = |existing: &SharedSettings, wanted: &[(String, Value)]| {
-            wanted.iter().filter(|(key, _)| existing.get(key).value.is_null()).count() as u64
-        };
-        let added = Restored {
-            users: users.len() as u64,
-            bans: missing(&self.bans, &bans),
-            tokens: missing(&self.tokens, &tokens),
-            settings: missing(&self.tenants, &tenants),
-            ..Restored::default()
-        };
-        if !users.is_empty() {
-            self.users.change(users).await.map_err(not_agreed)?;
-        }
-        self.tenants.add(tenants).await.map_err(not_agreed)?;
-        self.bans.add(bans).await.map_err(not_agreed)?;
-        Arc::clone(&self.tokens).add(tokens).await.map_err(not_agreed)?;
         Ok(added)
     }
 

@@ -67,13 +67,15 @@ pub struct Holder {
     pub role: Role,
     /// The only tenant for which the token is valid; `None` if it is valid for the whole cluster.
     pub tenant: Option<String>,
+    /// Tells the token from earlier and later ones with its name; `None` for the node's own tokens.
+    pub version: Option<(u64, u64)>,
 }
 
 impl Holder {
     /// Returns the holder of a token for the whole cluster.
     #[must_use]
     pub fn of_cluster(name: &str, role: Role) -> Self {
-        Self { name: name.to_owned(), role, tenant: None }
+        Self { name: name.to_owned(), role, tenant: None, version: None }
     }
 }
 
@@ -90,6 +92,10 @@ pub struct Caller {
     pub tenant: Option<String>,
     /// Whether the token is valid only for `tenant`.
     pub is_confined: bool,
+    /// See [`Holder::version`].
+    pub token_version: Option<(u64, u64)>,
+    /// Whether the request asks that a change fails if it can't be committed now.
+    pub requires_commit: bool,
 }
 
 impl fmt::Display for Caller {
@@ -112,6 +118,12 @@ pub trait Tokens: Send + Sync {
     fn find_login(&self, login: &str) -> Option<Holder> {
         let _ = login;
         None
+    }
+
+    /// Returns whether a tenant is disabled. Its tokens can then only read.
+    fn is_disabled(&self, tenant: &str) -> bool {
+        let _ = tenant;
+        false
     }
 
     /// Logs a browser in with a valid token, and returns the id of the login.
@@ -159,6 +171,11 @@ pub enum Denied {
         /// Tenant of the token.
         tenant: String,
     },
+    /// The caller's token is valid for a disabled tenant, and the request does more than read.
+    Disabled {
+        /// Tenant of the token.
+        tenant: String,
+    },
 }
 
 impl fmt::Display for Denied {
@@ -183,6 +200,7 @@ impl fmt::Display for Denied {
                 f,
                 "the token is valid only for the tenant {tenant:?}, but this request needs a token for the whole cluster"
             ),
+            Self::Disabled { tenant } => write!(f, "the tenant {tenant:?} is disabled, so its tokens can only read"),
             Self::Role { name, has, needs } => {
                 write!(
                     f,
@@ -280,12 +298,29 @@ impl Gate {
         if caller.role < needs {
             return Err(Denied::Role { name: caller.name, has: caller.role, needs });
         }
-        Ok(caller)
+        let is_disabled = |tenant: &&String| self.tokens.get().is_some_and(|tokens| tokens.is_disabled(tenant));
+        match caller.tenant.as_ref().filter(|_| needs > Role::View).filter(is_disabled) {
+            Some(tenant) => Err(Denied::Disabled { tenant: tenant.clone() }),
+            None => Ok(caller),
+        }
+    }
+
+    /// Returns whether the access of a request depends on the tokens that operators have created.
+    #[must_use]
+    pub fn depends_on_stored_tokens(&self, headers: &HeaderMap) -> bool {
+        let holder = match bearer(headers) {
+            Some(token) => self.find(token),
+            None if login_of(headers).is_some() => self.find_login(headers),
+            None => return false,
+        };
+        holder.is_none_or(|holder| holder.version.is_some())
     }
 
     fn caller(&self, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
-        let caller =
-            |Holder { name, role, tenant }| Caller { name, address, role, is_confined: tenant.is_some(), tenant };
+        let caller = |Holder { name, role, tenant, version }| {
+            let (is_confined, token_version) = (tenant.is_some(), version);
+            Caller { name, address, role, tenant, is_confined, token_version, requires_commit: false }
+        };
         // A caller whose token has ended must not get more rights than before, so a wrong token is always refused.
         if let Some(token) = bearer(headers) {
             return self.find(token).map(caller).ok_or(Denied::NeedsToken);

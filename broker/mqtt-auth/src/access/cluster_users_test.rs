@@ -1,0 +1,162 @@
+//! Tests of the users of the cluster.
+
+use super::*;
+use crate::{Account, UserSource, UsersUnavailable};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+type Stored = BTreeMap<(TenantId, String), String>;
+
+/// Stored users; `None` while they can't be read.
+#[derive(Clone)]
+struct Source(Arc<Mutex<Option<Stored>>>);
+
+impl Source {
+    fn read<T>(&self, with: impl FnOnce(&Stored) -> T) -> Result<T, UsersUnavailable> {
+        self.0.lock().as_ref().map(with).ok_or(UsersUnavailable)
+    }
+}
+
+impl UserSource for Source {
+    fn get(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable> {
+        self.read(|users| users.get(&(tenant.clone(), name.to_owned())).cloned())
+    }
+
+    fn near(&self, _: &TenantId, _: &str) -> Result<Option<String>, UsersUnavailable> {
+        self.read(|users| users.values().next().cloned())
+    }
+
+    fn tenants(&self, _: usize) -> Result<Vec<TenantId>, UsersUnavailable> {
+        self.read(|users| users.keys().map(|(tenant, _)| tenant.clone()).collect())
+    }
+}
+
+/// A node that also has the user ann in a file, with the password `file`.
+struct Node {
+    access: Access,
+    users: ClusterUsers,
+    source: Source,
+    _files: Files,
+}
+
+impl Node {
+    fn new(rules: Option<&str>) -> Self {
+        let (users, source) = (ClusterUsers::default(), Source(Arc::new(Mutex::new(Some(Stored::new())))));
+        users.read_from(source.clone());
+        let mut files = Files::new(&[("ann", "file")], rules);
+        files.config.providers.insert(0, ProviderSpec { name: "clusterUsers".into(), options: json!({}) });
+        files.config.cluster_users = users.clone();
+        Self { access: files.open(), users, source, _files: files }
+    }
+
+    /// Returns whether connected clients have to be checked again.
+    fn store(&self, login: &str, json: Option<String>) -> bool {
+        let (tenant, name) = ClusterUsers::split_login(login).unwrap_or((TenantId::default(), login));
+        let id = (tenant, name.to_owned());
+        match json {
+            Some(json) => self.source.0.lock().as_mut().unwrap().insert(id.clone(), json),
+            None => self.source.0.lock().as_mut().unwrap().remove(&id),
+        };
+        self.users.changed(Some(&[id]))
+    }
+
+    fn set(&self, login: &str, password: &str, acl: Option<Value>) -> bool {
+        let hash = hash_password(password.as_bytes(), HashCost::minimal()).unwrap();
+        self.store(login, Some(Account::new(&hash, acl).unwrap().to_json()))
+    }
+
+    async fn connect(&self, login: &str, password: &'static str) -> Result<Principal, Refusal> {
+        match self.access.login(&connect(Some(login), password, HERE)).await {
+            Decision::Accept(grant, accepted) => Ok(Principal {
+                tenant: grant.tenant,
+                user: grant.user,
+                accepted: Some(accepted),
+                ..principal(None, "c")
+            }),
+            Decision::Refuse(refusal) => Err(refusal),
+            Decision::Continue(_) => unreachable!(),
+        }
+    }
+
+    fn may_publish(&self, client: &Principal, name: &str) -> bool {
+        self.access.permissions(client).may_publish(&topic(name), Q1, false)
+    }
+}
+
+#[tokio::test]
+async fn a_name_in_the_cluster_and_in_a_file_belongs_to_the_cluster() {
+    let node = Node::new(None);
+    let logs_in = async |name, password| node.connect(name, password).await.map(drop);
+    assert!(node.users.is_in_use());
+    assert_eq!([logs_in("ann", "file").await, logs_in("ann", "cluster").await], [Ok(()), Err(Refusal::BadCredentials)]);
+    // The change is in force at once, also for a password that was wrong a moment ago.
+    node.set("ann", "cluster", None);
+    node.set("bob", "b", None);
+    assert_eq!([logs_in("ann", "file").await, logs_in("ann", "cluster").await], [Err(Refusal::BadCredentials), Ok(())]);
+    assert_eq!(logs_in("bob", "b").await, Ok(()));
+    node.store("ann", None);
+    node.store("bob", None);
+    assert_eq!([logs_in("ann", "file").await, logs_in("bob", "b").await], [Ok(()), Err(Refusal::BadCredentials)]);
+}
+
+#[tokio::test]
+async fn users_of_the_cluster_have_their_own_rules_or_those_of_the_node() {
+    let node = Node::new(Some("rules: [{allow: publish, topics: 'node'}]"));
+    node.set("own", "x", Some(json!({ "pub": ["own/%u"] })));
+    node.set("both", "x", Some(json!([{ "permission": "allow", "action": "publish", "topic": "own/%u" }])));
+    node.set("plain", "x", None);
+    for (user, may) in [("own", [true, false]), ("both", [true, true]), ("plain", [false, true])] {
+        for client in [node.connect(user, "x").await.unwrap(), principal(Some(user), "c")] {
+            assert_eq!([&format!("own/{user}"), "node"].map(|topic| node.may_publish(&client, topic)), may, "{user}");
+        }
+    }
+    let before = node.access.generation_of_all();
+    node.store("own", None);
+    assert!(node.access.generation_of_all() > before);
+    assert!(!node.access.permissions(&principal(Some("own"), "c")).may_connect());
+}
+
+#[tokio::test]
+async fn only_new_rights_of_a_connected_user_make_clients_compile_their_rules_again() {
+    let (node, rules) = (Node::new(None), |topic| Some(json!({ "pub": [topic] })));
+    node.set("acme/bob", "x", rules("a"));
+    let (bob, before) = (node.connect("acme/bob", "x").await.unwrap(), node.access.generation());
+    assert!(!node.set("acme/eve", "x", None) && !node.set("acme/bob", "new", rules("a")) && !node.users.changed(None));
+    assert!(node.access.generation() == before && node.may_publish(&bob, "a"));
+
+    assert!(node.set("acme/bob", "new", rules("b")) && node.access.generation() > before);
+    assert_eq!(["a", "b"].map(|topic| node.may_publish(&bob, topic)), [false, true]);
+    assert!(node.store("acme/bob", None) && !node.access.permissions(&bob).may_connect());
+    drop(bob);
+    assert!(!node.set("acme/bob", "x", None), "the user has left the memory with its last client");
+}
+
+#[tokio::test]
+async fn a_user_of_a_tenant_logs_in_only_with_the_name_of_the_tenant() {
+    let node = Node::new(None);
+    node.set("bob", "x", None);
+    assert!(!node.access.has_tenants());
+    node.set("acme/eve", "x", None);
+    let eve = node.connect("acme/eve", "x").await.unwrap();
+    assert_eq!((eve.tenant.as_str(), eve.user.as_deref()), ("acme", Some("eve")));
+    assert_eq!(
+        ["acme/eve", "acme/bob", "bob"].map(|it| node.access.tenant_of_login(it)),
+        [Some(eve.tenant), None, None]
+    );
+    for login in ["eve", "acme\0eve", "acme/bob", "default/bob"] {
+        assert_eq!(node.connect(login, "x").await.err(), Some(Refusal::BadCredentials), "{login:?}");
+    }
+}
+
+#[tokio::test]
+async fn users_that_cannot_be_read_do_not_log_in_but_stay_connected() {
+    let node = Node::new(None);
+    node.set("bob", "x", None);
+    let bob = node.connect("bob", "x").await.unwrap();
+    node.store("ann", Some("damaged".to_owned()));
+    assert_eq!(node.connect("ann", "file").await.err(), Some(Refusal::BadCredentials));
+
+    *node.source.0.lock() = None;
+    assert!(!node.users.changed(None) && node.may_publish(&bob, "a"));
+    assert_eq!(node.connect("bob", "x").await.err(), Some(Refusal::Unavailable));
+}

@@ -1,0 +1,105 @@
+//! The rights of the users who are connected to this node. All connections of a user share one entry, which ends with
+//! the last of them.
+
+use super::{Account, UserSource, UsersUnavailable};
+use crate::watched_file::digest;
+use crate::{Rights, Standing};
+use base_types::TenantId;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+type UserId = (TenantId, String);
+
+#[derive(Debug, Default)]
+pub(super) struct ConnectedUsers(Mutex<HashMap<UserId, Weak<ConnectedUser>>>);
+
+/// The current rights of a connected user.
+#[derive(Debug)]
+pub(crate) struct ConnectedUser {
+    id: UserId,
+    /// Locked while the user is read, so that an older read never replaces a newer one.
+    state: Mutex<State>,
+    all: Weak<ConnectedUsers>,
+}
+
+#[derive(Debug)]
+enum State {
+    Unread,
+    /// The user was removed, or is unreadable.
+    Gone,
+    Present {
+        rights: Rights,
+        rules_digest: Option<String>,
+    },
+}
+
+impl ConnectedUsers {
+    /// Registers the user before it reads it, so that no change is missed in between.
+    pub(super) fn get_or_load(
+        self: &Arc<Self>,
+        source: &dyn UserSource,
+        tenant: &TenantId,
+        name: &str,
+    ) -> Result<Arc<ConnectedUser>, UsersUnavailable> {
+        let id = (tenant.detached(), name.to_owned());
+        let user = {
+            let mut users = self.0.lock();
+            users.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let state = Mutex::new(State::Unread);
+                let user = Arc::new(ConnectedUser { id: id.clone(), state, all: Arc::downgrade(self) });
+                users.insert(id, Arc::downgrade(&user));
+                user
+            })
+        };
+        let mut state = user.state.lock();
+        if matches!(*state, State::Unread) {
+            user.read(source, &mut state)?;
+        }
+        drop(state);
+        Ok(user)
+    }
+
+    /// Reads the listed users again, or all. Returns whether the rights of a connected one have changed.
+    pub(super) fn reload(&self, source: &dyn UserSource, only: Option<&[UserId]>) -> bool {
+        let users: Vec<_> = match only {
+            Some(ids) => ids.iter().filter_map(|id| self.0.lock().get(id)?.upgrade()).collect(),
+            None => self.0.lock().values().filter_map(Weak::upgrade).collect(),
+        };
+        // A user who can't be read now keeps the last rights.
+        users.iter().filter(|user| user.read(source, &mut user.state.lock()) == Ok(true)).count() > 0
+    }
+}
+
+impl ConnectedUser {
+    pub(crate) fn standing(&self) -> Standing {
+        match &*self.state.lock() {
+            State::Present { rights, .. } => Standing::Listed(rights.clone()),
+            State::Unread | State::Gone => Standing::Unknown,
+        }
+    }
+
+    /// Updates `state`, and returns whether the rights have changed.
+    fn read(&self, source: &dyn UserSource, state: &mut State) -> Result<bool, UsersUnavailable> {
+        let Some(account) = source.get(&self.id.0, &self.id.1)?.as_deref().and_then(Account::from_json) else {
+            return Ok(matches!(std::mem::replace(state, State::Gone), State::Present { .. }));
+        };
+        let digest = account.acl().map(|rules| digest(&rules.to_string()));
+        if matches!(state, State::Present { rules_digest, .. } if *rules_digest == digest) {
+            return Ok(false);
+        }
+        *state = State::Present { rights: account.rights(), rules_digest: digest };
+        Ok(true)
+    }
+}
+
+impl Drop for ConnectedUser {
+    fn drop(&mut self) {
+        let Some(all) = self.all.upgrade() else { return };
+        let mut users = all.0.lock();
+        // The user may have connected again already.
+        if users.get(&self.id).is_some_and(|user| user.strong_count() == 0) {
+            users.remove(&self.id);
+        }
+    }
+}

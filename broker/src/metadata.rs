@@ -1,0 +1,159 @@
+//! Runs the tables with users, API tokens, bans, tenant settings and bridges on this node
+//! (`docs/decisions/metadata.md`). The crate `metadata-store` has the tables; this module connects them to gossip, to
+//! the node's conditions, and to the files of earlier releases.
+
+mod gossiped;
+mod migration;
+mod pending;
+pub(crate) mod released;
+mod users;
+
+use crate::cluster::Membership;
+use base_kv::{Host, Range};
+use base_rpc::Mesh;
+use base_task::service;
+use hermod_data_path::delivery::node::Node;
+use management::Condition;
+use management::model::Alarm;
+use metadata_store::{Feed, Store, View};
+use migration::Migration;
+use mqtt_auth::ClusterUsers;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Interval between two checks whether this node has to catch up, or has changes to commit.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before the next attempt to catch up.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The tables on this node.
+pub(crate) struct Metadata {
+    pub(crate) store: Arc<Store>,
+    node: Arc<Node>,
+    range: Range,
+    membership: Option<Arc<Membership>>,
+    migration: Migration,
+    /// Notified when the view has become unavailable.
+    fell_behind: Notify,
+    /// Whether the first attempt to catch up has ended.
+    has_tried: watch::Sender<bool>,
+}
+
+/// Components of this node that [`Metadata::start`] needs.
+pub(crate) struct Parts<'a> {
+    pub(crate) node: &'a Arc<Node>,
+    pub(crate) host: &'a Arc<Host>,
+    /// Range that has the tables.
+    pub(crate) range: Range,
+    pub(crate) feed: Feed,
+    pub(crate) mesh: &'a Arc<dyn Mesh>,
+    pub(crate) membership: Option<&'a Arc<Membership>>,
+    pub(crate) data_dir: &'a Path,
+    pub(crate) users: ClusterUsers,
+}
+
+impl Metadata {
+    /// Puts the rows on this node's disk into force, and keeps them up to date until `stop`.
+    pub(crate) fn start(parts: Parts<'_>, stop: &CancellationToken) -> Arc<Self> {
+        let Parts { node, host, range, feed, mesh, membership, data_dir, users } = parts;
+        let clock = Arc::clone(&node.calendar);
+        let store = Arc::new(Store::open(Arc::new(range.clone()), feed, node.run.node, clock, data_dir));
+        let cluster = membership.map(|membership| membership.cluster.clone());
+        let migration = Migration::open(gossiped::Parts {
+            store: Arc::clone(&store),
+            host: Arc::clone(host),
+            mesh: Arc::clone(mesh),
+            cluster,
+            data_dir: data_dir.to_owned(),
+        });
+        users::serve(users, store.view(), node, stop);
+        let metadata = Arc::new(Self {
+            store,
+            node: Arc::clone(node),
+            range,
+            membership: membership.cloned(),
+            migration,
+            fell_behind: Notify::new(),
+            has_tried: watch::Sender::default(),
+        });
+        metadata.refresh();
+        let (own, stopped) = (Arc::clone(&metadata), stop.clone());
+        service("metadata", stop, async move {
+            let tasks = async { tokio::join!(own.follow(), own.keep_up(), own.share_pending(), own.migrate()) };
+            stopped.run_until_cancelled(Box::pin(tasks)).await;
+        });
+        metadata
+    }
+
+    /// Returns the rows that are in force.
+    pub(crate) fn view(&self) -> &Arc<View> {
+        self.store.view()
+    }
+
+    /// Waits until this node has caught up after its start, or has failed to for some seconds. Until then, its replica
+    /// may still have tokens that were removed while the node was down.
+    pub(crate) async fn wait_for_first_attempt(&self) {
+        // The sender lives as long as `self`.
+        drop(self.has_tried.subscribe().wait_for(|has_tried| *has_tried).await);
+    }
+
+    /// Waits until this node has all changes that were made while it was down. Call it once the range has a leader.
+    pub(crate) async fn wait_until_current(&self) {
+        while !self.store.catch_up().await {
+            sleep(RETRY_DELAY).await;
+        }
+        self.refresh();
+        self.has_tried.send_replace(true);
+        self.wait_for_gossiped().await;
+    }
+
+    /// Returns the alarms that are not conditions of the node.
+    pub(crate) fn alarms(&self) -> impl Iterator<Item = Alarm> {
+        self.pending_alarm().into_iter().chain(self.migration.alarm())
+    }
+
+    /// Puts the latest changes into force, and returns whether the rows are available.
+    fn refresh(&self) -> bool {
+        let is_available = self.view().refresh().is_ok();
+        // A node that is starting refuses clients anyway.
+        let refuses = !is_available && !self.node.conditions.has(Condition::Starting);
+        self.node.conditions.set(Condition::AccessUnknown, refuses);
+        is_available
+    }
+
+    async fn follow(&self) {
+        loop {
+            if self.refresh() {
+                self.view().changed().await;
+            } else {
+                self.fell_behind.notify_one();
+                drop(timeout(RETRY_DELAY, self.view().changed()).await);
+            }
+        }
+    }
+
+    /// Catches up with the leader whenever this node may be behind, or its quorum matters for pending changes. Commits
+    /// this node's pending changes.
+    async fn keep_up(&self) {
+        let (mut queue, mut is_behind) = (self.store.queue(), true);
+        loop {
+            let has_pending = !queue.borrow_and_update().changes().is_empty();
+            let may_lack_quorum = !self.store.has_quorum() || self.range.stats().is_none_or(|it| it.unready.is_some());
+            if is_behind || has_pending || may_lack_quorum {
+                if self.store.catch_up().await && has_pending {
+                    self.commit_pending().await;
+                }
+                self.has_tried.send_if_modified(|has_tried| !std::mem::replace(has_tried, true));
+            }
+            is_behind = tokio::select! {
+                () = self.fell_behind.notified() => true,
+                _ = queue.changed() => false,
+                () = sleep(CHECK_INTERVAL) => false,
+            };
+        }
+    }
+}

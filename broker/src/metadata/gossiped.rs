@@ -1,0 +1,211 @@
+//! The rows as releases up to 0.3.0 replicate them: in files, by gossip, and the last write wins.
+//!
+//! They are the interim rows of the view until the tables are imported. So a cluster with older nodes works as before,
+//! and can be rolled back.
+
+use super::released::{expiry_of, key_of, text_of};
+use crate::cluster::shared_settings::{self, Entries};
+use crate::cluster::shared_users::{self, Directory, UserChange};
+use crate::cluster::{AgreeError, SharedSettings, SharedUsers, archive_file};
+use async_trait::async_trait;
+use base_cluster::Cluster;
+use base_kv::Host;
+use base_rpc::Mesh;
+use base_types::{NodeId, WallMs};
+use futures_util::future::{join, join_all, select_all};
+use metadata_store::{Interim, InterimError, Key, LOG_FORMAT, Row, Store, Table, Version, View};
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+/// The tables besides the users, each with its name in gossip and the number of rows that older releases accept.
+const SETTINGS: [(Table, &str, usize); 4] = [
+    (Table::Tokens, "tokens", 200),
+    (Table::Bans, "bans", 4000),
+    (Table::Settings, "tenants", 10_000),
+    (Table::Bridges, "bridges", 256),
+];
+/// Maximum number of users in one call to another node.
+const USERS_PER_CALL: usize = 1000;
+/// Extension of a damaged file. It marks the damage until an operator deletes the file.
+const DAMAGED: &str = "damaged";
+
+/// Components of this node that [`Gossiped::open`] needs.
+pub(super) struct Parts {
+    pub(super) store: Arc<Store>,
+    pub(super) host: Arc<Host>,
+    pub(super) mesh: Arc<dyn Mesh>,
+    pub(super) cluster: Option<Cluster>,
+    pub(super) data_dir: PathBuf,
+}
+
+pub(super) struct Gossiped {
+    settings: [(Table, Arc<SharedSettings>); SETTINGS.len()],
+    pub(super) users: Arc<SharedUsers>,
+    /// Files that were damaged.
+    pub(super) damaged: Vec<PathBuf>,
+    view: Arc<View>,
+    host: Arc<Host>,
+    /// The settings and users that the view has.
+    shown: Mutex<([Arc<Entries>; SETTINGS.len()], Directory)>,
+}
+
+impl Gossiped {
+    /// Reads the files, and shows their rows in the view.
+    pub(super) fn open(Parts { store, host, mesh, cluster, data_dir }: &Parts) -> Arc<Self> {
+        let files = SETTINGS.iter().map(|(_, name, _)| shared_settings::file(name, data_dir));
+        let settings = files.filter(|file| mark_damage(file, shared_settings::is_readable));
+        let users = shared_users::files(data_dir).filter(|file| mark_damage(file, shared_users::is_readable));
+        let damaged = settings.chain(users).collect();
+        let open = |name, max| SharedSettings::open(name, max, data_dir, mesh.me().node, cluster.clone());
+        let gossiped = Arc::new(Self {
+            settings: SETTINGS.map(|(table, name, max)| (table, open(name, max))),
+            users: SharedUsers::open(data_dir, Arc::clone(mesh), cluster.clone()),
+            damaged,
+            view: Arc::clone(store.view()),
+            host: Arc::clone(host),
+            shown: Mutex::default(),
+        });
+        gossiped.show_changes();
+        gossiped
+    }
+
+    /// Exchanges changes with the other nodes, until `stop`. Afterwards, nothing writes the files.
+    pub(super) async fn run(&self, stop: &CancellationToken) {
+        let settings = join_all(self.settings.iter().map(|(_, settings)| Arc::clone(settings).run(stop.clone())));
+        let show = async {
+            let (mut settings, mut users) = (self.settings.each_ref().map(|(_, it)| it.entries()), self.users.users());
+            loop {
+                self.show_changes();
+                tokio::select! {
+                    _ = select_all(settings.iter_mut().map(|entries| Box::pin(entries.changed()))) => {}
+                    _ = users.changed() => {}
+                }
+            }
+        };
+        join(join(settings, Arc::clone(&self.users).run(stop.clone())), stop.run_until_cancelled(show)).await;
+    }
+
+    /// Passes all changes so far to the view.
+    pub(super) fn show_changes(&self) {
+        let mut rows = Vec::new();
+        let (settings_shown, users_shown) = &mut *self.shown.lock();
+        for ((table, settings), shown) in self.settings.iter().zip(settings_shown) {
+            let now = Arc::clone(&settings.entries().borrow());
+            if Arc::ptr_eq(&now, shown) {
+                continue;
+            }
+            let written = now.iter().filter(|(key, entry)| shown.get(*key) != Some(entry));
+            rows.extend(
+                written.filter_map(|(key, entry)| Some((key_of(*table, key)?, row(&entry.value, entry.version)))),
+            );
+            let gone = shown.keys().filter(|key| !now.contains_key(*key));
+            rows.extend(gone.filter_map(|key| Some((key_of(*table, key)?, None))));
+            *shown = now;
+        }
+        let users = self.users.users().borrow().clone();
+        for UserChange { name, version: (at, node), account } in users.changes_since(users_shown) {
+            let row = row(&account.unwrap_or_default(), (at, NodeId(node)));
+            rows.extend(key_of(Table::Users, &name).map(|key| (key, row)));
+        }
+        *users_shown = users;
+        self.view.set_interim(&rows);
+    }
+
+    /// Returns a number that is the same on nodes that show the same rows. Nodes drop expired rows at different times,
+    /// so these don't count.
+    pub(super) fn digest(&self, now: WallMs) -> u64 {
+        let (settings, users) = &*self.shown.lock();
+        let entries = settings.iter().flat_map(|entries| entries.values());
+        let valid = entries.filter(|it| !it.value.is_null() && expiry_of(&it.value).is_none_or(|until| until > now));
+        let versions = valid.map(|entry| entry.version.0.wrapping_mul(entry.version.1.0 | 1));
+        versions.chain(users.digests()).fold(0, u64::wrapping_add)
+    }
+
+    /// Stops sharing the rows, and moves their files to the archive. Blocks.
+    pub(super) fn archive(&self, Parts { cluster, data_dir, .. }: &Parts) -> io::Result<()> {
+        let has_users = !self.users.users().borrow().is_empty() || !self.damaged.is_empty();
+        self.users.forget();
+        let mut files = vec![(shared_users::KEY, data_dir.join(shared_users::FOLDER), has_users)];
+        for ((_, name, _), (_, settings)) in SETTINGS.iter().zip(&self.settings) {
+            let file = shared_settings::file(name, data_dir);
+            files.push((name, file.with_extension(DAMAGED), true));
+            files.push((name, file, !settings.entries().borrow().is_empty()));
+        }
+        cluster.iter().for_each(|cluster| files.iter().for_each(|(name, ..)| cluster.retract(name)));
+        files.iter().filter(|(_, path, _)| path.exists()).try_for_each(|(_, path, has_rows)| match has_rows {
+            true => archive_file(path).map(drop),
+            false if path.is_dir() => std::fs::remove_dir_all(path),
+            false => std::fs::remove_file(path),
+        })
+    }
+
+    async fn write_all(&self, rows: &[(Key, Option<String>)]) -> Result<(), AgreeError> {
+        let of = |table: Table| -> Vec<(String, Value)> {
+            let json = |value: &Option<String>| value.as_ref().and_then(|it| serde_json::from_str(it).ok());
+            let rows = rows.iter().filter(|(key, _)| key.table == table);
+            rows.map(|(key, value)| (text_of(key), json(value).unwrap_or_default())).collect()
+        };
+        let mut outcome = Ok(());
+        // A part that is in force but not confirmed must not keep the others from being written.
+        let mut record = |written| match written {
+            Err(error @ (AgreeError::Unconfirmed(_) | AgreeError::Write { .. })) => {
+                outcome = Err(error);
+                Ok(())
+            }
+            written => written,
+        };
+        for (table, settings) in &self.settings {
+            record(settings.set_all(of(*table)).await)?;
+        }
+        for some in of(Table::Users).chunks(USERS_PER_CALL) {
+            record(self.users.change(some).await)?;
+        }
+        outcome
+    }
+}
+
+#[async_trait]
+impl Interim for Gossiped {
+    /// No node imports the rows before all nodes have sealed their data directories.
+    fn is_frozen(&self) -> bool {
+        self.host.log_format().sealed() >= LOG_FORMAT
+    }
+
+    /// Older releases don't record the deletions of tenants, so these are left out.
+    async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+        if rows.iter().any(|(key, _)| key.table == Table::Acl) {
+            let why = "a node of the cluster may run a release without ACL rules for the cluster; upgrade all nodes";
+            return Err(InterimError::Refused(why.to_owned()));
+        }
+        let written = self.write_all(&rows).await;
+        self.show_changes();
+        written.map_err(|error| match error {
+            AgreeError::TooLarge(_) | AgreeError::Conflict => InterimError::Refused(error.to_string()),
+            AgreeError::Write { .. } | AgreeError::Unconfirmed(_) => InterimError::Incomplete(error.to_string()),
+        })
+    }
+}
+
+/// Returns the row with this value, or `None` if the value is null.
+fn row(value: &Value, (number, node): (u64, NodeId)) -> Option<Row> {
+    let (version, changed, until) = (Version { number, node }, WallMs(number), expiry_of(value));
+    (!value.is_null()).then(|| Row { version, created: version, changed, until, value: value.to_string() })
+}
+
+/// Renames a damaged file, so that gossip does not overwrite it. Returns whether the file is or was damaged.
+fn mark_damage(file: &Path, is_readable: fn(&[u8]) -> bool) -> bool {
+    let marked = file.with_extension(DAMAGED);
+    if !file.exists() || std::fs::read(file).is_ok_and(|bytes| is_readable(&bytes)) {
+        return marked.exists();
+    }
+    warn!(path = %file.display(), "the file {} is damaged; this node needs its content from another node", file.display());
+    if let Err(error) = std::fs::rename(file, &marked) {
+        warn!(%error, "can't rename the damaged file {}; check the disk", file.display());
+    }
+    true
+}

@@ -1,0 +1,100 @@
+//! Shares the pending changes by gossip, commits them, and reports them to operators.
+
+use super::Metadata;
+use base_cluster::Cluster;
+use base_types::NodeId;
+use bytes::Bytes;
+use management::Condition;
+use management::model::{Alarm, EventKind};
+use management::words::count;
+use metadata_store::{Discarded, Queue, Version};
+use tracing::warn;
+
+/// Gossip key of a node's [`Queue`].
+const KEY: &str = "pending-changes";
+/// Maximum number of changes that an alarm names.
+const NAMED_MAX: usize = 10;
+
+/// Returns the encoded queues of the other nodes. A revocation stays in force while its node is down.
+fn shared_queues(cluster: &Cluster) -> Vec<(NodeId, bool, Bytes)> {
+    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
+    let is_live = |node| members.get(node).is_some_and(|member| member.state.is_live());
+    let others = facts.iter().map(|facts| (facts.run().node, facts.get(KEY))).filter(|(node, _)| *node != members.me);
+    others.filter_map(|(node, queue)| Some((node, is_live(node), queue?.clone()))).collect()
+}
+
+fn decode(shared: &[(NodeId, bool, Bytes)]) -> Vec<Queue> {
+    let queues = shared.iter().filter_map(|(_, is_live, bytes)| Some((*is_live, Queue::decode(bytes)?)));
+    queues.map(|(is_live, queue)| if is_live { queue } else { queue.into_revocations() }).collect()
+}
+
+impl Metadata {
+    /// Shares this node's queue, and follows those of the other nodes. Never returns.
+    pub(super) async fn share_pending(&self) {
+        let Some(membership) = &self.membership else { return std::future::pending().await };
+        let cluster = &membership.cluster;
+        let (mut own, mut facts, mut seen) = (self.store.queue(), cluster.facts(), Vec::new());
+        own.mark_changed();
+        loop {
+            tokio::select! {
+                Ok(()) = own.changed() => publish(cluster, &own.borrow_and_update().clone()),
+                Ok(()) = facts.changed() => {
+                    let shared = shared_queues(cluster);
+                    if shared != seen {
+                        self.store.set_other_queues(decode(&shared));
+                        seen = shared;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Puts a change into force that another node has just made: a pending one with this id, or a committed one.
+    pub(crate) async fn apply_change(&self, pending: Option<Version>) {
+        let (Some(id), Some(membership)) = (pending, &self.membership) else {
+            self.store.catch_up().await;
+            return;
+        };
+        let mut facts = membership.cluster.facts();
+        let heard = async {
+            loop {
+                let queues = decode(&shared_queues(&membership.cluster));
+                if queues.iter().flat_map(Queue::changes).any(|change| change.id() == id) {
+                    return self.store.set_other_queues(queues);
+                }
+                if facts.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        // The change may be committed before gossip has brought it.
+        drop(tokio::time::timeout(super::CHECK_INTERVAL, heard).await);
+        self.refresh();
+    }
+
+    pub(super) async fn commit_pending(&self) {
+        for Discarded { what, why } in self.store.commit_pending().await {
+            let text =
+                format!("discarded the pending change to {what}, because {why}; repeat it if it is still wanted");
+            warn!("{text}");
+            self.node.events.record_node(self.node.calendar.wall(), EventKind::Changed, text);
+        }
+    }
+
+    pub(super) fn pending_alarm(&self) -> Option<Alarm> {
+        let queue = self.store.queue().borrow().clone();
+        let changes = Some(queue.changes()).filter(|changes| !changes.is_empty())?;
+        let named: Vec<&str> = changes.iter().take(NAMED_MAX).map(|change| &*change.what).collect();
+        let more = if changes.len() > NAMED_MAX { ", and more" } else { "" };
+        let changes = count(changes.len() as u64, "change");
+        Some(Condition::ChangesPending.because(format!("{changes} not committed: {}{more}", named.join(", "))))
+    }
+}
+
+fn publish(cluster: &Cluster, queue: &Queue) {
+    if queue.changes().is_empty() {
+        cluster.retract(KEY);
+    } else if let Err(error) = cluster.publish(KEY, queue.encode()) {
+        warn!(%error, "this node can't share its pending changes by gossip, so only this node honors them");
+    }
+}

@@ -1,0 +1,64 @@
+//! Lets authentication read the users from the tables.
+
+use base_task::service;
+use base_types::TenantId;
+use hermod_data_path::delivery::node::Node;
+use metadata_store::{Key, Scope, Table, Tables, Touched, View};
+use mqtt_auth::{ClusterUsers, UserSource, UsersUnavailable};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// Minimum time between two checks of all clients, so that a script that removes many users does not cause one for
+/// each.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Connects `users` to the view, and applies their changes to connected clients until `stop`.
+pub(super) fn serve(users: ClusterUsers, view: &Arc<View>, node: &Arc<Node>, stop: &CancellationToken) {
+    users.read_from(Source(Arc::downgrade(view)));
+    let rights_changed = Arc::new(Notify::new());
+    let notifier = Arc::clone(&rights_changed);
+    view.watch_users(move |touched| {
+        let only: Option<Vec<_>> = match touched {
+            Touched::Keys(keys) => Some(keys.iter().map(|key| (key.tenant.clone(), key.name.clone())).collect()),
+            Touched::All => None,
+        };
+        if users.changed(only.as_deref()) {
+            notifier.notify_one();
+        }
+    });
+    let (node, stopped) = (Arc::clone(node), stop.clone());
+    service("changed users", stop, async move {
+        while stopped.run_until_cancelled(rights_changed.notified()).await.is_some() {
+            node.recheck_access();
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+    });
+}
+
+struct Source(Weak<View>);
+
+impl Source {
+    fn read<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, base_kv_api::KvError>) -> Result<T, UsersUnavailable> {
+        self.0.upgrade().and_then(|view| view.read(with).ok()).ok_or(UsersUnavailable)
+    }
+}
+
+impl UserSource for Source {
+    fn get(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable> {
+        self.read(|tables| Ok(tables.get(&Key::new(Table::Users, tenant, name))?.map(|row| row.value)))
+    }
+
+    fn near(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable> {
+        self.read(|tables| {
+            let next = |after| Ok(tables.page(&Scope::Table(Table::Users), after, 1)?.pop().map(|(_, row)| row.value));
+            let key = Key::new(Table::Users, tenant, name);
+            next(Some(&key))?.map_or_else(|| next(None), |user| Ok(Some(user)))
+        })
+    }
+
+    fn tenants(&self, limit: usize) -> Result<Vec<TenantId>, UsersUnavailable> {
+        self.read(|tables| tables.tenants(Table::Users, limit))
+    }
+}

@@ -1,0 +1,147 @@
+//! Changes the [tables](crate::metadata) on behalf of one request.
+
+use super::peers;
+use crate::cluster::Membership;
+use axum::http::StatusCode;
+use base_cluster::MemberState;
+use base_types::TenantId;
+use futures_util::future::join_all;
+use management::words::{count, list, shell};
+use management::{AskError, ask};
+use metadata_store::{Author, ChangeError, Draft, Key, Limit, Outcome, Scope, Store, Table, Usage, Version};
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Maximum wait until the other live nodes have put a change into force.
+const APPLY_WAIT: Duration = Duration::from_secs(5);
+/// Size at which a batch is complete. Subscriptions share the Raft log, and must not wait long.
+const BATCH_BYTES: usize = 48 << 10;
+/// Value of a tenant's row in [`Table::Deletions`] while it is deleted, and after it was enabled again.
+pub(crate) const DELETED: &str = "\"deleted\"";
+pub(crate) const REUSED: &str = "\"reused\"";
+
+/// Makes the changes of one request, and remembers whether one of them is pending.
+pub(crate) struct Editor<'a> {
+    store: &'a Store,
+    membership: Option<&'a Membership>,
+    author: Author,
+    warning: Mutex<Option<String>>,
+}
+
+impl<'a> Editor<'a> {
+    pub(crate) fn new(store: &'a Store, membership: Option<&'a Membership>, author: Author) -> Self {
+        Self { store, membership, author, warning: Mutex::default() }
+    }
+
+    /// Returns an editor for changes that no token stands behind, and that must not stay pending.
+    pub(crate) fn committing(store: &'a Store, membership: Option<&'a Membership>) -> Self {
+        Self::new(store, membership, Author { requires_commit: true, ..Author::default() })
+    }
+
+    /// Makes a change as [`Store::change`] does, and waits until it is in force on all live nodes. `what` completes the
+    /// phrase "the change to".
+    pub(crate) async fn edit<T>(
+        &self,
+        what: &str,
+        plan: impl Fn(&mut Draft<'_>) -> Result<T, AskError>,
+    ) -> Result<T, AskError> {
+        let changed = Box::pin(self.store.change(&self.author, what, plan)).await;
+        let (value, outcome) = changed.map_err(|error| self.explain(error))??;
+        Box::pin(self.announce(outcome)).await;
+        Ok(value)
+    }
+
+    /// Divides `items` into batches for one change each. `size` returns the bytes of an item's key and value.
+    pub(crate) fn batches<T>(mut items: &[T], size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
+        std::iter::from_fn(move || {
+            let sizes = items.iter().scan(0, |before, item| Some(std::mem::replace(before, *before + size(item))));
+            let length = sizes.take_while(|before| *before < BATCH_BYTES).count();
+            items.split_off(..length).filter(|batch| !batch.is_empty())
+        })
+    }
+
+    /// Refuses early if a tenant has no room for `rows` more rows. [`Self::edit`] enforces the limits in any case.
+    pub(crate) fn check_room(&self, table: Table, rows: u64) -> Result<(), AskError> {
+        for limit in self.author.limits(table) {
+            let used = self.store.view().read(|tables| tables.usage(&limit.scope));
+            if rows > 0 && used.is_ok_and(|used| used.rows + rows > limit.max.rows) {
+                return Err(self.explain(ChangeError::Full(limit)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the warning for the response, if a change is not committed.
+    pub(crate) fn into_warning(self) -> Option<String> {
+        self.warning.into_inner()
+    }
+
+    async fn announce(&self, outcome: Outcome) {
+        let details = match outcome {
+            Outcome::Unchanged | Outcome::Replicated => return,
+            Outcome::Committed => return drop(self.apply_on_other_nodes(None).await),
+            Outcome::Unconfirmed(why) => format!("{why}. Repeat it if this node is lost"),
+            Outcome::Pending(id) => {
+                let me = self.membership.map_or_else(|| "this node".to_owned(), |it| it.status.shown(id.node));
+                let nodes = list(&[vec![me.clone()], self.apply_on_other_nodes(Some(id)).await].concat());
+                format!(
+                    "it is pending on {nodes}, until {me} has a quorum and disk space. Repeat it if {me} is lost before \
+                     that; `hermod status` lists pending changes"
+                )
+            }
+        };
+        *self.warning.lock() = Some(format!("the change is not committed: {details}"));
+    }
+
+    /// Returns the names of the nodes that have responded. The others apply the change when they get it.
+    async fn apply_on_other_nodes(&self, pending: Option<Version>) -> Vec<String> {
+        let Some(membership) = self.membership else { return Vec::new() };
+        let members = membership.cluster.members().borrow().clone();
+        let question = ask::ApplyChange { pending: pending.map(|id| (id.number, id.node.0)) };
+        let live = members.live_peers().filter(|member| matches!(member.state, MemberState::Alive));
+        let applied = live.map(async |member| {
+            let answer = timeout(APPLY_WAIT, peers::ask(&*membership.rpc, member.run.node, question.clone())).await;
+            matches!(answer, Ok(Ok(()))).then(|| membership.status.shown(member.run.node))
+        });
+        join_all(applied).await.into_iter().flatten().collect()
+    }
+
+    fn explain(&self, error: ChangeError) -> AskError {
+        match error {
+            ChangeError::TokenRemoved => AskError::Status(StatusCode::UNAUTHORIZED, error.to_string()),
+            ChangeError::Full(Limit { scope: Scope::Tenant(table, _), max }) => AskError::conflict(format!(
+                "the tenant can have up to {} {}; remove one, or use a token for the whole cluster",
+                max.rows,
+                table.rows_name()
+            )),
+            ChangeError::Full(_) if self.author.tenant.is_some() => {
+                AskError::conflict(format!("{error} of tenants in this cluster; use a token for the whole cluster"))
+            }
+            ChangeError::Full(Limit { scope, max: Usage { rows, bytes } }) => AskError::Refused(format!(
+                "the setting was not changed: a cluster can have up to {} with {} MiB together",
+                count(rows, scope.table().rows_name().trim_end_matches('s')),
+                bytes >> 20
+            )),
+            ChangeError::InterimRefused(why) => AskError::Refused(why),
+            ChangeError::Contended => AskError::conflict(error),
+            error => AskError::Failed(error.to_string()),
+        }
+    }
+}
+
+/// Returns the key of the row that says whether a tenant is deleted.
+pub(crate) fn deletion_of(tenant: &TenantId) -> Key {
+    Key::new(Table::Deletions, tenant, "")
+}
+
+/// Refuses a change that adds something to a deleted tenant, even if the deletion is committed while the change runs.
+pub(crate) fn refuse_if_deleted(draft: &mut Draft<'_>, tenant: &TenantId) -> Result<(), AskError> {
+    if draft.get(&deletion_of(tenant)).is_none_or(|row| row.value != DELETED) {
+        return Ok(());
+    }
+    let (name, quoted) = (tenant.as_str(), shell(tenant.as_str()));
+    Err(AskError::conflict(format!(
+        "the tenant {name:?} was deleted; `hermod tenant set {quoted} Enabled=true` reuses it"
+    )))
+}
