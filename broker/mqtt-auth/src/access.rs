@@ -1,5 +1,7 @@
 //! Authenticates clients with a list of providers, and decides what each client may do.
 
+mod cluster_rules;
+mod explain;
 mod listeners;
 
 use crate::account_files::DynamicSecurityFile;
@@ -9,7 +11,6 @@ use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::known_devices::KnownDevices;
 use crate::limiter::{Limiter, Verdict};
 use crate::mosquitto::AclFile;
-use crate::permissions::Compiled;
 use crate::provider::{Acceptance, ProviderError};
 use crate::registry::{Fetch, ProviderKind, Setup};
 use crate::watched_file::{Parsed, WatchedFile, digest};
@@ -17,6 +18,7 @@ use crate::{
     Answer, ClusterUsers, ConnectInfo, Decision, Grant, LoginLimit, Permissions, Principal, Provider, ProviderSpec,
     Refusal, Registry, Rights, Rules, Standing,
 };
+use arc_swap::ArcSwap;
 use base_types::{ClientId, TenantId};
 use parking_lot::Mutex;
 use std::borrow::Cow;
@@ -29,6 +31,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 use tracing::warn;
 
+pub use cluster_rules::ClusterRules;
+pub use explain::{Attempt, Explanation};
 use listeners::Listener;
 pub use listeners::ListenerAccess;
 
@@ -89,11 +93,12 @@ pub enum AccessError {
 /// Authentication and authorization of clients.
 ///
 /// The providers are asked in their order, and the first one that knows the credentials decides. Without providers, the
-/// broker ignores user names and treats every client as anonymous. Without a rules file, a connected client may do
+/// broker ignores user names and treats every client as anonymous. Without any rules, a connected client may do
 /// everything except publish to topics that start with `$`.
 pub struct Access {
     providers: Providers,
     rules: Option<Arc<WatchedFile<Rules>>>,
+    cluster_rules: Arc<ArcSwap<ClusterRules>>,
     anonymous: Anonymous,
     user_is_client_id: bool,
     cluster_users: ClusterUsers,
@@ -153,6 +158,7 @@ impl Access {
         let mut access = Self {
             providers: open_providers(config.providers, &setup)?,
             rules: config.acl_file.map(|path| open_rules(&path)).transpose()?,
+            cluster_rules: Arc::default(),
             anonymous: config.anonymous,
             user_is_client_id: config.user_is_client_id,
             cluster_users: config.cluster_users,
@@ -445,30 +451,11 @@ impl Access {
     fn permissions_here(&self, client: &Principal) -> Permissions {
         // The generation is read first: if a file changes meanwhile, the permissions are compiled again.
         let generation = self.generation();
-        let rights = match self.standing(client) {
-            Standing::Listed(rights) => rights,
-            Standing::NoList => return Permissions::as_granted(generation, true),
-            Standing::Unknown => return Permissions::nothing(generation),
-        };
-        let (id, user) = (client.client.as_str(), client.user.as_deref());
-        let of_provider = || self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
-        let node = self.rules.as_ref().map(|rules| rules.content()).or_else(of_provider);
-        let may_connect = node.as_ref().is_none_or(|rules| rules.may_connect(id, user));
-        let node_entries = || node.as_ref().map(|rules| rules.entries(id, user));
-        match rights {
-            Rights::Rules(rules) => {
-                let entries = match rules.entries(id, user) {
-                    own if rules.ask_node() => own.or_else(node_entries().unwrap_or_else(Compiled::everything)),
-                    own => own,
-                };
-                Permissions::ruled(generation, may_connect && rules.may_connect(id, user), entries)
-            }
-            // The service decides, so everything else is allowed.
-            Rights::Ask(_) => Permissions::as_granted(generation, may_connect),
-            Rights::Node => match node_entries() {
-                Some(entries) => Permissions::ruled(generation, may_connect, entries),
-                None => Permissions::everything(generation),
-            },
+        let Some(shared) = self.shared_rules() else { return Permissions::nothing(generation) };
+        match self.standing(client) {
+            Standing::Listed(rights) => shared.permissions(&rights, client, generation),
+            Standing::NoList => Permissions::as_granted(generation, true),
+            Standing::Unknown => Permissions::nothing(generation),
         }
     }
 

@@ -664,6 +664,8 @@ fn a_password_is_never_shown() {
     assert!(shown.contains("ann") && !shown.contains("hunter2") && !shown.contains("104"), "{shown}");
 }
 
+#[path = "access/cluster_rules_test.rs"]
+mod cluster_rules_test;
 #[path = "access/cluster_users_test.rs"]
 mod cluster_users_test;
 #[path = "access/listeners_test.rs"]

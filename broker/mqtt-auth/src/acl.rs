@@ -115,7 +115,7 @@ impl Reader<'_> {
         }
         let clients = self.names(rule, "clients");
         let topics = self.topics(rule, actions.contains(&Action::Connect));
-        Some(Rule { allow, actions, users, clients, anonymous, topics })
+        Some(Rule { allow, actions, users, clients, anonymous, topics, line: rule.line })
     }
 
     fn actions(&mut self, value: &Node) -> Vec<Action> {

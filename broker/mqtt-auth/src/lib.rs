@@ -41,19 +41,21 @@ mod users;
 mod verifier;
 mod watched_file;
 
-pub use access::{Access, AccessConfig, AccessDigests, AccessError, Anonymous, ListenerAccess};
+pub use access::{
+    Access, AccessConfig, AccessDigests, AccessError, Anonymous, Attempt, ClusterRules, Explanation, ListenerAccess,
+};
 pub use acl::AclError;
 pub use answers::{Action, Answers, Ask, Verdict};
 pub use cluster_users::{Account, ClusterUsers, UserSource, UsersUnavailable};
 pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;
 pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, is_slow_hash, random_password};
-pub use permissions::{Permissions, Subscribing};
+pub use permissions::{Permissions, Source, Subscribing};
 pub use provider::{
     Acceptance, Answer, ConnectInfo, Decision, Exchange, Grant, Principal, Provider, ProviderError, Refusal, Rights,
     Standing,
 };
 pub use registry::{Fetch, ProviderKind, ProviderSpec, Registry, Reply, Request, Setup};
-pub use rules::Rules;
+pub use rules::{RuleText, Rules};
 pub use user_name::UserName;
 pub use users::{Users, UsersError};

@@ -40,6 +40,30 @@ pub(crate) struct Entry {
     pub(crate) pattern: Pattern,
     /// Messages to which the rule applies. Only rules for publishing can be limited.
     pub(crate) kinds: Kinds,
+    /// The two parts of an [`Origin`]. As separate fields they fit into padding, and cost no memory.
+    source: Source,
+    rule: u32,
+}
+
+/// Set of rules that a decision comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// No rule decides, but the broker's built-in behavior.
+    Default,
+    /// Rules of the user, or of the client's JWT.
+    User,
+    /// Rules of the cluster.
+    Cluster,
+    /// Rules file of the node or listener.
+    File,
+}
+
+/// Rule that an entry was compiled from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    pub(crate) source: Source,
+    /// Argument for [`crate::Rules::describe`]; 0 if the format implies the entry.
+    pub(crate) rule: u32,
 }
 
 /// Set of the six kinds of messages that differ in their QoS or their RETAIN flag.
@@ -71,12 +95,19 @@ pub(crate) struct FilterEntry {
     pub(crate) filters: Filters,
     /// QoS levels to which the rule applies. The RETAIN flag does not matter.
     pub(crate) kinds: Kinds,
+    source: Source,
+    rule: u32,
 }
 
 impl FilterEntry {
     /// Creates a rule for all QoS levels.
     pub(crate) fn new(allow: bool, filters: Filters) -> Self {
-        Self { allow, filters, kinds: Kinds::ALL }
+        Self { allow, filters, kinds: Kinds::ALL, source: Source::Default, rule: 0 }
+    }
+
+    /// Limits the entry to some QoS levels, and records the rule that it was compiled from.
+    pub(crate) fn of_rule(self, rule: u32, kinds: Kinds) -> Self {
+        Self { rule, kinds, ..self }
     }
 }
 
@@ -117,7 +148,21 @@ impl Filters {
 impl Entry {
     /// Creates a rule for all messages.
     pub(crate) fn new(allow: bool, pattern: Pattern) -> Self {
-        Self { allow, pattern, kinds: Kinds::ALL }
+        Self { allow, pattern, kinds: Kinds::ALL, source: Source::Default, rule: 0 }
+    }
+
+    /// Records the rule that the entry was compiled from.
+    pub(crate) fn of_rule(self, rule: u32) -> Self {
+        Self { rule, ..self }
+    }
+
+    /// Limits the entry to some kinds of messages.
+    pub(crate) fn only(self, kinds: Kinds) -> Self {
+        Self { kinds, ..self }
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        Origin { source: self.source, rule: self.rule }
     }
 
     /// Rule that allows everything, also topics that start with `$`.
@@ -138,11 +183,23 @@ impl Compiled {
         }
     }
 
+    /// Records where all entries come from.
+    pub(crate) fn of_source(mut self, source: Source) -> Self {
+        let entries = self.publish.iter_mut().chain(&mut self.retain).chain(&mut self.receive);
+        entries.for_each(|entry| entry.source = source);
+        self.subscribe.iter_mut().flatten().for_each(|entry| entry.source = source);
+        self
+    }
+
     /// Adds rules that decide where these do not.
     pub(crate) fn or_else(mut self, next: Self) -> Self {
         if self.subscribe.is_some() || next.subscribe.is_some() {
             let separate = |rules: Option<Vec<FilterEntry>>, receive: &[Entry]| {
-                let within = |entry: &Entry| FilterEntry::new(entry.allow, Filters::Within(entry.pattern.clone()));
+                let within = |entry: &Entry| FilterEntry {
+                    source: entry.source,
+                    rule: entry.rule,
+                    ..FilterEntry::new(entry.allow, Filters::Within(entry.pattern.clone()))
+                };
                 rules.unwrap_or_else(|| receive.iter().map(within).collect())
             };
             let mut subscribe = separate(self.subscribe.take(), &self.receive);
@@ -196,6 +253,11 @@ impl Permissions {
         Self { generation, connect, rules: Some(Arc::new(rules)) }
     }
 
+    /// Returns the compiled rules; `None` if there are none, so that nearly everything is allowed.
+    pub(crate) fn rules(&self) -> Option<&Compiled> {
+        self.rules.as_deref()
+    }
+
     /// Returns whether the client may connect and stay connected. Returns false if the client's user no longer exists,
     /// or if an access rule denies the connection.
     #[must_use]
@@ -216,19 +278,14 @@ impl Permissions {
     #[must_use]
     pub fn may_publish(&self, topic: &TopicName, qos: QoS, retain: bool) -> bool {
         let Some(rules) = &self.rules else { return !topic.is_system() };
-        let allow = |entries: &[Entry]| {
-            let mut entries = entries.iter();
-            let decisive = entries.find(|it| it.kinds.contain(qos, retain) && it.pattern.matches(topic.as_str()));
-            decisive.is_some_and(|entry| entry.allow)
-        };
-        !(topic.is_system() && is_reserved(topic)) && allow(&rules.publish) && (!retain || allow(&rules.retain))
+        !is_reserved(topic) && rules.publishing(topic, qos, retain).is_some_and(|entry| entry.allow)
     }
 
     /// Returns whether a message with this topic may be delivered to the client.
     #[must_use]
     pub fn may_receive(&self, topic: &TopicName) -> bool {
         let Some(rules) = &self.rules else { return true };
-        rules.receive.iter().find(|entry| entry.pattern.matches(topic.as_str())).is_some_and(|entry| entry.allow)
+        rules.receiving(topic).is_some_and(|entry| entry.allow)
     }
 
     /// Returns whether the client may remove a subscription. Only Mosquitto's Dynamic Security rules can deny that.
@@ -248,35 +305,56 @@ impl Permissions {
     #[must_use]
     pub fn may_subscribe(&self, filter: &SubscriptionFilter, qos: QoS) -> Subscribing {
         let Some(rules) = &self.rules else { return Subscribing::Allowed { check_each: false } };
-        let (whole, filter) = (filter, filter.topic_filter().as_str());
-        let Some(subscribe) = &rules.subscribe else { return rules.may_receive_all(filter) };
-        let mut entries = subscribe.iter();
-        let decisive = entries.find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(whole));
-        if !decisive.is_some_and(|entry| entry.allow) {
-            return Subscribing::Denied;
-        }
-        match rules.may_receive_all(filter) {
-            Subscribing::Denied => Subscribing::Allowed { check_each: true },
-            allowed => allowed,
-        }
+        rules.subscribing(filter, qos).0
     }
 }
 
 impl Compiled {
-    fn may_receive_all(&self, filter: &str) -> Subscribing {
+    /// Returns the entry that decides about a PUBLISH: the one for publishing, unless only retaining is denied.
+    pub(crate) fn publishing(&self, topic: &TopicName, qos: QoS, retain: bool) -> Option<&Entry> {
+        let applies = |entry: &&Entry| entry.kinds.contain(qos, retain) && entry.pattern.matches(topic.as_str());
+        let publish = self.publish.iter().find(applies)?;
+        if !(publish.allow && retain) {
+            return Some(publish);
+        }
+        self.retain.iter().find(applies).map(|retain| if retain.allow { publish } else { retain })
+    }
+
+    /// Returns the entry that decides about a delivery.
+    pub(crate) fn receiving(&self, topic: &TopicName) -> Option<&Entry> {
+        self.receive.iter().find(|entry| entry.pattern.matches(topic.as_str()))
+    }
+
+    /// Decides about a SUBSCRIBE, and returns the deciding rule if there is one.
+    pub(crate) fn subscribing(&self, whole: &SubscriptionFilter, qos: QoS) -> (Subscribing, Option<Origin>) {
+        let filter = whole.topic_filter().as_str();
+        let Some(subscribe) = &self.subscribe else { return self.may_receive_all(filter) };
+        let decisive = subscribe.iter().find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(whole));
+        let origin = decisive.map(|entry| Origin { source: entry.source, rule: entry.rule });
+        if !decisive.is_some_and(|entry| entry.allow) {
+            return (Subscribing::Denied, origin);
+        }
+        match self.may_receive_all(filter) {
+            (Subscribing::Denied, _) => (Subscribing::Allowed { check_each: true }, origin),
+            // If the format accepts every filter, the rule for receiving says more.
+            (allowed, receive) => (allowed, origin.filter(|origin| origin.rule != 0).or(receive)),
+        }
+    }
+
+    fn may_receive_all(&self, filter: &str) -> (Subscribing, Option<Origin>) {
         let mut check_each = false;
         for entry in &self.receive {
             match (entry.pattern.covers(filter), entry.allow) {
-                (true, true) => return Subscribing::Allowed { check_each },
-                (true, false) => return Subscribing::Denied,
+                (true, true) => return (Subscribing::Allowed { check_each }, Some(entry.origin())),
+                (true, false) => return (Subscribing::Denied, Some(entry.origin())),
                 (false, allow) => check_each |= !allow && entry.pattern.overlaps(filter),
             }
         }
-        Subscribing::Denied
+        (Subscribing::Denied, None)
     }
 }
 
 /// Returns whether no client may publish to a topic, whatever the rules say.
-fn is_reserved(topic: &TopicName) -> bool {
-    topic.levels().next().is_some_and(|first| ["$SYS", "$share", "$oshare"].contains(&first))
+pub(crate) fn is_reserved(topic: &TopicName) -> bool {
+    topic.is_system() && topic.levels().next().is_some_and(|first| ["$SYS", "$share", "$oshare"].contains(&first))
 }

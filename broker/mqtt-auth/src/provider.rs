@@ -172,7 +172,7 @@ impl Grant {
 /// Source of the access rules for a client.
 #[derive(Clone, Debug, Default)]
 pub enum Rights {
-    /// The access rules of the node (`auth.aclFile`).
+    /// The access rules of the cluster, and then those of the node (`auth.aclFile`).
     #[default]
     Node,
     /// Rules that the provider has, for example from a token. The node's rules for the action `connect` apply too.

@@ -1,5 +1,6 @@
 //! Access rules in the order of the file, and their compilation into the permissions of one client.
 
+use crate::RuleText;
 use crate::pattern::{Pattern, Widened, substitute};
 use crate::permissions::{Compiled, Entry};
 use bytestring::ByteString;
@@ -28,6 +29,8 @@ pub(crate) struct Rule {
     pub(crate) anonymous: Option<bool>,
     /// Topic filters in which `%c` and `%u` are not replaced yet.
     pub(crate) topics: Vec<String>,
+    /// Line on which the rule begins.
+    pub(crate) line: usize,
 }
 
 impl Rule {
@@ -58,18 +61,34 @@ fn names_client(pattern: &str, client: &str, user: Option<&str>) -> bool {
 pub(crate) struct RuleList(pub(crate) Vec<Rule>);
 
 impl RuleList {
-    pub(crate) fn may_connect(&self, client: &str, user: Option<&str>) -> bool {
-        let decisive =
-            self.0.iter().find(|rule| rule.actions.contains(&Action::Connect) && rule.is_about(client, user));
-        decisive.is_none_or(|rule| rule.allow)
+    /// Returns whether the first `connect` rule for a client allows, and the number of that rule.
+    pub(crate) fn connecting(&self, client: &str, user: Option<&str>) -> Option<(bool, u32)> {
+        let mut rules = self.0.iter().zip(1..);
+        let decisive = rules.find(|(rule, _)| rule.actions.contains(&Action::Connect) && rule.is_about(client, user));
+        decisive.map(|(rule, number)| (rule.allow, number))
+    }
+
+    /// Returns the rule with this number, as one line of YAML.
+    pub(crate) fn describe(&self, number: u32) -> Option<RuleText> {
+        let rule = self.0.get((number as usize).checked_sub(1)?)?;
+        let actions = format!("{:?}", rule.actions).to_lowercase();
+        let mut keys = vec![format!("{}: {actions}", if rule.allow { "allow" } else { "deny" })];
+        let lists = [("topics", &rule.topics), ("users", &rule.users), ("clients", &rule.clients)];
+        keys.extend(lists.iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| format!("{key}: {list:?}")));
+        keys.extend(rule.anonymous.map(|anonymous| format!("anonymous: {anonymous}")));
+        Some(RuleText { number: Some(number), line: Some(rule.line), text: format!("{{{}}}", keys.join(", ")) })
     }
 
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
-        let entries = |action| {
-            let relevant = self.0.iter().filter(|rule| rule.actions.contains(&action) && rule.is_about(client, user));
-            relevant
-                .flat_map(|rule| rule.topics.iter().filter_map(|topic| entry(rule.allow, topic, client, user)))
-                .collect()
+        let entries = |action: Action| {
+            let mut entries = Vec::new();
+            for (rule, number) in self.0.iter().zip(1..) {
+                if rule.actions.contains(&action) && rule.is_about(client, user) {
+                    let topics = rule.topics.iter().filter_map(|topic| entry(rule.allow, topic, client, user));
+                    entries.extend(topics.map(|entry| entry.of_rule(number)));
+                }
+            }
+            entries
         };
         Compiled {
             publish: entries(Action::Publish),

@@ -10,6 +10,23 @@ use crate::{AclError, Permissions, Principal};
 #[derive(Clone, Debug)]
 pub struct Rules(Kind);
 
+/// Position and text of a rule, for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RuleText {
+    /// Position in the list of rules, counted from 1.
+    pub number: Option<u32>,
+    /// Line on which the rule begins.
+    pub line: Option<usize>,
+    /// The rule on one line, or a sentence if there is no single rule.
+    pub text: String,
+}
+
+impl From<&str> for RuleText {
+    fn from(text: &str) -> Self {
+        Self { number: None, line: None, text: text.to_owned() }
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Kind {
     List(RuleList),
@@ -57,10 +74,27 @@ impl Rules {
     /// Returns whether the rules allow a client to connect.
     #[must_use]
     pub fn may_connect(&self, client: &str, user: Option<&str>) -> bool {
+        self.connecting(client, user).is_none_or(|(allow, _)| allow)
+    }
+
+    /// Returns whether the first `connect` rule for a client allows, and the number of that rule.
+    pub(crate) fn connecting(&self, client: &str, user: Option<&str>) -> Option<(bool, u32)> {
         match &self.0 {
-            Kind::List(rules) => rules.may_connect(client, user),
+            Kind::List(rules) => rules.connecting(client, user),
             // Other formats have no rules about connecting.
-            Kind::AclFile(_) | Kind::DynamicSecurity(_) | Kind::Token(_) => true,
+            Kind::AclFile(_) | Kind::DynamicSecurity(_) | Kind::Token(_) => None,
+        }
+    }
+
+    /// Returns the rule that a compiled entry names.
+    pub(crate) fn describe(&self, rule: u32) -> Option<RuleText> {
+        match &self.0 {
+            Kind::List(rules) => rules.describe(rule),
+            Kind::Token(rules) => rules.describe(rule),
+            Kind::AclFile(rules) => {
+                rules.describe(rule).or_else(|| Some("a Mosquitto ACL file accepts every subscription".into()))
+            }
+            Kind::DynamicSecurity(_) => Some("the roles and default access in the Dynamic Security file".into()),
         }
     }
 

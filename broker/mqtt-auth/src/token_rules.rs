@@ -1,5 +1,6 @@
 //! Access rules in a token, in the two forms of EMQX.
 
+use crate::RuleText;
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
 use crate::rule::readings;
@@ -61,13 +62,32 @@ impl TokenRules {
         Ok(Self { rules, ask_node: claim.is_array() })
     }
 
+    /// Returns the rule with this number, in the list form. Each topic counts as one rule.
+    pub(crate) fn describe(&self, number: u32) -> Option<RuleText> {
+        let rule = self.rules.get((number as usize).checked_sub(1)?)?;
+        let permission = if rule.allow { "allow" } else { "deny" };
+        let action = match (rule.publish, rule.subscribe) {
+            (true, true) => "all",
+            (true, false) => "publish",
+            (false, _) => "subscribe",
+        };
+        let topic = format!("{}{}", if rule.is_exact { "eq " } else { "" }, rule.topic);
+        let mut text = serde_json::json!({ "permission": permission, "action": action, "topic": topic });
+        if rule.levels.len() < LEVELS.len() {
+            text["qos"] = rule.levels.iter().map(|level| *level as u8).collect();
+        }
+        if let [retain] = rule.retain[..] {
+            text["retain"] = retain.into();
+        }
+        Some(RuleText { number: Some(number), line: None, text: text.to_string() })
+    }
+
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
         let mut compiled = Compiled { subscribe: Some(Vec::new()), ..Compiled::default() };
-        let entries = self
-            .rules
-            .iter()
-            .flat_map(|rule| readings(rule.allow, &rule.topic, client, user).map(move |it| (rule, it)));
-        for (rule, Entry { allow, pattern, .. }) in entries {
+        let entries = self.rules.iter().zip(1..).flat_map(|(rule, number)| {
+            readings(rule.allow, &rule.topic, client, user).map(move |entry| (rule, number, entry))
+        });
+        for (rule, number, Entry { allow, pattern, .. }) in entries {
             let exact = match &pattern {
                 Pattern::Filter(filter) if rule.is_exact => Some(filter.clone()),
                 _ => None,
@@ -80,7 +100,10 @@ impl TokenRules {
                     None => Filters::Within(pattern.clone()),
                 };
                 let kinds = Kinds::of(&rule.levels, &[false]);
-                compiled.subscribe.get_or_insert_default().push(FilterEntry { allow, filters, kinds });
+                compiled
+                    .subscribe
+                    .get_or_insert_default()
+                    .push(FilterEntry::new(allow, filters).of_rule(number, kinds));
             }
             // A filter with wildcards that is meant exactly is the topic of no message.
             let is_no_topic = exact.is_some_and(|filter| filter.contains(['+', '#']));
@@ -88,14 +111,15 @@ impl TokenRules {
                 continue;
             }
             if rule.publish && !is_no_topic {
-                let entry = Entry { allow, pattern: pattern.clone(), kinds: Kinds::of(&rule.levels, &rule.retain) };
+                let entry =
+                    Entry::new(allow, pattern.clone()).of_rule(number).only(Kinds::of(&rule.levels, &rule.retain));
                 compiled.publish.push(entry.clone());
                 compiled.retain.push(entry);
             }
             // A rule that denies subscriptions with some QoS levels denies no message: the client may subscribe with
             // another level.
             if rule.subscribe && (allow || rule.levels.len() == LEVELS.len()) {
-                compiled.receive.push(Entry::new(allow, pattern));
+                compiled.receive.push(Entry::new(allow, pattern).of_rule(number));
             }
         }
         compiled

@@ -54,6 +54,7 @@ impl Access {
         self.listeners.push(Self {
             providers,
             rules,
+            cluster_rules: Arc::clone(&self.cluster_rules),
             anonymous: config.anonymous,
             user_is_client_id: config.user_is_client_id,
             cluster_users: self.cluster_users.clone(),

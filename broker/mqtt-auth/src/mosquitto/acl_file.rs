@@ -1,10 +1,10 @@
 //! The `acl_file` of Mosquitto, with the topics of each user on separate lines.
 
 use super::{has_wildcard, named_entry};
-use crate::AclError;
 use crate::acl::add_problem;
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters};
+use crate::{AclError, RuleText};
 use base_types::TopicFilter;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ struct Lines {
 
 #[derive(Debug)]
 struct Line {
+    number: u32,
     access: Access,
     topic: String,
 }
@@ -52,7 +53,7 @@ impl AclFile {
     pub(crate) fn parse(text: &str) -> Result<Self, AclError> {
         let (mut lines, mut problems) = (Lines::default(), Vec::new());
         let mut user: Option<String> = None;
-        for (index, line) in text.lines().enumerate() {
+        for (line, number) in text.lines().zip(1..) {
             if line.starts_with('#') || line.trim().is_empty() {
                 continue;
             }
@@ -63,11 +64,11 @@ impl AclFile {
                     continue;
                 }
                 "user" => Err("the user name is missing".to_owned()),
-                "topic" | "pattern" => parse_topic(rest),
+                "topic" | "pattern" => parse_topic(number, rest),
                 _ => Err(format!("{word:?} is not valid: a line must begin with user, topic or pattern")),
             };
             match parsed {
-                Err(problem) => add_problem(&mut problems, format_args!("line {}: {problem}", index + 1)),
+                Err(problem) => add_problem(&mut problems, format_args!("line {number}: {problem}")),
                 Ok(line) if word == "pattern" => lines.patterns.push(line),
                 Ok(line) => match &user {
                     Some(user) => lines.users.entry(user.clone()).or_default().push(line),
@@ -81,6 +82,20 @@ impl AclFile {
         if problems.is_empty() { Ok(Self(Arc::new(lines))) } else { Err(AclError::new(problems)) }
     }
 
+    /// Returns the line with this number.
+    pub(crate) fn describe(&self, number: u32) -> Option<RuleText> {
+        let topics = self.0.users.values().flatten().chain(&self.0.anonymous).map(|line| ("topic", line));
+        let mut lines = topics.chain(self.0.patterns.iter().map(|line| ("pattern", line)));
+        let (word, line) = lines.find(|(_, line)| line.number == number)?;
+        let access = match line.access {
+            Access::Read => "read",
+            Access::Write => "write",
+            Access::Both => "readwrite",
+            Access::Deny => "deny",
+        };
+        Some(RuleText { number: None, line: Some(number as usize), text: format!("{word} {access} {}", line.topic) })
+    }
+
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
         let own = match user {
             Some(user) => self.0.users.get(user).map_or(&[][..], Vec::as_slice),
@@ -92,11 +107,15 @@ impl AclFile {
         let entries = |wanted: Access| -> Vec<Entry> {
             let applies = |line: &&Line| [wanted, Access::Both, Access::Deny].contains(&line.access);
             let own = own.iter().filter(applies);
-            let own =
-                own.map(|line| Entry::new(line.access != Access::Deny, Pattern::Filter(line.topic.as_str().into())));
+            let own = own.map(|line| {
+                Entry::new(line.access != Access::Deny, Pattern::Filter(line.topic.as_str().into()))
+                    .of_rule(line.number)
+            });
             let patterns = patterns.iter().filter(applies);
-            own.chain(patterns.filter_map(|line| named_entry(line.access != Access::Deny, &line.topic, client, user)))
-                .collect()
+            own.chain(patterns.filter_map(|line| {
+                Some(named_entry(line.access != Access::Deny, &line.topic, client, user)?.of_rule(line.number))
+            }))
+            .collect()
         };
         Compiled {
             publish: entries(Access::Write),
@@ -115,7 +134,7 @@ fn split_word(line: &str) -> (&str, &str) {
 }
 
 /// Parses what follows `topic` or `pattern`: a topic filter, with or without the kind of access before it.
-fn parse_topic(text: &str) -> Result<Line, String> {
+fn parse_topic(number: u32, text: &str) -> Result<Line, String> {
     let (word, rest) = split_word(text);
     let (access, topic) = match (word, rest) {
         ("", _) => return Err("the topic is missing".to_owned()),
@@ -127,7 +146,7 @@ fn parse_topic(text: &str) -> Result<Line, String> {
         _ => return Err(format!("{word:?} is not valid: the access must be read, write, readwrite or deny")),
     };
     TopicFilter::new(topic.to_owned()).map_err(|error| format!("topic {topic:?}: {error}"))?;
-    Ok(Line { access, topic: topic.to_owned() })
+    Ok(Line { number, access, topic: topic.to_owned() })
 }
 
 #[cfg(test)]

@@ -1,0 +1,95 @@
+//! Rules of the whole cluster, and how they combine with a client's own rules and with the rules file.
+
+use super::Access;
+use crate::permissions::{Compiled, Origin};
+use crate::rule::RuleList;
+use crate::{AclError, Permissions, Principal, Rights, Rules, Source};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Access rules of the whole cluster. They apply wherever a rules file would, as if they stood at its top.
+#[derive(Clone, Debug, Default)]
+pub enum ClusterRules {
+    /// The cluster has no rules.
+    #[default]
+    Absent,
+    /// The rules in force.
+    Valid(Arc<Rules>),
+    /// The cluster has rules that this node can't read, so no client may connect.
+    Unreadable,
+}
+
+impl ClusterRules {
+    /// Parses rules in the YAML format of `conf/acl.yml`.
+    ///
+    /// # Errors
+    /// Returns all errors at once.
+    pub fn parse(text: &str) -> Result<Self, AclError> {
+        Ok(Self::Valid(Arc::new(RuleList::parse(text)?.into())))
+    }
+}
+
+/// Snapshot of the rules that all clients of a listener share.
+pub(super) struct SharedRules {
+    pub(super) cluster: Option<Arc<Rules>>,
+    pub(super) file: Option<Arc<Rules>>,
+}
+
+impl Access {
+    /// Replaces the rules of the cluster, for all listeners. The caller must then check its connected clients again.
+    pub fn set_cluster_rules(&self, rules: ClusterRules) {
+        self.cluster_rules.store(Arc::new(rules));
+        self.generation.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Returns `None` if the rules of the cluster are unreadable.
+    pub(super) fn shared_rules(&self) -> Option<SharedRules> {
+        let cluster = match &**self.cluster_rules.load() {
+            ClusterRules::Absent => None,
+            ClusterRules::Valid(rules) => Some(Arc::clone(rules)),
+            ClusterRules::Unreadable => return None,
+        };
+        let of_provider = || self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
+        Some(SharedRules { cluster, file: self.rules.as_ref().map(|rules| rules.content()).or_else(of_provider) })
+    }
+}
+
+impl SharedRules {
+    fn in_order(&self) -> impl Iterator<Item = (Source, &Rules)> {
+        let both = [(Source::Cluster, &self.cluster), (Source::File, &self.file)];
+        both.into_iter().filter_map(|(source, rules)| Some((source, rules.as_deref()?)))
+    }
+
+    /// Returns the rule that keeps a client from connecting.
+    pub(super) fn refusal(&self, rights: &Rights, client: &Principal) -> Option<Origin> {
+        let first = |(source, rules): (Source, &Rules)| {
+            let (allow, rule) = rules.connecting(client.client.as_str(), client.user.as_deref())?;
+            Some((!allow).then_some(Origin { source, rule }))
+        };
+        let own = if let Rights::Rules(rules) = rights { first((Source::User, &**rules)) } else { None };
+        own.flatten().or_else(|| self.in_order().find_map(first).flatten())
+    }
+
+    pub(super) fn permissions(&self, rights: &Rights, client: &Principal, generation: u64) -> Permissions {
+        let (id, user) = (client.client.as_str(), client.user.as_deref());
+        let may_connect = self.refusal(rights, client).is_none();
+        let shared = || {
+            self.in_order().map(|(source, rules)| rules.entries(id, user).of_source(source)).reduce(Compiled::or_else)
+        };
+        match rights {
+            Rights::Rules(rules) => {
+                let entries = match rules.entries(id, user).of_source(Source::User) {
+                    own if rules.ask_node() => own.or_else(shared().unwrap_or_else(Compiled::everything)),
+                    own => own,
+                };
+                Permissions::ruled(generation, may_connect, entries)
+            }
+            // The service decides, so everything else is allowed.
+            Rights::Ask(_) => Permissions::as_granted(generation, may_connect),
+            Rights::Node => match shared() {
+                Some(entries) => Permissions::ruled(generation, may_connect, entries),
+                None => Permissions::everything(generation),
+            },
+        }
+    }
+}
