@@ -1,4 +1,5 @@
-# Example ACL that controls who may connect, publish and subscribe. Set auth.aclFile in node.yml to use your own.
+# Example ACL that controls who may connect, publish and subscribe. Apply your own to the whole cluster with
+# `hermod acl set FILE`, or to one node with auth.aclFile in node.yml.
 #
 # Rules are evaluated from top to bottom, and the first one that matches the client, action and topic applies. If none
 # matches, the action is denied, except for `connect`, because the client has already passed authentication.

@@ -1,6 +1,7 @@
 //! Answers requests of operators about this node ([`Question`]). They come from the HTTP interface of this node or of
 //! another node.
 
+mod acl_check;
 mod archives;
 mod balancers;
 pub(crate) mod capacity;
@@ -28,7 +29,7 @@ mod tenants;
 mod users;
 
 use crate::cluster::{Membership, Status};
-use crate::metadata::Metadata;
+use crate::metadata::{Metadata, acl};
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
 use crate::services::peers::{Answer, call};
@@ -78,6 +79,8 @@ pub(crate) struct Nodes {
     config: Vec<InForce>,
     users_file: Option<PathBuf>,
     rules_file: Option<PathBuf>,
+    /// Names of the enabled listeners.
+    listeners: Vec<String>,
     /// Current alarms. The key is the part of the node that has the problem, such as `disk`.
     alarms: Mutex<BTreeMap<String, Reported>>,
     /// Time at which this node first saw each alarm of another node, in milliseconds since 1970, with the same key.
@@ -139,6 +142,7 @@ impl Nodes {
             name: &me.name,
         };
         let services = Services::start(parts, own_tokens, stop);
+        let listeners = loaded.config.mqtt_service.server.listeners().filter(|listener| listener.enable);
         let nodes = Arc::new(Self {
             node: Arc::clone(node),
             host: Arc::clone(host),
@@ -151,6 +155,7 @@ impl Nodes {
             config: loaded.in_force(),
             users_file: loaded.config.auth.users_file.clone(),
             rules_file: loaded.config.auth.acl_file.clone(),
+            listeners: listeners.map(|listener| listener.name().to_owned()).collect(),
             alarms: Mutex::default(),
             alarms_of_others: Mutex::default(),
             services,
@@ -298,6 +303,10 @@ impl Nodes {
             ImportUsers(users) => self.import_users(editor, tenant, users).await?,
             RemoveUser { name } => self.remove_user(editor, tenant, &name).await?,
             Rules => self.rules_file.as_deref().map(read_text).transpose().map_err(refused)?,
+            Acl => acl::show(self.metadata.view())?,
+            SetAcl(rules) => acl::set(editor, &rules).await?,
+            ClearAcl => acl::clear(editor).await?,
+            CheckAcl(query) => self.check_acl(&query)?,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The end-to-end tests, in one program. `make test ARGS=wills::` runs the tests of one file.
 
 mod access;
+mod acl;
 mod advice;
 mod backup;
 mod bad_input;

@@ -246,6 +246,7 @@ fn every_documented_route_answers_and_bad_input_is_named() -> io::Result<()> {
         if methods.get("get").is_some() && !path.contains('{') && is_text {
             let (query, wanted) = match path.as_str() {
                 "/api/v1/subscriptions" => ("?topic=a", 200),
+                "/api/v1/acl/check" => ("?action=publish&topic=a", 200),
                 "/store/ranges" | "/store/landscape" => ("?storeName=dist", 200),
                 "/store/balancer" | "/store/balancer/rules" => ("?store=dist&balancer_factory_class=A", 404),
                 "/recovery/archive" => ("?replica=none", 404),

@@ -136,6 +136,12 @@ pub enum CliError {
     /// The broker refused all subscriptions.
     #[error("the broker refused all subscriptions: {0}")]
     Refused(String),
+    /// `hermod acl check` has found that the action is denied.
+    #[error("the action is denied")]
+    AclDenies,
+    /// `hermod acl check` can't know the decision.
+    #[error("the decision depends on the client's JWT, or on an HTTP service")]
+    AclUnknown,
     /// `hermod sub` has ended at its time limit (`-W`).
     #[error("stopped waiting for messages after {0} s, the time limit of -W")]
     TimedOut(u64),
@@ -167,6 +173,8 @@ impl CliError {
             Self::TimedOut(_) => 27,
             Self::NeedsRestart(_) => 3,
             Self::Excluded(_) | Self::BridgeTakenOver { .. } => 4,
+            Self::AclDenies => 5,
+            Self::AclUnknown => 6,
             _ => 1,
         }
     }

@@ -39,9 +39,9 @@ pub use evict::{EvictArgs, run_evict};
 pub use health::HealthArgs;
 pub use import::{CheckFiles, ImportArgs, import};
 pub use manage::{
-    BackupArgs, BanArgs, BridgesArgs, CanStopArgs, ClientArgs, ClientsArgs, CompletionsArgs, DrainArgs, EventsArgs,
-    ManualArgs, RebalanceArgs, RegionArgs, RestoreArgs, RetainedArgs, SessionsArgs, StreamArgs, SubscriptionsArgs,
-    SupportArgs, TenantArgs, TenantsArgs, TokenArgs, TopArgs, TraceArgs,
+    AclArgs, BackupArgs, BanArgs, BridgesArgs, CanStopArgs, ClientArgs, ClientsArgs, CompletionsArgs, DrainArgs,
+    EventsArgs, ManualArgs, RebalanceArgs, RegionArgs, RestoreArgs, RetainedArgs, SessionsArgs, StreamArgs,
+    SubscriptionsArgs, SupportArgs, TenantArgs, TenantsArgs, TokenArgs, TopArgs, TraceArgs,
 };
 pub use publish::{PubArgs, run_pub};
 pub use recover::{RecoverArgs, run_recover};

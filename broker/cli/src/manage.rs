@@ -1,6 +1,7 @@
 //! Commands for operators. They use the HTTP API of any node, like the pages of the dashboard.
 
 mod access;
+mod acl;
 mod backup;
 mod bridges;
 mod clients;
@@ -16,6 +17,7 @@ mod tenants;
 mod watch;
 
 pub use access::{BanArgs, TokenArgs};
+pub use acl::AclArgs;
 pub use backup::{BackupArgs, RestoreArgs};
 pub(crate) use backup::{advise_backup_without_quorum, name_last_backup};
 pub use bridges::BridgesArgs;

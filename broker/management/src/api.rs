@@ -1,6 +1,7 @@
 //! The HTTP API, most of it below `/api/v1`, and its OpenAPI description.
 
 mod access;
+mod acl;
 mod backup;
 mod bridges;
 mod clients;
@@ -126,6 +127,7 @@ fn routes() -> RouteList {
         .with(messages::routes().map(Route::in_tenant))
         .with(streams::routes().map(Route::in_tenant))
         .with(access::routes())
+        .with(acl::routes())
         .with(users::routes().map(Route::in_tenant))
         .with(tenants::routes())
         .with(backup::routes())

@@ -388,6 +388,14 @@ questions! {
     } -> ();
     /// Requests the text of the node's file with access rules; `None` if the node has no such file.
     Rules -> Option<String>;
+    /// Requests the ACL rules of the cluster.
+    Acl -> ClusterAcl;
+    /// Replaces the ACL rules of the cluster with this text.
+    SetAcl(String) -> ();
+    /// Removes the ACL rules of the cluster.
+    ClearAcl -> ();
+    /// Asks whether a client of the node may publish or subscribe.
+    CheckAcl(AclQuery) -> AclDecision;
     /// Requests the last lines of the node's log.
     Log -> Vec<String>;
     /// Reads or changes the log filter of the node. The answer is the filter in force.

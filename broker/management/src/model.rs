@@ -1,6 +1,7 @@
 //! Data types of the HTTP API. All times are in milliseconds since 1970.
 
 mod access;
+mod acl;
 mod alarm;
 mod backup;
 mod bridge;
@@ -21,6 +22,7 @@ mod tenant_clients;
 mod trace;
 
 pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdit};
+pub use acl::{AclAction, AclDecision, AclQuery, AclSource, ClusterAcl};
 pub use alarm::Alarm;
 pub use backup::{Backup, BackupOptions, Restore, RestoreEnd, Restored, RestoredPart, SessionReplica, ToRestore};
 pub use bridge::{Bridge, BridgeEdit};

@@ -41,6 +41,7 @@ enum Command {
     Events(cli::EventsArgs),
     Trace(cli::TraceArgs),
     Top(cli::TopArgs),
+    Acl(cli::AclArgs),
     Ban(cli::BanArgs),
     Token(cli::TokenArgs),
     CanStop(cli::CanStopArgs),
@@ -170,6 +171,7 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
         Command::Events(args) => args.run(),
         Command::Trace(args) => args.run(),
         Command::Top(args) => args.run(),
+        Command::Acl(args) => args.run(),
         Command::Ban(args) => args.run(),
         Command::Token(args) => args.run(),
         Command::CanStop(args) => match args.run() {

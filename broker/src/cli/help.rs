@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Node commands", &["start", "config", "health", "import", "bridge"]),
     ("Message commands", &["pub", "sub", "bench", "retained", "stream", "bridges", "subscriptions", "trace"]),
     ("Client commands", &["clients", "client", "sessions", "top", "events"]),
-    ("Access commands", &["user", "ban", "token", "tenants", "tenant"]),
+    ("Access commands", &["user", "acl", "ban", "token", "tenants", "tenant"]),
     ("Cluster commands", &["status", "can-stop", "drain", "rebalance", "evict", "balancer", "upgrade-check"]),
     ("Backup and recovery commands", &["backup", "restore", "recover", "archive", "region"]),
     ("Other commands", &["support", "completions", "manual"]),

@@ -6,7 +6,7 @@ use super::{Administrator, Failure, Frame, InTenant, Visitor, link, show as page
 use crate::api::{add_user, change_user, remove_user};
 use crate::ask;
 use crate::findings::Grade;
-use crate::model::{Hidden, UserEdit};
+use crate::model::{ClusterAcl, Hidden, UserEdit};
 use crate::words::count;
 use askama::Template;
 use axum::extract::{Form, Query};
@@ -26,6 +26,8 @@ struct UsersPage {
     /// Names of the first users that match the search.
     users: Vec<String>,
     more: usize,
+    /// Has no rules for the token of a tenant, because they cover all tenants.
+    acl: ClusterAcl,
 }
 
 /// Query parameter with a part of a user name.
@@ -58,7 +60,11 @@ pub(super) async fn show(
     users.retain(|name| name.to_lowercase().contains(&part));
     let more = users.len().saturating_sub(SHOWN);
     users.truncate(SHOWN);
-    Ok(page(&UsersPage { frame, says, search, users, more }))
+    let acl = match management.is_confined {
+        true => ClusterAcl::default(),
+        false => management.of_cluster().ask_here(ask::Acl).await?,
+    };
+    Ok(page(&UsersPage { frame, says, search, users, more, acl }))
 }
 
 /// Fields of the forms that save and remove users.
