@@ -473,7 +473,7 @@ stateStoreConfig:
   # of this value, Hermod keeps 64 MiB free. 100: never. (1 to 100 %)
   diskRefusePercent: 95
 
-  # The route store, which maps topic filters to subscribers.
+  # The route store, which maps topic filters to subscribers, and holds users, tokens, bans and settings.
   distWorkerConfig:
     # Number of Raft voters. A message is acknowledged once a majority of them (a quorum) have it. A smaller cluster
     # starts with fewer voters and adds more as nodes join. Use an odd number: an even one adds no fault tolerance and

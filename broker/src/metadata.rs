@@ -4,6 +4,7 @@
 
 pub(crate) mod acl;
 mod gossiped;
+mod losses;
 mod migration;
 mod pending;
 pub(crate) mod released;
@@ -26,6 +27,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+/// Store whose range has the tables.
+pub(crate) const STORE: &str = "dist";
 /// Interval between two checks whether this node has to catch up, or has changes to commit.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before the next attempt to catch up.
@@ -35,6 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Metadata {
     pub(crate) store: Arc<Store>,
     node: Arc<Node>,
+    host: Arc<Host>,
     range: Range,
     membership: Option<Arc<Membership>>,
     migration: Migration,
@@ -76,6 +80,7 @@ impl Metadata {
         let metadata = Arc::new(Self {
             store,
             node: Arc::clone(node),
+            host: Arc::clone(host),
             range,
             membership: membership.cloned(),
             migration,
@@ -85,7 +90,9 @@ impl Metadata {
         metadata.refresh();
         let (own, stopped) = (Arc::clone(&metadata), stop.clone());
         service("metadata", stop, async move {
-            let tasks = async { tokio::join!(own.follow(), own.keep_up(), own.share_pending(), own.migrate()) };
+            let tasks = async {
+                tokio::join!(own.follow(), own.keep_up(), own.share_pending(), own.migrate(), own.assess_recoveries())
+            };
             stopped.run_until_cancelled(Box::pin(tasks)).await;
         });
         metadata
@@ -115,7 +122,7 @@ impl Metadata {
 
     /// Returns the alarms that are not conditions of the node.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = Alarm> {
-        self.pending_alarm().into_iter().chain(self.migration.alarm())
+        self.pending_alarm().into_iter().chain(self.migration.alarm()).chain(self.loss_alarm())
     }
 
     /// Puts the latest changes into force, and returns whether the rows are available.

@@ -241,6 +241,7 @@ const REFUSED: &[Request] = &[
     ("PUT /store/balancer/rules", ""),
     ("POST /recovery/run", ""),
     ("GET /recovery/reports", ""),
+    ("POST /recovery/acknowledge", ""),
     ("GET /recovery/archive", ""),
     ("POST /recovery/archive/create", ""),
     ("POST /recovery/archive/import", ""),

@@ -4,7 +4,9 @@ use super::ask::confirmed;
 use super::node::{Node, NodeArgs, read, show};
 use super::{CliError, manage, output};
 use clap::Args;
-use management::model::{RangeMember, RangeSurvey, Recovered, Recoveries, Surveys};
+use management::model::{
+    AcknowledgedLoss, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, later_changes_lost,
+};
 use management::words::count;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -13,7 +15,8 @@ use std::fmt::Write as _;
 /// Recover stores that have lost quorum
 ///
 /// The most up-to-date surviving replica of each affected store becomes its only voter. Acknowledged messages that were
-/// stored only on the missing nodes are lost. Run the command once, against any surviving node.
+/// stored only on the missing nodes are lost. So are such changes to users, tokens, bans and settings: a removed user
+/// may come back. Run the command once, against any surviving node.
 ///
 /// If a missing node was shut down gracefully and its disk is intact, restart it instead, because it still has its
 /// data. Recovering without it requires confirmation even with --yes; only --force skips that prompt.
@@ -33,7 +36,7 @@ use std::fmt::Write as _;
   hermod recover --store inbox --yes
   hermod recover --report            shows earlier recoveries")]
 pub struct RecoverArgs {
-    /// Recover only this store: `dist` (subscriptions), `inbox` (sessions) or `retain` (retained messages)
+    /// Recover only this store: `dist` (subscriptions, users), `inbox` (sessions) or `retain` (retained messages)
     #[arg(long, value_parser = ["dist", "inbox", "retain"])]
     store: Option<String>,
     /// Show each store's replicas, including missing ones, without changing anything
@@ -48,6 +51,9 @@ pub struct RecoverArgs {
     /// Show past recoveries on this node and how many writes each may have lost
     #[arg(long, conflicts_with_all = ["yes", "force", "dry_run", "store"])]
     report: bool,
+    /// End the alarm that a recovery or promotion may have undone changes to users, tokens, bans and settings
+    #[arg(long, conflicts_with_all = ["yes", "force", "dry_run", "store", "report", "json"])]
+    acknowledge: bool,
     /// Print JSON. Nothing is changed without --yes or --force
     #[arg(long)]
     json: bool,
@@ -61,6 +67,11 @@ pub struct RecoverArgs {
 /// Fails if the node can't be reached or refuses the request, or if a confirmation is missing.
 pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
     let node = args.node.node()?;
+    if args.acknowledge {
+        let AcknowledgedLoss { acknowledged } = read(node.post("/recovery/acknowledge", &Value::Null)?)?;
+        let text = if acknowledged { "the possible loss is acknowledged" } else { "nothing to acknowledge" };
+        return output::line(text).map(|()| true);
+    }
     if args.report {
         return show(node.get("/recovery/reports")?, args.json, |it| render_reports(&it)).map(|()| true);
     }
@@ -190,12 +201,16 @@ fn question_about_stopped(ranges: &[&RangeSurvey]) -> Option<String> {
 /// Returns the question to ask before ranges continue without any data. Returns `None` if there is no such range.
 fn question_about_empty(ranges: &[&RangeSurvey]) -> Option<String> {
     let empty = ranges.iter().filter(|range| range.has_no_replica);
+    let data = match empty.clone().any(|range| range.store == "dist") {
+        true => "users, tokens, bans, settings and other data",
+        false => "sessions and queued messages",
+    };
     let names: Vec<_> = empty.map(|range| format!("{} range {}", range.store, range.range)).collect();
     let stopped = question_about_stopped(ranges);
     let question =
         stopped.as_deref().unwrap_or("Are the lost nodes off, and should the cluster continue without them?");
     let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
-    Some(format!("All sessions and queued messages in {names} will be lost, because no replica is left. {question}"))
+    Some(format!("All {data} in {names} will be lost, because no replica is left. {question}"))
 }
 
 /// Returns how many acknowledged writes a recovery loses: at most `at_most` if the missing nodes may have gone on
@@ -253,6 +268,9 @@ fn render_surveys(surveys: &Surveys) -> String {
                 lost(range.lost_at_most, range.lost_probably)
             ),
         );
+        if let Some(at) = range.last_change_millis {
+            line(&mut out, format_args!("  {}", later_changes_lost(at)));
+        }
         if let Some(risk) = &range.risk {
             line(&mut out, format_args!("  {risk}"));
         }
@@ -279,6 +297,9 @@ fn render_report(report: &Recovered) -> String {
         line(&mut out, format_args!("  no replica was left, so the range begins without data"));
     } else {
         line(&mut out, format_args!("  survivor {survivor}: last entry {last_index}, committed {committed}; {lost}"));
+    }
+    if let Some(at) = report.last_change_millis {
+        line(&mut out, format_args!("  {}", later_changes_lost(at)));
     }
     for member in &report.others {
         line(&mut out, format_args!("  without   {}: {}", columns(member), member.state));

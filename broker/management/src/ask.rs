@@ -159,6 +159,8 @@ questions! {
     DeferWills -> Vec<u64>;
     /// Requests the recoveries that the node has carried out.
     Recoveries -> model::Recoveries;
+    /// Ends the alarm that a recovery may have lost changes to users, tokens, bans and settings.
+    AcknowledgeLoss -> AcknowledgedLoss;
     /// Requests the archives of the node.
     Archives -> model::Archives;
     /// Requests a page of the messages in an archive.

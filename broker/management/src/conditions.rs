@@ -283,6 +283,12 @@ conditions! {
         .remedy("End a maintenance with `hermod drain NODE --undo`, or raise maxConnections");
     SeedMissing "seed_missing" => row("cluster", Warning, Cluster, "no node was ever found at a seed")
         .remedy("Start the node there, or remove the address from clusterConfig.seedEndpoints");
+    ChangesLost "changes_lost" =>
+        row("lost changes", Warning, Cluster, "a recovery may have undone changes to users, tokens, bans and settings")
+        .remedy(
+            "Repeat the later changes, above all removals and bans; `hermod events` may list them. Then run `hermod \
+             recover --acknowledge`",
+        );
     BalancerFailed "balancer_failed" => row("balancer", Warning, Cluster, "a balancer does not work");
     RegionMissing "region_missing" => row("regions", Warning, Cluster, "a node lacks the label of its region");
     StandbyBehind "standby_behind" => row("region", Warning, Cluster, "a standby region lacks the latest data")

@@ -41,8 +41,8 @@ pub use import::{ForeignData, ForeignMessage, ForeignSession, ForeignState, Impo
 pub use message::{Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, TopicLevel};
 pub use node::{ClientsToMove, ConfigValue, Moment, NodeFigures, NodeList};
 pub use recovery::{
-    Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
-    RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,
+    AcknowledgedLoss, Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive,
+    ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover, later_changes_lost,
 };
 pub use region::{Promotion, Region, Regions};
 pub(crate) use status::BalancerState;

@@ -269,7 +269,7 @@ section! {
         /// older clients get no acknowledgment. QoS 0, existing connections and operations that free space keep
         /// working. Regardless of this value, Hermod keeps 64 MiB free. 100: never.
         disk_refuse_percent: u16 = 95, "diskRefusePercent" in 1..=100, "%";
-        /// The route store, which maps topic filters to subscribers.
+        /// The route store, which maps topic filters to subscribers, and holds users, tokens, bans and settings.
         dist_worker: StoreConfig = StoreConfig::default(), "distWorkerConfig";
         /// The session store, which holds persistent sessions and their queues.
         inbox_store: StoreConfig = StoreConfig::default(), "inboxStoreConfig";

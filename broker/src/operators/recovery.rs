@@ -4,6 +4,7 @@
 use super::Nodes;
 use super::lost_ranges::{LostRange, Remains, lost_ranges};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
+use crate::metadata;
 use crate::services::peers::{self, node_id};
 use axum::http::StatusCode;
 use base_kv::ExecuteError;
@@ -180,7 +181,7 @@ impl Nodes {
         };
         let report = report.map_err(AskError::conflict)?;
         self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
-        Ok(self.describe_recovery(&report))
+        Ok(self.describe_recovery(&report).await)
     }
 
     /// Continues a range without its data, because no running node has a replica of it. Refuses unless `force` is true.
@@ -199,7 +200,7 @@ impl Nodes {
         }
         let report = self.host.recreate(store, lost.range, lost.missing).await.map_err(AskError::conflict)?;
         self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
-        Ok(self.describe_recovery(&report))
+        Ok(self.describe_recovery(&report).await)
     }
 
     /// Returns the reason why this node must not continue a range without its data.
@@ -238,9 +239,13 @@ impl Nodes {
     }
 
     /// Returns the reports of all recoveries from a lost majority that this node has carried out.
-    pub(super) fn recoveries(&self) -> Result<Recoveries, AskError> {
+    pub(super) async fn recoveries(&self) -> Result<Recoveries, AskError> {
         let reports = self.host.recoveries().map_err(|error| AskError::Failed(error.to_string()))?;
-        Ok(Recoveries { recoveries: reports.iter().map(|report| self.describe_recovery(report)).collect() })
+        let mut recoveries = Vec::new();
+        for report in &reports {
+            recoveries.push(self.describe_recovery(report).await);
+        }
+        Ok(Recoveries { recoveries })
     }
 
     fn own_ranges(&self, store: &str) -> BTreeSet<RangeId> {
@@ -300,6 +305,7 @@ impl Nodes {
             ),
             None => self.named(why),
         });
+        let may_lose_changes = store == metadata::STORE && survey.refusal.is_none() && !survey.complete;
         RangeSurvey {
             store: store.to_owned(),
             range: survey.range.to_string(),
@@ -311,6 +317,7 @@ impl Nodes {
             works: is_working(survey) || elects(survey),
             lost_at_most: with_unsent(survey.lost_at_most),
             lost_probably: with_unsent(survey.lost_probably),
+            last_change_millis: self.metadata.last_change().filter(|_| may_lose_changes),
             risk: if survey.refusal.is_none() { doubt(&landscape, survey).map(|risk| self.named(&risk)) } else { None },
             has_no_replica: false,
             members: survey.members.iter().map(|member| self.describe_answer(&landscape, member)).collect(),
@@ -318,11 +325,14 @@ impl Nodes {
     }
 
     /// Describes a recovery, with the sessions that may have lost messages.
-    fn describe_recovery(&self, report: &RecoveryReport) -> Recovered {
+    async fn describe_recovery(&self, report: &RecoveryReport) -> Recovered {
         let mut described = range_recovered(report, |node| self.home(node));
         if report.store == "inbox" && report.lost_at_most != Some(0) {
             let (names, more) = self.sessions_at_risk(report.after.id, report.at);
             (described.sessions, described.more_sessions) = (Some(names), Some(more));
+        }
+        if report.store == metadata::STORE && report.lost_at_most != Some(0) {
+            described.last_change_millis = self.metadata.surviving(report).await.last_change();
         }
         described
     }

@@ -161,7 +161,11 @@ impl Nodes {
                          the sessions begin empty; then promote again";
             check_replicas(region, to_do)?;
         }
-        let mut promotion = Promotion { complete_before_millis: active.complete_before_millis, obstacles: Vec::new() };
+        let mut promotion = Promotion {
+            complete_before_millis: active.complete_before_millis,
+            last_change_millis: self.metadata.last_change(),
+            obstacles: Vec::new(),
+        };
         if is_dry_run {
             return Ok(promotion);
         }

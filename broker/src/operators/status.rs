@@ -58,6 +58,7 @@ impl Nodes {
             of_nodes.extend(status.alarms_of_others());
             own = self.node.conditions.alarms();
             own.retain(|alarm| matches!(alarm.condition().row().scope, Scope::Cluster | Scope::Local));
+            own.extend(self.metadata.loss_alarm());
         }
         let mut problems: Vec<Alarm> = self.ready.problems(own).into_iter().map(Alarm::without_names).collect();
         problems.dedup();

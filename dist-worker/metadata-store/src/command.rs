@@ -4,7 +4,7 @@
 
 use crate::tables::{self, Decision, HEAD, IMPORT, PREFIX, Tables, decision_key};
 use crate::txn::{Refusal, Txn};
-use crate::{Head, Key, Row, Version};
+use crate::{Head, Key, Row, Table, Version};
 use base_kv_api::{KvError, KvSpace};
 use base_types::WallMs;
 use bytes::Bytes;
@@ -66,7 +66,9 @@ fn decide(txn: &Txn, head: Head, space: &mut dyn KvSpace) -> Result<Reply, KvErr
                 None => space.delete(key),
             }
         }
-        tables::store(space, HEAD, &Head { changes: head.changes + 1, changed: txn.at });
+        let is_by_operator = txn.writes.iter().any(|write| write.key().table != Table::Losses);
+        let changed = if is_by_operator { txn.at } else { head.changed };
+        tables::store(space, HEAD, &Head { changes: head.changes + 1, changed, ..head });
     });
     tables::store(space, &decision_key(node), &Decision { number, outcome: outcome.clone() });
     Ok(outcome)
@@ -82,7 +84,7 @@ fn import(attempt: Version, step: &Step, space: &mut dyn KvSpace) -> Result<Repl
         Step::Rows(rows) => rows.iter().try_for_each(|(key, row)| tables::set_row(space, key, Some(row)))?,
         Step::Finish(at) => {
             space.delete(IMPORT);
-            tables::store(space, HEAD, &Head { changes: 1, changed: *at });
+            tables::store(space, HEAD, &Head { changes: 1, changed: *at, imported: *at });
         }
     }
     Ok(Ok(()))

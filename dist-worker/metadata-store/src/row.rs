@@ -20,12 +20,22 @@ pub enum Table {
     Bridges,
     /// ACL rules of the cluster.
     Acl,
+    /// Possible losses of recoveries. Keep it last: operators set all tables before it, and Hermod writes this one.
+    Losses,
 }
 
 impl Table {
     /// All tables, in the order of their keys.
-    pub const ALL: [Self; 7] =
-        [Self::Users, Self::Tokens, Self::Bans, Self::Settings, Self::Deletions, Self::Bridges, Self::Acl];
+    pub const ALL: [Self; 8] = [
+        Self::Users,
+        Self::Tokens,
+        Self::Bans,
+        Self::Settings,
+        Self::Deletions,
+        Self::Bridges,
+        Self::Acl,
+        Self::Losses,
+    ];
 
     /// Returns what the rows are, for messages.
     #[must_use]
@@ -38,6 +48,7 @@ impl Table {
             Self::Deletions => "deleted tenants",
             Self::Bridges => "bridges",
             Self::Acl => "ACLs",
+            Self::Losses => "loss reports",
         }
     }
 
@@ -49,7 +60,7 @@ impl Table {
             Self::Tokens | Self::Bans => (100_000, 64),
             Self::Settings | Self::Deletions => (200_000, 64),
             Self::Bridges => (256, 16),
-            Self::Acl => (1, 1),
+            Self::Acl | Self::Losses => (1, 1),
         };
         Usage { rows, bytes: mib << 20 }
     }

@@ -28,8 +28,10 @@ pub(crate) const IMPORT: &[u8] = &[PREFIX, b'i'];
 pub struct Head {
     /// Number of changes, including the import.
     pub changes: u64,
-    /// Time of the last change.
+    /// Time of the last change by an operator, or else of the import.
     pub changed: WallMs,
+    /// Time of the import.
+    pub imported: WallMs,
 }
 
 /// Outcome of a transaction. It is stored, so that a node can repeat a transaction whose reply was lost.
@@ -76,9 +78,16 @@ impl Tables<'_> {
         self.load(HEAD)
     }
 
-    /// Returns whether any table has a row.
+    /// Returns whether any table has a row that an operator has set.
     pub fn has_rows(self) -> Result<bool, KvError> {
-        Ok(!self.collect(&[PREFIX, b'r']..&[PREFIX, b's'], 1, |_, _| Ok(()))?.is_empty())
+        let end = [PREFIX, b'r', Table::Losses as u8];
+        Ok(!self.collect(&[PREFIX, b'r']..&end, 1, |_, _| Ok(()))?.is_empty())
+    }
+
+    /// Returns [`Head::changed`], or `None` if operators have never set a row.
+    pub fn last_change(self) -> Result<Option<WallMs>, KvError> {
+        let has_rows = self.has_rows()?;
+        Ok(self.head()?.filter(|head| has_rows || head.changed != head.imported).map(|head| head.changed))
     }
 
     pub(crate) fn decision(self, node: NodeId) -> Result<Option<Decision>, KvError> {

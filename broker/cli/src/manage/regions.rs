@@ -5,7 +5,7 @@ use crate::CliError;
 use crate::ask::confirmed;
 use base_types::units;
 use clap::{Args, Subcommand};
-use management::model::{Promotion, Regions};
+use management::model::{Promotion, Regions, later_changes_lost};
 use management::words::{count, instant};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -173,8 +173,10 @@ fn loss(name: &str, promotion: &Promotion) -> String {
         Some(at) => format!("{name} has everything that was acknowledged before {}. Later", instant(at)),
         None => format!("The nodes of {name} have not caught up since their start, so it is unknown what they lack:"),
     };
+    let changes = promotion.last_change_millis.map(|at| format!("Note that {}.\n", later_changes_lost(at)));
     format!(
         "{known} messages, subscriptions, sessions, users and bans may be missing. Messages that were under way or \
-         delivered since may come again, also with QoS 2.\n"
+         delivered since may come again, also with QoS 2.\n{}",
+        changes.unwrap_or_default()
     )
 }

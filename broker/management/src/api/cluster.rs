@@ -7,8 +7,9 @@ use crate::Problem;
 use crate::access::{Administrator, Viewer};
 use crate::ask;
 use crate::model::{
-    Alarm, Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus, CreatedArchives,
-    DeletedArchive, EvictedNode, ImportedPart, Named, Recovered, Recoveries, StoreBalancers, StoreStatus, Stores,
+    AcknowledgedLoss, Alarm, Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus,
+    CreatedArchives, DeletedArchive, EvictedNode, ImportedPart, Named, Recovered, Recoveries, StoreBalancers,
+    StoreStatus, Stores,
 };
 use axum::Json;
 use axum::body::Bytes;
@@ -62,6 +63,13 @@ pub(super) fn routes() -> [Route; 20] {
         Route::new(GET, "/recovery/reports", ANYBODY, "Lists the recoveries that this node has carried out")
             .handler(recoveries)
             .answers::<Recoveries>(),
+        Route::new(POST, "/recovery/acknowledge", Administer, "Ends the alarm that a recovery may have lost changes")
+            .change(
+                |_: NoQuery| ask::AcknowledgeLoss,
+                |it: &AcknowledgedLoss| {
+                    it.acknowledged.then(|| "acknowledged that a recovery may have lost changes".to_owned())
+                },
+            ),
         Route::new(GET, "/recovery/archives", ANYBODY, "Lists the archives of this node").ask(ask::Archives),
         Route::new(GET, "/recovery/archive", Administer, "Lists the messages in an archive")
             .ask_with(ask::ArchivedMessages),

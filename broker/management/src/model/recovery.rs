@@ -36,6 +36,10 @@ pub struct RangeSurvey {
     /// Estimate of the acknowledged writes that a recovery would lose if the missing nodes stopped when this node last
     /// heard from them; `null` if it is not known.
     pub lost_probably: Option<u64>,
+    /// Time of the last surviving change to users, tokens, bans and settings, in milliseconds since 1970. Present only
+    /// if later ones may be lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_change_millis: Option<u64>,
     /// Reason why a recovery could lose more than that.
     pub risk: Option<String>,
     /// Whether no running node has a replica of the range. A recovery then continues without any data, and needs
@@ -111,6 +115,10 @@ pub struct Recovered {
     /// Estimate of the acknowledged writes that are lost if the missing nodes stopped when this node last heard from
     /// them; `null` if it is not known.
     pub lost_probably: Option<u64>,
+    /// Time of the last surviving change to users, tokens, bans and settings, in milliseconds since 1970. Present only
+    /// if later ones may be lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_change_millis: Option<u64>,
     /// The other members of the range at the time of the recovery.
     pub others: Vec<RangeMember>,
     /// Ids of clients whose persistent sessions may have lost messages.
@@ -129,6 +137,23 @@ impl Recovered {
     pub(crate) fn hide_sessions(&mut self) {
         (self.sessions_need_token, self.more_sessions) = (self.sessions.take().is_some(), None);
     }
+}
+
+/// Result of acknowledging that a recovery may have lost changes to users, tokens, bans and settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AcknowledgedLoss {
+    /// Whether there was an alarm, which has now ended.
+    pub acknowledged: bool,
+}
+
+/// Returns the warning that changes after the last surviving one, at this time, may be lost.
+#[must_use]
+pub fn later_changes_lost(millis: u64) -> String {
+    format!(
+        "the last surviving change to users, tokens, bans and settings is from {}; later ones may be undone, including \
+         removals",
+        crate::words::instant(millis)
+    )
 }
 
 /// Range to recover.

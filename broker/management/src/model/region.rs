@@ -68,6 +68,10 @@ impl fmt::Display for Region {
 pub struct Promotion {
     /// Time before which nothing that was acknowledged is missing; `null` if it is unknown.
     pub complete_before_millis: Option<u64>,
+    /// Time of the last surviving change to users, tokens, bans and settings, in milliseconds since 1970. Present only
+    /// if later ones may be lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_change_millis: Option<u64>,
     /// Reasons why the promotion is not complete. Repeat the request until there is none.
     pub obstacles: Vec<String>,
 }

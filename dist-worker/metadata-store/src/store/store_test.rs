@@ -342,11 +342,24 @@ fn replicas_agree_and_the_stored_format_stays() {
     harness.check();
     let stored: Vec<(&[u8], &[u8])> = harness.space().pairs().map(|(key, value)| (&key[..], &value[..])).collect();
     let expected: [(&[u8], &[u8]); 5] = [
-        (b"\x80h", b"\x02\x05"),
+        (b"\x80h", b"\x02\x05\x04"),
         (b"\x80n\0\0\0\0\0\0\0\x03", b"\x02\x00"),
         (b"\x80r\x00acme\0ann", b"\x02\x03\x02\x03\x05\x00\x02{}"),
         (b"\x80u\x00", b"\x01\x05"),
         (b"\x80u\x00acme", b"\x01\x05"),
     ];
     assert_eq!(stored, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_report_is_no_change_by_an_operator() {
+    let cluster = Cluster::start().await;
+    let view = cluster.stores[0].view();
+    let state = || view.read(|tables| Ok((tables.has_rows()?, tables.last_change()?))).unwrap();
+    cluster.clock.advance(Duration::from_secs(1));
+    cluster.change(0, |draft| draft.put(key(Table::Losses, ""), String::new(), None)).await;
+    assert_eq!(state(), (false, None));
+    cluster.change(0, |draft| draft.put(key(Table::Users, "ann"), String::new(), None)).await;
+    cluster.change(0, |draft| assert!(draft.remove(&key(Table::Users, "ann")))).await;
+    assert_eq!(state(), (false, Some(cluster.clock.wall())));
 }

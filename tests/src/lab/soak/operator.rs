@@ -88,6 +88,9 @@ impl Site<'_> {
             if output.contains("! bridge") {
                 super::bridge::resume(site)?;
             }
+            if output.contains("`hermod recover --acknowledge`") {
+                site.run(&["recover", "--acknowledge"])?;
+            }
             // The alarm for a queue that the run has overfilled stays for five minutes.
             let mut problems = output.lines().filter(|line| line.starts_with("! "));
             let is_expected = site.has_full_queue && problems.all(|line| line.starts_with("! lost messages"));

@@ -1,0 +1,224 @@
+//! Raises an alarm after a recovery or promotion that may have undone changes, until an operator acknowledges it.
+//!
+//! The epoch of the range proves that it was recovered, and the [`Assessment`] names the last epoch that a node has
+//! examined. So if a node is interrupted before it has committed its assessment, that work is still visibly due.
+
+use super::{CHECK_INTERVAL, Metadata, STORE};
+use crate::services::editor::Editor;
+use base_kv_api::RangeId;
+use base_kv_api::balance::Role;
+use base_kv_api::recovery::RecoveryReport;
+use base_types::{TenantId, WallMs};
+use management::model::{AcknowledgedLoss, Alarm, later_changes_lost};
+use management::words::instant;
+use management::{AskError, Condition};
+use metadata_store::{Draft, Key, Row, Table, Tables};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+
+/// Time for which the leader leaves the assessment to the node that has the report of the recovery.
+const REPORTER_WAIT: Duration = Duration::from_secs(30);
+
+/// Value of the only row in [`Table::Losses`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Assessment {
+    /// Last epoch of the range whose recovery was examined.
+    epoch: u64,
+    /// Earliest possible loss that no operator has acknowledged.
+    loss: Option<Loss>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Loss {
+    recovered_millis: u64,
+    /// Time of the last surviving change, if it is known.
+    last_change_millis: Option<u64>,
+}
+
+/// State of the tables in the surviving replica at a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Surviving {
+    /// Operators had never set a row.
+    Unused,
+    ChangedAt(WallMs),
+    /// No replica survived, or its archive can't be read.
+    Unknown,
+}
+
+impl Surviving {
+    pub(crate) fn last_change(self) -> Option<u64> {
+        if let Self::ChangedAt(at) = self { Some(at.0) } else { None }
+    }
+}
+
+/// Facts about a recovery that only the node that carried it out has.
+#[derive(Clone, Copy)]
+struct Evidence {
+    before: RangeId,
+    is_lossless: bool,
+    began_empty: bool,
+    surviving: Surviving,
+}
+
+fn key() -> Key {
+    Key::new(Table::Losses, &TenantId::default(), "")
+}
+
+impl Assessment {
+    fn of(row: Option<Row>) -> Self {
+        row.and_then(|row| serde_json::from_str(&row.value).ok()).unwrap_or_default()
+    }
+
+    fn put(self, draft: &mut Draft<'_>) {
+        draft.put(key(), serde_json::to_string(&self).unwrap_or_default(), None);
+    }
+
+    /// Adds the recovery that created `range`. Without evidence, it counts as lossy.
+    fn including(self, range: RangeId, imported: WallMs, evidence: Option<Evidence>) -> Self {
+        // Before the import, gossip replicated the rows.
+        let is_open =
+            |range: RangeId| range.epoch > self.epoch && range.recovered_at().is_some_and(|at| at >= imported);
+        let (is_lossy, last_change_millis) = match evidence {
+            Some(Evidence { began_empty: true, .. }) => (range.epoch > self.epoch, None),
+            Some(Evidence { surviving: Surviving::Unused, .. }) => (false, None),
+            Some(Evidence { before, .. }) if is_open(before) => (true, None),
+            Some(Evidence { is_lossless, surviving, .. }) => (!is_lossless && is_open(range), surviving.last_change()),
+            None => (is_open(range), None),
+        };
+        let loss =
+            range.recovered_at().filter(|_| is_lossy).map(|at| Loss { recovered_millis: at.0, last_change_millis });
+        Self { epoch: self.epoch.max(range.epoch), loss: self.loss.or(loss) }
+    }
+}
+
+impl Metadata {
+    /// Returns the time of the last change in this node's replica, unless operators have never set a row.
+    pub(crate) fn last_change(&self) -> Option<u64> {
+        self.view().read_committed(|tables| tables.last_change()).ok().flatten().map(|at| at.0)
+    }
+
+    /// Reads the archive that a recovery on this node has made of the surviving replica.
+    pub(crate) async fn surviving(&self, report: &RecoveryReport) -> Surviving {
+        let found = Arc::new(Mutex::new(Surviving::Unknown));
+        let filled = Arc::clone(&found);
+        let read = self.host.read_archive(report.survivor, move |keys| {
+            *filled.lock() = Tables(keys).last_change()?.map_or(Surviving::Unused, Surviving::ChangedAt);
+            Ok(())
+        });
+        let found = if read.await.is_ok() { *found.lock() } else { Surviving::Unknown };
+        // The archive lacks the log entries that the survivor had not applied yet.
+        let unapplied = self.last_change().map(WallMs).filter(|at| found == Surviving::Unused && *at <= report.at);
+        unapplied.map_or(found, Surviving::ChangedAt)
+    }
+
+    /// Commits an assessment of each recovery. Never returns.
+    pub(super) async fn assess_recoveries(&self) {
+        let mut due_since = None;
+        loop {
+            let assessed = Assessment::of(self.view().cached_row(&key())).epoch;
+            let due = self.range.id().filter(|range| range.recovered_at().is_some() && range.epoch > assessed);
+            if let Some((range, head)) = due.zip(self.view().head()) {
+                let waited = due_since.get_or_insert_with(Instant::now).elapsed();
+                if let Err(error) = self.assess(range, head.imported, waited).await {
+                    debug!(%error, "can't record yet what the recovery of the route store may have lost");
+                }
+            } else {
+                due_since = None;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn assess(&self, range: RangeId, imported: WallMs, waited: Duration) -> Result<(), AskError> {
+        let reports = self.host.recoveries().unwrap_or_default();
+        let evidence = match reports.iter().find(|report| report.store == STORE && report.after == range) {
+            Some(_) if !self.store.catch_up().await => return Ok(()),
+            Some(report) => Some(Evidence {
+                before: report.before,
+                is_lossless: report.lost_at_most == Some(0),
+                began_empty: report.last.1 == 0,
+                surviving: self.surviving(report).await,
+            }),
+            None if waited >= REPORTER_WAIT && self.range.stats().is_some_and(|it| it.role == Role::Leader) => None,
+            None => return Ok(()),
+        };
+        let editor = Editor::committing(&self.store, None);
+        let recorded = editor.edit("record a recovery", |draft| {
+            Assessment::of(draft.get(&key())).including(range, imported, evidence).put(draft);
+            Ok(())
+        });
+        recorded.await
+    }
+
+    pub(crate) fn loss_alarm(&self) -> Option<Alarm> {
+        let Loss { recovered_millis, last_change_millis } = Assessment::of(self.view().cached_row(&key())).loss?;
+        let unknown = || "any earlier change to users, tokens, bans and settings may be undone".to_owned();
+        let lost = last_change_millis.map_or_else(unknown, later_changes_lost);
+        let at = instant(recovered_millis);
+        Some(
+            Condition::ChangesLost
+                .because(format!("the route store lost its quorum and was recovered at {at}: {lost}")),
+        )
+    }
+
+    /// Ends the alarm on all nodes.
+    pub(crate) async fn acknowledge_loss(&self, editor: &Editor<'_>) -> Result<AcknowledgedLoss, AskError> {
+        let acknowledged = editor.edit("acknowledge a loss", |draft| {
+            let assessment = Assessment::of(draft.get(&key()));
+            if assessment.loss.is_some() {
+                Assessment { loss: None, ..assessment }.put(draft);
+            }
+            Ok(AcknowledgedLoss { acknowledged: assessment.loss.is_some() })
+        });
+        acknowledged.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: RangeId = RangeId { id: 0, lineage: 1, epoch: 1 };
+    const IMPORTED: WallMs = WallMs(1_000);
+    const LOSSY: Evidence = Evidence {
+        before: FIRST,
+        is_lossless: false,
+        began_empty: false,
+        surviving: Surviving::ChangedAt(WallMs(1_500)),
+    };
+
+    fn recovered(at: u64) -> RangeId {
+        FIRST.recovered(WallMs(at), 0, 0)
+    }
+
+    #[test]
+    fn a_recovery_raises_the_alarm_unless_it_is_known_to_be_harmless() {
+        let loss = |at, evidence| {
+            let assessed = Assessment::default().including(recovered(at), IMPORTED, evidence);
+            assessed.loss.map(|loss| loss.last_change_millis)
+        };
+        assert_eq!(loss(2_000, Some(LOSSY)), Some(Some(1_500)));
+        assert_eq!(loss(2_000, None), Some(None), "the node with the report is gone");
+        assert_eq!(loss(500, Some(Evidence { began_empty: true, ..LOSSY })), Some(None));
+        assert_eq!(loss(2_000, Some(Evidence { is_lossless: true, ..LOSSY })), None);
+        assert_eq!(loss(2_000, Some(Evidence { surviving: Surviving::Unused, ..LOSSY })), None);
+        assert_eq!(loss(500, None), None, "an earlier release was recovered");
+        let second = Evidence { before: recovered(2_000), is_lossless: true, ..LOSSY };
+        assert_eq!(loss(3_000, Some(second)), Some(None), "nobody has examined the first recovery");
+    }
+
+    #[test]
+    fn only_an_acknowledgement_ends_the_alarm_and_only_another_recovery_raises_it_again() {
+        let raised = Assessment::default().including(recovered(2_000), IMPORTED, Some(LOSSY));
+        let second = Some(Evidence { before: recovered(2_000), ..LOSSY });
+        assert_eq!(raised.including(recovered(3_000), IMPORTED, second).loss, raised.loss);
+        let acknowledged = Assessment { loss: None, ..raised };
+        assert_eq!(acknowledged.including(recovered(2_000), IMPORTED, Some(LOSSY)), acknowledged);
+        assert!(acknowledged.including(recovered(3_000), IMPORTED, second).loss.is_some());
+    }
+}
