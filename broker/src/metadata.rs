@@ -8,6 +8,7 @@ mod losses;
 mod migration;
 mod pending;
 pub(crate) mod released;
+pub(crate) mod undone;
 mod users;
 
 use crate::cluster::Membership;
@@ -91,7 +92,14 @@ impl Metadata {
         let (own, stopped) = (Arc::clone(&metadata), stop.clone());
         service("metadata", stop, async move {
             let tasks = async {
-                tokio::join!(own.follow(), own.keep_up(), own.share_pending(), own.migrate(), own.assess_recoveries())
+                tokio::join!(
+                    own.follow(),
+                    own.keep_up(),
+                    own.share_pending(),
+                    own.migrate(),
+                    own.assess_recoveries(),
+                    own.compare_archives()
+                )
             };
             stopped.run_until_cancelled(Box::pin(tasks)).await;
         });

@@ -4,9 +4,9 @@
 use hermod_tests::lab::{Cluster, ClusterSetup, Net, STORES};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, wait_until};
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -48,6 +48,49 @@ fn the_last_of_three_goes_on_by_a_command_and_tells_who_may_miss_messages() -> i
         let (_, archives) = cluster.run(1, &["archive", "list"])?;
         Ok(archives.matches("the current data contains all of its writes").count() == 3)
     })
+}
+
+#[test]
+fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_the_user() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let setup = ClusterSetup { arguments: vec!["-Dauth.providers=clusterUsers".into()], ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let until_says = |cluster: &Cluster<'_>, node, command: &str, wanted: &str| {
+        let (arguments, mut seen): (Vec<_>, _) = (command.split(' ').collect(), String::new());
+        let said = wait_until(command, LIMIT, || {
+            seen = cluster.run(node, &arguments)?.1;
+            Ok(seen.contains(wanted))
+        });
+        said.map_err(|error| io::Error::other(format!("{error}: {wanted:?} is missing in {seen}")))
+    };
+    wait_until("the log format lets the route store hold users", LIMIT, || {
+        let nodes = cluster.json(0, "/cluster")?["nodes"].take();
+        Ok(nodes.as_array().is_some_and(|nodes| nodes.iter().all(|node| node["logFormat"].as_u64() >= Some(5))))
+    })?;
+    let (code, text) = cluster.run(0, &["user", "add", "ann", "--generate", "--require-commit"])?;
+    assert_eq!(code, Some(0), "{text}");
+    cluster.kill(0)?;
+    cluster.wait_leader("dist", LIMIT)?;
+    until_says(&cluster, 1, "user list", "ann")?;
+    let (code, text) = cluster.run(1, &["user", "remove", "ann", "--require-commit"])?;
+    assert_eq!(code, Some(0), "{text}");
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    cluster.launch(0)?;
+    until_says(&cluster, 0, "recover --dry-run", "the last surviving change")?;
+    until_says(&cluster, 0, "recover --yes", "goes on as")?;
+    until_says(&cluster, 0, "recover --report", "the last surviving change")?;
+    until_says(&cluster, 0, "status", "hermod recover --acknowledge")?;
+
+    cluster.launch(1)?;
+    wait_until("the returning node names the user", LIMIT, || {
+        Ok(fs::read_to_string(cluster.log(1))?
+            .lines()
+            .any(|line| line.contains("revived users") && line.contains("ann")))
+    })?;
+    until_says(&cluster, 1, "status", "the last surviving change")?;
+    until_says(&cluster, 1, "recover --acknowledge", "is acknowledged")?;
+    wait_until("the alarm ends", LIMIT, || Ok(!cluster.run(0, &["status"])?.1.contains("--acknowledge")))
 }
 
 #[test]

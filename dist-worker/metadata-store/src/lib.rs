@@ -18,6 +18,7 @@ mod store;
 mod tables;
 mod touched;
 mod txn;
+mod undone;
 mod view;
 
 pub use coproc::MetadataCoproc;
@@ -28,6 +29,7 @@ pub use store::{ChangeError, Discarded, Interim, InterimError, Outcome, Store};
 pub use tables::{Head, Tables};
 pub use touched::{Feed, Touched};
 pub use txn::Limit;
+pub use undone::Undone;
 pub use view::{Change, Unavailable, View};
 
 /// Log format that a cluster must write before the tables are imported.

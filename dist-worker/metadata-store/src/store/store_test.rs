@@ -363,3 +363,33 @@ async fn a_loss_report_is_no_change_by_an_operator() {
     cluster.change(0, |draft| assert!(draft.remove(&key(Table::Users, "ann")))).await;
     assert_eq!(state(), (false, Some(cluster.clock.wall())));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_archive_names_only_the_changes_that_the_surviving_history_lacks() {
+    let (lost, surviving) = (Cluster::start().await, Cluster::start().await);
+    let (user, ban) = (|name: &str| key(Table::Users, name), |name: &str| key(Table::Bans, name));
+    for cluster in [&lost, &surviving] {
+        cluster.clock.advance(Duration::from_secs(1));
+        let common = [user("revived"), user("edited"), user("kept"), user("rewritten"), ban("lifted")];
+        cluster.change(0, |draft| common.iter().for_each(|key| draft.put(key.clone(), "1".to_owned(), None))).await;
+    }
+    lost.change(1, |draft| {
+        assert!(draft.remove(&user("revived")) && draft.remove(&user("rewritten")));
+        draft.put(user("edited"), "2".to_owned(), None);
+        draft.put(ban("lost"), "2".to_owned(), None);
+        draft.put(ban("expired"), "2".to_owned(), Some(WallMs(1)));
+    })
+    .await;
+    let after_fork = |draft: &mut Draft<'_>| {
+        assert!(draft.remove(&ban("lifted")));
+        draft.put(user("new"), "3".to_owned(), None);
+        draft.put(user("rewritten"), "3".to_owned(), None);
+    };
+    surviving.change(0, after_fork).await;
+    let (mut found, now) = (Vec::new(), lost.clock.wall());
+    let compared = lost.stores[1]
+        .view()
+        .read(|archive| Ok(surviving.stores[0].view().undone(archive, now, &mut |undone| found.push(undone.key))));
+    compared.unwrap().unwrap();
+    assert_eq!(found, [user("edited"), user("revived"), ban("lost")]);
+}

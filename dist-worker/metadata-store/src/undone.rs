@@ -1,0 +1,82 @@
+//! Compares the tables with an archived replica that shares the beginning of their history.
+
+use crate::{Key, Row, Scope, Table, Tables, Unavailable, View};
+use base_kv_api::KvError;
+use base_types::WallMs;
+
+const ROWS_PER_READ: usize = 1000;
+
+/// A change that only an archived replica has, to a row that nobody has written since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Undone {
+    /// Row that was changed.
+    pub key: Key,
+    /// Value that the change gave it; `None` if it was removed.
+    pub archived: Option<String>,
+    /// Its value now.
+    pub current: Option<String>,
+}
+
+impl View {
+    /// Calls `each` with the changes in `archive` that the committed rows lack. It must not block. Reads a page at a
+    /// time, so memory use doesn't depend on the number of rows.
+    ///
+    /// An added or edited row is missed if the node that wrote it has committed another change since the fork.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`], or if the archive is damaged.
+    pub fn undone(&self, archive: Tables<'_>, now: WallMs, each: &mut dyn FnMut(Undone)) -> Result<(), Unavailable> {
+        let Some(imported) = archive.head()?.map(|head| head.imported) else { return Ok(()) };
+        let has_same_import = self.head().is_some_and(|head| head.imported == imported);
+        // A row from before the fork is known to both sides, so the side that differs from it has changed it.
+        let knows = |tables: Tables<'_>, row: Option<&Row>| match row {
+            Some(row) if has_same_import && row.changed < imported => Ok(true),
+            Some(row) => tables.has_decided(row.version),
+            None => Ok(false),
+        };
+        let mut compare = |tables: Tables<'_>, key: Key, old: Option<Row>, new: Option<Row>| -> Result<(), KvError> {
+            let value =
+                |row: &Option<Row>| row.as_ref().filter(|row| !row.has_expired(now)).map(|row| row.value.clone());
+            let (archived, current) = (value(&old), value(&new));
+            if archived != current && !knows(tables, old.as_ref())? && (new.is_none() || knows(archive, new.as_ref())?)
+            {
+                each(Undone { key, archived, current });
+            }
+            Ok(())
+        };
+        for scope in Table::ALL.into_iter().filter(|table| *table != Table::Losses).map(Scope::Table) {
+            self.each_page(|tables, after| {
+                let page = tables.page(&scope, after, ROWS_PER_READ)?;
+                let last = page.last().map(|(key, _)| key.clone());
+                for (key, new) in page {
+                    let old = archive.get(&key)?;
+                    compare(tables, key, old, Some(new))?;
+                }
+                Ok(last)
+            })?;
+            self.each_page(|tables, after| {
+                let page = archive.page(&scope, after, ROWS_PER_READ)?;
+                let last = page.last().map(|(key, _)| key.clone());
+                for (key, old) in page {
+                    if tables.get(&key)?.is_none() {
+                        compare(tables, key, Some(old), None)?;
+                    }
+                }
+                Ok(last)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Calls `page` with the key that it has last returned, until it returns none.
+    fn each_page(
+        &self,
+        mut page: impl FnMut(Tables<'_>, Option<&Key>) -> Result<Option<Key>, KvError>,
+    ) -> Result<(), Unavailable> {
+        let mut after = None;
+        while let Some(last) = self.read_committed(|tables| page(tables, after.as_ref()))? {
+            after = Some(last);
+        }
+        Ok(())
+    }
+}
