@@ -2,6 +2,7 @@
 //! another node.
 
 mod acl_check;
+mod archived_metadata;
 mod archives;
 mod balancers;
 pub(crate) mod capacity;
@@ -262,6 +263,7 @@ impl Nodes {
             ArchivedMessages(part) => self.archived_messages(&part).await?,
             JoinOtherCluster => self.join_other_cluster().await?,
             ImportArchive(part) => self.import_archive(part).await?,
+            ImportMetadata(part) => self.import_metadata(editor, part).await?,
             DeleteArchive(part) => self.delete_archive(part).await?,
             Import(data) => self.import(tenant, data).await?,
 

@@ -88,6 +88,14 @@ fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_
             .lines()
             .any(|line| line.contains("revived users") && line.contains("ann")))
     })?;
+    // The survivor's archive has the user, who is imported only on request.
+    until_says(&cluster, 0, "user remove ann", "")?;
+    let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
+    let archive = archives.as_array().and_then(|all| all.iter().find(|it| it["store"] == "dist")?["replica"].as_str());
+    let import = format!("archive import {}", archive.ok_or(io::ErrorKind::NotFound)?);
+    until_says(&cluster, 0, &import, "only --metadata imports")?;
+    until_says(&cluster, 0, &format!("{import} --metadata"), r#"added user "ann""#)?;
+
     until_says(&cluster, 1, "status", "the last surviving change")?;
     until_says(&cluster, 1, "recover --acknowledge", "is acknowledged")?;
     wait_until("the alarm ends", LIMIT, || Ok(!cluster.run(0, &["status"])?.1.contains("--acknowledge")))

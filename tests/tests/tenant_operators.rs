@@ -245,6 +245,7 @@ const REFUSED: &[Request] = &[
     ("GET /recovery/archive", ""),
     ("POST /recovery/archive/create", ""),
     ("POST /recovery/archive/import", ""),
+    ("POST /recovery/archive/import-metadata", ""),
     ("POST /recovery/archive/delete", ""),
     ("PUT /log/level", "info"),
     ("GET /services", ""),

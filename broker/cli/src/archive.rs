@@ -5,7 +5,8 @@ use super::ask::confirmed;
 use super::node::{Node, NodeArgs, escape, read, show};
 use super::{CliError, output};
 use clap::{Args, Subcommand};
-use management::model::{Archive, ArchivePage, Archives, CreatedArchives, ImportedPart};
+use management::model::{Archive, ArchivePage, Archives, CreatedArchives, ImportedMetadata, ImportedPart};
+use management::words::grouped;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -34,7 +35,7 @@ enum Action {
         #[arg(long)]
         json: bool,
     },
-    /// Archive this cluster's sessions and retained messages so that its nodes can join another cluster
+    /// Archive this cluster's data so that its nodes can join another cluster
     ///
     /// Use this to merge two clusters that were created separately. Nodes from both must be connected to each other.
     Create {
@@ -49,6 +50,9 @@ enum Action {
     Import {
         /// Archive names from `hermod archive list`. Default: all archives created when this cluster joined another one
         archives: Vec<String>,
+        /// Also add the archived users, tokens, bans, settings and bridges that are absent, even removed ones
+        #[arg(long)]
+        metadata: bool,
     },
     /// Print an archive's messages, one JSON object per line
     Export {
@@ -75,8 +79,8 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
     match &args.action {
         Action::List { json } => show(node.get("/recovery/archives")?, *json, |archives| render(&archives)),
         Action::Create { yes } => {
-            let question = "Archive the sessions and retained messages of this cluster, and let its nodes join \
-                            the second cluster that they have found?";
+            let question = "Archive the sessions, retained messages, users, tokens and settings of this cluster, and \
+                            let its nodes join the second cluster that they have found?";
             if !yes && !confirmed(question, "--yes")? {
                 return output::line("nothing was changed");
             }
@@ -90,12 +94,11 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                 created.joins
             ))
         }
-        Action::Import { archives } => {
-            let mut named = archives.clone();
+        Action::Import { archives, metadata } => {
+            let (mut named, known) = (archives.clone(), read::<Archives>(node.get("/recovery/archives")?)?.archives);
             if named.is_empty() {
-                let known: Archives = read(node.get("/recovery/archives")?)?;
-                let replaced = known.archives.into_iter().filter(|archive| archive.replaced);
-                named = replaced.map(|archive| archive.replica).collect();
+                let replaced = known.iter().filter(|archive| archive.replaced);
+                named = replaced.map(|archive| archive.replica.clone()).collect();
             }
             if named.is_empty() {
                 return output::line(
@@ -103,7 +106,17 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                 );
             }
             for archive in named {
-                import(&node, &archive)?;
+                let listed = known.iter().find(|listed| listed.replica == archive);
+                if *metadata && listed.is_some_and(|listed| listed.store == "dist") {
+                    import_metadata(&node, &archive)?;
+                } else if listed.is_some_and(|listed| listed.metadata_rows > Some(0)) {
+                    output::line(format_args!(
+                        "archive {archive} has users or settings, which only --metadata imports"
+                    ))?;
+                    continue;
+                } else {
+                    import(&node, &archive)?;
+                }
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             Ok(())
@@ -160,6 +173,17 @@ fn import(node: &Node, archive: &str) -> Result<(), CliError> {
     }
 }
 
+fn import_metadata(node: &Node, archive: &str) -> Result<(), CliError> {
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let path = format!("/recovery/archive/import-metadata?replica={}&after={}", escape(archive), escape(&after));
+        let part: ImportedMetadata = read(node.post(&path, &Value::Null)?)?;
+        part.added.iter().try_for_each(|added| output::line(format_args!("added {added}")))?;
+        next = part.next;
+    }
+    Ok(())
+}
+
 fn render(Archives { archives }: &Archives) -> String {
     if archives.is_empty() {
         return "this node has no archives\n".to_owned();
@@ -176,7 +200,22 @@ fn render(Archives { archives }: &Archives) -> String {
             0 => "less than 1 MiB".to_owned(),
             mebibytes => format!("{mebibytes} MiB"),
         };
-        format!("{}  {} range {}, {size}{behind}\n", archive.replica, archive.store, archive.range)
+        let rows = archive.metadata_rows.filter(|rows| *rows > 0);
+        let rows = rows.map_or(String::new(), |rows| format!(", users and settings: {}", grouped(rows)));
+        format!("{}  {} range {}, {size}{rows}{behind}\n", archive.replica, archive.store, archive.range)
     };
     archives.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_shows_which_archives_have_users_or_settings() {
+        let listed =
+            |metadata_rows| render(&Archives { archives: vec![Archive { metadata_rows, ..Archive::default() }] });
+        assert!(listed(Some(3)).contains("users and settings: 3"));
+        assert!(!listed(Some(0)).contains("users") && !listed(None).contains("users"));
+    }
 }

@@ -169,6 +169,8 @@ questions! {
     JoinOtherCluster -> CreatedArchives;
     /// Adds a part of an archive to the data.
     ImportArchive(ArchivePart) -> ImportedPart;
+    /// Adds a part of the users, tokens, bans and settings in an archive, as far as they are absent.
+    ImportMetadata(ArchivePart) -> ImportedMetadata;
     /// Adds sessions and retained messages of another broker.
     Import(ForeignData) -> ImportResult;
     /// Deletes an archive.

@@ -42,7 +42,8 @@ pub use message::{Publish, Receiver, Receivers, RetainedMessage, RetainedPage, R
 pub use node::{ClientsToMove, ConfigValue, Moment, NodeFigures, NodeList};
 pub use recovery::{
     AcknowledgedLoss, Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive,
-    ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover, later_changes_lost,
+    ImportedMetadata, ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,
+    later_changes_lost,
 };
 pub use region::{Promotion, Region, Regions};
 pub(crate) use status::BalancerState;

@@ -30,7 +30,9 @@ impl Nodes {
         let mut archives = Vec::new();
         for archive in self.host.archives().await.map_err(failed)? {
             let own = self.host.own_writes(&archive).await.ok();
+            let metadata_rows = self.archived_rows(&archive).await;
             archives.push(model::Archive {
+                metadata_rows,
                 replica: archive.replica.to_string(),
                 store: archive.store,
                 range: archive.range.to_string(),
@@ -67,7 +69,7 @@ impl Nodes {
                     page.add(&message, None);
                     page.end_at(key)
                 }),
-                // The store `dist` contains routes and no messages.
+                // The store `dist` contains no messages.
                 _ => Ok(()),
             }
         });
@@ -146,7 +148,7 @@ impl Nodes {
         Ok(DeletedArchive { deleted: part.replica })
     }
 
-    async fn archive(&self, name: &str) -> Result<Archive, AskError> {
+    pub(super) async fn archive(&self, name: &str) -> Result<Archive, AskError> {
         let archives = self.host.archives().await.map_err(failed)?;
         let found = archives.into_iter().find(|archive| archive.replica.to_string() == name);
         let why = || format!("this node has no archive {name:?}; `hermod archive list` shows its archives");
@@ -191,12 +193,12 @@ impl Page {
 }
 
 /// Returns the position in an archive that an earlier answer contained as `next`. An empty text is the beginning.
-fn position(after: &str) -> Result<Vec<u8>, AskError> {
+pub(super) fn position(after: &str) -> Result<Vec<u8>, AskError> {
     let why = "`after` must be the value of `next` in an earlier answer";
     unhex(after).ok_or_else(|| AskError::Refused(why.to_owned()))
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -8,8 +8,8 @@ use crate::access::{Administrator, Viewer};
 use crate::ask;
 use crate::model::{
     AcknowledgedLoss, Alarm, Balancer, BalancerList, BalancerState, Balancers, ChangedBalancer, ClusterStatus,
-    CreatedArchives, DeletedArchive, EvictedNode, ImportedPart, Named, Recovered, Recoveries, StoreBalancers,
-    StoreStatus, Stores,
+    CreatedArchives, DeletedArchive, EvictedNode, ImportedMetadata, ImportedPart, Named, Recovered, Recoveries,
+    StoreBalancers, StoreStatus, Stores,
 };
 use axum::Json;
 use axum::body::Bytes;
@@ -81,6 +81,15 @@ pub(super) fn routes() -> [Route; 20] {
             .change(ask::ImportArchive, |it: &ImportedPart| {
                 it.next.is_none().then(|| format!("imported archive {}", it.archive))
             }),
+        Route::new(
+            POST,
+            "/recovery/archive/import-metadata",
+            Administer,
+            "Adds absent users and settings of an archive",
+        )
+        .change(ask::ImportMetadata, |it: &ImportedMetadata| {
+            (!it.added.is_empty()).then(|| format!("imported from archive {}: {}", it.archive, it.added.join(", ")))
+        }),
         Route::new(POST, "/recovery/archive/delete", Administer, "Deletes an archive")
             .change(ask::DeleteArchive, |it: &DeletedArchive| format!("deleted archive {}", it.deleted)),
     ]

@@ -201,6 +201,9 @@ pub struct Archive {
     pub own_writes: Option<u64>,
     /// Whether `ownWrites` is exact. Otherwise, it is the minimum.
     pub own_writes_exact: Option<bool>,
+    /// Number of users, tokens, bans and settings in the archive. Missing for stores that have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata_rows: Option<u64>,
     /// Approximate size of the archive in bytes.
     pub bytes: u64,
 }
@@ -264,6 +267,17 @@ pub struct ImportedPart {
     pub archive: String,
     /// Number of sessions, parts of queues and retained messages that were added.
     pub parts: usize,
+    /// Value of the parameter `after` for the next part; `null` if the import is complete.
+    pub next: Option<String>,
+}
+
+/// Result of importing a part of the users, tokens, bans and settings in an archive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ImportedMetadata {
+    /// Name of the archive.
+    pub archive: String,
+    /// Kind and name of each item that was added.
+    pub added: Vec<String>,
     /// Value of the parameter `after` for the next part; `null` if the import is complete.
     pub next: Option<String>,
 }

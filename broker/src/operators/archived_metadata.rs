@@ -1,0 +1,95 @@
+//! Counts and imports the users, tokens, bans and settings in an archive of the route store.
+
+use super::Nodes;
+use super::archives::{hex, position};
+use crate::metadata::STORE;
+use crate::metadata::undone::name_of;
+use crate::services::editor::{Editor, refuse_if_deleted};
+use crate::services::errors::refused;
+use base_kv_api::KvError;
+use base_kv_api::recovery::Archive;
+use management::AskError;
+use management::model::{ArchivePart, ImportedMetadata};
+use metadata_store::{Draft, Key, Row, Scope, Table, Tables};
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// Maximum number of rows that one request reads.
+const ROWS_AT_ONCE: usize = 1000;
+
+/// Returns the tables that an import adds to. The others describe the history of the archived cluster.
+fn imported_tables() -> impl Iterator<Item = Table> {
+    Table::ALL.into_iter().filter(|table| !matches!(table, Table::Deletions | Table::Losses))
+}
+
+/// Returns the next rows behind `after`; none at the end of the last table.
+fn page(tables: Tables<'_>, after: Option<&Key>) -> Result<Vec<(Key, Row)>, KvError> {
+    for table in imported_tables().filter(|table| after.is_none_or(|after| after.table <= *table)) {
+        let rows = tables.page(&Scope::Table(table), after.filter(|after| after.table == table), ROWS_AT_ONCE)?;
+        if !rows.is_empty() {
+            return Ok(rows);
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Adds the rows that are absent, except to deleted tenants, and returns their names.
+fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> Vec<String> {
+    let (now, mut added) = (draft.now(), Vec::new());
+    for (key, row) in rows.iter().filter(|(_, row)| !row.has_expired(now)) {
+        if draft.get(key).is_none_or(|row| row.has_expired(now)) && refuse_if_deleted(draft, &key.tenant).is_ok() {
+            draft.put(key.clone(), row.value.clone(), row.until);
+            added.push(format!("{} {}", key.table.rows_name().trim_end_matches('s'), name_of(key)));
+        }
+    }
+    added
+}
+
+impl Nodes {
+    /// Returns the number of rows that an import would read, if the archive is of the route store and is readable.
+    pub(super) async fn archived_rows(&self, archive: &Archive) -> Option<u64> {
+        let count = |tables: Tables<'_>| -> Result<u64, KvError> {
+            imported_tables().map(|table| tables.usage(&Scope::Table(table)).map(|usage| usage.rows)).sum()
+        };
+        self.read_tables(archive, count).await.ok()
+    }
+
+    /// Adds the absent rows in a part of an archive. Existing ones stay as they are.
+    pub(super) async fn import_metadata(
+        &self,
+        editor: &Editor<'_>,
+        part: ArchivePart,
+    ) -> Result<ImportedMetadata, AskError> {
+        let (archive, after) = (self.archive(&part.replica).await?, position(&part.after)?);
+        let after: Option<Key> =
+            if after.is_empty() { None } else { serde_json::from_slice(&after).map_err(refused)? };
+        let rows = self.read_tables(&archive, move |tables| page(tables, after.as_ref())).await?;
+        // One change per request, so that a failure can't hide what was added before it.
+        let size = |(key, row): &(Key, Row)| key.tenant.as_str().len() + key.name.len() + row.value.len();
+        let rows = Editor::batches(&rows, size).next().unwrap_or_default();
+        let added = editor.edit("import an archive", |draft| Ok(add_absent(draft, rows))).await?;
+        let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));
+        Ok(ImportedMetadata { archive: part.replica, added, next })
+    }
+
+    /// Reads the tables of an archive. They count as empty until their import is complete.
+    async fn read_tables<T: Default + Send + 'static>(
+        &self,
+        archive: &Archive,
+        read: impl Fn(Tables<'_>) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, AskError> {
+        if archive.store != STORE {
+            return Err(AskError::conflict(format!("only archives of store {STORE} have users and settings")));
+        }
+        let found = Arc::new(Mutex::new(T::default()));
+        let filled = Arc::clone(&found);
+        let done = self.host.read_archive(archive.replica, move |keys| {
+            if Tables(keys).head()?.is_some() {
+                *filled.lock() = read(Tables(keys))?;
+            }
+            Ok(())
+        });
+        done.await.map_err(AskError::conflict)?;
+        Ok(std::mem::take(&mut *found.lock()))
+    }
+}
