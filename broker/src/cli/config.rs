@@ -8,7 +8,7 @@ use hermod_data_path::machine::certificates::revocation_warnings;
 use management::words::count;
 use mqtt_auth::{Access, Anonymous, Users};
 use mqtt_transport::{Tls, TlsError};
-use node_config::{Loaded, NodeConfig, SslConfig};
+use node_config::{Loaded, NodeConfig, SslConfig, StoreConfig};
 
 /// Check or print a node's configuration
 #[derive(Args, Debug)]
@@ -46,6 +46,8 @@ pub fn run_config(args: &ConfigArgs) -> Result<(), CliError> {
     if print {
         return output::print(loaded.print());
     }
+    let stores = &loaded.config.state_store;
+    route_store_risks(&stores.dist_worker, &stores.inbox_store).for_each(output::warn);
     check_files(&loaded)?;
     lenient_defaults(&loaded.config).into_iter().for_each(output::warn);
     let set = count(loaded.sources.iter().count() as u64, "value");
@@ -62,6 +64,23 @@ pub fn run_config(args: &ConfigArgs) -> Result<(), CliError> {
         output::line(format_args!("clients without a user name at {}: {clients}", listener.name()))?;
     }
     Ok(())
+}
+
+/// Returns a warning for each setting that protects the route store less than the session store.
+fn route_store_risks(dist: &StoreConfig, inbox: &StoreConfig) -> impl Iterator<Item = String> {
+    let is_lossy = |store: &StoreConfig| {
+        store.balancers().iter().any(|spec| spec.name == "RecoveryBalancer" && spec.options["mode"] != "safe")
+    };
+    let risks = [
+        (dist.voters_per_range < inbox.voters_per_range, "has fewer voters than", "raise its votersPerRange"),
+        (is_lossy(dist) && !is_lossy(inbox), "has a lossy RecoveryBalancer, unlike", "set its mode to safe"),
+    ];
+    risks.into_iter().filter(|(applies, ..)| *applies).map(|(_, risk, remedy)| {
+        format!(
+            "stateStoreConfig.distWorkerConfig: the route store {risk} the session store, although it holds the users, \
+             tokens and bans; {remedy}"
+        )
+    })
 }
 
 /// Reads every file that the configuration names, as a node does when it starts.
@@ -144,5 +163,26 @@ fn anonymous_clients(accepted: Anonymous, is_set: bool) -> &'static str {
         (Anonymous::Never, false) => {
             "refused, because auth.usersFile or auth.providers is set; allowAnonymous can change that"
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use node_config::{Inputs, load};
+
+    #[test]
+    fn a_route_store_with_less_protection_than_the_session_store_causes_a_warning() {
+        let risks = |defines: &[(&str, &str)]| {
+            let defines = defines.iter().map(|(key, value)| (format!("stateStoreConfig.{key}"), (*value).to_owned()));
+            let stores = load(&Inputs { defines: defines.collect(), ..Inputs::default() }).unwrap().config.state_store;
+            route_store_risks(&stores.dist_worker, &stores.inbox_store).collect::<String>()
+        };
+        let (dist, inbox) = ("distWorkerConfig.balanceConfig.balancers", "inboxStoreConfig.balanceConfig.balancers");
+        assert_eq!(risks(&[]), "");
+        assert!(risks(&[("inboxStoreConfig.votersPerRange", "5")]).contains("fewer voters"));
+        assert!(risks(&[(dist, "RecoveryBalancer")]).contains("lossy"));
+        assert_eq!(risks(&[(dist, "RecoveryBalancer"), (inbox, "RecoveryBalancer")]), "");
+        assert_eq!(risks(&[(dist, "[RecoveryBalancer: {mode: safe}]")]), "");
     }
 }
