@@ -3,7 +3,7 @@
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, Daemon, Node, NodeSetup, Tool, accepts_clients, hermod, http, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
@@ -199,5 +199,44 @@ fn a_node_that_checks_no_user_names_refuses_to_add_a_user() -> io::Result<()> {
     let body = r#"{"name": "ann", "password": "secret"}"#;
     let (status, answer) = node.ask("POST /api/v1/users", &[], body)?;
     assert!(status == 409 && answer.contains("clusterUsers"), "{status} {answer}");
+    Ok(())
+}
+
+fn node_with_users() -> io::Result<Node> {
+    Node::start(NodeSetup { arguments: vec![IN_USE.to_owned()], ..NodeSetup::default() })
+}
+
+/// Runs a command that must succeed, and returns its output. `last` follows all options.
+fn run(node: &Node, arguments: &[&str], last: &[&str]) -> io::Result<String> {
+    let done = node.command(arguments)?.args(last).output()?;
+    let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+    assert!(done.status.success(), "{arguments:?} {last:?}: {text}");
+    Ok(text)
+}
+
+#[test]
+fn any_name_that_can_be_added_can_be_shown_changed_and_removed() -> io::Result<()> {
+    let node = node_with_users()?;
+    let send = |request: &str, body: Value| {
+        let (status, answer) = node.ask(request, &[], &body.to_string())?;
+        assert_eq!(status, 200, "{request} {body}: {answer}");
+        io::Result::Ok(())
+    };
+    for name in ["import", ".", "..", "-a/../b %2F?c=d&e#f+"] {
+        let last = ["--", name];
+        run(&node, &["user", "add", "--generate"], &last)?;
+        assert!(run(&node, &["user", "rules", "--publish", "up"], &last)?.contains("may publish to: up"));
+        run(&node, &["user", "remove"], &last)?;
+        send("POST /api/v1/tokens", json!({ "name": name, "role": "view" }))?;
+        run(&node, &["token", "remove"], &last)?;
+        run(&node, &["tenant", "set"], &["--", name, "Enabled=false"])?;
+        run(&node, &["tenant", "delete", "--yes"], &last)?;
+    }
+    assert_eq!(run(&node, &["user", "list"], &[])?, "");
+    for name in [".", "..", "-a"] {
+        let keys = json!({ "remote": { "url": format!("mqtt://{}", node.mqtt()) }, "topics": [{ "topic": "a" }] });
+        send("PUT /api/v1/bridges", json!({ "name": name, "keys": keys }))?;
+        assert_eq!(node.ask(&format!("DELETE /api/v1/bridges/{name}"), &[], "")?.0, 200, "{name}");
+    }
     Ok(())
 }

@@ -18,6 +18,7 @@ use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use telemetry::{Caller, Role, audit};
 
@@ -213,6 +214,25 @@ impl Route {
         Self { answer: Some(SchemaGenerator::subschema_for::<T>), ..self }
     }
 
+    /// If the path of `other` matches a value of this route's last parameter, as `/users/import` does for
+    /// `/users/{name}`, returns a handler that serves this route with that value at the path of `other`.
+    fn hidden_by(&self, other: &Self) -> Option<MethodRouter<Arc<Management>>> {
+        let (parent, parameter) = self.path.strip_suffix('}')?.rsplit_once('{')?;
+        let value = other.path.strip_prefix(parent)?;
+        if self.base != other.base || value.contains(['/', '{']) {
+            return None;
+        }
+        let add_parameter = move |mut request: Request, next: Next| async move {
+            let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+            match Uri::try_from(format!("{path}?{parameter}={value}&{query}")) {
+                Ok(uri) => *request.uri_mut() = uri,
+                Err(error) => return Problem::Wrong(error.to_string()).into_response(),
+            }
+            next.run(request).await
+        };
+        Some(self.handler.clone().layer(from_fn(add_parameter)))
+    }
+
     /// Returns a unique name, such as `postClientsClientIdDisconnect`, from which generated clients name their
     /// functions. Names of routes outside `/api/v1` end with `V0`, because the path `/cluster` exists in both.
     fn id(&self) -> String {
@@ -382,7 +402,17 @@ impl RouteList {
         let serve = async move || ([(header::CONTENT_TYPE, "application/json")], document.to_string()).into_response();
         let mount =
             |router: Router<_>, route: Route| router.route(&format!("{}{}", route.base, route.path), route.handler);
-        let router = self.0.into_iter().fold(Router::new(), mount);
+        let mut router: Router<Arc<Management>> = Router::new();
+        let mut taken: BTreeSet<_> = self.0.iter().map(|route| (route.method.0, route.base, route.path)).collect();
+        // axum prefers a fixed path to one with a parameter, whatever the method is.
+        for (route, other) in self.0.iter().flat_map(|route| self.0.iter().map(move |other| (route, other))) {
+            if let Some(handler) = route.hidden_by(other)
+                && taken.insert((route.method.0, other.base, other.path))
+            {
+                router = router.route(&format!("{}{}", other.base, other.path), handler);
+            }
+        }
+        let router = self.0.into_iter().fold(router, mount);
         router
             .route(&format!("{BASE}/openapi.json"), get(serve))
             .route(&format!("{BASE}/{{*path}}"), any(absent))
