@@ -240,3 +240,30 @@ fn any_name_that_can_be_added_can_be_shown_changed_and_removed() -> io::Result<(
     }
     Ok(())
 }
+
+/// Writes a users file with the users `dev-0000`, `dev-0001` and so on, followed by `more`. Returns its path.
+fn users_file(node: &Node, scratch: &TempDir, count: usize, more: &[&str]) -> io::Result<String> {
+    let path = scratch.path().join("users").display().to_string();
+    run(node, &["user", "add", "--generate", "--file", &path], &["x"])?;
+    let hash = fs::read_to_string(&path)?.split_off(1);
+    let names = (0..count).map(|number| format!("dev-{number:04}")).chain(more.iter().map(|name| (*name).to_owned()));
+    fs::write(&path, names.map(|name| name + hash.as_str()).collect::<String>())?;
+    Ok(path)
+}
+
+#[test]
+fn users_are_listed_in_pages() -> io::Result<()> {
+    let (node, scratch) = (node_with_users()?, TempDir::new()?);
+    run(&node, &["user", "import"], &[&users_file(&node, &scratch, 202, &[])?])?;
+    let get = |path: &str| node.ask(&format!("GET {path}"), &[], "");
+    assert_eq!(get("/api/v1/users?limit=2")?.1, r#"["dev-0000","dev-0001"]"#);
+    assert_eq!(get("/api/v1/users?limit=2&after=dev-0200")?.1, r#"["dev-0201"]"#);
+    assert_eq!(get("/api/v1/users?limit=0")?.0, 400);
+    assert_eq!(get("/api/v1/users")?.1.matches("dev-").count(), 202);
+    assert_eq!(run(&node, &["user", "list"], &[])?.lines().count(), 202);
+    let first = get("/ui/users")?.1;
+    assert!(first.contains("202 users") && first.contains("after=dev-0199") && !first.contains("dev-0200"), "{first}");
+    let found = get("/ui/users?search=DEV-02&after=dev-0200")?.1;
+    assert!(found.contains("Remove dev-0201") && !found.contains("Remove dev-0200"), "{found}");
+    Ok(())
+}

@@ -16,6 +16,9 @@ use std::path::{Path, PathBuf};
 /// Number of users that one request imports.
 const IMPORT_AT_ONCE: usize = 1000;
 
+/// Number of names that one request lists.
+const LIST_AT_ONCE: usize = 10_000;
+
 /// Manage MQTT users
 ///
 /// By default, changes apply to the whole cluster immediately. With --file, the command edits a users file
@@ -179,7 +182,7 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
             output::print(lines(users.names()))
         }
         UserCommand::List { file: None } => {
-            args.access.print(node()?.get("/api/v1/users")?, |names: Option<Vec<String>>| match names {
+            args.access.print(json!(list(&node()?)?), |names: Option<Vec<String>>| match names {
                 Some(names) => lines(names.iter().map(String::as_str)),
                 None => "the node does not check user names, so it has no users\n".to_owned(),
             })
@@ -190,6 +193,26 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
 
 fn lines<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.map(|name| format!("{name}\n")).collect()
+}
+
+/// Returns the names of all users, or `None` if the node does not check user names.
+fn list(node: &Node) -> Result<Option<Vec<String>>, CliError> {
+    let mut names = Vec::<String>::new();
+    loop {
+        let after = names.last().map(|last| format!("&after={}", escape(last))).unwrap_or_default();
+        let answer = match node.get(&format!("/api/v1/users?limit={LIST_AT_ONCE}{after}")) {
+            // Earlier releases refuse the parameters, or ignore them and list all users.
+            Err(CliError::Answered { status: 400, .. }) => return read_answer(node.get("/api/v1/users")?),
+            answer => answer?,
+        };
+        let Some(mut page) = read_answer::<Option<Vec<String>>>(answer)? else { return Ok(None) };
+        page.retain(|name| names.last().is_none_or(|last| name > last));
+        let is_last = page.len() != LIST_AT_ONCE;
+        names.append(&mut page);
+        if is_last {
+            return Ok(Some(names));
+        }
+    }
 }
 
 fn user(node: &Node, name: &str) -> Result<Value, CliError> {

@@ -371,9 +371,18 @@ questions! {
     } -> DeletedTenant;
     /// Requests the configuration of the node.
     Configuration -> Vec<ConfigValue>;
-    /// Requests the names of all users of the cluster and in the node's users file; `None` if the node checks no user
-    /// names.
-    Users -> Option<Vec<String>>;
+    /// Requests the sorted names of the users of the cluster and in the node's users file; `None` if the node checks no
+    /// user names.
+    Users {
+        /// Name after which the list begins.
+        after: Option<String>,
+        /// Text that the names contain, in any case.
+        search: String,
+        /// Maximum number of names.
+        limit: usize,
+    } -> Option<Vec<String>>;
+    /// Requests the number of users of the cluster and in the node's users file.
+    UserCount -> u64;
     /// Requests one user.
     User {
         /// Name of the user.

@@ -188,7 +188,8 @@ impl Question {
                     | Self::Tokens
                     | Self::AddToken(_)
                     | Self::RemoveToken { .. }
-                    | Self::Users
+                    | Self::Users { .. }
+                    | Self::UserCount
                     | Self::User { .. }
                     | Self::AddUser(_)
                     | Self::ChangeUser(_)

@@ -18,7 +18,7 @@ const NAME_MAX: usize = 1024;
 const ACL_MAX: usize = 8192;
 /// Maximum number of users in one import.
 const IMPORT_MAX: usize = 1000;
-const NAMES_PER_READ: usize = 10_000;
+const NAMES_PER_READ: usize = 1000;
 
 /// Users that a request may write.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,17 +88,24 @@ fn hashed(tenant: &TenantId, edit: UserEdit, before: Option<&Account>) -> Result
     Ok(UserEdit { password: None, password_hash, ..edit })
 }
 
-/// Returns the names of a tenant's users in alphabetical order. Blocks.
-fn names(view: &View, tenant: &TenantId) -> Result<Vec<String>, Unavailable> {
-    let (scope, mut names) = (Scope::Tenant(Table::Users, tenant.clone()), Vec::<String>::new());
-    loop {
-        let after = names.last().map(|name| key(tenant, name));
+/// Returns up to `limit` of a tenant's user names that follow `after` and are wanted, in alphabetical order. Blocks.
+fn names(
+    view: &View,
+    tenant: &TenantId,
+    after: Option<&str>,
+    is_wanted: impl Fn(&str) -> bool,
+    limit: usize,
+) -> Result<Vec<String>, Unavailable> {
+    let (scope, mut names) = (Scope::Tenant(Table::Users, tenant.clone()), Vec::new());
+    let mut after = after.map(|name| key(tenant, name));
+    while names.len() < limit {
         let page = view.read(|tables| tables.page(&scope, after.as_ref(), NAMES_PER_READ))?;
-        if page.is_empty() {
-            return Ok(names);
-        }
-        names.extend(page.into_iter().map(|(key, _)| key.name));
+        let Some((last, _)) = page.last() else { break };
+        after = Some(last.clone());
+        names.extend(page.into_iter().map(|(key, _)| key.name).filter(|name| is_wanted(name)));
     }
+    names.truncate(limit);
+    Ok(names)
 }
 
 /// Refuses a new user who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`, and
@@ -134,20 +141,45 @@ impl Nodes {
         read.map_err(|error| AskError::Failed(error.to_string()))
     }
 
-    /// Returns the names of a tenant's users in the cluster and in the users file. Returns `None` if this node does not
-    /// check user names.
-    pub(super) async fn user_names(&self, tenant: &TenantId) -> Result<Option<Vec<String>>, AskError> {
+    /// Answers [`management::ask::Users`].
+    pub(super) async fn user_names(
+        &self,
+        tenant: &TenantId,
+        after: Option<String>,
+        search: String,
+        limit: usize,
+    ) -> Result<Option<Vec<String>>, AskError> {
         let in_file = self.users_in_file(tenant)?;
         if in_file.is_none() && !self.users.is_in_use() {
             return Ok(None);
         }
         let (view, tenant) = (Arc::clone(self.metadata.view()), tenant.clone());
         blocking(move || {
-            let mut names = names(&view, &tenant).map_err(failed)?;
-            names.extend(in_file.iter().flat_map(Users::names).map(str::to_owned));
+            let (after, search) = (after.as_deref(), search.to_lowercase());
+            let is_wanted = |name: &str| {
+                after.is_none_or(|after| name > after) && (search.is_empty() || name.to_lowercase().contains(&search))
+            };
+            let mut names = names(&view, &tenant, after, is_wanted, limit).map_err(failed)?;
+            let of_file = in_file.iter().flat_map(Users::names).filter(|name| is_wanted(name));
+            names.extend(of_file.take(limit).map(str::to_owned));
             names.sort();
             names.dedup();
+            names.truncate(limit);
             Ok(Some(names))
+        })
+        .await
+    }
+
+    /// Returns the number of a tenant's users in the cluster and in the users file.
+    pub(super) async fn count_users(&self, tenant: &TenantId) -> Result<u64, AskError> {
+        let (in_file, view, tenant) = (self.users_in_file(tenant)?, Arc::clone(self.metadata.view()), tenant.clone());
+        blocking(move || {
+            let scope = Scope::Tenant(Table::Users, tenant.clone());
+            let mut count = view.read(|tables| tables.usage(&scope)).map_err(failed)?.rows;
+            for name in in_file.iter().flat_map(Users::names) {
+                count += u64::from(view.read(|tables| tables.get(&key(&tenant, name))).map_err(failed)?.is_none());
+            }
+            Ok(count)
         })
         .await
     }

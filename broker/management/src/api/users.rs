@@ -10,11 +10,14 @@ use serde::Deserialize;
 use std::sync::Arc;
 use telemetry::{Caller, audit};
 
+/// Maximum number of names on one page.
+const PAGE_MAX: usize = 10_000;
+
 pub(super) fn routes() -> [Route; 6] {
     use Role::{Administer, View};
     [
         Route::new(GET, "/users", View, "Lists the users of the cluster, and those in the users file of this node")
-            .ask(ask::Users),
+            .read(list),
         Route::new(GET, "/users/{name}", View, "Shows a user").ask_with(|OneUser { name }| ask::User { name }),
         Route::new(POST, "/users", Administer, "Adds a user to the cluster").take(add).commits(),
         Route::new(PUT, "/users", Administer, "Changes the password or the access rules of a user of the cluster")
@@ -34,6 +37,23 @@ pub(super) fn routes() -> [Route; 6] {
 struct OneUser {
     /// Name of the user.
     name: String,
+}
+
+/// Part of the sorted list of users.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct Page {
+    /// Name after which the list begins: the last one of the previous page.
+    after: Option<String>,
+    /// Maximum number of names. If missing, the response has all of them.
+    #[schemars(range(min = 1, max = 10_000))]
+    limit: Option<usize>,
+}
+
+async fn list(management: Arc<Management>, Page { after, limit }: Page) -> Result<Option<Vec<String>>, Problem> {
+    if limit.is_some_and(|limit| !(1..=PAGE_MAX).contains(&limit)) {
+        return Err(Problem::Wrong(format!("limit: must be from 1 to {PAGE_MAX}")));
+    }
+    management.ask_here(ask::Users { after, search: String::new(), limit: limit.unwrap_or(usize::MAX) }).await
 }
 
 pub(crate) async fn add(management: Arc<Management>, caller: Caller, user: UserEdit) -> Result<Changed<Done>, Problem> {

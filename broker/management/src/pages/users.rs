@@ -25,21 +25,23 @@ struct UsersPage {
     search: String,
     /// Names of the first users that match the search.
     users: Vec<String>,
-    more: usize,
     /// Has no rules for the token of a tenant, because they cover all tenants.
     acl: ClusterAcl,
+    /// Last name on this page, if another page follows.
+    next: Option<String>,
 }
 
-/// Query parameter with a part of a user name.
+/// Query parameters with a part of a user name, and the last name of the previous page.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct SearchForm {
     search: String,
+    after: Option<String>,
 }
 
 pub(super) async fn show(
     InTenant(visitor, management): InTenant<Visitor>,
-    Query(SearchForm { search }): Query<SearchForm>,
+    Query(SearchForm { search, after }): Query<SearchForm>,
     Query(Did { did, value }): Query<Did>,
 ) -> Result<Html<String>, Failure> {
     let (mut frame, _) =
@@ -50,21 +52,19 @@ pub(super) async fn show(
         PENDING => Some(PENDING_NOTICE.to_owned()),
         _ => None,
     };
-    let names: Option<Vec<String>> = management.ask_here(ask::Users).await?;
-    let says = match names.as_ref().map(Vec::len) {
+    let names = management.ask_here(ask::Users { after, search: search.clone(), limit: SHOWN + 1 }).await?;
+    let says = match names {
         None => "No users are configured.".to_owned(),
-        Some(all) => format!("{} can log in.", count(all as u64, "user")),
+        Some(_) => format!("{} can log in.", count(management.ask_here(ask::UserCount).await?, "user")),
     };
-    let part = search.to_lowercase();
     let mut users = names.unwrap_or_default();
-    users.retain(|name| name.to_lowercase().contains(&part));
-    let more = users.len().saturating_sub(SHOWN);
+    let next = (users.len() > SHOWN).then(|| users[SHOWN - 1].clone());
     users.truncate(SHOWN);
     let acl = match management.is_confined {
         true => ClusterAcl::default(),
         false => management.of_cluster().ask_here(ask::Acl).await?,
     };
-    Ok(page(&UsersPage { frame, says, search, users, more, acl }))
+    Ok(page(&UsersPage { frame, says, search, users, next, acl }))
 }
 
 /// Fields of the forms that save and remove users.
