@@ -267,3 +267,13 @@ fn users_are_listed_in_pages() -> io::Result<()> {
     assert!(found.contains("Remove dev-0201") && !found.contains("Remove dev-0200"), "{found}");
     Ok(())
 }
+
+#[test]
+fn a_refused_import_says_what_it_has_changed() -> io::Result<()> {
+    let (node, scratch) = (node_with_users()?, TempDir::new()?);
+    let (is_done, text) = node.run(&["user", "import", &users_file(&node, &scratch, 1001, &[&"a".repeat(1025)])?])?;
+    let changes = "The first 1,000 of the 1,002 users in the file were imported, up to \"dev-0999\". No other user";
+    assert!(!is_done && text.contains(changes), "{text}");
+    assert_eq!(run(&node, &["user", "list"], &[])?.lines().count(), 1000);
+    Ok(())
+}

@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Data directory of a node that systemd runs with `conf/hermod.service`.
 const SYSTEM_DATA: &str = "/var/lib/hermod";
@@ -215,6 +216,25 @@ impl Node {
     ) -> Result<(), CliError> {
         let take = RefCell::new(&mut take);
         self.send(async |token| http::download(&self.api, path, token, &mut |bytes| take.borrow_mut()(bytes)).await)
+    }
+
+    /// Keeps Ctrl-C and SIGTERM from ending the process. Returns a function that tells whether one of them has arrived.
+    pub(crate) fn catch_interrupts(&self) -> Result<impl FnMut() -> bool, CliError> {
+        let catch = |kind| {
+            let _entered = self.runtime.enter();
+            signal(kind).map_err(CliError::io("cannot handle signals"))
+        };
+        let (mut interrupt, mut terminate) = (catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?);
+        Ok(move || {
+            self.runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    _ = interrupt.recv() => true,
+                    _ = terminate.recv() => true,
+                    () = tokio::task::yield_now() => false,
+                }
+            })
+        })
     }
 
     /// Gets a plain text, such as the metrics.

@@ -1,6 +1,7 @@
 //! `hermod user`: changes the users of the cluster, or a users file (`auth.usersFile`).
 
 mod emqx;
+mod import;
 
 use super::manage::InTenant;
 use super::node::{CommitArgs, Node, escape, read as read_answer};
@@ -12,9 +13,6 @@ use mqtt_auth::{EmqxAlgorithm, HashCost, Users, UsersError, check_random, hash_p
 use serde_json::{Value, json};
 use std::io;
 use std::path::{Path, PathBuf};
-
-/// Number of users that one request imports.
-const IMPORT_AT_ONCE: usize = 1000;
 
 /// Number of names that one request lists.
 const LIST_AT_ONCE: usize = 10_000;
@@ -187,7 +185,7 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
                 None => "the node does not check user names, so it has no users\n".to_owned(),
             })
         }
-        UserCommand::Import { users, emqx_hash } => import(&node()?, users, emqx_hash.as_ref()),
+        UserCommand::Import { users, emqx_hash } => import::import(&node()?, users, emqx_hash.as_ref()),
     }
 }
 
@@ -259,33 +257,6 @@ fn remove(node: &Node, name: &str) -> Result<(), CliError> {
 /// Returns whether the users file of a node has a user. This is only for a warning, so an error counts as no.
 fn is_in_file(node: &Node, name: &str) -> bool {
     user(node, name).is_ok_and(|user| user["isInFile"] == true)
-}
-
-fn import(node: &Node, path: &Path, emqx_hash: Option<&EmqxAlgorithm>) -> Result<(), CliError> {
-    let text = base_files::read(path).map_err(|error| in_file(path)(error.into()))?;
-    let entry = |name: &str, hash: Option<&str>| json!({ "name": name, "passwordHash": hash });
-    let all: Vec<Value> = if emqx::is_one(&text) {
-        let users =
-            emqx::read(&text, emqx_hash).map_err(|why| CliError::Import(format!("{}: {why}", path.display())))?;
-        for user in users.iter().filter(|user| user.is_superuser) {
-            output::warn(format_args!(
-                "{:?} is a superuser in EMQX, but the access rules apply to it here; `hermod user rules` can allow more",
-                user.name
-            ));
-        }
-        users.iter().map(|user| entry(&user.name, Some(&user.hash))).collect()
-    } else {
-        let users = Users::parse(&text).map_err(in_file(path))?;
-        users.names().map(|name| entry(name, users.hash(name))).collect()
-    };
-    for some in all.chunks(IMPORT_AT_ONCE) {
-        node.post("/api/v1/users/import", &json!(some))?;
-    }
-    output::line(format_args!(
-        "copied {} of {} to the cluster",
-        management::words::count(all.len() as u64, "user"),
-        path.display()
-    ))
 }
 
 /// Describes the access rules of a user.

@@ -70,17 +70,27 @@ impl Users {
     /// # Errors
     /// Returns an error for the first line that contains a mistake.
     pub fn parse(text: &str) -> Result<Self, UsersError> {
-        let mut users = Self { lines: Vec::with_capacity(text.lines().count()), ..Self::default() };
+        let mut users = Self { lines: text.lines().map(str::to_owned).collect(), ..Self::default() };
+        for entry in Self::entries(text) {
+            let (line, name, hash) = entry?;
+            if users.users.insert(name.to_owned(), (line - 1, hash.to_owned())).is_some() {
+                return Err(UsersError::Twice { line, name: name.to_owned() });
+            }
+        }
+        Ok(users)
+    }
+
+    /// Returns the line number, name and password hash of each user in the text of a users file, without copying them.
+    /// Unlike [`Self::parse`], it does not notice a name that appears twice.
+    pub fn entries(text: &str) -> impl Iterator<Item = Result<(usize, &str, &str), UsersError>> {
         // Mosquitto skips lines without a colon, and spaces around the colon.
         let is_mosquitto = text.lines().any(|line| line.split(':').any(|hash| MosquittoHash::is_one(hash.trim())));
-        for (index, line) in text.lines().enumerate() {
-            users.lines.push(line.to_owned());
-            // Spaces at the end of a line are invisible, and no hash ends with one.
-            let line = line.trim_end();
-            if line.is_empty() || line.trim_start().starts_with('#') || is_mosquitto && !line.contains(':') {
-                continue;
-            }
-            let number = index + 1;
+        // Spaces at the end of a line are invisible, and no hash ends with one.
+        let lines = (1_usize..).zip(text.lines().map(str::trim_end));
+        let lines = lines.filter(move |(_, line)| {
+            !(line.is_empty() || line.trim_start().starts_with('#') || is_mosquitto && !line.contains(':'))
+        });
+        lines.map(move |(number, line)| {
             // A user name may contain colons, but a hash contains none.
             let (name, hash) = line.rsplit_once(':').ok_or(UsersError::NoUser { line: number })?;
             let (name, hash) = if is_mosquitto { (name.trim(), hash.trim()) } else { (name, hash) };
@@ -88,11 +98,8 @@ impl Users {
                 return Err(UsersError::NoUser { line: number });
             }
             check_hash(hash).map_err(|source| UsersError::Hash { line: number, source })?;
-            if users.users.insert(name.to_owned(), (index, hash.to_owned())).is_some() {
-                return Err(UsersError::Twice { line: number, name: name.to_owned() });
-            }
-        }
-        Ok(users)
+            Ok((number, name, hash))
+        })
     }
 
     /// Reads a users file.

@@ -1,8 +1,11 @@
 //! Reads the users of EMQX from the CSV and JSON files that its built-in database imports and exports.
 
 use mqtt_auth::{EmqxAlgorithm, HashCost, check_hash, hash_password};
+use serde::Deserializer as _;
+use serde::de::{Error as _, SeqAccess, Visitor};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
+use std::fmt;
 
 /// User of EMQX, with the hash in the form of Hermod.
 #[derive(Debug)]
@@ -22,43 +25,83 @@ pub(super) fn is_one(text: &str) -> bool {
         || first.split(',').any(|name| name.trim_matches([' ', '"']) == "user_id")
 }
 
-/// Reads all users. `algorithm` has made their hashes, except for those of bcrypt, which name their algorithm.
+/// Reads all users. `algorithm` has made their hashes, except for those of bcrypt, which name their algorithm. Passes
+/// the number of users so far to `progress`.
 ///
 /// # Errors
 /// Fails with the first user that has a mistake.
-pub(super) fn read(text: &str, algorithm: Option<&EmqxAlgorithm>) -> Result<Vec<EmqxUser>, String> {
-    let records = if text.trim_start().starts_with('[') { from_json(text)? } else { from_csv(text)? };
-    let mut names = HashSet::new();
-    let convert = |(place, fields): (String, Fields)| match user(fields, algorithm) {
-        Ok(user) if names.insert(user.name.clone()) => Ok(user),
-        Ok(user) => Err(format!("{place}: the file has user {:?} twice", user.name)),
-        Err(why) => Err(format!("{place}: {why}")),
+pub(super) fn read(
+    text: &str,
+    algorithm: Option<&EmqxAlgorithm>,
+    mut progress: impl FnMut(usize),
+) -> Result<Vec<EmqxUser>, String> {
+    let (mut users, mut names) = (Vec::new(), HashSet::new());
+    let mut add = |fields: Fields| -> Result<(), String> {
+        let user = user(fields, algorithm)?;
+        if !names.insert(user.name.clone()) {
+            return Err(format!("the file has user {:?} twice", user.name));
+        }
+        users.push(user);
+        progress(users.len());
+        Ok(())
     };
-    records.into_iter().map(convert).collect()
+    let read = if text.trim_start().starts_with('[') { from_json(text, &mut add) } else { from_csv(text, &mut add) };
+    read.map(|()| users)
 }
 
-fn from_csv(text: &str) -> Result<Vec<(String, Fields)>, String> {
+/// Takes the fields of one user. They need much more memory than the user, so they are not kept.
+type Add<'a> = &'a mut dyn FnMut(Fields) -> Result<(), String>;
+
+fn from_csv(text: &str, add: Add<'_>) -> Result<(), String> {
     let mut reader = csv::ReaderBuilder::new().trim(csv::Trim::Headers).from_reader(text.as_bytes());
     let names = reader.headers().map_err(|error| error.to_string())?.clone();
-    let fields = |record: csv::Result<csv::StringRecord>| {
+    for record in reader.records() {
         let record = record.map_err(|error| error.to_string())?;
         let fields = names.iter().zip(&record).filter(|(_, value)| !value.is_empty());
         let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Ok((format!("line {}", record.position().map_or(0, csv::Position::line)), fields))
-    };
-    reader.records().map(fields).collect()
+        add(fields).map_err(|why| format!("line {}: {why}", record.position().map_or(0, csv::Position::line)))?;
+    }
+    Ok(())
 }
 
-fn from_json(text: &str) -> Result<Vec<(String, Fields)>, String> {
-    let users: Vec<BTreeMap<String, Value>> = serde_json::from_str(text)
-        .map_err(|error| format!("line {}: the file must be a JSON list of users", error.line()))?;
-    let field = |(name, value): (String, Value)| match value {
-        Value::Null => None,
-        Value::String(text) => Some((name, text)).filter(|(_, text)| !text.is_empty()),
-        other => Some((name, other.to_string())),
-    };
-    let fields = users.into_iter().map(|user| user.into_iter().filter_map(field).collect());
-    Ok((1..).map(|number| format!("user {number}")).zip(fields).collect())
+fn from_json(text: &str, add: Add<'_>) -> Result<(), String> {
+    let (mut json, mut mistake) = (serde_json::Deserializer::from_str(text), None);
+    let read = json.deserialize_seq(JsonUsers { add, mistake: &mut mistake });
+    read.and_then(|()| json.end()).map_err(|error| {
+        mistake.unwrap_or_else(|| format!("line {}: the file must be a JSON list of users", error.line()))
+    })
+}
+
+/// Reads a JSON list one user at a time.
+struct JsonUsers<'a, 'b> {
+    add: Add<'a>,
+    /// Reason why `add` has refused a user.
+    mistake: &'b mut Option<String>,
+}
+
+impl<'de> Visitor<'de> for JsonUsers<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list of users")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut users: A) -> Result<(), A::Error> {
+        let field = |(name, value): (String, Value)| match value {
+            Value::Null => None,
+            Value::String(text) => Some((name, text)).filter(|(_, text)| !text.is_empty()),
+            other => Some((name, other.to_string())),
+        };
+        let mut number = 0;
+        while let Some(user) = users.next_element::<BTreeMap<String, Value>>()? {
+            number += 1;
+            if let Err(why) = (self.add)(user.into_iter().filter_map(field).collect()) {
+                *self.mistake = Some(format!("user {number}: {why}"));
+                return Err(A::Error::custom(why));
+            }
+        }
+        Ok(())
+    }
 }
 
 fn user(mut fields: Fields, algorithm: Option<&EmqxAlgorithm>) -> Result<EmqxUser, String> {
@@ -93,7 +136,7 @@ mod tests {
 
     fn names(text: &str) -> Result<Vec<(String, bool)>, String> {
         assert!(is_one(text), "{text}");
-        let users = read(text, Some(&"md5-prefix".parse().unwrap()))?;
+        let users = read(text, Some(&"md5-prefix".parse().unwrap()), drop)?;
         Ok(users.into_iter().map(|user| (user.name, user.is_superuser)).collect())
     }
 
@@ -118,6 +161,6 @@ mod tests {
         ] {
             assert!(names(&text).unwrap_err().contains(part), "{text}");
         }
-        assert!(read(&format!("user_id,password_hash\nann,{HASH}\n"), None).unwrap_err().contains("--emqx-hash"));
+        assert!(read(&format!("user_id,password_hash\nann,{HASH}\n"), None, drop).unwrap_err().contains("--emqx-hash"));
     }
 }
