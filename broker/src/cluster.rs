@@ -35,6 +35,7 @@ mod successors;
 
 pub(crate) use access_files::publish as publish_access_files;
 pub(crate) use alarms::{TAKES_NO_CLIENTS, report as report_alarms, shared as shared_alarms, takes_no_clients};
+pub(crate) use balancer_changes::BalancerChange;
 pub(crate) use balancer_settings::BalancerChangeError;
 pub(crate) use certificates::NodeCertificates;
 pub(crate) use clock::{follow as follow_clocks, serve as serve_clock};

@@ -550,3 +550,28 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     assert!(text.contains(&format!("in {} session range", 8 - kept)) && text.contains(" (8"), "{text}");
     Ok(())
 }
+
+#[test]
+fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
+    let (scratch, old, remote) = (TempDir::new()?, Node::start_default()?, Node::start_default()?);
+    let path = |name: &str| scratch.path().join(name).display().to_string();
+    run(&old, &["backup", "create", &path("plain")])?;
+    assert!(fs::read(path("plain"))?.starts_with(b"hermod backup 1\n"));
+    fs::write(path("up.yml"), format!("remote: {{url: 'mqtt://{}'}}\ntopics: [{{topic: 'up/#'}}]\n", remote.mqtt()))?;
+    run(&old, &["bridges", "set", "up", &path("up.yml")])?;
+    run(&old, &["tenant", "set", "gone", "Enabled=false"])?;
+    run(&old, &["tenant", "delete", "gone", "--yes"])?;
+    run(&old, &["backup", "create", &path("all"), "--since", &path("plain")])?;
+    assert!(fs::read(path("all"))?.starts_with(b"hermod backup 2\n"));
+    drop(old);
+
+    let new = Node::start_default()?;
+    assert!(!run(&new, &["restore", &path("all"), "--no-bridges"])?.contains("bridge"));
+    assert_eq!(new.ask("GET /api/v1/bridges", &[], "")?.1, "[]");
+    let (_, answer) = new.ask("POST /api/v1/tokens?tenant=gone", &[], r#"{"name": "a", "role": "view"}"#)?;
+    assert!(answer.contains("was deleted"), "{answer}");
+    let text = run(&new, &["restore", &path("all"), "--only", "bridges"])?;
+    assert!(text.contains("1 bridge") && text.contains("the bridge \"up\" will connect"), "{text}");
+    assert!(new.ask("GET /api/v1/bridges", &[], "")?.1.contains(&remote.mqtt().to_string()));
+    Ok(())
+}

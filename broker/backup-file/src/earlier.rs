@@ -4,7 +4,7 @@
 //! writes it, and [`Reader`](crate::Reader) puts the blocks together again.
 
 use crate::writer::Blocks;
-use crate::{BLOCK_HEAD, BLOCK_MAX, Block, Checksum, FileError, HEAD, Head, RECORDS, Reader, SAME, glance};
+use crate::{BLOCK_HEAD, BLOCK_MAX, Block, Checksum, FileError, Head, RECORDS, Reader, SAME, glance};
 use bytes::{Buf, BufMut, Bytes};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -155,11 +155,8 @@ pub struct Difference<W> {
 
 impl<W: Write> Difference<W> {
     /// Begins a backup.
-    ///
-    /// # Errors
-    /// When `out` can't be written.
-    pub fn begin(out: W, earlier: Earlier) -> io::Result<Self> {
-        Ok(Self { earlier, blocks: Blocks::begin(out)? })
+    pub fn begin(out: W, earlier: Earlier) -> Self {
+        Self { earlier, blocks: Blocks::new(out) }
     }
 
     /// Adds the next block of the whole backup. The last one completes the backup.
@@ -171,7 +168,7 @@ impl<W: Write> Difference<W> {
         match block {
             Block::Head(head) => {
                 let head = Head { needs: self.earlier.needs.clone(), ..head.clone() };
-                self.blocks.put_json(HEAD, &head).map(drop)
+                self.blocks.begin(&head)
             }
             Block::Records(records) => {
                 let kind = if let Some(place) = self.earlier.places.get(&sum(records)) {
@@ -193,7 +190,7 @@ impl<W: Write> Difference<W> {
 mod tests {
     use super::*;
     use crate::file_test::{message, read_all};
-    use crate::{Record, Totals, Writer};
+    use crate::{Record, SettingKind, Totals, Writer};
     use base_types::{Message, TenantId, TopicName};
 
     /// Returns the retained messages of the given topics.
@@ -209,7 +206,8 @@ mod tests {
     /// Returns the whole backup that a node would send.
     fn whole(id: &str, records: &[Record]) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut writer = Writer::begin(&mut out, &Head { id: id.to_owned(), ..Head::default() }).unwrap();
+        let is_extended = matches!(records.first(), Some(Record::Setting { .. }));
+        let mut writer = Writer::begin(&mut out, &Head { id: id.to_owned(), is_extended, ..Head::default() }).unwrap();
         records.iter().for_each(|record| writer.add(record).unwrap());
         writer.finish().unwrap();
         out
@@ -218,7 +216,7 @@ mod tests {
     /// Writes a backup that contains only what differs from `earlier`, and returns its length.
     fn write_since(path: &Path, earlier: &Path, id: &str, records: &[Record]) -> Result<usize, FileError> {
         let (mut out, whole) = (Vec::new(), whole(id, records));
-        let mut difference = Difference::begin(&mut out, Earlier::read(earlier, |_| {})?).unwrap();
+        let mut difference = Difference::begin(&mut out, Earlier::read(earlier, |_| {})?);
         let mut reader = Reader::new(&whole[..]);
         while let Some(block) = reader.read()? {
             difference.add(&block)?;
@@ -250,6 +248,21 @@ mod tests {
             assert!(found == records && totals.retained == records.len() as u64, "{name}");
             assert_eq!(head.needs.len(), ["mon", "tuesday", "wednesday"].iter().position(|it| *it == name).unwrap());
         }
+    }
+
+    #[test]
+    fn only_an_extended_backup_has_format_2_also_if_it_is_incremental() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        fs::write(path("monday"), whole("1", &[])).unwrap();
+        assert!(whole("1", &[]).starts_with(b"hermod backup 1\n"));
+        let kinds = [SettingKind::Deletion, SettingKind::Bridge, SettingKind::Acl, SettingKind::Balancer];
+        let settings = kinds.map(|kind| Record::Setting { kind, key: "k".into(), value: "1".into() });
+        write_since(&path("tuesday"), &path("monday"), "2", &settings).unwrap();
+        assert!(fs::read(path("tuesday")).unwrap().starts_with(b"hermod backup 2\n"));
+        let (_, found, totals) = read(&path("tuesday")).unwrap();
+        assert_eq!(found, settings);
+        assert_eq!(totals, Totals { bridges: 1, acls: 1, balancers: 1, ..Totals::default() });
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! File format of backups. A backup contains the sessions, the streams, the retained messages, the bans, the tokens and
-//! the users of a cluster.
+//! File format of backups. A backup contains the sessions, the streams, the retained messages and the settings of a
+//! cluster.
 //!
-//! The file begins with the line `hermod backup 1`, in which 1 is the version of the format. *Blocks* follow: the
+//! The file begins with the line `hermod backup 1`, in which 1 is the [format](Head::format). *Blocks* follow: the
 //! [`Head`] as JSON, then the [`Record`]s, and at the end the [`Totals`] as JSON. Each block has its kind (1 byte), the
 //! length of its content (4 bytes), a checksum (32 bytes) and its content. The checksum is the SHA-256 of the checksum
 //! before it, the kind and the content. So the last one is the checksum of the whole file, and a missing or repeated
@@ -33,8 +33,8 @@ use serde::{Deserialize, Serialize};
 
 /// Beginning of the first line. The version of the format and a line end follow.
 const LINE: &[u8] = b"hermod backup ";
-/// Version of the format that this release writes.
-const FORMAT: u32 = 1;
+/// Latest version of the format.
+const FORMAT: u32 = 2;
 /// Length of the kind, the length and the checksum before the content of a block.
 const BLOCK_HEAD: usize = 37;
 /// Maximum length of a block: the largest message of MQTT, and other records before it.
@@ -84,9 +84,25 @@ pub struct Head {
     /// Numbers of the session ranges that a backup without quorum lacks, because none of their replicas was reachable.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_ranges: Vec<u64>,
+    /// Whether a backup without quorum lacks the users, because the node could not read its replica of them. Its other
+    /// settings are then those that the node last knew.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_users: bool,
+    /// Whether the backup may contain bridges, ACL rules, balancer settings or deleted tenants.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_extended: bool,
     /// Earlier backups that this one needs, because it contains only what differs from the first of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<Needed>,
+}
+
+impl Head {
+    /// Returns the version of the format: 2 if the backup [is extended](Self::is_extended), and otherwise 1. Releases
+    /// up to 0.3.0 read only format 1.
+    #[must_use]
+    pub fn format(&self) -> u32 {
+        if self.is_extended { FORMAT } else { 1 }
+    }
 }
 
 /// Number of records in a backup.
@@ -111,6 +127,15 @@ pub struct Totals {
     /// Number of messages in the streams.
     #[serde(skip_serializing_if = "is_zero")]
     pub stream_messages: u64,
+    /// Number of bridges.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub bridges: u64,
+    /// Number of cluster ACLs: 0 or 1.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub acls: u64,
+    /// Number of balancers with changed settings.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub balancers: u64,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -135,7 +160,10 @@ impl Totals {
             Record::Setting { kind: SettingKind::User, .. } => self.users += 1,
             Record::Setting { kind: SettingKind::Ban, .. } => self.bans += 1,
             Record::Setting { kind: SettingKind::Token, .. } => self.tokens += 1,
-            Record::Setting { kind: SettingKind::Tenant, .. } => {}
+            Record::Setting { kind: SettingKind::Bridge, .. } => self.bridges += 1,
+            Record::Setting { kind: SettingKind::Acl, .. } => self.acls += 1,
+            Record::Setting { kind: SettingKind::Balancer, .. } => self.balancers += 1,
+            Record::Setting { kind: SettingKind::Tenant | SettingKind::Deletion, .. } => {}
         }
     }
 }

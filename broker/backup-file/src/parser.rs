@@ -122,7 +122,7 @@ impl Parser {
         let format = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<u32>().ok());
         match format {
             None | Some(0) => return Err(FileError::Foreign),
-            Some(FORMAT) => {}
+            Some(1..=FORMAT) => {}
             Some(later) => return Err(FileError::Later(later)),
         }
         if let Some(line) = self.take(length + 1) {

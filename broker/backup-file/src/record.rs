@@ -68,6 +68,14 @@ pub enum SettingKind {
     Token,
     /// Value that an operator has set for a tenant, such as a quota.
     Tenant,
+    /// Mark of a deleted tenant. This and the following kinds need format 2.
+    Deletion,
+    /// Bridge, with its password. Its key names the tenant of its session.
+    Bridge,
+    /// ACL rules of the cluster.
+    Acl,
+    /// Changed settings of a balancer, with the key `STORE/BALANCER`.
+    Balancer,
 }
 
 impl Record {
@@ -215,6 +223,10 @@ impl Record {
                     SettingKind::Ban => 2,
                     SettingKind::Token => 3,
                     SettingKind::Tenant => 4,
+                    SettingKind::Deletion => 5,
+                    SettingKind::Bridge => 6,
+                    SettingKind::Acl => 7,
+                    SettingKind::Balancer => 8,
                 });
                 put_text(&mut fields, key);
                 put_text(&mut fields, value);
@@ -247,6 +259,10 @@ impl Record {
                     2 => SettingKind::Ban,
                     3 => SettingKind::Token,
                     4 => SettingKind::Tenant,
+                    5 => SettingKind::Deletion,
+                    6 => SettingKind::Bridge,
+                    7 => SettingKind::Acl,
+                    8 => SettingKind::Balancer,
                     other => return Err(WireError::Invalid { what: "the kind of a setting", value: other.into() }),
                 },
                 key: text(&mut r, "name of a setting")?,

@@ -1,6 +1,6 @@
 //! Writes a backup.
 
-use crate::{BLOCK_HEAD, Checksum, END, FORMAT, HEAD, Head, LINE, RECORDS, Record, TOTALS, Totals, checksum};
+use crate::{BLOCK_HEAD, Checksum, END, HEAD, Head, LINE, RECORDS, Record, TOTALS, Totals, checksum};
 use bytes::BufMut;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -27,8 +27,8 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// When `out` can't be written.
     pub fn begin(out: W, head: &Head) -> io::Result<Self> {
-        let mut blocks = Blocks::begin(out)?;
-        blocks.put_json(HEAD, head)?;
+        let mut blocks = Blocks::new(out);
+        blocks.begin(head)?;
         Ok(Self { blocks, block: vec![0; BLOCK_HEAD], totals: Totals::default() })
     }
 
@@ -79,11 +79,16 @@ pub(crate) struct Blocks<W> {
 }
 
 impl<W: Write> Blocks<W> {
-    /// Writes the first line.
-    pub(crate) fn begin(mut out: W) -> io::Result<Self> {
-        let line = [LINE, FORMAT.to_string().as_bytes(), b"\n"].concat();
-        out.write_all(&line)?;
-        Ok(Self { out, before: checksum(&[], 0, &line) })
+    pub(crate) fn new(out: W) -> Self {
+        Self { out, before: Checksum::default() }
+    }
+
+    /// Writes the first line and the first block.
+    pub(crate) fn begin(&mut self, head: &Head) -> io::Result<()> {
+        let line = [LINE, head.format().to_string().as_bytes(), b"\n"].concat();
+        self.out.write_all(&line)?;
+        self.before = checksum(&[], 0, &line);
+        self.put_json(HEAD, head).map(drop)
     }
 
     /// Writes a block, which begins with room for its kind, length and checksum. Then only this room is left in it.
@@ -100,7 +105,7 @@ impl<W: Write> Blocks<W> {
         Ok(length)
     }
 
-    pub(crate) fn put_json(&mut self, kind: u8, value: &impl Serialize) -> io::Result<u32> {
+    fn put_json(&mut self, kind: u8, value: &impl Serialize) -> io::Result<u32> {
         let mut block = vec![0; BLOCK_HEAD];
         serde_json::to_writer(&mut block, value)?;
         block.push(b'\n');

@@ -29,11 +29,17 @@ impl BalancerChange {
     /// Returns the changed settings of a balancer; the default if nothing was changed.
     pub(crate) fn of(entries: &Entries, store: &str, balancer: &str) -> Self {
         let Some(entry) = entries.get(&key(store, balancer)) else { return Self::default() };
-        Self {
-            enabled: entry.value["enabled"].as_bool(),
-            options: entry.value["options"].as_object().cloned().unwrap_or_default(),
-            at: entry.version.0,
-        }
+        Self { at: entry.version.0, ..Self::from_value(&entry.value) }
+    }
+
+    pub(crate) fn from_value(value: &Value) -> Self {
+        let options = value["options"].as_object().cloned().unwrap_or_default();
+        Self { enabled: value["enabled"].as_bool(), options, at: 0 }
+    }
+
+    /// Returns whether the configuration decides everything.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.enabled.is_none() && self.options.is_empty()
     }
 
     pub(crate) fn to_value(&self) -> Value {

@@ -16,6 +16,7 @@
 //!
 //! These rules need a quorum in every range. Without one, [`survivors`] saves what is left.
 
+mod balancers;
 mod convert;
 mod elsewhere;
 mod late;
@@ -51,6 +52,7 @@ use mqtt_auth::{PasswordError, random_password};
 use pace::Pace;
 use retain_store::RetainedSnapshot;
 use serde_json::json;
+use settings::Settings;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -293,12 +295,12 @@ impl Source {
                 self.runtime.block_on(node.retain.fresh()).map_err(failed)?;
                 node.retain.snapshot(&mut |retained| {
                     let Some(late) = Late::find(before, retained)? else { return Ok(()) };
+                    let settings = self.settings()?;
                     is_written = true;
                     begin.take().into_iter().for_each(|begin| _ = begin.send(()));
-                    let head = self.head(id.clone(), at_millis, unconfirmed.clone());
+                    let head = settings.describe(self.head(id.clone(), at_millis, unconfirmed.clone()));
                     let mut writer = Writer::begin(Blocks::to(parts), &head).map_err(failed)?;
-                    self.write_settings(&mut writer).map_err(failed)?;
-                    self.write(&mut writer, retained, sessions, &elsewhere, late)?;
+                    self.write(&mut writer, &settings, retained, sessions, &elsewhere, late)?;
                     writer.finish().map(drop).map_err(failed)
                 })
             })
@@ -323,20 +325,21 @@ impl Source {
         }
     }
 
-    /// Writes the users, bans, tokens and settings of tenants.
-    fn write_settings(&self, writer: &mut Writer<Blocks<'_>>) -> io::Result<()> {
-        settings::write(self.store.view(), &mut |record| writer.add(record))
+    fn settings(&self) -> Result<Settings<'_>, KvError> {
+        Settings::read(self.store.view(), self.membership.as_deref(), self.without_quorum).map_err(failed)
     }
 
-    /// Writes the retained messages, and then the sessions.
+    /// Writes the settings, the retained messages, the sessions and the bridges, in this order.
     fn write(
         &self,
         writer: &mut Writer<Blocks<'_>>,
+        settings: &Settings<'_>,
         retained: &RetainedSnapshot<'_>,
         sessions: &SessionSnapshot<'_>,
         elsewhere: &Elsewhere,
         mut late: Late,
     ) -> Result<(), KvError> {
+        settings.write(&mut |record| writer.add(record)).map_err(failed)?;
         let mut result = Ok(());
         let mut add = |record: &Record| {
             result = writer.add(record);
@@ -350,7 +353,8 @@ impl Source {
         sessions.each(self.with_streams, &mut |part| add_session(record(part)))?;
         elsewhere.each(&self.runtime, &mut add_session)?;
         late.finish().iter().for_each(|missing| _ = add(missing));
-        result.map_err(failed)
+        result.map_err(failed)?;
+        settings.bridges.iter().try_for_each(|bridge| writer.add(bridge)).map_err(failed)
     }
 }
 

@@ -177,7 +177,9 @@ impl Bridges {
 
     fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, limit: &ConnectionLimit) {
         let (node, mut running) = (&self.node, self.running.lock());
-        let is_here = |bridge: &&Definition| node.inbox.leads_session(&bridge.session);
+        // During a restore, incoming messages would miss the sessions that have no routes yet.
+        let is_restoring = node.conditions.has(Condition::Restoring);
+        let is_here = |bridge: &&Definition| !is_restoring && node.inbox.leads_session(&bridge.session);
         running.retain(|name, bridge| definitions.get(name).filter(is_here) == Some(&bridge.definition));
         for bridge in definitions.values().filter(is_here) {
             running

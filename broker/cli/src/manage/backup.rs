@@ -23,10 +23,10 @@ use std::path::{Path, PathBuf};
 /// Back up a running cluster to a file
 ///
 /// A backup contains all sessions (with their subscriptions and queued messages), streams, retained messages, users,
-/// bans and API tokens. Use `hermod restore` to load it into an empty cluster, or part of it into a cluster that has
-/// data.
+/// API tokens and all other settings made at runtime. Use `hermod restore` to load it into an empty cluster, or part of
+/// it into a cluster that has data.
 ///
-/// Because the file contains messages as well as password and token hashes, only its owner can read it.
+/// Because the file contains messages, bridge passwords, and password and token hashes, only its owner can read it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod backup create /var/backups/hermod/monday.backup
@@ -162,8 +162,28 @@ fn tenant(name: &str) -> Result<TenantId, String> {
 
 /// Describes the content of a backup: `2 sessions with 5 waiting messages, 3 retained messages and 1 user`.
 fn content(totals: &Totals) -> String {
-    let Totals { sessions, messages, retained, users, bans, tokens, streams, stream_messages } = *totals;
-    let others = [(retained, "retained message"), (users, "user"), (bans, "ban"), (tokens, "token")];
+    let Totals {
+        sessions,
+        messages,
+        retained,
+        users,
+        bans,
+        tokens,
+        streams,
+        stream_messages,
+        bridges,
+        acls,
+        balancers,
+    } = *totals;
+    let others = [
+        (retained, "retained message"),
+        (users, "user"),
+        (bans, "ban"),
+        (tokens, "token"),
+        (bridges, "bridge"),
+        (acls, "cluster ACL"),
+        (balancers, "changed balancer"),
+    ];
     let others = others.into_iter().filter(|(number, _)| *number > 0).map(|(number, one)| count(number, one));
     let mut parts: Vec<String> = others.collect();
     if streams > 0 {
@@ -181,6 +201,12 @@ fn warn_of_gaps(head: &Head) {
         output::warn(
             "this backup was made without quorum, so it may be stale or incomplete: it can lack acknowledged messages \
              and changes, and contain messages that were already delivered",
+        );
+    }
+    if head.lacks_users {
+        output::warn(
+            "this backup lacks all users, and may lack tokens, bans, ACL rules and other settings, because the node \
+             that made it could not read its replica of them; another node may have them",
         );
     }
     if !head.missing_ranges.is_empty() {

@@ -70,7 +70,7 @@ pub struct Restore {
 }
 
 /// Data that a restore has added to the cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Restored {
     /// Number of sessions that were created, or have gained subscriptions or messages.
@@ -91,6 +91,14 @@ pub struct Restored {
     pub streams: u64,
     /// Number of messages in the streams.
     pub stream_messages: u64,
+    /// Number of bridges.
+    pub bridges: u64,
+    /// Number of cluster ACLs: 0 or 1.
+    pub acls: u64,
+    /// Number of balancers whose settings were changed.
+    pub balancers: u64,
+    /// Settings that were left out, or that the operator should check.
+    pub warnings: Vec<String>,
 }
 
 impl std::ops::Add for Restored {
@@ -107,12 +115,16 @@ impl std::ops::Add for Restored {
             settings: self.settings + other.settings,
             streams: self.streams + other.streams,
             stream_messages: self.stream_messages + other.stream_messages,
+            bridges: self.bridges + other.bridges,
+            acls: self.acls + other.acls,
+            balancers: self.balancers + other.balancers,
+            warnings: [self.warnings, other.warnings].concat(),
         }
     }
 }
 
 /// Result of the request to restore some records.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RestoredPart {
     /// Always 1.

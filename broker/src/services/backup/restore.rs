@@ -116,6 +116,7 @@ struct Sorted {
     wills: Vec<(ClientKey, u64, u64, StoredWill)>,
     retained: Vec<(TenantId, Message)>,
     settings: Vec<(SettingKind, String, Value)>,
+    bridges: Vec<(SettingKind, String, Value)>,
     streams: Vec<Piece>,
 }
 
@@ -143,7 +144,8 @@ impl Sorted {
                 Record::Retained { tenant, message } => sorted.retained.push((tenant, *message)),
                 Record::Setting { kind, key, value } => {
                     let value = serde_json::from_str(&value).map_err(|error| wrong(error.to_string()))?;
-                    sorted.settings.push((kind, key, value));
+                    let list = if kind == SettingKind::Bridge { &mut sorted.bridges } else { &mut sorted.settings };
+                    list.push((kind, key, value));
                 }
             }
         }
@@ -253,7 +255,7 @@ impl Backups {
         let (progress, source) = self.restore_goes_on(run).await?;
         let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
         self.route_search.forget(run);
-        let Sorted { mut sessions, wills, retained, settings, streams } = Sorted::read(block, source)?;
+        let Sorted { mut sessions, wills, retained, settings, bridges, streams } = Sorted::read(block, source)?;
         let mut added =
             self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;
         for some in retained.chunks(AT_ONCE) {
@@ -287,7 +289,9 @@ impl Backups {
             self.node.inbox.import_will(client, (source, number, connection), will)
         })
         .await?;
-        Ok(added)
+        // A bridge starts at once, and must find its session.
+        let bridges = Box::pin(self.restore_settings(bridges)).await?;
+        Ok(added.map(|added| added + bridges))
     }
 
     /// Ends a restore: connects the restored sessions with their topics.

@@ -1,77 +1,190 @@
 //! Writes the [tables](crate::metadata) to a backup, and restores them.
 
-use super::Backups;
+use super::{Backups, balancers};
+use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
-use crate::services::editor::Editor;
-use backup_file::{Record, SettingKind};
+use crate::services::editor::{DELETED, Editor};
+use backup_file::{Head, Record, SettingKind};
+use base_types::TenantId;
 use management::AskError;
 use management::model::Restored;
-use metadata_store::{Key, Scope, Table, View};
+use metadata_store::{Key, Row, Scope, Table, View};
 use mqtt_auth::Account;
+use mqtt_bridge::Definition;
 use serde_json::Value;
 use std::io;
 
-const TABLES: [(SettingKind, Table); 4] = [
+/// Tables that format 1 has.
+const BASIC: [(SettingKind, Table); 4] = [
     (SettingKind::User, Table::Users),
     (SettingKind::Ban, Table::Bans),
     (SettingKind::Token, Table::Tokens),
     (SettingKind::Tenant, Table::Settings),
 ];
+const EXTENDED: [(SettingKind, Table); 3] =
+    [(SettingKind::Acl, Table::Acl), (SettingKind::Deletion, Table::Deletions), (SettingKind::Bridge, Table::Bridges)];
 const ROWS_PER_READ: usize = 1000;
 
-/// Passes each committed row to `add`.
-pub(super) fn write(view: &View, add: &mut dyn FnMut(&Record) -> io::Result<()>) -> io::Result<()> {
-    for (kind, table) in TABLES {
-        let mut after = None;
-        loop {
-            let page = view.read_committed(|tables| tables.page(&Scope::Table(table), after.as_ref(), ROWS_PER_READ));
-            let page = page.map_err(io::Error::other)?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(last.clone());
-            page.into_iter()
-                .try_for_each(|(key, row)| add(&Record::Setting { kind, key: text_of(&key), value: row.value }))?;
-        }
-    }
-    Ok(())
+/// Settings for one backup. The kinds that need format 2 are read first, because the head names the format.
+pub(super) struct Settings<'a> {
+    view: &'a View,
+    /// Whether the replica can't be read, so that only the rows in memory are left. Users are not among them.
+    is_from_memory: bool,
+    /// ACL, deleted tenants and balancers.
+    extended: Vec<Record>,
+    /// Bridges. They end the backup, so that a restore starts them only after their sessions.
+    pub(super) bridges: Vec<Record>,
 }
 
-fn read(kind: SettingKind, key: &str, value: &Value) -> Result<Key, AskError> {
-    let invalid = |why: &str| AskError::Refused(format!("the setting {key:?} in the backup is not valid: {why}"));
-    if kind == SettingKind::User {
-        let account = Account::from_json(&value.to_string()).ok_or_else(|| invalid("it has no password hash"))?;
-        Account::new(account.hash(), account.acl().cloned()).map_err(invalid)?;
+impl<'a> Settings<'a> {
+    pub(super) fn read(view: &'a View, membership: Option<&Membership>, without_quorum: bool) -> io::Result<Self> {
+        let is_from_memory = without_quorum && view.read_committed(|_| Ok(())).is_err();
+        let (mut extended, mut bridges) = (membership.map(balancers::records).unwrap_or_default(), Vec::new());
+        for (kind, table) in EXTENDED {
+            each_row(view, table, is_from_memory, &mut |key, row| {
+                match kind {
+                    // The reuse of a name only hides earlier events, and a backup has no events.
+                    SettingKind::Deletion if row.value != DELETED => {}
+                    SettingKind::Bridge => {
+                        let tenant = bridge(&key, &row.value).map(|it| it.session.tenant).unwrap_or_default();
+                        bridges.push(record(kind, &Key { tenant, ..key }, row));
+                    }
+                    _ => extended.push(record(kind, &key, row)),
+                }
+                Ok(())
+            })?;
+        }
+        Ok(Self { view, is_from_memory, extended, bridges })
     }
-    let table = TABLES.iter().find(|(of, _)| *of == kind).map(|(_, table)| *table);
-    table.and_then(|table| key_of(table, key)).ok_or_else(|| invalid("its tenant is not valid"))
+
+    /// Adds what a reader must know about the settings to `head`.
+    pub(super) fn describe(&self, head: Head) -> Head {
+        let is_extended = !self.extended.is_empty() || !self.bridges.is_empty();
+        Head { is_extended, lacks_users: self.is_from_memory, ..head }
+    }
+
+    /// Passes everything except the bridges to `add`. The ACL precedes the users that it restricts.
+    pub(super) fn write(&self, add: &mut dyn FnMut(&Record) -> io::Result<()>) -> io::Result<()> {
+        self.extended.iter().try_for_each(&mut *add)?;
+        for (kind, table) in BASIC {
+            each_row(self.view, table, self.is_from_memory, &mut |key, row| add(&record(kind, &key, row)))?;
+        }
+        Ok(())
+    }
+}
+
+/// Passes each committed row of a table to `take`, or each one that is in memory.
+fn each_row(
+    view: &View,
+    table: Table,
+    is_from_memory: bool,
+    take: &mut dyn FnMut(Key, Row) -> io::Result<()>,
+) -> io::Result<()> {
+    let (scope, mut after) = (Scope::Table(table), None);
+    if is_from_memory {
+        return view.cached(&scope).into_iter().try_for_each(|(key, row)| take(key, row));
+    }
+    loop {
+        let page = view.read_committed(|tables| tables.page(&scope, after.as_ref(), ROWS_PER_READ));
+        let page = page.map_err(io::Error::other)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        after = Some(last.clone());
+        page.into_iter().try_for_each(|(key, row)| take(key, row))?;
+    }
+}
+
+fn record(kind: SettingKind, key: &Key, row: Row) -> Record {
+    Record::Setting { kind, key: text_of(key), value: row.value }
+}
+
+fn bridge(key: &Key, json: &str) -> Option<Definition> {
+    Definition::read(&key.name, &serde_json::from_str(json).ok()?).ok()
+}
+
+/// Checks a setting of a backup, and returns the key of its row.
+fn read(kind: SettingKind, text: &str, value: &Value) -> Result<Key, AskError> {
+    let invalid = |why: &str| AskError::Refused(format!("the setting {text:?} in the backup is not valid: {why}"));
+    let table = BASIC.iter().chain(&EXTENDED).find(|(of, _)| *of == kind).map(|(_, table)| *table);
+    let key = table.and_then(|table| key_of(table, text)).ok_or_else(|| invalid("its tenant is not valid"))?;
+    match kind {
+        SettingKind::User => {
+            let account = Account::from_json(&value.to_string()).ok_or_else(|| invalid("it has no password hash"))?;
+            Account::new(account.hash(), account.acl().cloned()).map_err(invalid)?;
+        }
+        SettingKind::Acl if !text.is_empty() || !value.is_string() => return Err(invalid("it is not a cluster ACL")),
+        SettingKind::Bridge => {
+            let bridge = Definition::read(&key.name, value).map_err(|why| invalid(&why))?;
+            if bridge.names_files() || bridge.session.tenant != key.tenant {
+                return Err(invalid("the bridge names a file or another tenant"));
+            }
+            return Ok(Key { tenant: TenantId::default(), ..key });
+        }
+        _ => {}
+    }
+    Ok(key)
 }
 
 impl Backups {
-    /// Adds the rows of a backup. Existing ones stay as they are.
+    /// Returns why a row of a backup is left out, if the operator has to know.
+    fn conflict(&self, key: &Key, value: &str) -> Option<String> {
+        let others = || self.store.view().cached(&Scope::Table(key.table)).into_iter();
+        match key.table {
+            Table::Acl => others()
+                .any(|(_, row)| row.value != value)
+                .then(|| "the ACL was not restored, because the cluster has another one".to_owned()),
+            Table::Bridges => {
+                let new = bridge(key, value)?;
+                let mut others = others().filter_map(|(key, row)| bridge(&key, &row.value));
+                let other = others.find(|other| other.name != new.name && other.competes_with(&new))?;
+                Some(format!(
+                    "the bridge {:?} was not restored, because {:?} has its client id at the same broker",
+                    new.name, other.name
+                ))
+            }
+            _ => None,
+        }
+    }
+
+    /// Adds the settings of a backup. Existing ones stay as they are.
     pub(super) async fn restore_settings(
         &self,
         settings: Vec<(SettingKind, String, Value)>,
     ) -> Result<Restored, AskError> {
-        let (now, mut rows) = (self.node.calendar.wall(), Vec::new());
-        for (kind, key, value) in settings.iter().filter(|(.., value)| expiry_of(value).is_none_or(|until| until > now))
-        {
-            rows.push((read(*kind, key, value)?, value.to_string(), expiry_of(value)));
+        let (now, mut rows, mut added) = (self.node.calendar.wall(), Vec::new(), Restored::default());
+        for (kind, key, value) in &settings {
+            if *kind == SettingKind::Balancer {
+                added = added + Box::pin(self.restore_balancer(key, value)).await?;
+            } else if expiry_of(value).is_none_or(|until| until > now) {
+                let (key, json) = (read(*kind, key, value)?, value.to_string());
+                match self.conflict(&key, &json) {
+                    Some(warning) => added.warnings.push(warning),
+                    None => rows.push((key, json, expiry_of(value))),
+                }
+            }
         }
-        let (editor, mut added) = (Editor::committing(&self.store, self.membership.as_deref()), Restored::default());
+        let editor = Editor::committing(&self.store, self.membership.as_deref());
         for some in Editor::batches(&rows, |(key, value, _)| key.tenant.as_str().len() + key.name.len() + value.len()) {
-            let tables = editor.edit("restore a backup", |draft| {
-                let mut tables = Vec::new();
+            let keys = editor.edit("restore a backup", |draft| {
+                let mut keys = Vec::new();
                 for (key, value, until) in some {
                     if draft.get(key).is_none_or(|row| row.has_expired(now)) {
                         draft.put(key.clone(), value.clone(), *until);
-                        tables.push(key.table);
+                        keys.push(key.clone());
                     }
                 }
-                Ok(tables)
+                Ok(keys)
             });
-            let tables = tables.await?;
-            let count = |table| tables.iter().filter(|added| **added == table).count() as u64;
-            let [users, bans, tokens, settings] = TABLES.map(|(_, table)| count(table));
-            added = added + Restored { users, bans, tokens, settings, ..Restored::default() };
+            for key in keys.await? {
+                match key.table {
+                    Table::Users => added.users += 1,
+                    Table::Tokens => added.tokens += 1,
+                    Table::Bans => added.bans += 1,
+                    Table::Settings => added.settings += 1,
+                    Table::Bridges => added.bridges += 1,
+                    Table::Acl => added.acls += 1,
+                    Table::Deletions => {}
+                }
+            }
         }
         Ok(added)
     }
@@ -81,5 +194,26 @@ impl Backups {
         self.store.catch_up().await;
         let users = self.store.view().read(|tables| tables.usage(&Scope::Table(Table::Users)));
         users.map(|users| users.rows).map_err(|error| AskError::Failed(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_setting_is_checked_and_gets_the_key_of_its_row() {
+        let key = |table, tenant: &'static str, name| Some(Key::new(table, &TenantId::new(tenant).unwrap(), name));
+        let bridge = json!({ "tenant": "acme", "remote": { "url": "mqtt://centre" }, "topics": [{ "topic": "a" }] });
+        for (kind, text, value, wanted) in [
+            (SettingKind::Bridge, "acme\0up", bridge.clone(), key(Table::Bridges, "default", "up")),
+            (SettingKind::Bridge, "other\0up", bridge, None),
+            (SettingKind::Acl, "", json!("rules"), key(Table::Acl, "default", "")),
+            (SettingKind::Acl, "acme\0", json!("rules"), None),
+            (SettingKind::Deletion, "acme\0", json!("deleted"), key(Table::Deletions, "acme", "")),
+        ] {
+            assert_eq!(read(kind, text, &value).ok(), wanted, "{kind:?} {text:?}");
+        }
     }
 }

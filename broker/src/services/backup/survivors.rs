@@ -103,6 +103,8 @@ impl Source {
         let opening = Elsewhere::open_replicas(self.membership.as_ref(), &id, self.with_streams, chosen);
         let Some(elsewhere) = self.runtime.block_on(opening) else { return Ok(false) };
         let head = Head { without_quorum: true, missing_ranges, ..self.head(id, node.clock.wall().0, Vec::new()) };
+        let settings = self.settings()?;
+        let head = settings.describe(head);
         let mut is_written = false;
         node.inbox.snapshot(RangeChoice::Numbered(&own), &mut |sessions| {
             // The sessions may have just moved to other ranges.
@@ -113,8 +115,7 @@ impl Source {
                 is_written = true;
                 begin.take().into_iter().for_each(|begin| _ = begin.send(()));
                 let mut writer = Writer::begin(Blocks::to(parts), &head).map_err(failed)?;
-                self.write_settings(&mut writer).map_err(failed)?;
-                self.write(&mut writer, retained, sessions, &elsewhere, Late::default())?;
+                self.write(&mut writer, &settings, retained, sessions, &elsewhere, Late::default())?;
                 writer.finish().map(drop).map_err(failed)
             })
         })?;

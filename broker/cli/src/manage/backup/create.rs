@@ -187,7 +187,7 @@ fn receive(
     let mut copy = match (earlier, tenant) {
         (_, Some(tenant)) => Copy::OfTenant(tenant, Some(target), None),
         (None, None) => Copy::Whole(target),
-        (Some(earlier), None) => Copy::Difference(Difference::begin(target, earlier).map_err(unwritten())?),
+        (Some(earlier), None) => Copy::Difference(Difference::begin(target, earlier)),
     };
     let mut take = |data: &[u8]| -> Result<(), CliError> {
         if let Copy::Whole(target) = &mut copy {

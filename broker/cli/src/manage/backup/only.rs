@@ -1,7 +1,7 @@
 //! Selects the part of a backup that `hermod restore --only` brings back.
 
 use backup_file::{Record, SettingKind};
-use base_types::TopicFilter;
+use base_types::{ClientId, TopicFilter};
 use std::str::FromStr;
 
 /// Part of a backup, such as `retained:site/#`.
@@ -20,8 +20,12 @@ enum Part {
     Users(String),
     /// Streams whose names match a pattern.
     Streams(String),
+    /// Bridges whose names match a pattern, with their sessions.
+    Bridges(String),
     Bans,
     Tokens,
+    Acl,
+    Balancers,
 }
 
 impl FromStr for Only {
@@ -39,12 +43,15 @@ impl FromStr for Only {
             ("sessions", _) => Part::Sessions(all()),
             ("users", _) => Part::Users(all()),
             ("streams", _) => Part::Streams(all()),
+            ("bridges", _) => Part::Bridges(all()),
+            ("acl", None) => Part::Acl,
+            ("balancers", None) => Part::Balancers,
             ("bans", None) => Part::Bans,
             ("tokens", None) => Part::Tokens,
             _ => {
                 return Err(
-                    "must be retained:FILTER, sessions:PATTERN, streams:PATTERN, users:PATTERN, bans or tokens, such as \
-                     'retained:site/#' or 'sessions:pump-*'"
+                    "must be retained:FILTER, sessions:PATTERN, streams:PATTERN, users:PATTERN, bridges:PATTERN, bans, \
+                     tokens, acl or balancers, such as 'retained:site/#' or 'sessions:pump-*'"
                         .to_owned(),
                 );
             }
@@ -64,14 +71,25 @@ impl Only {
             (Part::Retained(filter), Record::Retained { message, .. }) => filter.matches(&message.topic),
             (Part::Sessions(pattern), Record::Session(part)) => fits(pattern, part.client.client.as_str()),
             (Part::Streams(pattern), Record::Stream(piece)) => fits(pattern, &piece.stream.name),
-            (Part::Users(pattern), Record::Setting { kind: SettingKind::User, key, .. }) => {
-                fits(pattern, key.split_once('\0').map_or(key, |(_, name)| name))
+            (Part::Users(pattern), Record::Setting { kind: SettingKind::User, key, .. })
+            | (Part::Bridges(pattern), Record::Setting { kind: SettingKind::Bridge, key, .. }) => {
+                fits(pattern, name_in(key))
+            }
+            (Part::Bridges(pattern), Record::Session(part)) => {
+                part.client.client.as_str().strip_prefix(ClientId::BRIDGE).is_some_and(|name| fits(pattern, name))
             }
             (Part::Bans, Record::Setting { kind: SettingKind::Ban, .. })
+            | (Part::Acl, Record::Setting { kind: SettingKind::Acl, .. })
+            | (Part::Balancers, Record::Setting { kind: SettingKind::Balancer, .. })
             | (Part::Tokens, Record::Setting { kind: SettingKind::Token, .. }) => true,
             _ => false,
         }
     }
+}
+
+/// Returns the key of a user, token or bridge without its tenant.
+pub(super) fn name_in(key: &str) -> &str {
+    key.split_once('\0').map_or(key, |(_, name)| name)
 }
 
 /// Returns whether a text matches a pattern, in which `*` stands for any text.
@@ -110,6 +128,8 @@ mod tests {
             ("sessions:pump:*", Part::Sessions("pump:*".into())),
             ("users", Part::Users("*".into())),
             ("bans", Part::Bans),
+            ("bridges:hall-*", Part::Bridges("hall-*".into())),
+            ("acl", Part::Acl),
         ] {
             assert_eq!(Only::from_str(text).unwrap().part, part);
         }

@@ -2,11 +2,11 @@
 
 use super::super::{Access, escape, read};
 use super::file::{check, is_stream, read_all};
-use super::only::Only;
+use super::only::{Only, name_in};
 use super::{content, warn_of_gaps};
 use crate::node::Node;
 use crate::{CliError, output};
-use backup_file::{Block, Head, Record, Totals, records};
+use backup_file::{Block, Head, Record, SettingKind, Totals, records};
 use base_types::TenantId;
 use bytes::Bytes;
 use clap::Args;
@@ -45,13 +45,17 @@ pub struct RestoreArgs {
     /// Backup file; `-` reads from standard input
     file: PathBuf,
     /// Restore only part of the backup, even into a cluster that has data: `retained:FILTER`, `sessions:PATTERN`,
-    /// `streams:PATTERN`, `users:PATTERN`, `bans` or `tokens`. In a pattern, `*` matches any text. Can be repeated
+    /// `streams:PATTERN`, `users:PATTERN`, `bridges:PATTERN`, `bans`, `tokens`, `acl` or `balancers`. In a pattern, `*`
+    /// matches any text. Can be repeated
     #[arg(long, value_name = "PART")]
     only: Vec<Only>,
     /// Restore only this tenant's data and settings, even into a cluster that has data. Without this option, `--only`
     /// applies to the default tenant
     #[arg(long, value_name = "NAME", value_parser = super::tenant)]
     tenant: Option<TenantId>,
+    /// Exclude bridges. Use this while the original cluster still runs them, for example to test a backup
+    #[arg(long)]
+    no_bridges: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -64,14 +68,18 @@ impl RestoreArgs {
     /// the node can't be reached or can't store the data.
     pub fn run(&self) -> Result<(), CliError> {
         if !is_stream(&self.file) {
-            check(&self.file)?;
+            let (_, totals) = check(&self.file)?;
+            if totals.bridges > 0 && self.is_whole() && !self.no_bridges {
+                output::note("The restore ends by starting the bridges in the backup; `--no-bridges` excludes them.");
+            }
         }
         let node = self.access.node()?;
         let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
         let (mut left_out, mut added) = (BTreeSet::new(), Some(Restored::default()));
-        let mut send =
-            |run: &str, part| put(&node, run, part).map(|more| added = added.zip(more).map(|(sum, more)| sum + more));
-        let (_, all) = read_all(&self.file, "restored", |block| {
+        let mut send = |run: &str, part| {
+            put(&node, run, part).map(|more| added = added.take().zip(more).map(|(sum, more)| sum + more))
+        };
+        let (_, mut all) = read_all(&self.file, "restored", |block| {
             match block {
                 Block::Head(head) => run = self.begin(&node, head)?,
                 Block::Records(block) => self.select(block, &mut part, &mut sent, &mut left_out),
@@ -97,7 +105,12 @@ impl RestoreArgs {
             }
             output::note("the node is still connecting the sessions with their topics");
         }
-        output::line(if self.is_whole() { format!("restored {}", content(&all)) } else { outcome(&sent, added) })?;
+        all.bridges = sent.bridges;
+        output::line(if self.is_whole() {
+            format!("restored {}", content(&all))
+        } else {
+            outcome(&sent, added.as_ref())
+        })?;
         if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
             let names: Vec<_> = left_out.iter().map(|name| format!("{name:?}")).collect();
             output::note(format_args!(
@@ -122,6 +135,14 @@ impl RestoreArgs {
     /// Begins the restore of a backup, and returns its number.
     fn begin(&self, node: &Node, head: Head) -> Result<String, CliError> {
         warn_of_gaps(&head);
+        // An earlier release would refuse the records only after it has begun to refuse clients.
+        if head.is_extended
+            && self.is_whole()
+            && node.get("/api/v1/openapi.json")?["components"]["schemas"]["Restored"]["properties"]["acls"].is_null()
+        {
+            let why = "the node runs an earlier release, which can't read this backup; upgrade all nodes first";
+            return Err(CliError::Backup(why.to_owned()));
+        }
         let tenant = self.tenant.iter().map(|tenant| format!("tenant:{}", tenant.as_str()));
         let only = self.only.iter().map(|part| part.text().to_owned()).chain(tenant).collect();
         let wanted = ToRestore { backup: head.id, at_millis: head.at_millis, only };
@@ -132,19 +153,34 @@ impl RestoreArgs {
         Ok(run)
     }
 
-    /// Adds the wanted records of a block to `part`. Counts them if they are only a part of the backup. Adds some of
-    /// the other tenants with such records to `left_out`.
-    fn select(&self, block: Bytes, part: &mut Vec<u8>, totals: &mut Totals, left_out: &mut BTreeSet<String>) {
-        if self.is_whole() {
-            return part.extend_from_slice(&block);
+    fn is_wanted(&self, record: &Record) -> bool {
+        match record {
+            Record::Setting { kind: SettingKind::Bridge, .. } if self.no_bridges => false,
+            _ if !self.only.is_empty() => self.only.iter().any(|only| only.selects(record)),
+            // These would affect other tenants, or mark a tenant that is in use as deleted.
+            Record::Setting { kind: SettingKind::Acl | SettingKind::Balancer | SettingKind::Deletion, .. } => {
+                self.is_whole()
+            }
+            _ => true,
         }
+    }
+
+    /// Adds the wanted records of a block to `part`, and counts them. Adds some of the other tenants with such records
+    /// to `left_out`.
+    fn select(&self, block: Bytes, part: &mut Vec<u8>, totals: &mut Totals, left_out: &mut BTreeSet<String>) {
         let (tenant, default) = (self.tenant.clone().unwrap_or_default(), TenantId::default());
         // The records were decoded before, when the block was checked.
-        let is_wanted = |record: &Record| self.only.is_empty() || self.only.iter().any(|only| only.selects(record));
-        for record in records(block).flatten().filter(is_wanted) {
-            if record.is_of(&tenant) {
+        for record in records(block).flatten().filter(|record| self.is_wanted(record)) {
+            if self.is_whole() || record.is_of(&tenant) {
                 totals.add(&record);
                 record.encode_to(part);
+                if let Record::Setting { kind: SettingKind::Bridge, key, .. } = &record {
+                    output::warn(format_args!(
+                        "the bridge {:?} will connect to its remote broker; if the original cluster still runs it, \
+                         remove one of the two with `hermod bridges remove`, or they will take each other's messages",
+                        name_in(key)
+                    ));
+                }
             } else if left_out.len() < NAMED_MAX {
                 left_out.insert(record.tenant().unwrap_or(default.as_str()).to_owned());
             }
@@ -153,13 +189,38 @@ impl RestoreArgs {
 }
 
 /// Describes the effect of a partial restore, which has sent the `selected` records.
-fn outcome(selected: &Totals, added: Option<Restored>) -> String {
-    let Some(Restored { sessions, messages, retained, users, bans, tokens, settings, streams, stream_messages }) =
-        added
+fn outcome(selected: &Totals, added: Option<&Restored>) -> String {
+    let Some(&Restored {
+        sessions,
+        messages,
+        retained,
+        users,
+        bans,
+        tokens,
+        settings,
+        streams,
+        stream_messages,
+        bridges,
+        acls,
+        balancers,
+        ..
+    }) = added
     else {
         return format!("restored whatever was missing of {}", content(selected));
     };
-    let totals = Totals { sessions, messages, retained, users, bans, tokens, streams, stream_messages };
+    let totals = Totals {
+        sessions,
+        messages,
+        retained,
+        users,
+        bans,
+        tokens,
+        streams,
+        stream_messages,
+        bridges,
+        acls,
+        balancers,
+    };
     let (data, settings) = (
         (totals != Totals::default()).then(|| content(&totals)),
         (settings > 0).then(|| count(settings, "tenant setting")),
@@ -168,7 +229,7 @@ fn outcome(selected: &Totals, added: Option<Restored>) -> String {
         parts if parts.is_empty() => "nothing was changed".to_owned(),
         parts => format!("restored {}", parts.join(", and ")),
     };
-    if *selected == Totals::default() && added == Some(Restored::default()) {
+    if *selected == Totals::default() && added == Some(&Restored::default()) {
         format!("{done}: the backup has no such data")
     } else if totals == *selected {
         done
@@ -189,8 +250,12 @@ fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<Option<Restored>, Cli
                 thread::sleep(REPEAT_AFTER);
                 is_repeated = true;
             }
-            // A failed attempt may have added some of the records.
-            result => return Ok(read::<RestoredPart>(result?)?.added.filter(|_| !is_repeated)),
+            result => {
+                let mut added = read::<RestoredPart>(result?)?.added;
+                added.iter_mut().flat_map(|added| std::mem::take(&mut added.warnings)).for_each(output::warn);
+                // A failed attempt may have added some of the records.
+                return Ok(added.filter(|_| !is_repeated));
+            }
         }
     }
 }
