@@ -277,3 +277,17 @@ fn a_refused_import_says_what_it_has_changed() -> io::Result<()> {
     assert_eq!(run(&node, &["user", "list"], &[])?.lines().count(), 1000);
     Ok(())
 }
+
+#[test]
+fn a_partial_restore_names_the_users_that_it_revives() -> io::Result<()> {
+    let (node, scratch) = (node_with_users()?, TempDir::new()?);
+    let file = scratch.path().join("backup").display().to_string();
+    for name in ["ann", "bob"] {
+        run(&node, &["user", "add", "--generate", "--tenant", "acme"], &[name])?;
+    }
+    run(&node, &["backup", "create"], &[&file])?;
+    run(&node, &["user", "remove", "--tenant", "acme"], &["bob"])?;
+    let text = run(&node, &["restore", "--tenant", "acme"], &[&file])?;
+    assert!(text.contains("The restore has added 1 user (\"bob\")."), "{text}");
+    Ok(())
+}

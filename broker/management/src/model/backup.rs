@@ -97,8 +97,29 @@ pub struct Restored {
     pub acls: u64,
     /// Number of balancers whose settings were changed.
     pub balancers: u64,
+    /// Names of the first 20 users.
+    pub user_names: Vec<String>,
+    /// Names of the first 20 API tokens.
+    pub token_names: Vec<String>,
     /// Settings that were left out, or that the operator should check.
     pub warnings: Vec<String>,
+}
+
+impl Restored {
+    /// Maximum number of names of each kind.
+    pub const NAMES_MAX: usize = 20;
+
+    /// Counts a user.
+    pub fn add_user(&mut self, name: &str) {
+        self.users += 1;
+        self.user_names.extend((self.user_names.len() < Self::NAMES_MAX).then(|| name.to_owned()));
+    }
+
+    /// Counts an API token.
+    pub fn add_token(&mut self, name: &str) {
+        self.tokens += 1;
+        self.token_names.extend((self.token_names.len() < Self::NAMES_MAX).then(|| name.to_owned()));
+    }
 }
 
 impl std::ops::Add for Restored {
@@ -118,6 +139,8 @@ impl std::ops::Add for Restored {
             bridges: self.bridges + other.bridges,
             acls: self.acls + other.acls,
             balancers: self.balancers + other.balancers,
+            user_names: self.user_names.into_iter().chain(other.user_names).take(Self::NAMES_MAX).collect(),
+            token_names: self.token_names.into_iter().chain(other.token_names).take(Self::NAMES_MAX).collect(),
             warnings: [self.warnings, other.warnings].concat(),
         }
     }

@@ -176,8 +176,8 @@ impl Backups {
             });
             for key in keys.await? {
                 match key.table {
-                    Table::Users => added.users += 1,
-                    Table::Tokens => added.tokens += 1,
+                    Table::Users => added.add_user(&key.name),
+                    Table::Tokens => added.add_token(&key.name),
                     Table::Bans => added.bans += 1,
                     Table::Settings => added.settings += 1,
                     Table::Bridges => added.bridges += 1,

@@ -11,7 +11,7 @@ use base_types::TenantId;
 use bytes::Bytes;
 use clap::Args;
 use management::model::{Restore, RestoreEnd, Restored, RestoredPart, ToRestore};
-use management::words::{count, list};
+use management::words::{count, grouped, list};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -76,13 +76,20 @@ impl RestoreArgs {
         let node = self.access.node()?;
         let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
         let (mut left_out, mut added) = (BTreeSet::new(), Some(Restored::default()));
+        let mut logins = Restored::default();
         let mut send = |run: &str, part| {
             put(&node, run, part).map(|more| added = added.take().zip(more).map(|(sum, more)| sum + more))
         };
+        // Whether the blocks can be sent without looking at their records.
+        let mut is_copied = false;
         let (_, mut all) = read_all(&self.file, "restored", |block| {
             match block {
-                Block::Head(head) => run = self.begin(&node, head)?,
-                Block::Records(block) => self.select(block, &mut part, &mut sent, &mut left_out),
+                Block::Head(head) => {
+                    is_copied = self.is_whole() && !head.is_extended;
+                    run = self.begin(&node, head)?;
+                }
+                Block::Records(block) if is_copied => part.extend_from_slice(&block),
+                Block::Records(block) => self.select(block, &mut part, &mut sent, &mut logins, &mut left_out),
                 Block::Same(_) | Block::Totals(_) => {}
             }
             if part.len() < PART_BYTES { Ok(()) } else { send(&run, std::mem::take(&mut part)) }
@@ -111,6 +118,12 @@ impl RestoreArgs {
         } else {
             outcome(&sent, added.as_ref())
         })?;
+        if !self.is_whole() {
+            let revived = added
+                .as_ref()
+                .map_or_else(|| name_logins("may have added", &logins), |it| name_logins("has added", it));
+            revived.into_iter().for_each(output::note);
+        }
         if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
             let names: Vec<_> = left_out.iter().map(|name| format!("{name:?}")).collect();
             output::note(format_args!(
@@ -165,21 +178,31 @@ impl RestoreArgs {
         }
     }
 
-    /// Adds the wanted records of a block to `part`, and counts them. Adds some of the other tenants with such records
-    /// to `left_out`.
-    fn select(&self, block: Bytes, part: &mut Vec<u8>, totals: &mut Totals, left_out: &mut BTreeSet<String>) {
+    /// Adds the wanted records of a block to `part`, and counts them. Adds the users and tokens among them to
+    /// `logins`, and some of the other tenants with such records to `left_out`.
+    fn select(
+        &self,
+        block: Bytes,
+        part: &mut Vec<u8>,
+        totals: &mut Totals,
+        logins: &mut Restored,
+        left_out: &mut BTreeSet<String>,
+    ) {
         let (tenant, default) = (self.tenant.clone().unwrap_or_default(), TenantId::default());
         // The records were decoded before, when the block was checked.
         for record in records(block).flatten().filter(|record| self.is_wanted(record)) {
             if self.is_whole() || record.is_of(&tenant) {
                 totals.add(&record);
                 record.encode_to(part);
-                if let Record::Setting { kind: SettingKind::Bridge, key, .. } = &record {
-                    output::warn(format_args!(
+                match &record {
+                    Record::Setting { kind: SettingKind::User, key, .. } => logins.add_user(name_in(key)),
+                    Record::Setting { kind: SettingKind::Token, key, .. } => logins.add_token(name_in(key)),
+                    Record::Setting { kind: SettingKind::Bridge, key, .. } => output::warn(format_args!(
                         "the bridge {:?} will connect to its remote broker; if the original cluster still runs it, \
                          remove one of the two with `hermod bridges remove`, or they will take each other's messages",
                         name_in(key)
-                    ));
+                    )),
+                    _ => {}
                 }
             } else if left_out.len() < NAMED_MAX {
                 left_out.insert(record.tenant().unwrap_or(default.as_str()).to_owned());
@@ -238,6 +261,19 @@ fn outcome(selected: &Totals, added: Option<&Restored>) -> String {
     }
 }
 
+/// Names the users and tokens that a partial restore has added, because an operator may have removed them on purpose.
+fn name_logins(verb: &str, added: &Restored) -> Option<String> {
+    let kinds = [(added.users, "user", &added.user_names), (added.tokens, "token", &added.token_names)];
+    let parts = kinds.into_iter().filter(|(number, ..)| *number > 0).map(|(number, kind, names)| {
+        let more = number.saturating_sub(names.len() as u64);
+        let more = (more > 0).then(|| format!("{} more", grouped(more)));
+        let names: Vec<_> = names.iter().map(|name| format!("{name:?}")).chain(more).collect();
+        format!("{} ({})", count(number, kind), list(&names))
+    });
+    let parts: Vec<_> = parts.collect();
+    (!parts.is_empty()).then(|| format!("The restore {verb} {}. Remove any that you had revoked.", list(&parts)))
+}
+
 /// Sends records, and returns what they have added, if that is known. Repeats the request for a while if the node can't
 /// store them at the moment.
 fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<Option<Restored>, CliError> {
@@ -257,5 +293,22 @@ fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<Option<Restored>, Cli
                 return Ok(added.filter(|_| !is_repeated));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limited_number_of_users_and_tokens_is_named() {
+        let mut part = Restored::default();
+        assert_eq!(name_logins("has added", &part), None);
+        (0..600).for_each(|number| part.add_user(&format!("u{number}")));
+        let mut added = part.clone() + part;
+        added.add_token("ci");
+        let text = name_logins("has added", &added).unwrap();
+        assert!(text.starts_with(r#"The restore has added 1,200 users ("u0", "u1", "#), "{text}");
+        assert!(text.contains(r#""u19" and 1,180 more) and 1 token ("ci")."#), "{text}");
     }
 }
