@@ -154,6 +154,7 @@ impl Backups {
             cluster: self.cluster.clone(),
             with_streams: options.streams.unwrap_or(true) && self.node.inbox.streams().are_known(),
             without_quorum,
+            may_extend: options.format.is_some_and(|format| format >= 2),
             runtime: Handle::current(),
         };
         let (parts, mut blocks) = mpsc::channel(BLOCKS_WAITING);
@@ -234,6 +235,8 @@ struct Source {
     cluster: String,
     with_streams: bool,
     without_quorum: bool,
+    /// Whether the receiver reads format 2.
+    may_extend: bool,
     runtime: Handle,
 }
 
@@ -326,7 +329,8 @@ impl Source {
     }
 
     fn settings(&self) -> Result<Settings<'_>, KvError> {
-        Settings::read(self.store.view(), self.membership.as_deref(), self.without_quorum).map_err(failed)
+        let all = Settings::read(self.store.view(), self.membership.as_deref(), self.without_quorum).map_err(failed)?;
+        Ok(if self.may_extend { all } else { all.into_format_1() })
     }
 
     /// Writes the settings, the retained messages, the sessions and the bridges, in this order.

@@ -57,6 +57,11 @@ impl<'a> Settings<'a> {
         Ok(Self { view, is_from_memory, extended, bridges })
     }
 
+    /// Leaves out the settings that releases up to 0.3.0 can't read.
+    pub(super) fn into_format_1(self) -> Self {
+        Self { extended: Vec::new(), bridges: Vec::new(), ..self }
+    }
+
     /// Adds what a reader must know about the settings to `head`.
     pub(super) fn describe(&self, head: Head) -> Head {
         let is_extended = !self.extended.is_empty() || !self.bridges.is_empty();

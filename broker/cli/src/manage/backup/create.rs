@@ -207,7 +207,7 @@ fn receive(
     };
     // An error on this machine ends the download.
     let mut own = None;
-    let sent = node.download(format!("/api/v1/backup?{query}").trim_end_matches('?'), |data| {
+    let sent = node.download(format!("/api/v1/backup?format=2&{query}").trim_end_matches('&'), |data| {
         take(data).map_err(|error| {
             own = Some(error);
             String::new()
