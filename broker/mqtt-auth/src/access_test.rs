@@ -625,6 +625,14 @@ fn certificate(user: &str) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(certificate.der()))
 }
 
+#[test]
+fn the_stored_session_of_a_removed_user_has_no_rights_if_a_certificate_alone_is_not_enough() {
+    let mut files = Files::new(&[("ann", "a")], None);
+    files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({ "password": true }) });
+    let access = files.open();
+    assert_eq!(["ann", "bob"].map(|user| access.permissions(&principal(Some(user), "c")).may_connect()), [true, false]);
+}
+
 #[tokio::test]
 async fn a_certificate_names_the_user_with_or_without_a_password() {
     let files = Files::new(&[("ann", "a"), ("bob", "b")], None);
