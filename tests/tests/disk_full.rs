@@ -428,3 +428,32 @@ fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_and_deleted(
     assert_eq!(device.publish("dev/a", "x", 1, false)?, 0x10);
     Ok(())
 }
+
+#[test]
+fn a_user_can_be_removed_while_the_disk_is_full() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let arguments = vec!["-Dauth.providers=clusterUsers".to_owned()];
+    let mut node = Node::start(NodeSetup { data_dir: Some(disk.data_dir()), arguments, ..NodeSetup::default() })?;
+    let (is_added, text) = node.run(&["user", "add", "--generate", "ann"])?;
+    assert!(is_added, "{text}");
+    let password = text.split_whitespace().last().unwrap_or_default();
+    let ann = Connect { login: Some(("ann", password)), ..Connect::clean(Level::V5, "ann") };
+    let mut client = Client::connect(node.mqtt(), &ann)?;
+    disk.fill()?;
+    wait_until("the disk is full", LIMIT, || Ok(node.metric("hermod_disk_writable")? == 0.0))?;
+
+    let (is_added, text) = node.run(&["user", "add", "--generate", "bob"])?;
+    assert!(!is_added, "{text}");
+    let (is_removed, text) = node.run(&["user", "remove", "ann"])?;
+    assert!(is_removed, "{text}");
+    client.closed()?;
+    assert_eq!(Client::refused(node.mqtt(), &ann)?, 0x86);
+
+    disk.free()?;
+    wait_until("the removal is committed", LIMIT, || {
+        Ok(node.metric("hermod_disk_writable")? == 1.0 && !node.run(&["status"])?.1.contains("not committed"))
+    })?;
+    node.restart()?;
+    assert_eq!(Client::refused(node.mqtt(), &ann)?, 0x86);
+    Ok(())
+}

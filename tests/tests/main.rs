@@ -33,6 +33,7 @@ mod logins;
 mod management;
 mod management_tls;
 mod manual;
+mod metadata;
 mod metrics;
 mod old_certificates;
 mod panics;
