@@ -53,6 +53,12 @@ pub fn unpack(archive: &Path) -> io::Result<TempDir> {
     Ok(folder)
 }
 
+/// Waits until a node has moved its users, tokens and other settings into the route store, and archived their files.
+fn wait_migrated(data_dir: &Path) -> io::Result<()> {
+    let what = format!("the files in {} are migrated", data_dir.display());
+    crate::wait_until(&what, Duration::from_secs(300), || Ok(!data_dir.join("tokens.json").exists()))
+}
+
 /// Packs some files and folders in `from` into an archive.
 fn pack(archive: &Path, from: &Path, names: &[&str]) -> io::Result<()> {
     let (archive, from) = (archive.display().to_string(), from.display().to_string());

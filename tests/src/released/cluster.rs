@@ -2,7 +2,7 @@
 //! incremental. Besides the items of [`KINDS`], the cluster has users, a token, bans, a second tenant and a history.
 
 use super::stored::{equal, guest, kept_session, session};
-use super::{KINDS, Kind, NO_EXPIRY, fill, pack};
+use super::{KINDS, Kind, NO_EXPIRY, fill, pack, wait_migrated};
 use crate::lab::{Cluster, ClusterSetup, Net};
 use crate::wire::{Connect, Level};
 use crate::{Client, Node, NodeSetup, http, login_service, wait_until};
@@ -67,10 +67,16 @@ pub(super) fn add(program: &Path, archive: &Path) -> io::Result<()> {
 pub fn check_data(folder: &Path) -> io::Result<()> {
     make_history_recent(folder)?;
     let net = Net::loopback(NODES.len());
-    let cluster = start(&net, crate::hermod()?, folder)?;
+    let mut cluster = start(&net, crate::hermod()?, folder)?;
     let events = run(&cluster, &["events", "--client", VISITOR])?;
     equal(&format!("the history has the connection of {VISITOR}: {events}"), &events.contains("connected"), &true)?;
-    check_items(cluster.mqtt(3), cluster.api(3), folder, |_| true)
+    check_items(cluster.mqtt(3), cluster.api(3), folder, |_| true)?;
+
+    NODES.iter().try_for_each(|node| wait_migrated(&folder.join(node)))?;
+    check_access(cluster.mqtt(0), cluster.api(0), folder)?;
+    (0..NODES.len()).try_for_each(|node| cluster.kill(node))?;
+    cluster.launch_all(LIMIT)?;
+    check_access(cluster.mqtt(3), cluster.api(3), folder)
 }
 
 /// Checks that a new node has all items after it has restored the incremental backup of an unpacked archive.
@@ -112,14 +118,18 @@ fn run(cluster: &Cluster<'_>, arguments: &[&str]) -> io::Result<String> {
 fn check_items(to: SocketAddr, api: SocketAddr, folder: &Path, is_expected: fn(&Kind) -> bool) -> io::Result<()> {
     check_tenant(to)?;
     check_ranges(to)?;
-    check_user(to, fs::read_to_string(folder.join(PASSWORD))?.split_whitespace().last().unwrap_or_default())?;
-    check_bans(to)?;
-    check_token(api, fs::read_to_string(folder.join(TOKEN))?.trim())?;
+    check_access(to, api, folder)?;
     let mut reader = guest(to)?;
     reader.subscribe("keep/deleted", 1)?;
     guest_of(to, None, "writer")?.publish("keep/deleted", "new", 1, false)?;
     equal("the message after a deleted retained one", &reader.message()?.payload, &"new".to_owned())?;
     KINDS.iter().filter(|kind| is_expected(kind)).try_for_each(|kind| kind.check_at(to))
+}
+
+fn check_access(to: SocketAddr, api: SocketAddr, folder: &Path) -> io::Result<()> {
+    check_user(to, fs::read_to_string(folder.join(PASSWORD))?.split_whitespace().last().unwrap_or_default())?;
+    check_bans(to)?;
+    check_token(api, fs::read_to_string(folder.join(TOKEN))?.trim())
 }
 
 /// Returns eight client ids whose sessions belong to eight different ranges.

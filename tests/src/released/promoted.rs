@@ -2,7 +2,7 @@
 //! quota, removed users, and a bridge with a backlog. The node of the old region has not seen the promotion.
 
 use super::stored::{equal, guest};
-use super::{NO_EXPIRY, pack};
+use super::{NO_EXPIRY, pack, wait_migrated};
 use crate::lab::{Cluster, ClusterSetup, Net};
 use crate::wire::{Connect, Level};
 use crate::{Client, Node, NodeSetup, free_port, loopback, wait_until};
@@ -75,6 +75,12 @@ pub fn check_data(folder: &Path) -> io::Result<()> {
     until_says(&cluster, WEST, "region", "region east: standby, 1 node")?;
     check_items(cluster.mqtt(WEST))?;
 
+    wait_migrated(&folder.join("node2"))?;
+    cluster.kill(WEST)?;
+    launch(&mut cluster, WEST, &[EAST, WEST])?;
+    wait_until("west is ready again", LIMIT, || Ok(cluster.unready(WEST).is_none()))?;
+    check_users(cluster.mqtt(WEST))?;
+
     equal("the backlog of the bridge", &cluster.json(WEST, "/api/v1/bridges")?[0]["messages"], &READINGS.into())?;
     let remote = Node::start_default()?;
     let mut reader = guest(remote.mqtt())?;
@@ -99,6 +105,11 @@ fn check_items(to: SocketAddr) -> io::Result<()> {
     for (group, position) in GROUPS {
         equal(group, &worker(to, group)?.messages(READINGS - position)?, &readings(position..READINGS))?;
     }
+    check_users(to)
+}
+
+/// Checks the users, and the quota of their tenant.
+fn check_users(to: SocketAddr) -> io::Result<()> {
     let login = |user, client_id| Connect { login: Some((user, PASSWORD)), ..Connect::clean(Level::V5, client_id) };
     let _within_quota = Client::connect(to, &login("acme/wile", "first"))?;
     for (user, code) in [("acme/wile", 0x97), ("kept", 0), ("removed-in-east", 0x86), ("removed-in-west", 0x86)] {
