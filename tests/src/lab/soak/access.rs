@@ -1,5 +1,6 @@
 //! Model of users, API tokens, bans and quotas. Each confirmed change must hold at every node (P14).
 
+use super::commands::is_pending;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{NEIGHBOUR, PASSWORD, add_user, login, request};
 use crate::lab::cluster::Cluster;
@@ -150,7 +151,7 @@ fn shows_quota(api: SocketAddr, tenant: &str) -> io::Result<bool> {
     Ok(tenant["quotas"].as_array().into_iter().flatten().any(|it| it["name"] == QUOTA && it["limit"] == 1))
 }
 
-/// Forgets the changes in the announced period of a restore or a promotion, which P14 lets it undo.
+/// Forgets the changes in the announced period of a restore, a recovery or a promotion, which P14 lets it undo.
 pub(super) fn roll_back(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<()> {
     let mut tenants = Vec::new();
     for entry in site.access.0.iter_mut().filter(|entry| period.contains(&entry.changed_at)) {
@@ -185,7 +186,7 @@ fn confirmations(site: &mut Site<'_>, command: &str) -> io::Result<Vec<String>> 
     if outputs.is_empty() && site.step.is("how", "once") && !site.was_disturbed_lately() {
         return Err(io::Error::other(format!("`hermod {command}` fails without a fault")));
     }
-    Ok(outputs.into_iter().filter(|output| !output.contains("not committed")).collect())
+    Ok(outputs.into_iter().filter(|output| !is_pending(output)).collect())
 }
 
 pub(super) fn add(site: &mut Site<'_>) -> io::Result<()> {

@@ -8,11 +8,16 @@ use std::time::{Duration, Instant};
 
 /// Time after which the operator interrupts a command at a cut-off node.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The same for a recovery or a promotion, which can succeed there.
-const PATIENCE_TO_FORK: Duration = Duration::from_secs(10);
+/// The same for a recovery, a promotion or a change of access, which can succeed there.
+const LONG_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Whether a command has succeeded, and its output.
 pub(super) type Outcome = (bool, String);
+
+/// Returns whether the output of a command says that its change may or may not take effect later.
+pub(super) fn is_pending(output: &str) -> bool {
+    output.contains("the change is not committed")
+}
 
 impl Site<'_> {
     /// Starts a command at a running member without a fault.
@@ -45,7 +50,7 @@ impl Site<'_> {
         self.outcome(command)
     }
 
-    /// Repeats `hermod ARGUMENTS` until it succeeds.
+    /// Repeats `hermod ARGUMENTS` until it succeeds, and its change is committed.
     pub(super) fn insist(&mut self, arguments: &[&str]) -> io::Result<()> {
         self.insist_unless(arguments, &[])
     }
@@ -54,7 +59,7 @@ impl Site<'_> {
     pub(super) fn insist_unless(&mut self, arguments: &[&str], done: &[&str]) -> io::Result<()> {
         self.until(TIMEOUT, |site| {
             let (is_success, output) = site.run(arguments)?;
-            let is_done = is_success || done.iter().any(|text| output.contains(text));
+            let is_done = (is_success && !is_pending(&output)) || done.iter().any(|text| output.contains(text));
             Ok((!is_done).then(|| format!("`hermod {}` fails: {output}", arguments.join(" "))))
         })?;
         self.note(format!("  `hermod {}` is done", arguments.join(" ")));
@@ -94,7 +99,8 @@ impl Site<'_> {
 
     /// Like [`Self::attempt`], followed by [`Self::insist_unless`] if no attempt has succeeded.
     pub(super) fn carry_out(&mut self, arguments: &[&str], done: &[&str]) -> io::Result<()> {
-        if self.attempt(arguments)?.is_empty() { self.insist_unless(arguments, done) } else { Ok(()) }
+        let is_open = self.attempt(arguments)?.iter().all(|output| is_pending(output));
+        if is_open { self.insist_unless(arguments, done) } else { Ok(()) }
     }
 
     /// Like [`Self::carry_out`] if the option `command` of the step is `name`, and otherwise like
@@ -124,7 +130,8 @@ impl Site<'_> {
         self.strike(FaultKind::Isolation, node, TIMEOUT)?;
         self.pass(self.tolerable(Duration::from_secs(8)))?;
         let command = self.cluster.command_as("cut-off", node, arguments)?;
-        let outcome = self.interrupt(command, if may_fork { PATIENCE_TO_FORK } else { PATIENCE })?;
+        let may_succeed = may_fork || matches!(arguments, ["user" | "token" | "ban" | "tenant", ..]);
+        let outcome = self.interrupt(command, if may_succeed { LONG_PATIENCE } else { PATIENCE })?;
         let is_lost = self.step.is("how", "cut-off-and-lost");
         if is_lost {
             self.note(format!("  host {} loses its disk", node + 1));

@@ -110,6 +110,10 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     }
     let loss = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis));
     end_rollback(site, loss, "`hermod recover` has succeeded")?;
+    // Only the route store has users, tokens, bans and quotas.
+    reports.retain(|report| report["store"] == "dist");
+    let undone = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis)).sessions;
+    access::roll_back(site, &undone)?;
     if site.step.is("old", "returns") {
         site.take_back(&lost)?;
     } else {

@@ -17,13 +17,17 @@ pub(super) const NEIGHBOUR: &str = "neighbour";
 /// A long password can have a hash that is quick to check. The nodes of a run have no processor time to spare.
 pub(super) const PASSWORD: &str = "qT7vK2xW9mB4nR6zL8cH3jF5";
 
-/// Sends an HTTP request, and returns the response if its status is 200.
+/// Sends an HTTP request, and returns the response if its status is 200. A pending change counts as a failure: it may
+/// or may not take effect later.
 pub(super) fn request(api: SocketAddr, line: &str, body: &Value) -> io::Result<Value> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let (status, response) =
         http(api, line, &[("Authorization", &format!("Bearer {TOKEN}"))], &body, Duration::from_secs(30))?;
     let kind = match status {
-        200 => return Ok(serde_json::from_str(&response)?),
+        200 => match serde_json::from_str::<Value>(&response)? {
+            pending if pending["committed"] == false => io::ErrorKind::Other,
+            response => return Ok(response),
+        },
         404 => io::ErrorKind::NotFound,
         _ => io::ErrorKind::Other,
     };
