@@ -18,6 +18,7 @@ mod site;
 mod steps;
 mod streams;
 mod tenants;
+mod upgrade;
 mod wills;
 
 pub use catalog::Theme;
@@ -71,10 +72,9 @@ impl SoakPlan {
     }
 
     fn play_steps(&self, site: &mut Site<'_>) -> io::Result<()> {
-        if self.older_release().is_some() {
+        if let Some(old) = self.older_release() {
             site.note("upgrade from the released version");
-            site.cluster.change_program(self.program.clone());
-            maintenance::roll(site, false)?;
+            upgrade::play(site, old, &self.program)?;
         }
         site.load.hurry();
         for (number, step) in [&self.list.cluster].into_iter().chain(&self.list.steps).enumerate() {

@@ -80,10 +80,7 @@ pub(super) fn replace_disks(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 pub(super) fn rolling_restart(site: &mut Site<'_>) -> io::Result<()> {
-    roll(site, site.step.is("drain", "yes"))
-}
-
-pub(super) fn roll(site: &mut Site<'_>, drains: bool) -> io::Result<()> {
+    let drains = site.step.is("drain", "yes");
     site.until_ready()?;
     for node in site.draw_members(usize::MAX) {
         if drains {

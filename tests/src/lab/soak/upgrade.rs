@@ -1,0 +1,62 @@
+//! Upgrades the nodes from an older release, while operators change access and nodes are killed.
+
+use super::access;
+use super::site::Site;
+use super::steps::StepList;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+/// Number of the first step of an upgrade. Steps name their objects by their number, and no list is that long.
+const FIRST_STEP: usize = 1_000;
+
+/// Upgrades one node and rolls it back, and then upgrades all nodes.
+pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
+    let mut number = FIRST_STEP;
+    site.until_ready()?;
+    let nodes = site.draw_members(usize::MAX);
+    let rollback = [(nodes[0], new), (nodes[0], old)];
+    for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
+        site.stop(&[node])?;
+        change_access(site, &mut number)?;
+        site.note(format!("  host {} starts {}", node + 1, program.display()));
+        site.cluster.change_program(program.to_owned());
+        site.launch(node)?;
+        crash(site, node)?;
+        access::check(site)?;
+    }
+    // Now the nodes seal the new log format, and the leader of the route store imports their users.
+    for _ in 0..3 {
+        change_access(site, &mut number)?;
+        let leader = site.cluster.leader("dist").unwrap_or(nodes[0]);
+        crash(site, leader)?;
+    }
+    site.until_healthy()?;
+    access::check(site)
+}
+
+/// Kills a node within two seconds, starts it again, and waits until all nodes are ready.
+fn crash(site: &mut Site<'_>, node: usize) -> io::Result<()> {
+    let delay = Duration::from_millis(site.random.below(2_000));
+    site.pass(delay)?;
+    site.note(format!("  host {} is killed", node + 1));
+    site.load.fault();
+    site.cluster.kill(node)?;
+    site.launch(node)?;
+    site.until_ready()?;
+    site.until_served("all nodes are ready")
+}
+
+/// Removes the newest user, token, ban and quota, and adds new ones. `number` is that of the next step.
+fn change_access(site: &mut Site<'_>, number: &mut usize) -> io::Result<()> {
+    for what in ["user", "token", "ban", "quota"] {
+        let (remove, add) = (*number, *number + 1);
+        let list = format!("cluster\nremove-access what={what} seed={remove}\nadd-access what={what} seed={add}");
+        for step in &list.parse::<StepList>()?.steps {
+            site.begin_step(*number, step);
+            step.kind.play(site)?;
+            *number += 1;
+        }
+    }
+    Ok(())
+}
