@@ -5,7 +5,7 @@
 
 SHELL := bash
 .DEFAULT_GOAL := help
-.PHONY: help run build tuned package quick picture test check lints clusters deployment streamclients unpatched fix bench tools compare logins tenants streams durability powercut cluster lab soak weeks sim released paho fuzz toolchain setup
+.PHONY: help run build tuned package quick picture test check lints clusters deployment streamclients unpatched fix bench tools compare logins users tenants streams durability powercut cluster lab soak weeks sim released paho fuzz toolchain setup
 
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
@@ -83,6 +83,9 @@ compare: tools ## compares the CPU time per message with Mosquitto; MOSQUITTO=pr
 
 logins: tools ## measures how fast 5,000 devices with passwords log in at once; ARGS="--devices 1000"
 	./target/release/hermod-load $(ARGS) logins
+
+users: tools ## measures the import of a million users into three nodes, and single changes; ARGS="--users 100000"
+	./target/release/hermod-load $(ARGS) users
 
 tenants: tools ## measures how a tenant that floods delays a quiet one; ARGS="--nodes 3 --shards 4"
 	./target/release/hermod-load $(ARGS) tenants

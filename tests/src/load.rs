@@ -34,6 +34,7 @@ mod streams;
 mod subscribes;
 mod synced;
 mod tenants;
+mod users;
 
 pub use backup::{BackupFigures, back_up};
 pub(crate) use bystanders::store_meanwhile;
@@ -45,6 +46,7 @@ pub use sleepers::sleepers;
 pub use streams::{streams_in_cluster, streams_on_one_node};
 pub use synced::DurableBroker;
 pub use tenants::{Flood, FloodFigures, Stage, idle_tenants};
+pub use users::users;
 
 use crate::wire::{self, Incoming};
 use crate::{Event, Random, Swarm};

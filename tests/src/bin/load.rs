@@ -3,7 +3,7 @@
 use clap::Parser;
 use hermod_tests::load::{
     Accounts, BackupFigures, Figures, Flood, FloodFigures, LoginFigures, SCENARIOS, Stage, Target, back_up,
-    idle_tenants, logins, scenario, sleepers, streams_in_cluster, streams_on_one_node,
+    idle_tenants, logins, scenario, sleepers, streams_in_cluster, streams_on_one_node, users,
 };
 use hermod_tests::raise_file_limit;
 use hermod_tests::wire::Level;
@@ -20,13 +20,19 @@ struct Arguments {
     /// MQTT address of the broker.
     #[arg(long, default_value = "127.0.0.1:1883")]
     address: SocketAddr,
-    /// Process id of the broker. The scenarios `logins`, `sleepers`, `backup` and those about tenants and streams don't
-    /// need it, because they start nodes of their own.
+    /// Process id of the broker. The scenarios `logins`, `users`, `sleepers`, `backup` and those about tenants and
+    /// streams don't need it, because they start nodes of their own.
     #[arg(long)]
     pid: Option<u32>,
     /// Number of devices that log in at the same time (`logins`), or that are offline (`sleepers`).
     #[arg(long, default_value_t = 5000)]
     devices: usize,
+    /// Number of users that are imported (`users`).
+    #[arg(long, default_value_t = 1_000_000)]
+    users: usize,
+    /// Number of clients that are connected while users are changed (`users`).
+    #[arg(long, default_value_t = 15_000)]
+    connected: usize,
     /// Number of queued messages of 256 bytes that are backed up and restored (`backup`), or of messages in a stream
     /// (`streams`).
     #[arg(long, default_value_t = 1_000_000)]
@@ -69,6 +75,9 @@ fn main() -> ExitCode {
 /// Name of the scenario that needs a users file and a node that has just started.
 const LOGINS: &str = "logins";
 
+/// Name of the scenario that imports users into a cluster.
+const USERS: &str = "users";
+
 /// Name of the scenario with many offline devices.
 const SLEEPERS: &str = "sleepers";
 
@@ -86,6 +95,9 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     let _ = raise_file_limit();
     if arguments.scenarios == [LOGINS] {
         return all_logins(arguments.devices).map(|()| false);
+    }
+    if arguments.scenarios == [USERS] {
+        return users(arguments.users, arguments.connected, &mut |line| println!("{line}"));
     }
     if arguments.scenarios == [SLEEPERS] {
         return sleepers(arguments.devices, &mut |line| println!("{line}")).map(|()| false);
@@ -118,6 +130,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
             println!(
                 "{LOGINS:<16} devices with passwords log in after a restart, and once more (run it alone, without --pid)"
             );
+            println!("{USERS:<16} import, memory and changes of many users (run it alone, without --pid)");
             println!("{SLEEPERS:<16} time, memory and disk for offline devices (run it alone, without --pid)");
             println!("{BACKUP:<16} backup and restore of queued messages (run it alone, without --pid)");
             println!("{STREAMS:<16} a stream is written and read, and workers fail (run it alone, without --pid)");
