@@ -97,7 +97,8 @@ fn an_empty_node_and_a_trial_node_join(has_smallest_lineage: bool) -> io::Result
     let setup = ClusterSetup { voters: 1, arguments: vec![IN_USE.into()], ..ClusterSetup::of(3)? };
     let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
     let file = |node: usize, name: &str| scratch.path().join(format!("node{}/{name}", node + 1));
-    let lineage = |node| fs::read_to_string(file(node, "users/lineage.json")).ok()?.parse::<u64>().ok();
+    let stamp = |node| serde_json::from_slice::<Value>(&fs::read(file(node, "logins.json")).ok()?).ok();
+    let lineage = |node| stamp(node)?["lineage"].as_u64();
     let mut nodes = [0, 1, 2];
     nodes.iter().try_for_each(|node| cluster.launch_with_seeds(*node, &[*node]))?;
     for node in nodes {
@@ -122,8 +123,6 @@ fn an_empty_node_and_a_trial_node_join(has_smallest_lineage: bool) -> io::Result
 
     for node in [empty, trial] {
         cluster.kill(node)?;
-        // Release 0.3.0 has stored the time at which a cluster began.
-        fs::write(file(node, "users/origin.json"), "[1000,1]")?;
     }
     cluster.launch_with_seeds(empty, &[real, empty])?;
     wait_until("the empty node has joined", LIMIT, || has_joined(&cluster, empty))?;
@@ -144,7 +143,8 @@ fn an_empty_node_and_a_trial_node_join(has_smallest_lineage: bool) -> io::Result
         Client::connect(cluster.mqtt(node), &named("ann", &password))?;
         assert!(!accepts_token(cluster.api(node))?);
     }
-    assert_eq!(fs::read_dir(file(trial, "archived-settings"))?.count(), 2, "the users and the tokens are kept");
+    let (_, archives) = cluster.run(trial, &["archive", "list"])?;
+    assert!(archives.contains("2 settings"), "the user and the token are kept: {archives}");
     Ok(())
 }
 
