@@ -7,6 +7,7 @@ use crate::{Key, Row, Scope, Table, Usage, Version};
 use base_kv_api::{KvError, KvRead, KvSpace, Overlay, Writes};
 use base_types::WallMs;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Txn {
@@ -119,18 +120,18 @@ impl Txn {
 
     /// Returns the new value of each row that the transaction writes, or `None` if it deletes the row.
     pub(crate) fn rows(&self, tables: Tables<'_>) -> Result<Vec<(Key, Option<String>)>, KvError> {
-        let mut rows = Vec::new();
+        let mut rows = BTreeMap::new();
         for write in &self.writes {
             match write {
-                Write::Put { key, value, .. } => rows.push((key.clone(), Some(value.clone()))),
-                Write::Purge(key) | Write::Delete(key) => rows.push((key.clone(), None)),
+                Write::Put { key, value, .. } => drop(rows.insert(key.clone(), Some(value.clone()))),
+                Write::Purge(key) | Write::Delete(key) => drop(rows.insert(key.clone(), None)),
                 Write::Clear(key) => {
                     let cleared = tables.page(&Scope::Tenant(key.table, key.tenant.clone()), None, usize::MAX)?;
                     rows.extend(cleared.into_iter().map(|(key, _)| (key, None)));
                 }
             }
         }
-        Ok(rows)
+        Ok(rows.into_iter().collect())
     }
 
     /// Returns the tables to which the transaction may add rows.

@@ -304,6 +304,7 @@ impl Interim for Local {
     }
 
     async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+        assert!(rows.is_sorted_by(|a, b| a.0 < b.0), "two writes of one row would get the same version");
         self.0.set_interim(&rows.into_iter().map(|(key, value)| (key, value.as_deref().map(row))).collect::<Vec<_>>());
         Ok(())
     }
@@ -314,7 +315,12 @@ async fn changes_go_to_the_interim_rows_until_these_are_frozen_and_then_wait_for
     let (cluster, ann) = (Cluster::unimported(), ann());
     let interim = Arc::new(Local(Arc::clone(cluster.stores[0].view()), AtomicBool::new(false)));
     cluster.stores[0].set_interim(Some(interim.clone()));
-    assert_eq!(cluster.change(0, set(&ann, "ann")).await, Outcome::Replicated);
+    assert_eq!(cluster.change(0, set(&ann, "old")).await, Outcome::Replicated);
+    let replace_all = |draft: &mut Draft<'_>| {
+        draft.clear(Table::Users, &tenant("acme"));
+        draft.put(ann.clone(), "ann".into(), None);
+    };
+    assert_eq!(cluster.change(0, replace_all).await, Outcome::Replicated);
     cluster.cut_off(0);
     assert!(matches!(cluster.change(0, edit(&ann, "+alone")).await, Outcome::Unconfirmed(_)));
     cluster.heal(0).await;
