@@ -264,7 +264,7 @@ conditions! {
         .remedy("Correct the file: its old content stays in force until then");
     AccessNotMigrated "access_not_migrated" =>
         row("upgrade", Warning, Node, "users and tokens are not in the route store yet, so changes stay pending")
-        .remedy("Start or evict the nodes that are down, and restart those that the cause names");
+        .remedy("Check the disks, and restart any node that is named here");
     ListenerFull "listener_full" => row("listener", Warning, Node, "a listener has reached its connection limit")
         .remedy("Raise its maxConnections");
     GroupUnserved "group_unserved" => row("groups of nodes", Critical, Node, "no node accepts the clients of a tenant");

@@ -171,9 +171,8 @@ impl Gossiped {
 
 #[async_trait]
 impl Interim for Gossiped {
-    /// No node imports the rows before all nodes have sealed their data directories.
     fn is_frozen(&self) -> bool {
-        self.host.log_format().sealed() >= LOG_FORMAT
+        self.host.log_format().writes() >= LOG_FORMAT
     }
 
     /// Older releases don't record the deletions of tenants, so these are left out.

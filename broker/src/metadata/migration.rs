@@ -1,9 +1,8 @@
 //! Moves the [gossiped](super::gossiped) rows into the tables, once all nodes are upgraded.
 //!
-//! 1. A node that has sealed its data directory for the new log format no longer changes gossiped rows. It keeps
-//!    merging those of other nodes, and reports their digest.
-//! 2. When the cluster writes the new format and all live nodes report the same digest, the leader has every change
-//!    that was confirmed. It imports its rows.
+//! 1. A node that writes the new log format no longer changes gossiped rows. It keeps merging those of other nodes, and
+//!    reports their digest.
+//! 2. When all live nodes report the same digest, the leader has every change that was confirmed. It imports its rows.
 //! 3. Each node that sees the imported tables archives its files.
 //!
 //! A new cluster takes the same steps without any rows.
@@ -12,19 +11,18 @@ use super::Metadata;
 use super::gossiped::{Gossiped, Parts};
 use crate::cluster::peers_of_lineage;
 use base_kv::Role;
-use base_kv_api::RangeClient;
 use base_types::NodeId;
 use management::Condition;
 use management::model::Alarm;
 use management::words::{count, list};
-use metadata_store::{Interim, Key, LOG_FORMAT, Scope, Table, View};
+use metadata_store::{Interim, Key, Scope, Table, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 /// Gossip key of a node's [`Report`].
 const KEY: &str = "frozen-settings";
@@ -128,13 +126,11 @@ impl Metadata {
                 if reported.replace(report) != Some(report) {
                     self.publish_report(report);
                 }
-                let obstacle = if is_lost { Some("a file is damaged".to_owned()) } else { self.obstacle(digest) };
+                let mut obstacle = if is_lost { Some("a file is damaged".to_owned()) } else { self.obstacle(digest) };
                 if obstacle.is_none() && self.range.stats().is_some_and(|replica| replica.role == Role::Leader) {
                     match self.store.import().await {
                         Ok(()) => return,
-                        Err(error) => {
-                            debug!(%error, "the import of users, tokens and other settings has to be repeated")
-                        }
+                        Err(error) => obstacle = Some(error.to_string()),
                     }
                 }
                 let mut waiting = self.migration.waiting.lock();
@@ -147,9 +143,6 @@ impl Metadata {
 
     /// Returns the reason why the rows with this digest can't be imported yet.
     fn obstacle(&self, digest: u64) -> Option<String> {
-        if !self.range.may_write(LOG_FORMAT) {
-            return Some("not all nodes have switched to the new log format".to_owned());
-        }
         let status = &self.membership.as_ref()?.status;
         let others = self.reports().into_iter().filter(|(_, report)| report.is_none_or(|it| it.digest != digest));
         let names: Vec<String> = others.map(|(node, _)| status.name_of(node)).collect();
