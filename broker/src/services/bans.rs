@@ -83,10 +83,10 @@ pub(crate) async fn add(editor: &Editor<'_>, tenant: &TenantId, mut ban: Ban) ->
     let what = format!("ban the {} {:?}", ban.kind.name(), ban.value);
     let added = editor.edit(&what, |draft| {
         refuse_if_deleted(draft, &key.tenant)?;
-        // A new ban can shorten the one that it replaces.
-        match draft.peek(&key).is_some_and(|old| until.is_some_and(|until| until < end_of(&old))) {
-            true => drop(draft.get(&key)),
-            false => draft.mark_as_revocation(),
+        // A ban with an end must not replace a longer one that is committed while it is pending.
+        let old = until.and_then(|_| draft.get(&key));
+        if old.is_none_or(|old| until >= Some(end_of(&old))) {
+            draft.mark_as_revocation();
         }
         draft.put(key.clone(), json!(ban).to_string(), until);
         Ok(())
