@@ -154,11 +154,11 @@ impl Metadata {
     }
 
     /// Catches up with the leader whenever this node may be behind, or its quorum matters for pending changes. Commits
-    /// this node's pending changes.
+    /// pending changes.
     async fn keep_up(&self) {
         let (mut queue, mut is_behind) = (self.store.queue(), true);
         loop {
-            let has_pending = !queue.borrow_and_update().changes().is_empty();
+            let has_pending = !queue.borrow_and_update().changes().is_empty() || !self.store.pending().is_empty();
             let may_lack_quorum = !self.store.has_quorum() || self.range.stats().is_none_or(|it| it.unready.is_some());
             if is_behind || has_pending || may_lack_quorum {
                 if self.store.catch_up().await && has_pending {

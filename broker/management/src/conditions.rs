@@ -316,7 +316,7 @@ conditions! {
         .alert("HermodStreamGroupBehind");
     ChangesPending "changes_pending" =>
         row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
-        .remedy("They are committed once their node has a quorum. If that node is lost, repeat them");
+        .remedy("They are committed once there is a quorum. If their node is lost before that, repeat them");
     BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is not connected, so it passes no messages on")
         .remedy("`hermod bridges` shows the cause");
 

@@ -2,7 +2,6 @@
 
 use super::Metadata;
 use base_cluster::Cluster;
-use base_types::NodeId;
 use bytes::Bytes;
 use management::Condition;
 use management::model::{Alarm, EventKind};
@@ -15,17 +14,18 @@ const KEY: &str = "pending-changes";
 /// Maximum number of changes that an alarm names.
 const NAMED_MAX: usize = 10;
 
-/// Returns the encoded queues of the other nodes. A revocation stays in force while its node is down.
-fn shared_queues(cluster: &Cluster) -> Vec<(NodeId, bool, Bytes)> {
-    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
-    let is_live = |node| members.get(node).is_some_and(|member| member.state.is_live());
-    let others = facts.iter().map(|facts| (facts.run().node, facts.get(KEY))).filter(|(node, _)| *node != members.me);
-    others.filter_map(|(node, queue)| Some((node, is_live(node), queue?.clone()))).collect()
+/// Returns the encoded queues of the other nodes, including those that are down.
+fn shared_queues(cluster: &Cluster) -> Vec<Bytes> {
+    let facts = cluster.facts().borrow().clone();
+    facts
+        .iter()
+        .filter(|facts| facts.run().node != cluster.me().node)
+        .filter_map(|facts| facts.get(KEY).cloned())
+        .collect()
 }
 
-fn decode(shared: &[(NodeId, bool, Bytes)]) -> Vec<Queue> {
-    let queues = shared.iter().filter_map(|(_, is_live, bytes)| Some((*is_live, Queue::decode(bytes)?)));
-    queues.map(|(is_live, queue)| if is_live { queue } else { queue.into_revocations() }).collect()
+fn decode(shared: &[Bytes]) -> Vec<Queue> {
+    shared.iter().filter_map(|bytes| Queue::decode(bytes)).collect()
 }
 
 impl Metadata {
@@ -82,8 +82,7 @@ impl Metadata {
     }
 
     pub(super) fn pending_alarm(&self) -> Option<Alarm> {
-        let queue = self.store.queue().borrow().clone();
-        let changes = Some(queue.changes()).filter(|changes| !changes.is_empty())?;
+        let changes = Some(self.store.pending()).filter(|changes| !changes.is_empty())?;
         let named: Vec<&str> = changes.iter().take(NAMED_MAX).map(|change| &*change.what).collect();
         let more = if changes.len() > NAMED_MAX { ", and more" } else { "" };
         let changes = count(changes.len() as u64, "change");

@@ -86,8 +86,8 @@ impl<'a> Editor<'a> {
                 let me = self.membership.map_or_else(|| "this node".to_owned(), |it| it.status.shown(id.node));
                 let nodes = list(&[vec![me.clone()], self.apply_on_other_nodes(Some(id)).await].concat());
                 format!(
-                    "it is pending on {nodes}, until {me} has a quorum and disk space. Repeat it if {me} is lost before \
-                     that; `hermod status` lists pending changes"
+                    "it is pending on {nodes} until there is a quorum, and is lost if {me} is lost before that. \
+                     `hermod status` lists pending changes"
                 )
             }
         };

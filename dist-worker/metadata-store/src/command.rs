@@ -51,8 +51,8 @@ impl Command {
     }
 }
 
-/// Applies a transaction at most once. A node proposes its transactions one at a time and in the order of their
-/// numbers, so its last decision is enough to recognize a repeated one.
+/// Applies a transaction at most once. The transactions of a node are proposed one at a time and in the order of their
+/// numbers, so the last decision is enough to recognize a repeated one.
 fn decide(txn: &Txn, head: Head, space: &mut dyn KvSpace) -> Result<Reply, KvError> {
     let Version { number, node } = txn.id;
     if let Some(last) = Tables(space).decision(node)?.filter(|last| last.number >= number) {

@@ -1,7 +1,7 @@
 //! Builds a transaction from the reads and writes of a caller.
 
 use crate::txn::{Expect, Limit, Txn, Write};
-use crate::{Key, Row, Scope, Table, Tables, Usage, Version};
+use crate::{Key, Row, Scope, Table, Tables, Usage, Version, View};
 use base_kv_api::KvError;
 use base_types::{TenantId, WallMs};
 
@@ -41,6 +41,7 @@ impl Author {
 /// A change in preparation. Its reads don't see its own writes.
 pub struct Draft<'a> {
     tables: Tables<'a>,
+    view: &'a View,
     txn: Txn,
     is_revocation: bool,
     /// First read that failed. It fails the change, whatever the caller has concluded from the read.
@@ -48,10 +49,10 @@ pub struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(crate) fn new(tables: Tables<'a>, id: Version, at: WallMs, author: &Author) -> Self {
+    pub(crate) fn new(tables: Tables<'a>, view: &'a View, id: Version, at: WallMs, author: &Author) -> Self {
         let conditions = author.token.iter().map(|(key, version)| (key.clone(), Expect::Version(*version))).collect();
         let txn = Txn { id, at, conditions, writes: Vec::new(), limits: Vec::new() };
-        Self { tables, txn, is_revocation: false, failure: None }
+        Self { tables, view, txn, is_revocation: false, failure: None }
     }
 
     /// Returns the time of the change.
@@ -87,7 +88,10 @@ impl<'a> Draft<'a> {
     /// Deletes a row, and returns whether it existed. The change is committed even if somebody has edited the row
     /// meanwhile, but not if the row was deleted and added again.
     pub fn remove(&mut self, key: &Key) -> bool {
-        let Some(row) = self.peek(key) else { return false };
+        // An operator can repeat a removal that is pending on another node.
+        let view = self.view;
+        let committed = || view.read_committed(|tables| tables.get(key)).ok().flatten();
+        let Some(row) = self.peek(key).or_else(committed) else { return false };
         self.txn.conditions.push((key.clone(), Expect::NotRecreated(row.created)));
         self.txn.writes.push(Write::Delete(key.clone()));
         true

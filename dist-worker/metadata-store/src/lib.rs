@@ -4,7 +4,8 @@
 //! store's state machine. Reads are local, through a [`View`]. Writes go through [`Store::change`], which commits a
 //! transaction on the condition that the rows it has read are unchanged.
 //!
-//! Without a quorum, a change is [`Pending`]: its node queues it, and commits it later under the same conditions.
+//! Without a quorum, a change is [`Pending`]: its node queues and shares it, and any node that has a quorum commits
+//! it later under the same conditions.
 //!
 //! The tables are empty until [`Store::import`] has filled them. Before that, the view shows *interim* rows, which the
 //! caller supplies and replicates by other means ([`Interim`]).

@@ -45,13 +45,6 @@ impl Queue {
         &self.changes
     }
 
-    /// Drops the changes that grant access.
-    #[must_use]
-    pub fn into_revocations(mut self) -> Self {
-        self.changes.retain(|change| change.is_revocation);
-        self
-    }
-
     /// Encodes the queue for the disk and for other nodes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 /// Maximum wait for a quorum, and then for a commit. It covers an election.
@@ -58,7 +58,7 @@ pub enum Outcome {
     Pending(Version),
     /// [`Interim`] has written the change to all live nodes, which are a quorum.
     Replicated,
-    /// [`Interim`] has put the change into force, but it may get lost, for this reason.
+    /// The change is in force on this node, but may get lost or be missing elsewhere, for this reason.
     Unconfirmed(String),
 }
 
@@ -97,6 +97,9 @@ pub enum ChangeError {
     InterimIncomplete(String),
 }
 
+/// Permission to make a change. The semaphore is never closed, so the permit is always there.
+type Turn = Arc<Option<OwnedSemaphorePermit>>;
+
 /// Where a change goes.
 enum Route {
     Raft,
@@ -111,7 +114,7 @@ pub struct Store {
     me: NodeId,
     clock: Arc<dyn Clock>,
     /// Lets this node make one change at a time. Replicas rely on that to recognize a repeated transaction.
-    turn: Semaphore,
+    turn: Arc<Semaphore>,
     /// Highest transaction number that this node has used or heard of.
     last_number: AtomicU64,
     /// Whether the last attempt to reach a quorum succeeded.
@@ -132,7 +135,7 @@ impl Store {
             range,
             me,
             clock,
-            turn: Semaphore::new(1),
+            turn: Arc::new(Semaphore::new(1)),
             last_number: AtomicU64::new(0),
             has_quorum: AtomicBool::new(false),
             interim: Mutex::default(),
@@ -156,7 +159,11 @@ impl Store {
 
     /// Waits until the changes that this node has begun are done.
     pub async fn settle(&self) {
-        drop(self.turn.acquire().await);
+        drop(self.take_turn().await);
+    }
+
+    async fn take_turn(&self) -> Turn {
+        Arc::new(Arc::clone(&self.turn).acquire_owned().await.ok())
     }
 
     /// Returns whether the last attempt to reach a quorum succeeded.
@@ -190,11 +197,11 @@ impl Store {
         what: &str,
         plan: impl Fn(&mut Draft<'_>) -> Result<T, E>,
     ) -> Result<Result<(T, Outcome), E>, ChangeError> {
-        let _turn = self.turn.acquire().await;
+        let turn = self.take_turn().await;
         for _ in 0..ATTEMPTS {
             let route = self.route().await;
             let draft = |tables: Tables<'_>| {
-                let mut draft = Draft::new(tables, self.next_id(tables)?, self.clock.wall(), author);
+                let mut draft = Draft::new(tables, &self.view, self.next_id(tables)?, self.clock.wall(), author);
                 let planned = plan(&mut draft);
                 Ok((planned, draft.finish(author)?))
             };
@@ -205,7 +212,7 @@ impl Store {
             };
             let tenant = author.tenant.as_ref().map(|tenant| tenant.as_str().to_owned());
             if let Some(outcome) =
-                self.submit(route, author, Pending { what: what.into(), txn, is_revocation, tenant }).await?
+                self.submit(&turn, route, author, Pending { what: what.into(), txn, is_revocation, tenant }).await?
             {
                 // If this fails, the view has the change once it is available again.
                 drop(self.view.refresh());
@@ -254,9 +261,19 @@ impl Store {
     }
 
     /// Sends a change on its route. Returns `None` if it has to be drafted again.
-    async fn submit(&self, route: Route, author: &Author, mut change: Pending) -> Result<Option<Outcome>, ChangeError> {
+    async fn submit(
+        &self,
+        turn: &Turn,
+        route: Route,
+        author: &Author,
+        mut change: Pending,
+    ) -> Result<Option<Outcome>, ChangeError> {
         if change.txn.writes.is_empty() {
-            return Ok(Some(Outcome::Unchanged));
+            return match route {
+                Route::Raft | Route::Interim { has_quorum: true, .. } => Ok(Some(Outcome::Unchanged)),
+                _ if author.requires_commit => Err(ChangeError::NoQuorum),
+                _ => Ok(Some(Outcome::Unconfirmed("this node found nothing to change, but has no quorum".to_owned()))),
+            };
         }
         match self.check(&route, &mut change.txn)? {
             Ok(()) => {}
@@ -289,7 +306,7 @@ impl Store {
             }
         }
         let id = change.id();
-        self.enqueue(change).await.map(|()| Some(Outcome::Pending(id)))
+        self.enqueue(turn, change).await.map(|()| Some(Outcome::Pending(id)))
     }
 
     /// Tries a transaction on this node's rows. If it lacks room, lets it delete expired rows first.

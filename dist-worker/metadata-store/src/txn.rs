@@ -77,13 +77,6 @@ impl Write {
         let (Self::Put { key, .. } | Self::Delete(key) | Self::Purge(key) | Self::Clear(key)) = self;
         key
     }
-
-    fn affects(&self, other: &Key) -> bool {
-        match self {
-            Self::Clear(key) => Scope::Tenant(key.table, key.tenant.clone()).contains(other),
-            write => write.key() == other,
-        }
-    }
 }
 
 impl Txn {
@@ -138,12 +131,5 @@ impl Txn {
     pub(crate) fn growing_tables(&self) -> impl Iterator<Item = Table> {
         let is_put = |table| self.writes.iter().any(|it| matches!(it, Write::Put { key, .. } if key.table == table));
         Table::ALL.into_iter().filter(move |table| is_put(*table))
-    }
-
-    /// Returns whether this transaction reads or changes a row that `earlier` writes.
-    pub(crate) fn depends_on(&self, earlier: &Self) -> bool {
-        let writes = |txn: &Self, key| txn.writes.iter().any(|write| write.affects(key));
-        self.conditions.iter().any(|(key, _)| writes(earlier, key))
-            || earlier.writes.iter().any(|write| writes(self, write.key()))
     }
 }

@@ -179,9 +179,10 @@ impl View {
         }
     }
 
-    /// Sets the pending transactions that this node honors.
-    pub(crate) fn set_pending(&self, pending: Vec<Txn>) {
+    /// Sets the pending transactions that this node honors. Two calls never run `select` at once, so the later one wins.
+    pub(crate) fn set_pending(&self, select: impl FnOnce() -> Vec<Txn>) {
         let mut followers = self.followers.lock();
+        let pending = select();
         if followers.pending != pending {
             let mut touched = Touched::default();
             std::mem::replace(&mut followers.pending, pending).iter().for_each(|txn| touched.add_writes(txn));

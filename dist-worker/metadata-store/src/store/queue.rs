@@ -1,6 +1,6 @@
-//! Keeps this node's pending changes on disk, commits them in order, and decides which pending changes are in force.
+//! Keeps this node's pending changes on disk, commits pending changes in order, and decides which pending changes are in force.
 
-use super::{ChangeError, Store};
+use super::{ChangeError, Store, Turn};
 use crate::command::Command;
 use crate::txn::Refusal;
 use crate::{Pending, Queue, Table};
@@ -21,6 +21,13 @@ pub struct Discarded {
     pub what: String,
     /// Reason why it was discarded.
     pub why: String,
+}
+
+/// Whether a queue takes effect only if it could be written to the disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Storage {
+    Required,
+    Optional,
 }
 
 pub(super) fn read(file: &Path) -> Queue {
@@ -47,50 +54,60 @@ impl Store {
         self.honor_pending();
     }
 
-    /// Commits this node's pending changes, as far as possible. Call it after [`Self::catch_up`] has succeeded.
-    /// Returns the changes whose conditions have failed.
+    /// Returns the changes of all nodes that wait for their commit, oldest first.
+    pub fn pending(&self) -> Vec<Pending> {
+        let mut all = self.heard();
+        all.retain(|change| !self.is_decided(change));
+        all
+    }
+
+    fn heard(&self) -> Vec<Pending> {
+        let (others, own) = (self.others.lock(), Arc::clone(&self.queue.borrow()));
+        // A node keeps honoring changes while its replica is being replaced.
+        let lineage = self.view.lineage();
+        let queues = others.iter().chain([&*own]).filter(|queue| lineage.is_none() || queue.lineage == lineage);
+        let mut all: Vec<_> = queues.flat_map(|queue| &queue.changes).cloned().collect();
+        all.sort_by_key(Pending::id);
+        all
+    }
+
+    fn is_decided(&self, change: &Pending) -> bool {
+        self.view.read_committed(|tables| tables.has_decided(change.id())).unwrap_or(false)
+    }
+
+    /// Commits the pending changes in order, as far as possible. Those of other nodes are among them, because their
+    /// node may be lost, and later changes may build on them. Call it after [`Self::catch_up`] has succeeded.
+    ///
+    /// Returns the changes that will never be committed.
     pub async fn commit_pending(&self) -> Vec<Discarded> {
-        let _turn = self.turn.acquire().await;
-        let mut queue = Queue::clone(&self.queue.borrow());
-        let (mut decided, mut discarded) = (0, Vec::new());
-        for change in &queue.changes {
-            let why = match self.view.lineage() == queue.lineage {
-                false if self.view.lineage().is_none() => break,
-                false => Some("this node has joined another cluster".to_owned()),
-                true if self.view.head().is_none() || self.waits_for_other_node(change) => break,
-                true => match self.propose(Command::Txn(change.txn.clone()), true).await {
-                    Ok(Err(Refusal::NotImported)) | Err(_) => break,
-                    // After a restart, the file can still list changes that were committed.
-                    Ok(Ok(()) | Err(Refusal::Superseded)) => None,
-                    Ok(Err(refusal)) => Some(explain(&refusal)),
-                },
-            };
-            discarded.extend(why.map(|why| Discarded { what: change.what.clone(), why }));
-            decided += 1;
-        }
-        if decided > 0 {
-            queue.changes.drain(..decided);
-            if let Err(error) = self.save(&queue).await {
-                warn!(%error, "can't remove committed changes from {}; check the disk", self.queue_file.display());
+        let turn = self.take_turn().await;
+        let mut discarded = Vec::new();
+        for Pending { what, txn, .. } in self.pending() {
+            match self.propose(Command::Txn(txn), true).await {
+                Ok(Err(Refusal::NotImported)) | Err(_) => break,
+                // Another node may have been quicker.
+                Ok(Ok(()) | Err(Refusal::Superseded)) => {}
+                Ok(Err(refusal)) => discarded.push(Discarded { what, why: explain(&refusal) }),
             }
-            self.set_queue(queue);
-            // If this fails, the view has the changes once it is available again.
-            drop(self.view.refresh());
         }
+        let mut queue = Queue::clone(&self.queue.borrow());
+        let length = queue.changes.len();
+        if self.view.lineage().is_some_and(|lineage| queue.lineage != Some(lineage)) {
+            let why = || "this node has joined another cluster".to_owned();
+            discarded.extend(queue.changes.drain(..).map(|change| Discarded { what: change.what, why: why() }));
+        }
+        queue.changes.retain(|change| !self.is_decided(change));
+        if queue.changes.len() < length
+            && let Err(error) = self.replace_queue(&turn, queue, Storage::Optional).await
+        {
+            warn!(%error, "can't remove committed changes from {}; check the disk", self.queue_file.display());
+        }
+        // If this fails, the view has the changes once it is available again.
+        drop(self.view.refresh());
         discarded
     }
 
-    /// Returns whether a change builds on a pending grant of another node, which has to be committed first.
-    fn waits_for_other_node(&self, change: &Pending) -> bool {
-        let is_decided = |other: &Pending| self.view.read_committed(|tables| tables.has_decided(other.id()));
-        let is_needed =
-            |other: &&Pending| !other.is_revocation && other.id() < change.id() && change.txn.depends_on(&other.txn);
-        let others = self.others.lock().clone();
-        let of_cluster = others.iter().filter(|queue| queue.lineage == self.view.lineage());
-        of_cluster.flat_map(|queue| &queue.changes).filter(is_needed).any(|other| !is_decided(other).unwrap_or(false))
-    }
-
-    pub(super) async fn enqueue(&self, change: Pending) -> Result<(), ChangeError> {
+    pub(super) async fn enqueue(&self, turn: &Turn, change: Pending) -> Result<(), ChangeError> {
         let mut queue = Queue::clone(&self.queue.borrow());
         if queue.changes.is_empty() {
             queue.lineage = self.view.lineage();
@@ -100,7 +117,7 @@ impl Store {
         }
         let is_revocation = change.is_revocation;
         queue.changes.push(change);
-        match self.save(&queue).await {
+        match self.replace_queue(turn, queue, if is_revocation { Storage::Optional } else { Storage::Required }).await {
             Ok(()) => {}
             Err(error) if is_revocation => warn!(
                 %error,
@@ -109,41 +126,39 @@ impl Store {
             ),
             Err(error) => return Err(ChangeError::QueueUnwritable(error.to_string())),
         }
-        self.set_queue(queue);
         Ok(())
     }
 
-    async fn save(&self, queue: &Queue) -> io::Result<()> {
-        let (file, bytes) = (self.queue_file.clone(), (!queue.changes.is_empty()).then(|| queue.encode()));
-        let write = move || match bytes {
-            Some(bytes) => base_files::replace(&file, &bytes),
-            None if file.exists() => std::fs::remove_file(&file),
-            None => Ok(()),
-        };
-        base_task::critical("pending changes").spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()))
-    }
-
-    fn set_queue(&self, queue: Queue) {
-        self.queue.send_replace(Arc::new(queue));
+    /// Stores a new queue, and puts it into force. This completes and keeps the turn even if the caller is cancelled.
+    async fn replace_queue(&self, turn: &Turn, queue: Queue, storage: Storage) -> io::Result<()> {
+        let (file, current, turn) = (self.queue_file.clone(), self.queue.clone(), Arc::clone(turn));
+        let replaced = base_task::critical("pending changes").spawn_blocking(move || {
+            let _turn = turn;
+            let written = match queue.changes.is_empty() {
+                false => base_files::replace(&file, &queue.encode()),
+                true if file.exists() => std::fs::remove_file(&file),
+                true => Ok(()),
+            };
+            if written.is_ok() || storage == Storage::Optional {
+                current.send_replace(Arc::new(queue));
+            }
+            written
+        });
+        let written = replaced.await.unwrap_or_else(|error| Err(error.into()));
         self.honor_pending();
+        written
     }
 
-    /// Passes the pending changes that this node honors to the view: its own, and all revocations. It honors the grants
-    /// of other nodes only if it can't commit changes either, so that a cut-off node grants nothing on the majority.
+    /// Passes the pending changes that this node honors to the view: its own, and all revocations. The grants of other
+    /// nodes count only if this node can't commit them.
     pub(super) fn honor_pending(&self) {
-        let others = self.others.lock();
-        let own = Arc::clone(&self.queue.borrow());
-        let can_commit = self.has_quorum() && self.view.head().is_some();
-        let is_honored = |it: &&Pending| it.is_revocation || it.id().node == self.me || !can_commit;
-        // A node keeps honoring changes while its replica is being replaced.
-        let lineage = self.view.lineage();
-        let queues = others.iter().chain([&*own]).filter(|queue| lineage.is_none() || queue.lineage == lineage);
-        let mut honored: Vec<_> =
-            queues.flat_map(|queue| &queue.changes).filter(is_honored).map(|it| it.txn.clone()).collect();
-        honored.sort_by_key(|txn| txn.id);
-        // A new change of this node must come after those that it has seen.
-        self.last_number.fetch_max(honored.last().map_or(0, |txn| txn.id.number), Ordering::Relaxed);
-        self.view.set_pending(honored);
+        self.view.set_pending(|| {
+            let (heard, can_commit) = (self.heard(), self.has_quorum() && self.view.head().is_some());
+            // A new change of this node must come after those that it has seen.
+            self.last_number.fetch_max(heard.last().map_or(0, |change| change.id().number), Ordering::Relaxed);
+            let is_honored = |change: &Pending| change.is_revocation || change.id().node == self.me || !can_commit;
+            heard.into_iter().filter(is_honored).map(|change| change.txn).collect()
+        });
     }
 }
 

@@ -150,18 +150,24 @@ async fn a_change_whose_reply_was_lost_is_not_applied_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_removal_of_a_pending_user_waits_for_the_node_that_added_it() {
-    let (cluster, ann) = (Cluster::start().await, ann());
+async fn a_node_with_a_quorum_commits_the_changes_that_it_has_heard_in_order() {
+    let (cluster, [ann, bob]) = (Cluster::start().await, ["ann", "bob"].map(|it| key(Table::Users, it)));
+    cluster.change(0, set(&bob, "bob")).await;
     [1, 2].into_iter().for_each(|node| cluster.cut_off(node));
     cluster.change(1, set(&ann, "ann")).await;
+    cluster.change(1, revoke(&bob)).await;
     cluster.gossip().await;
     assert_eq!(cluster.values(&ann), ["", "ann", "ann"]);
-    cluster.change(2, revoke(&ann)).await;
-    for node in [2, 1, 2] {
-        assert_eq!(cluster.heal(node).await, [""; 0]);
+    for user in [&ann, &bob] {
+        assert!(matches!(cluster.change(2, revoke(user)).await, Outcome::Pending(_)));
     }
+    assert!(matches!(cluster.change(2, revoke(&ann)).await, Outcome::Unconfirmed(_)));
+    assert_eq!(cluster.heal(2).await, [""; 0]);
+    assert!(cluster.stores[0].pending().is_empty(), "node 1 need not return");
+    cluster.change(0, set(&bob, "another person")).await;
+    assert_eq!(cluster.heal(1).await, [""; 0]);
     assert!(cluster.stores.iter().all(|store| store.queue().borrow().changes().is_empty()));
-    assert_eq!(cluster.values(&ann), [""; 3]);
+    assert_eq!([&ann, &bob].map(|user| cluster.values(user)), [[""; 3], ["another person"; 3]]);
 }
 
 #[tokio::test(start_paused = true)]
