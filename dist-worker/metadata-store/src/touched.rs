@@ -52,16 +52,16 @@ impl Touched {
 
 /// Connection from a [`MetadataCoproc`](crate::MetadataCoproc) to its [`View`](crate::View).
 #[derive(Clone, Debug, Default)]
-pub struct Feed(Arc<(Mutex<Touched>, Notify)>);
+pub struct Feed(Arc<(Mutex<Option<Touched>>, Notify)>);
 
 impl Feed {
     pub(crate) fn send(&self, touched: Touched) {
-        self.0.0.lock().absorb(touched);
+        self.0.0.lock().get_or_insert_default().absorb(touched);
         self.0.1.notify_one();
     }
 
-    pub(crate) fn take(&self) -> Touched {
-        std::mem::take(&mut self.0.0.lock())
+    pub(crate) fn take(&self) -> Option<Touched> {
+        self.0.0.lock().take()
     }
 
     pub(crate) async fn sent(&self) {

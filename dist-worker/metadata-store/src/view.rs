@@ -151,7 +151,8 @@ impl View {
     /// Fails like [`Self::read`]. The watchers then keep their rows, unless those belong to another cluster.
     pub fn refresh(&self) -> Result<(), Unavailable> {
         let mut followers = self.followers.lock();
-        let mut touched = if followers.is_loaded { self.feed.take() } else { Touched::All };
+        let touched = self.feed.take();
+        let Some(mut touched) = (if followers.is_loaded { touched } else { Some(Touched::All) }) else { return Ok(()) };
         // Whether a pending transaction takes effect can change with any row.
         followers.pending.iter().for_each(|txn| touched.add_writes(txn));
         let changes = self.reload(&followers.pending, &touched);
@@ -192,6 +193,9 @@ impl View {
 
     /// Writes or deletes interim rows, which are in force until the tables are imported.
     pub fn set_interim(&self, rows: &[(Key, Option<Row>)]) {
+        if rows.is_empty() {
+            return;
+        }
         let (mut layers, mut touched) = (self.layers.write(), Touched::default());
         let before = Layer::new(&Empty, &layers.interim);
         let mut space = Overlay::new(&before);

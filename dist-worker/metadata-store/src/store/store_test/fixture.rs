@@ -111,6 +111,8 @@ impl Cluster {
     }
 
     pub(super) fn faults(&self, node: usize) -> parking_lot::MutexGuard<'_, Faults> {
+        // A replica that is replaced resets its state machine.
+        self.nodes[node].0.send(crate::Touched::All);
         self.nodes[node].1.lock()
     }
 
