@@ -177,7 +177,7 @@ conditions! {
         .alert("HermodNotReady");
     AccessUnknown "access_unknown" =>
         row("access", Warning, Local, "this node accepts no clients until it has copied the users and bans again")
-        .blocks(&[Ready, Connect, Will])
+        .blocks(&[Ready, Connect, Publish, Will])
         .omits_connack();
     AccessDamaged "access_damaged" =>
         row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")
