@@ -354,8 +354,9 @@ impl management::Cluster for Nodes {
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
         let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.services.tokens.author(caller));
-        let answer = self.answer_with(&editor, question).await?;
-        Ok(Changed::new(answer, editor.into_warning()))
+        let answer = self.answer_with(&editor, question).await;
+        let warning = editor.finish().await;
+        Ok(Changed::new(answer?, warning))
     }
 
     async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {

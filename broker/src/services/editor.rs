@@ -21,17 +21,18 @@ const BATCH_BYTES: usize = 48 << 10;
 pub(crate) const DELETED: &str = "\"deleted\"";
 pub(crate) const REUSED: &str = "\"reused\"";
 
-/// Makes the changes of one request, and remembers whether one of them is pending.
+/// Makes the changes of one request, and then puts them into force on the other nodes.
 pub(crate) struct Editor<'a> {
     store: &'a Store,
     membership: Option<&'a Membership>,
     author: Author,
-    warning: Mutex<Option<String>>,
+    /// Outcome of the last change that has to be announced.
+    outcome: Mutex<Outcome>,
 }
 
 impl<'a> Editor<'a> {
     pub(crate) fn new(store: &'a Store, membership: Option<&'a Membership>, author: Author) -> Self {
-        Self { store, membership, author, warning: Mutex::default() }
+        Self { store, membership, author, outcome: Mutex::new(Outcome::Unchanged) }
     }
 
     /// Returns an editor for changes that no token stands behind, and that must not stay pending.
@@ -39,8 +40,7 @@ impl<'a> Editor<'a> {
         Self::new(store, membership, Author { requires_commit: true, ..Author::default() })
     }
 
-    /// Makes a change as [`Store::change`] does, and waits until it is in force on all live nodes. `what` completes the
-    /// phrase "the change to".
+    /// Makes a change as [`Store::change`] does. `what` completes the phrase "the change to".
     pub(crate) async fn edit<T>(
         &self,
         what: &str,
@@ -48,7 +48,9 @@ impl<'a> Editor<'a> {
     ) -> Result<T, AskError> {
         let changed = Box::pin(self.store.change(&self.author, what, plan)).await;
         let (value, outcome) = changed.map_err(|error| self.explain(error))??;
-        Box::pin(self.announce(outcome)).await;
+        if !matches!(outcome, Outcome::Unchanged | Outcome::Replicated) {
+            *self.outcome.lock() = outcome;
+        }
         Ok(value)
     }
 
@@ -72,15 +74,15 @@ impl<'a> Editor<'a> {
         Ok(())
     }
 
-    /// Returns the warning for the response, if a change is not committed.
-    pub(crate) fn into_warning(self) -> Option<String> {
-        self.warning.into_inner()
-    }
-
-    async fn announce(&self, outcome: Outcome) {
+    /// Waits until the changes are in force on all live nodes. Returns a warning if they are not committed.
+    pub(crate) async fn finish(self) -> Option<String> {
+        let outcome = self.outcome.lock().clone();
         let details = match outcome {
-            Outcome::Unchanged | Outcome::Replicated => return,
-            Outcome::Committed => return drop(self.apply_on_other_nodes(None).await),
+            Outcome::Unchanged | Outcome::Replicated => return None,
+            Outcome::Committed => {
+                self.apply_on_other_nodes(None).await;
+                return None;
+            }
             Outcome::Unconfirmed(why) => format!("{why}. Repeat it if this node is lost"),
             Outcome::Pending(id) => {
                 let me = self.membership.map_or_else(|| "this node".to_owned(), |it| it.status.shown(id.node));
@@ -91,7 +93,7 @@ impl<'a> Editor<'a> {
                 )
             }
         };
-        *self.warning.lock() = Some(format!("the change is not committed: {details}"));
+        Some(format!("the change is not committed: {details}"))
     }
 
     /// Returns the names of the nodes that have responded. The others apply the change when they get it.

@@ -191,6 +191,7 @@ impl Backups {
                 }
             }
         }
+        editor.finish().await;
         Ok(added)
     }
 
