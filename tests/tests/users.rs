@@ -144,7 +144,7 @@ fn an_empty_node_and_a_trial_node_join(has_smallest_lineage: bool) -> io::Result
         assert!(!accepts_token(cluster.api(node))?);
     }
     let (_, archives) = cluster.run(trial, &["archive", "list"])?;
-    assert!(archives.contains("2 settings"), "the user and the token are kept: {archives}");
+    assert!(archives.contains("users and settings: 2"), "the user and the token are kept: {archives}");
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use telemetry::audit;
 
-pub(super) fn routes() -> [Route; 20] {
+pub(super) fn routes() -> [Route; 22] {
     use Role::Administer;
     let switch =
         |is_enabled| move |named| ask::ChangeBalancer { named, enabled: Some(is_enabled), options: Map::new() };
