@@ -7,7 +7,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationList, CertificateRevocationListParams, DnType, IsCa,
     Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SigningKey, date_time_ymd,
 };
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use x509_parser::asn1_rs::{Any, FromDer};
 
 /// A certificate with its key.
@@ -69,6 +70,10 @@ pub(crate) fn verifier(trusted: &[&Party], lists: &[CertificateRevocationList]) 
     let lists = RevocationLists::parse(lists.iter().map(|list| list.der().clone()).collect()).unwrap();
     let policy = ClientPolicy { is_optional: false, accepts_version_1: true };
     TrustedClients::new(trusted.iter().map(|party| party.der.clone()).collect(), lists, policy).unwrap()
+}
+
+pub(crate) fn accepts(verifier: &TrustedClients, client: &Party, intermediates: &[CertificateDer<'_>]) -> bool {
+    verifier.verify_client_cert(&client.der, intermediates, UnixTime::now()).is_ok()
 }
 
 /// Removes the version and the extensions from a certificate, and signs it again.
