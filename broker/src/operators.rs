@@ -242,6 +242,7 @@ impl Nodes {
             Drain { is_drained } => drain.set(is_drained).await.map_err(refused)?,
             MayDrain { node } => drain.permit(&node).map_err(refused)?,
             Rebalance { goes_on } => rebalance.set(goes_on).await.map_err(refused)?,
+            ExpectClients { clients } => rebalance.expect(clients),
             Balancers => self.balancers(),
             Balancer(named) => self.balancer(&named)?,
             ChangeBalancer { named, enabled, options } => self.change_balancer(&named, enabled, options).await?,

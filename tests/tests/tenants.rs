@@ -178,6 +178,30 @@ fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
 }
 
 #[test]
+fn the_connect_rate_does_not_refuse_a_client_that_a_rebalance_moves() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(3)? };
+    let cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let connect = |node, id| Client::connect(cluster.mqtt(node), &live("acme", id));
+    let mut clients = [("a", connect(0, "a")?), ("b", connect(0, "b")?)];
+    run(&cluster, 0, "tenant set acme TotalConnectPerSecond=1")?;
+    let use_up_rate = |node| wait_until("the rate is used up", LIMIT, || Ok(connect(node, "new").is_err()));
+    use_up_rate(1)?;
+    let _rebalance = cluster.command(0, &["rebalance"])?;
+    let mut moved = None;
+    wait_until("a client is disconnected", LIMIT, || {
+        moved = clients.iter_mut().find_map(|(id, client)| client.subscribe("t", 0).is_err().then_some(*id));
+        Ok(moved.is_some())
+    })?;
+    // A load balancer may also send the client back to its node.
+    for node in [1, 0] {
+        use_up_rate(node)?;
+        connect(node, moved.ok_or(io::ErrorKind::NotFound)?)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn no_quota_refuses_clients_that_fail_over() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(3)? };

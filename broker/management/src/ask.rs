@@ -236,6 +236,12 @@ questions! {
         /// `true` starts the move, `false` stops it.
         goes_on: bool,
     } -> u64;
+    /// Announces clients that a rebalance is about to disconnect, so that the connect rate of their tenants doesn't
+    /// refuse them. Nodes of release 0.3.0 refuse it.
+    ExpectClients {
+        /// Client ids by tenant.
+        clients: BTreeMap<String, Vec<String>>,
+    } -> ();
     /// Requests the balancers that run on the node, and their latest decisions.
     Balancers -> model::Balancers;
     /// Requests one balancer.

@@ -8,14 +8,17 @@
 
 use crate::cluster::Membership;
 use crate::cluster::takes_no_clients;
-use crate::services::peers;
-use base_types::{ClientKey, WallMs};
+use crate::services::{drain, peers};
+use base_types::{ClientId, ClientKey, TenantId, WallMs};
 use futures_util::future::join_all;
+use hermod_data_path::delivery::live::SessionRef;
 use hermod_data_path::delivery::node::Node;
-use inbox_api::{DEFERRED_SECS, WillFate};
+use hermod_data_path::tenants::quotas::Quota;
+use inbox_api::DEFERRED_SECS;
 use management::ask;
-use mqtt_codec::{ReasonCode, Version};
+use mqtt_codec::Version;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -160,7 +163,7 @@ impl Rebalance {
             }
             let surplus = surplus(own, &others).unwrap_or(0);
             step = surplus.div_ceil(STEPS).min(AT_ONCE).max(step);
-            let sent = send_away(&self.node, began, step.min(surplus));
+            let sent = self.send_away(began, step.min(surplus)).await;
             let gone = sent.len() as u64;
             sample.extend(sent.into_iter().take(SAMPLE - sample.len()));
             if gone == 0 {
@@ -184,6 +187,39 @@ impl Rebalance {
         self.left.store(IDLE, Ordering::Relaxed);
     }
 
+    /// Disconnects up to `max` clients that have been connected since before `began`. Returns these clients.
+    async fn send_away(&self, began: WallMs, max: u64) -> Vec<ClientKey> {
+        let (clients, sessions): (Vec<_>, Vec<_>) = choose(&self.node, began, max).into_iter().unzip();
+        self.announce(&clients).await;
+        drain::disconnect(&self.node, &sessions, DEFERRED_SECS);
+        clients
+    }
+
+    /// Makes all nodes expect the clients whose tenants have a limited connect rate. A client may also return here.
+    async fn announce(&self, moved: &[ClientKey]) {
+        let is_limited = |id: &&ClientKey| Quota::ConnectRate.limit(&self.node.tenants.settings(&id.tenant)).is_some();
+        let mut clients: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for id in moved.iter().filter(is_limited) {
+            clients.entry(id.tenant.as_str().to_owned()).or_default().push(id.client.as_str().to_owned());
+        }
+        if let Some(membership) = self.membership.as_ref().filter(|_| !clients.is_empty()) {
+            let members = membership.cluster.members().borrow().clone();
+            let question = ask::ExpectClients { clients: clients.clone() };
+            // A node of an older release refuses the question, which must not stop the move.
+            join_all(members.live_peers().map(|it| peers::ask(&*membership.rpc, it.run.node, question.clone()))).await;
+        }
+        self.expect(clients);
+    }
+
+    /// Lets clients exceed the connect rate of their tenants once, because a node is about to disconnect them.
+    pub(crate) fn expect(&self, clients: BTreeMap<String, Vec<String>>) {
+        for (tenant, clients) in clients {
+            let Ok(tenant) = TenantId::new(tenant) else { continue };
+            let clients = clients.into_iter().filter_map(|client| ClientId::new(client).ok());
+            self.node.tenants.find(&tenant).expect_moved(clients, self.node.clock.now());
+        }
+    }
+
     /// Returns the numbers of clients on the other nodes that accept clients. Returns `None` if one does not answer.
     async fn clients_of_others(&self) -> Option<Vec<u64>> {
         let membership = self.membership.as_ref()?;
@@ -200,18 +236,15 @@ impl Rebalance {
     }
 }
 
-/// Disconnects up to `max` clients that have been connected since before `began`. Those with MQTT 5.0 come first,
-/// because they learn the reason. Returns these clients.
-fn send_away(node: &Node, began: WallMs, max: u64) -> Vec<ClientKey> {
+/// Returns up to `max` clients that have been connected since before `began`. Those with MQTT 5.0 come first, because
+/// they learn why they are disconnected.
+fn choose(node: &Node, began: WallMs, max: u64) -> Vec<(ClientKey, SessionRef)> {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let old = || node.directory.all().filter(|(_, client)| client.since < began);
     let mut chosen: Vec<_> = old().filter(|(_, client)| client.version == Version::V5).take(max).collect();
     let rest = max - chosen.len();
     chosen.extend(old().filter(|(_, client)| client.version != Version::V5).take(rest));
-    for (_, client) in &chosen {
-        node.disconnect(client.session, ReasonCode::UseAnotherServer, WillFate::Defer { secs: DEFERRED_SECS });
-    }
-    chosen.into_iter().map(|(id, _)| id).collect()
+    chosen.into_iter().map(|(id, client)| (id, client.session)).collect()
 }
 
 #[cfg(test)]

@@ -3,20 +3,25 @@
 use super::quotas::Quota;
 use super::usage::Recount;
 use super::{Tenant, Tenants};
-use base_types::{ClientKey, NodeRun};
+use base_types::{ClientId, ClientKey, NodeRun};
 use inbox_store::InboxStore;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Time for which the clients of a failed or drained node are expected on other nodes.
+/// Time for which clients that have lost their node are expected on other nodes.
 const RETURN_WITHIN: Duration = Duration::from_secs(300);
 
-/// Clients that have lost their node. That many connections may exceed the connect rate.
+/// Clients that have lost their node, and may exceed the connect rate.
 #[derive(Debug, Default)]
 pub(super) struct Displaced {
+    /// Number of the clients of failed and drained nodes, whose ids this node does not know.
     clients: u64,
     until: Option<Instant>,
+    /// Clients that a rebalance has disconnected, each with the end of its exemption. A node moves at most 100 clients
+    /// per second, which bounds their number.
+    moved: HashMap<ClientId, Instant>,
 }
 
 impl Displaced {
@@ -25,7 +30,11 @@ impl Displaced {
     }
 
     fn add(&mut self, clients: u64, now: Instant) {
-        *self = Self { clients: self.left(now).saturating_add(clients), until: Some(now + RETURN_WITHIN) };
+        (self.clients, self.until) = (self.left(now).saturating_add(clients), Some(now + RETURN_WITHIN));
+    }
+
+    fn take_moved(&mut self, client: &ClientId, now: Instant) -> bool {
+        self.moved.remove(client).is_some_and(|until| now < until)
     }
 
     fn try_take(&mut self, now: Instant) -> bool {
@@ -87,11 +96,20 @@ impl Tenant {
                 return Err(Quota::Sessions);
             }
         }
-        if self.limits.connects.try_take(now) {
+        if self.limits.connects.try_take(now) || self.limits.displaced.lock().take_moved(&id.client, now) {
             return Ok(admission);
         }
         self.expect_failovers(is_reachable, now);
         if self.limits.displaced.lock().try_take(now) { Ok(admission) } else { Err(Quota::ConnectRate) }
+    }
+
+    /// Exempts the next connection of each of these clients from the connect rate, because a rebalance moves them.
+    pub fn expect_moved(&self, clients: impl IntoIterator<Item = ClientId>, now: Instant) {
+        if Quota::ConnectRate.limit(&self.settings()).is_some() {
+            let moved = &mut self.limits.displaced.lock().moved;
+            moved.retain(|_, until| now < *until);
+            moved.extend(clients.into_iter().map(|client| (client, now + RETURN_WITHIN)));
+        }
     }
 
     /// Exempts as many connections from the connect rate as there were on the nodes that no longer serve clients.
