@@ -35,9 +35,8 @@ pub struct ConnectionOrder {
     /// Number of the stored session. Each new stored session of the client gets a larger number. 0 if the session is
     /// not stored: it ends with the connection, and has no will.
     pub incarnation: u64,
-    /// Number of the connection among all connections to the stored session. It grows by 1 with each new connection. If
-    /// the session is not stored, this number is larger than that of every earlier connection of the client to any
-    /// node.
+    /// Number of the connection among all connections to the stored session. It grows with each new connection. If the
+    /// session is not stored, this number is larger than that of every earlier connection of the client to any node.
     pub number: u64,
 }
 

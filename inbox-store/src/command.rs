@@ -8,7 +8,7 @@ mod copy;
 mod insert;
 mod spread;
 
-pub(crate) use self::attach::{after_recovery, attach};
+pub(crate) use self::attach::{AttachForm, after_recovery, attach};
 pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert_during, step};
 pub(crate) use self::insert::{
     CommandOrigin, InboundOrigin, InsertCommand, LIMITS_FORMAT, Receiver, SPAN_FORMAT, Span, client_tag, insert,
@@ -69,6 +69,8 @@ const INSERT_DURING: u8 = 24;
 const SUBSCRIBE_RETAINED: u8 = 25;
 const RETAINED_QUEUED: u8 = 26;
 const STREAM: u8 = 27;
+/// [`ATTACH`] in the form [`AttachForm::Stamped`].
+const ATTACH_STAMPED: u8 = 28;
 
 /// First format version of the Raft log with [`RESUME`], and with the seconds of [`WillFate::Defer`]. Older versions
 /// deferred each will by [`DEFERRED_SECS_BEFORE`].
@@ -79,6 +81,8 @@ pub(crate) const HANDING_FORMAT: u32 = 3;
 /// First format version of the Raft log with [`SUBSCRIBE_RETAINED`] and [`RETAINED_QUEUED`], and with the time of a
 /// recovery in [`ATTACH`].
 pub(crate) const RESUMING_FORMAT: u32 = 4;
+/// First format version of the Raft log with [`ATTACH_STAMPED`].
+pub(crate) const STAMPED_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -87,9 +91,7 @@ pub(crate) enum Command {
         attach: Box<Attach>,
         /// Number of the call that connected the client, unique within its node process.
         token: u64,
-        /// Whether the high bits of a new session's number ([`SessionVersion::incarnation`]) are the creation time.
-        /// False for commands of older versions.
-        timed: bool,
+        form: AttachForm,
         /// Number of the range that the low 8 bits of a new session's number name. `None` if all sessions are in one
         /// range.
         range: Option<u8>,
@@ -439,11 +441,16 @@ impl Command {
             INSERT_DURING => {
                 return read_insert_during(r).map(|(attempt, insert)| Self::InsertDuring { attempt, insert });
             }
-            kind @ (ATTACH | ATTACH_COUNTED) => {
+            kind @ (ATTACH_COUNTED | ATTACH | ATTACH_STAMPED) => {
                 let token = r.varint()?;
                 let (attach, range, hands_on) = read_attach(&mut r)?;
                 let recovered_at = if r.is_empty() { 0 } else { r.u64()? };
-                Self::Attach { attach: Box::new(attach), token, timed: kind == ATTACH, range, hands_on, recovered_at }
+                let form = match kind {
+                    ATTACH_COUNTED => AttachForm::Counted,
+                    ATTACH => AttachForm::Timed,
+                    _ => AttachForm::Stamped,
+                };
+                Self::Attach { attach: Box::new(attach), token, form, range, hands_on, recovered_at }
             }
             DETACH => Self::Detach {
                 version: read_version(&mut r)?,
@@ -560,9 +567,12 @@ mod tests {
     #[test]
     fn numbers_of_before_keep_their_meaning() {
         let old = |bytes: Bytes, kind: u8| Command::decode([&[FORMAT, kind], &bytes[2..]].concat().into());
-        let attach = attach(&crate::testing::attach("c", 5), 7, None);
-        assert!(matches!(old(attach.clone(), ATTACH_COUNTED), Ok(Command::Attach { token: 7, timed: false, .. })));
-        assert!(matches!(Command::decode(attach), Ok(Command::Attach { timed: true, .. })));
+        let attach = attach(&crate::testing::attach("c", 5), 7, None, false);
+        assert!(matches!(
+            old(attach.clone(), ATTACH_COUNTED),
+            Ok(Command::Attach { token: 7, form: AttachForm::Counted, .. })
+        ));
+        assert!(matches!(Command::decode(attach), Ok(Command::Attach { form: AttachForm::Timed, .. })));
         let abandon = abandon(&crate::testing::inbox("c"), crate::testing::RUN, 7);
         assert!(matches!(old(abandon.clone(), ABANDON_KEPT), Ok(Command::Abandon { token: 7, ends: false, .. })));
         assert!(matches!(Command::decode(abandon), Ok(Command::Abandon { ends: true, .. })));

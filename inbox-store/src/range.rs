@@ -177,7 +177,8 @@ impl SessionRange {
             }
         }
         let mut pending = PendingAttach::begin(self, &attach);
-        let mut command = command::attach(&attach, pending.token, self.number);
+        let is_stamped = self.range.may_write(command::STAMPED_FORMAT);
+        let mut command = command::attach(&attach, pending.token, self.number, is_stamped);
         if let Some(at) = self.lineage().and_then(|range| range.recovered_at())
             && self.range.may_write(command::RESUMING_FORMAT)
         {

@@ -19,7 +19,9 @@ pub struct SessionVersion {
     /// Number of the session. After a clean start or an expiry, the client gets a new session with a larger number. No
     /// number is used for a second session.
     pub incarnation: u64,
-    /// Number of the connection among all connections to this session. It grows by 1 with each new connection.
+    /// Number of the connection among all connections to this session. The first one has 1, and each later one a larger
+    /// number, which is at least its time in milliseconds. So the number of a connection that a recovery has lost is
+    /// not used again.
     pub attach: u64,
 }
 

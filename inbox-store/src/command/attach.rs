@@ -1,6 +1,6 @@
 //! Encoding of the command that connects a client to its persistent session.
 
-use super::{ATTACH, begin, put_inbox, put_run, put_version, read_inbox, read_run, read_version};
+use super::{ATTACH, ATTACH_STAMPED, begin, put_inbox, put_run, put_version, read_inbox, read_run, read_version};
 use crate::schema::inbox::{decode_policy, encode_policy, read_u32};
 use crate::schema::will::{decode_will, encode_will};
 use base_types::WallMs;
@@ -8,10 +8,21 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
 use inbox_api::{Adopts, Attach, QueueLimits};
 
+/// Form of the command that connects a client. It decides how sessions and their connections are numbered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AttachForm {
+    /// Both are counted. Only older releases write this form.
+    Counted,
+    /// The number of a new session contains the time, and its connections are counted.
+    Timed,
+    /// Like [`Self::Timed`], but a connection that resumes a session has at least the time as its number.
+    Stamped,
+}
+
 /// Encodes the command that connects a client to its persistent session. `range` is the number of the range if the
-/// sessions are spread over several ones.
-pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>) -> Bytes {
-    let mut out = begin(ATTACH, 128);
+/// sessions are spread over several ones. `is_stamped` selects [`AttachForm::Stamped`].
+pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>, is_stamped: bool) -> Bytes {
+    let mut out = begin(if is_stamped { ATTACH_STAMPED } else { ATTACH }, 128);
     put_varint(&mut out, token);
     put_inbox(&mut out, &attach.inbox);
     let since = if attach.since > 0 { ATTACH_SINCE } else { 0 };

@@ -235,8 +235,9 @@ async fn move_all(life: i64) -> i64 {
     let again = store.insert(exactly_once(&names[0], sessions[0].1, &receivers)).await.unwrap();
     assert!(again.iter().all(|outcome| *outcome == InsertOutcome::Repeated), "{life}: {again:?}");
     let attached = store.attach(Attach { node: run(1), ..attach(&names[3], 100) }).await.unwrap();
-    let version = SessionVersion { attach: sessions[3].1.attach + 1, ..sessions[3].1 };
-    assert_eq!((attached.version, attached.session_present, attached.released), (Some(version), true, vec![2]));
+    let (old, version) = (sessions[3].1, attached.version.unwrap());
+    assert!(version.incarnation == old.incarnation && version > old, "{life}: {old:?}, {version:?}");
+    assert_eq!((attached.session_present, attached.released), (true, vec![2]));
     assert_eq!((attached.subscriptions.len(), attached.sent_upto), (2, 4));
     let left_behind = store.left_behind(&inbox(&names[4]), sessions[4].1.incarnation, 0).await.unwrap();
     assert_eq!(payloads(&left_behind.entries).len(), 4, "{life}");

@@ -1,6 +1,7 @@
 //! Start, takeover and end of persistent sessions in the replicated state, including their wills.
 
 use super::{EndedInbox, Notice, State, Timer, WaitingWill};
+use crate::command::AttachForm;
 use crate::corrupt;
 use crate::inbox::Inbox;
 use crate::reply;
@@ -35,7 +36,7 @@ impl State {
         cx: &ApplyCx,
         attach: &Attach,
         token: u64,
-        (timed, range, hands_on, recovered_at): (bool, Option<u8>, bool, u64),
+        (form, range, hands_on, recovered_at): (AttachForm, Option<u8>, bool, u64),
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         if self.is_superseded(attach) || self.has_changed(cx, attach) {
@@ -57,10 +58,13 @@ impl State {
                 is_rolled_back: false,
             }));
         }
-        let version = match kept {
-            Some(old) => SessionVersion { attach: old.attach + 1, ..old },
-            None if timed => self.allot(cx, range, space),
-            None => self.allot_from(0, range, space),
+        let version = match (kept, form) {
+            // A recovery may have lost later connections than `old`, whose nodes still send commands. A counter would
+            // assign their numbers again.
+            (Some(old), AttachForm::Stamped) => SessionVersion { attach: cx.stamped.0.max(old.attach + 1), ..old },
+            (Some(old), AttachForm::Counted | AttachForm::Timed) => SessionVersion { attach: old.attach + 1, ..old },
+            (None, AttachForm::Timed | AttachForm::Stamped) => self.allot(cx, range, space),
+            (None, AttachForm::Counted) => self.allot_from(0, range, space),
         };
         let record = InboxRecord {
             version,

@@ -208,8 +208,8 @@ impl State {
         match command {
             Command::Insert(insert) | Command::InsertDuring { insert, .. } => self.insert(cx, &insert, space),
             Command::Commit { version, mark, commit } => self.commit(version, mark, &commit, space),
-            Command::Attach { attach, token, timed, range, hands_on, recovered_at } => {
-                self.attach(cx, &attach, token, (timed, range, hands_on, recovered_at), space)
+            Command::Attach { attach, token, form, range, hands_on, recovered_at } => {
+                self.attach(cx, &attach, token, (form, range, hands_on, recovered_at), space)
             }
             Command::Detach { version, expiry_secs, will } => self.detach(cx, version, expiry_secs, will, space),
             Command::Subscribe { version, subscriptions, marks_due } => {

@@ -242,7 +242,7 @@ impl Model {
                 will_delay: None,
             }
         });
-        inbox.version.attach += 1;
+        inbox.version.attach = if inbox.version.attach == 0 { 1 } else { now.0.max(inbox.version.attach + 1) };
         (inbox.sent_upto, inbox.mark) = (inbox.sent_upto.min(inbox.next), 0);
         inbox.attached = Some(attach.node);
         inbox.expiry_secs = attach.expiry_secs;
@@ -401,7 +401,7 @@ impl World {
                 };
                 let want = self.model.attach(*client, &attach, *owner, now);
                 let token = self.commands;
-                let got = reply::read_attached(self.apply(command::attach(&attach, token, None)));
+                let got = reply::read_attached(self.apply(command::attach(&attach, token, None, true)));
                 match (want, got) {
                     (Err(()), Err(AttachError::NotOwner)) => {}
                     (Ok((version, present)), Ok(got)) => {
@@ -819,7 +819,7 @@ fn a_run_of_acknowledged_messages_is_removed_together() {
     let mut world = World::new();
     // Only the node with the connection has the messages in memory.
     let node = NodeRun { node: NodeId(99), ..RUN };
-    let attached = world.apply(command::attach(&Attach { node, ..attach("a", 100) }, 1, None));
+    let attached = world.apply(command::attach(&Attach { node, ..attach("a", 100) }, 1, None, true));
     let version = reply::read_attached(attached).unwrap().version.unwrap();
     for n in 0..10 {
         let insert = crate::testing::insert(&[n], vec![to("a", version.incarnation)]);

@@ -252,6 +252,28 @@ async fn an_attached_session_is_told_once_until_it_fetches() {
 }
 
 #[tokio::test]
+async fn a_connection_that_a_recovery_has_lost_cannot_change_the_session() {
+    let node = Node::new();
+    let first = node.attach(attach("c", 100)).await;
+    node.detach("c", first, WillFate::Discard).await;
+    let survivor = Node { clock: node.clock.clone(), range: node.range.clone(), ..Node::new() }.restarted();
+    let lost = node.attach(attach("c", 100)).await;
+
+    survivor.pass(Duration::from_secs(1));
+    let new = survivor.attach(attach("c", 100)).await;
+    let detach = Detach { inbox: inbox("c"), version: lost, expiry_secs: None, will: WillFate::Publish };
+    assert_eq!(survivor.store.detach(detach).await, Err(InboxError::Fenced));
+    assert!(survivor.store.owns(&inbox("c"), new) && new > lost);
+}
+
+#[tokio::test]
+async fn connections_are_counted_while_a_node_runs_an_older_release() {
+    let (node, _) = Node::restricted(4);
+    let versions = [node.attach(attach("c", 100)).await, node.attach(attach("c", 100)).await];
+    assert_eq!(versions.map(|version| version.attach), [1, 2]);
+}
+
+#[tokio::test]
 async fn a_takeover_fences_the_older_connection() {
     let node = Node::new();
     let old = node.attach(attach("c", 100)).await;
@@ -259,7 +281,7 @@ async fn a_takeover_fences_the_older_connection() {
     let attached = node.store.attach(attach("c", 100)).await.unwrap();
     let new = attached.version.unwrap();
     assert!(attached.session_present);
-    assert_eq!((new.incarnation, new.attach), (old.incarnation, old.attach + 1));
+    assert_eq!((new.incarnation, new.attach), (old.incarnation, START.0));
     assert_eq!(node.told(), [TestAnswer::Queued(inbox("c"), old), TestAnswer::Fenced(inbox("c"), old)]);
 
     assert_eq!(node.store.fetch(&inbox("c"), old, 1, 10, 100).await, Err(InboxError::Fenced));
