@@ -173,6 +173,7 @@ impl SessionRange {
                     sent_upto: 0,
                     retained_due: Vec::new(),
                     is_rolled_back: false,
+                    ended_subscriptions: 0,
                 });
             }
         }

@@ -171,13 +171,16 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
         options.encode_to(&mut out);
     }
     // Nodes of release 0.2.0 can't read the rest, and send no command that leads to it.
-    if attached.is_rolled_back || !attached.retained_due.is_empty() {
+    if attached.is_rolled_back || !attached.retained_due.is_empty() || attached.ended_subscriptions > 0 {
         out.put_u8(u8::from(attached.is_rolled_back));
         put_varint(&mut out, attached.retained_due.len() as u64);
         for (index, after) in &attached.retained_due {
             put_varint(&mut out, *index as u64);
             subscription::put_due(&mut out, &Some(after.clone()));
         }
+    }
+    if attached.ended_subscriptions > 0 {
+        put_varint(&mut out, attached.ended_subscriptions);
     }
     out.into()
 }
@@ -302,6 +305,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             let index = |r: &mut Reader| r.varint().map(|index| usize::try_from(index).unwrap_or(usize::MAX));
             retained_due = read_list(&mut r, |r| Ok((index(r)?, subscription::read_after(r)?)))?;
         }
+        let ended_subscriptions = if r.is_empty() { 0 } else { r.varint()? };
         r.finish()?;
         let version = Some(version).filter(|version| version.attach > 0);
         Ok(Attached {
@@ -314,6 +318,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             sent_upto,
             retained_due,
             is_rolled_back,
+            ended_subscriptions,
         })
     }
     read(body(reply)?).map_err(|error| unreadable(error).into())
@@ -350,6 +355,7 @@ mod tests {
             sent_upto: 6,
             retained_due: vec![(0, None), (0, Some(base_types::TopicName::new("a/b").unwrap()))],
             is_rolled_back: true,
+            ended_subscriptions: 2,
         };
         assert_eq!(read_attached(attached(&full)), Ok(full.clone()));
         let none = Attached { version: None, session_present: false, ..full };

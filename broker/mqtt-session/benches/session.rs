@@ -42,6 +42,7 @@ fn session(now: Instant) -> Session {
         sent_upto: 1,
         retained_due: Vec::new(),
         is_rolled_back: false,
+        ended_subscriptions: 0,
     };
     session.handle(now, WALL, Event::Packet(Packet::Connect(Box::new(connect))), &mut out);
     session.handle(now, WALL, Event::Authenticated(accept), &mut out);

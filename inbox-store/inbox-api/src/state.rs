@@ -162,6 +162,9 @@ pub struct Attached {
     /// Whether this is the first connection after the session was restored, or recovered without its majority. The
     /// client may then know messages that the session has lost.
     pub is_rolled_back: bool,
+    /// Number of subscriptions of the client's previous session, if this connection has ended it. Always 0 while a node
+    /// runs release 0.3.0.
+    pub ended_subscriptions: u64,
 }
 
 /// Request to end a connection's ownership of its persistent session.

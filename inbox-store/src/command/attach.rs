@@ -15,7 +15,8 @@ pub(crate) enum AttachForm {
     Counted,
     /// The number of a new session contains the time, and its connections are counted.
     Timed,
-    /// Like [`Self::Timed`], but a connection that resumes a session has at least the time as its number.
+    /// Like [`Self::Timed`], but a connection that resumes a session has at least the time as its number. The reply
+    /// also says how many subscriptions have ended with the previous session.
     Stamped,
 }
 

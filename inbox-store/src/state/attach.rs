@@ -43,6 +43,9 @@ impl State {
             return Ok(reply::superseded());
         }
         self.cancel_deferred_wills(cx, attach, space)?;
+        let earlier = self.names.get(&attach.inbox).and_then(|incarnation| self.inboxes.get(incarnation));
+        // Nodes that send an older form can't read this number in the reply.
+        let subscribed = earlier.filter(|_| form == AttachForm::Stamped).map_or(0, |inbox| inbox.subscriptions.all);
         let kept = self.settle_earlier_life(cx, attach, space)?;
         let Some(kept) = kept else { return Ok(reply::not_owner()) };
         if kept.is_none() && attach.expiry_secs == 0 && attach.will.is_none() {
@@ -56,6 +59,7 @@ impl State {
                 sent_upto: 0,
                 retained_due: Vec::new(),
                 is_rolled_back: false,
+                ended_subscriptions: 0,
             }));
         }
         let version = match (kept, form) {
@@ -122,6 +126,7 @@ impl State {
             subscriptions,
             retained_due,
             is_rolled_back,
+            ended_subscriptions: if kept.is_none() { subscribed } else { 0 },
             inbound: inbox.inbound.keys().copied().collect(),
             released: inbox.released.iter().map(|released| released.seq).collect(),
             first_seq: inbox

@@ -45,6 +45,8 @@ pub(super) struct Attachment {
     /// this connection still owns its session. The value changes whenever this process may have been suspended, and
     /// then the check is repeated.
     pub(super) verified: u64,
+    /// Number of subscriptions of the session that this connection has ended, less those that it has replaced.
+    ended_subscriptions: u32,
 }
 
 /// Result of registering the client id for a connection.
@@ -77,6 +79,15 @@ impl Conn {
     /// connection.
     pub(super) fn inbox(&self) -> Option<(ClientKey, SessionVersion)> {
         Some((self.identity.key()?, self.attachment.inbox?))
+    }
+
+    /// Returns whether the tenant's quota allows a new subscription of the persistent session, and counts it then.
+    /// Shortly after a Clean Start, the census still includes the subscriptions of the previous session.
+    pub(super) fn grant_persistent_subscription(&mut self, now: Instant) -> bool {
+        let ended = if self.source(now).is_recent { self.attachment.ended_subscriptions } else { 0 };
+        self.attachment.ended_subscriptions = ended.saturating_sub(1);
+        let tenant = &self.identity.tenant;
+        tenant.grant_persistent_subscription() || tenant.may_replace_persistent_subscription(ended.into())
     }
 
     /// Returns the data that identifies this connection in the messages that the client publishes over it. By this
@@ -297,6 +308,7 @@ impl Shard {
                     conn.attachment.inbox = Some(version);
                     conn.attachment.order = version.into();
                     conn.attachment.resent_below = attached.sent_upto;
+                    conn.attachment.ended_subscriptions = attached.ended_subscriptions.try_into().unwrap_or(u32::MAX);
                     // Another connection may have taken over the session already, before this one could be notified.
                     is_fenced = !self.node.inbox.owns(&id, version);
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());

@@ -63,3 +63,31 @@ impl Shard {
         self.node.report_shortage(&conn.identity.tenant, shortage, who, format_args!("{action} client {client:?}"));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::tenants::quotas::Quota;
+    use crate::testing::{Cluster, persistent};
+    use base_types::{QoS, TenantId};
+    use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+    use mqtt_session::Settings;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_clean_start_at_the_quota_may_replace_its_subscriptions_but_add_none() {
+        let cluster = Cluster::start(2).await;
+        cluster.connect(0, persistent(Version::V5, "meter")).await.subscribe_all(["a", "b"], QoS::AtLeastOnce).await;
+        let (tenants, settings) =
+            (&cluster.members[1].node.tenants, Settings { total_persistent_subscriptions: 2, ..Settings::default() });
+        tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+        tenants.default.meter.tally().next_own[Quota::PersistentSubscriptions] = 2;
+        tenants.default.complete_census(Duration::from_secs(1));
+
+        let mut meter = cluster.connect(1, Connect { clean_start: true, ..persistent(Version::V5, "meter") }).await;
+        meter.send_subscribe(["a", "b", "c"], QoS::AtLeastOnce).await;
+        let Some(Packet::SubAck(ack)) = meter.answer().await else { panic!("no SUBACK") };
+        let refused: Vec<_> = ack.reason_codes.iter().map(|code| *code == ReasonCode::QuotaExceeded).collect();
+        assert_eq!(refused, [false, false, true]);
+    }
+}

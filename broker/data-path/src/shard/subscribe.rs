@@ -235,20 +235,19 @@ impl Shard {
     /// list yet.
     fn add_filters(&self, conn: &mut Conn, request: &mut Request) -> Vec<Box<str>> {
         let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
-        let filters = &mut conn.subscriptions.filters;
-        let (mut added, mut over_quota) = (Vec::new(), Vec::new());
+        let (mut added, mut over_quota, now) = (Vec::new(), Vec::new(), self.node.clock.now());
         request.granted.retain(|(index, entry)| {
             let text = entry.filter.to_text().into_boxed_str();
-            if filters.contains(&text) {
+            if conn.subscriptions.filters.contains(&text) {
                 return true;
             }
-            let mut has_room = filters.len() < limit;
-            if has_room && !conn.identity.tenant.grant_persistent_subscription() {
+            let mut has_room = conn.subscriptions.filters.len() < limit;
+            if has_room && !conn.grant_persistent_subscription(now) {
                 has_room = false;
                 over_quota.push(text.clone());
             }
             if has_room {
-                filters.insert(text.clone());
+                conn.subscriptions.filters.insert(text.clone());
                 added.push(text);
             } else {
                 request.outcomes[*index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);

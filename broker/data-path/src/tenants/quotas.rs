@@ -210,6 +210,13 @@ impl Tenant {
         has_room
     }
 
+    /// Returns whether a new subscription may replace one of `ended` that the last census may still count.
+    pub(crate) fn may_replace_persistent_subscription(&self, ended: u64) -> bool {
+        let counted = self.meter.tally().all[Quota::PersistentSubscriptions];
+        let limit = Quota::PersistentSubscriptions.limit(&self.settings());
+        ended > 0 && limit.is_none_or(|limit| counted.saturating_sub(ended) < limit)
+    }
+
     /// Returns how many subscriptions without a persistent session the tenant may have on this node. Without a
     /// `recount`, the last census gives the usage of the other nodes.
     pub(crate) fn transient_subscriptions_max(&self, recount: Option<Recount>) -> u64 {

@@ -56,6 +56,7 @@ impl Inbox {
             sent_upto: self.sent_upto,
             retained_due: Vec::new(),
             is_rolled_back: false,
+            ended_subscriptions: 0,
         }
     }
 

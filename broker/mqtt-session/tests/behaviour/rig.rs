@@ -146,6 +146,7 @@ pub fn nothing_attached() -> Attached {
         sent_upto: 1,
         retained_due: Vec::new(),
         is_rolled_back: false,
+        ended_subscriptions: 0,
     }
 }
 
