@@ -49,6 +49,7 @@ mod tests {
             user: None,
             address: None,
             since_millis: None,
+            is_offline: false,
             cause: None,
             topic: None,
             count: 1,

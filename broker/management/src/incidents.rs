@@ -363,7 +363,7 @@ pub fn advice_for_absent(client: &str, tenant: Option<&str>) -> String {
 /// Returns advice for an event about lost messages.
 #[must_use]
 pub fn advice_for_loss(event: &Event) -> String {
-    match event.is_of_absent_client() {
+    match event.is_offline {
         true => advice_for_absent(client_of(event), event.tenant.as_deref()),
         false => advice(cause_of(event)).to_owned(),
     }
@@ -462,8 +462,16 @@ mod tests {
             topic: None,
             count,
             since_millis: None,
+            is_offline: false,
             text: text.into(),
         }
+    }
+
+    #[test]
+    fn the_advice_for_a_loss_does_not_depend_on_the_text_of_the_event() {
+        let lost = |text| event(EventKind::Dropped, "pump", 1, "queue_full_oldest", 5, text);
+        assert_eq!(advice_for_loss(&Event { is_offline: true, ..lost("") }), advice_for_absent("pump", None));
+        assert_eq!(advice_for_loss(&lost("lost while the client was offline")), advice("queue_full_oldest"));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use base_types::{ClientKey, TenantId};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::events::{Counted, EventClient};
 use hermod_data_path::records::queues::WATCHED;
-use management::model::{Event, EventKind};
+use management::model::EventKind;
 use management::words;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -52,9 +52,10 @@ impl Losses {
             topic: String::new(),
         });
         for lost in node.events.dropped.take().into_iter().chain(of_sessions) {
-            let offline = if is_absent(node, &lost.client, lost.cause) { Event::WHILE_OFFLINE } else { "" };
+            let is_offline = is_absent(node, &lost.client, lost.cause);
+            let offline = if is_offline { " while the client was offline" } else { "" };
             let text = format!("lost {}: {}{offline}", words::count(lost.count, "message"), lost_because(lost.cause));
-            record(node, EventKind::Dropped, &lost, text);
+            record(node, EventKind::Dropped, &lost, is_offline, text);
             let Counted { client, cause, count, .. } = lost;
             self.add(now, client, cause, count);
         }
@@ -67,7 +68,7 @@ impl Losses {
                 1 => format!("access rules denied the request to {cause} to {topic:?}"),
                 _ => format!("access rules denied the request to {cause} {count} times, for example to {topic:?}"),
             };
-            record(node, EventKind::Denied, &denied, text);
+            record(node, EventKind::Denied, &denied, false, text);
         }
     }
 
@@ -137,7 +138,7 @@ fn log(node: &Node, client: &ClientKey, cause: &'static str, count: u64) {
     }
 }
 
-fn record(node: &Node, event: EventKind, counted: &Counted, text: String) {
+fn record(node: &Node, event: EventKind, counted: &Counted, is_offline: bool, text: String) {
     let Counted { client, cause, count, topic } = counted;
     let here = node.directory.find(client);
     let who = EventClient {
@@ -146,6 +147,7 @@ fn record(node: &Node, event: EventKind, counted: &Counted, text: String) {
         user: here.as_ref().map_or("", |here| &here.user),
         address: here.as_ref().map(|here| here.address),
         topic,
+        is_offline,
     };
     node.events.record_client(node.calendar.wall(), event, who, cause, *count, text);
 }

@@ -103,6 +103,8 @@ pub struct EventClient<'a> {
     pub address: Option<SocketAddr>,
     /// Topic or topic filter of a denied request; empty for other events.
     pub topic: &'a str,
+    /// See [`Event::is_offline`].
+    pub is_offline: bool,
 }
 
 impl Default for Events {
@@ -170,6 +172,7 @@ impl Events {
                 user: (!who.user.is_empty()).then(|| short(who.user)),
                 address: who.address.map(text_of),
                 since_millis: None,
+                is_offline: who.is_offline,
                 cause: (!cause.is_empty()).then(|| cause.to_owned()),
                 topic: (!who.topic.is_empty()).then(|| short(who.topic)),
                 count,

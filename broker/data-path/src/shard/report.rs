@@ -60,6 +60,7 @@ impl Conn {
             user: &self.identity.user,
             address: Some(self.peer.addr),
             topic: "",
+            is_offline: false,
         }
     }
 

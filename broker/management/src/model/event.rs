@@ -109,6 +109,9 @@ pub struct Event {
     /// Time of the first of the combined events, if a search for one client has combined several of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_millis: Option<u64>,
+    /// Whether a full queue has dropped messages while its client was not connected.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_offline: bool,
     /// Full description of the event.
     pub text: String,
 }
@@ -206,21 +209,12 @@ pub struct TopicTraffic {
 }
 
 impl Event {
-    /// End of the text about a full queue whose client is not connected.
-    pub const WHILE_OFFLINE: &str = " while the client was offline";
-
     /// Returns whether this event is about messages that a full queue has dropped, although their publishers got an
     /// acknowledgement.
     #[must_use]
     pub fn is_of_full_queue(&self) -> bool {
         let causes = ["queue_full_oldest", "queue_full_newest", "queue_full"];
         self.event == EventKind::Dropped && self.cause.as_deref().is_some_and(|cause| causes.contains(&cause))
-    }
-
-    /// Returns whether this event is about a full queue whose client is not connected.
-    #[must_use]
-    pub fn is_of_absent_client(&self) -> bool {
-        self.text.ends_with(Self::WHILE_OFFLINE)
     }
 }
 
