@@ -11,6 +11,7 @@ mod id;
 mod message;
 mod qos;
 mod serialize;
+mod shell;
 mod subscription;
 mod topic;
 pub mod units;
@@ -22,6 +23,7 @@ pub use clock::{Clock, ManualClock, SystemClock, WallMs};
 pub use id::{ClientId, IdError, Incarnation, NodeId, NodeIncarnation, NodeRun, TenantId};
 pub use message::Message;
 pub use qos::{InvalidQoS, PacketId, QoS};
+pub use shell::shell;
 pub use subscription::{RetainHandling, SubscriptionOptions};
 pub use topic::{
     MatchKind, SharedFilter, SharedMode, SubscriptionFilter, TopicError, TopicFilter, TopicName, filter_covers,

@@ -4,7 +4,7 @@ use crate::diagnosis::{Problem, ProblemKind};
 use crate::view::{is_alive, is_standby};
 use base_kv_api::balance::{Landscape, Liveness, ReplicaView};
 use base_kv_api::{RangeId, ReplicaId};
-use base_types::NodeId;
+use base_types::{NodeId, shell};
 use std::fmt;
 use std::fmt::Write;
 
@@ -103,7 +103,10 @@ pub(crate) fn way_out(
 ) -> Vec<String> {
     if let Some(region) = region_to_promote(landscape) {
         let check = "Check the nodes of the active region, and the network between the regions";
-        return vec![check.to_owned(), format!("If that region is gone, run `hermod region promote {region}`")];
+        return vec![
+            check.to_owned(),
+            format!("If that region is gone, run `hermod region promote {}`", shell(region)),
+        ];
     }
     let (mut stopped, mut dead, mut awaited) = (Vec::new(), Vec::new(), 0);
     for (replica, home, _) in missing {

@@ -3,6 +3,7 @@
 use crate::process::{Fault, Process};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape};
 use base_kv_balance::{Dialogue, ProgramSpec};
+use base_types::shell;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +145,7 @@ async fn keep_running(store: String, spec: ProgramSpec, exchange: Arc<Exchange>,
             "{} is started again after {seconds} s, because {fault}. To start it at once, run `hermod balancer disable \
              {name}` and `hermod balancer enable {name}`",
             spec.command[0],
-            name = spec.name
+            name = shell(&spec.name)
         );
         warn!(target: "hermod::event", store, balancer = spec.name, "{told}");
         {

@@ -4,6 +4,8 @@ use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 use time::OffsetDateTime;
 
+pub use base_types::shell;
+
 /// Returns the current time in milliseconds since 1970.
 #[must_use]
 pub fn now_millis() -> u64 {
@@ -155,31 +157,6 @@ pub fn sentence(text: &str) -> String {
     letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
 }
 
-/// Returns a text as one word of a shell command. A client id can contain `;` or `$(…)`, and an operator may copy the
-/// command into a terminal. Control characters and backticks, which mark commands in texts, become escapes.
-#[must_use]
-pub fn shell(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@%+=,".contains(c);
-    // The others change the direction of text, or end a line.
-    let is_unsafe = |c: char| c.is_control() || matches!(c, '`' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    if !text.contains(is_unsafe) {
-        return format!("'{}'", text.replace('\'', r"'\''"));
-    }
-    let mut word = "$'".to_owned();
-    for c in text.chars() {
-        if is_unsafe(c) || matches!(c, '\'' | '\\') {
-            // Writing to a `String` never fails.
-            c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| _ = write!(word, "\\{byte:03o}"));
-        } else {
-            word.push(c);
-        }
-    }
-    word + "'"
-}
-
 /// Returns the option of a command that selects a tenant, with a leading space. It is empty for the default tenant.
 #[must_use]
 pub fn tenant_option(tenant: Option<&str>) -> String {
@@ -276,25 +253,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_reads_each_quoted_word_as_the_original_text() {
-        for text in ["meter-7", "", "a b", "it's", "$(echo a);", "`echo a`", "a\u{1b}[2J'\\7\n", "\u{9b}ä\u{202e}1"] {
-            let word = shell(text);
-            assert!(!word.contains(|c: char| c.is_control() || c == '`'), "{word:?}");
-            let printed = std::process::Command::new("bash").arg("-c").arg(format!("printf %s {word}")).output();
-            assert_eq!(printed.unwrap().stdout, text.as_bytes(), "{word}");
-        }
-    }
-
-    #[test]
     fn a_client_id_is_never_read_as_an_option() {
         assert_eq!(end_session_command("a b", Some("acme")), "hermod client 'a b' --end-session --tenant acme");
         assert_eq!(end_session_command("--yes", None), "hermod client --end-session -- --yes");
-    }
-
-    #[test]
-    fn a_text_of_a_client_stays_one_word_of_a_command() {
-        let texts = ["hall-7/pump:2", "", "a b", "x;reboot", "$(reboot)", "it's"];
-        assert_eq!(texts.map(shell), ["hall-7/pump:2", "''", "'a b'", "'x;reboot'", "'$(reboot)'", r"'it'\''s'"]);
     }
 
     #[test]

@@ -82,3 +82,18 @@ fn voters_that_are_spread_over_the_regions_stay_and_the_leader_goes_to_the_activ
         Decision::Now(Command::TransferLeader { range: RANGE, to: on(4) })
     );
 }
+
+#[test]
+fn the_advice_to_promote_a_region_quotes_its_name() {
+    let mut landscape = range(4, &[2, 3, 4], &[1]);
+    for (id, node) in &mut landscape.nodes {
+        let (region, liveness) =
+            if id.0 == 1 { ("us west", Liveness::Alive) } else { ("east", Liveness::Dead(seconds(9))) };
+        node.labels.insert(REGION.to_owned(), region.to_owned());
+        node.liveness = liveness;
+    }
+    landscape.me = NodeId(1);
+    landscape.set_active_region("east");
+    let advice = diagnose(&landscape, 3).problems[0].to_string();
+    assert!(advice.contains("`hermod region promote 'us west'`"), "{advice}");
+}

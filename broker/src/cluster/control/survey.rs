@@ -10,7 +10,7 @@ use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState};
 use base_kv_api::recovery::{Answer, Survey};
 use base_kv_balance::{Problem, ProblemKind, diagnose};
 use base_rpc::Reach;
-use base_types::NodeId;
+use base_types::{NodeId, shell};
 use management::model::EventKind;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -107,6 +107,7 @@ impl Control {
             node.region == RegionState::Active && node.liveness == Liveness::Alive && !is_silent(node.run.node)
         };
         (!landscape.nodes.values().any(active_runs)).then(|| {
+            let region = shell(region);
             format!("only a standby region is left; if the active one is gone, run `hermod region promote {region}`")
         })
     }

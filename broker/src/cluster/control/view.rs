@@ -9,7 +9,7 @@ use base_cluster::Member;
 use base_kv_api::balance::{Joined, Landscape, Liveness};
 use base_kv_balance::{BalancerKind, RangeSplit, diagnose, lacks_room, other_settings, unlabelled};
 use base_kv_balance::{Diagnosis, OtherSetting, Outcome, Problem, ProblemKind, Record};
-use base_types::NodeId;
+use base_types::{NodeId, shell};
 use hermod_data_path::sessions::SESSIONS;
 use management::model::{Balancer, Decision};
 use std::net::SocketAddr;
@@ -125,8 +125,10 @@ impl Control {
             let (balancer, option) = option.split_once('.').unwrap_or(("", &option));
             format!(
                 "node {} has {option}={value} for {balancer}, but other nodes have {usual}; change its configuration, or \
-                 set the value for all nodes: `hermod balancer set {balancer} {option}={usual}`",
-                self.name_of(node)
+                 set the value for all nodes: `hermod balancer set {} {}`",
+                self.name_of(node),
+                shell(balancer),
+                shell(&format!("{option}={usual}"))
             )
         };
         other_settings(&landscape).into_iter().map(note).chain(unlabelled).collect()
