@@ -19,7 +19,7 @@ mod watch;
 pub use access::{BanArgs, TokenArgs};
 pub use acl::AclArgs;
 pub use backup::{BackupArgs, RestoreArgs};
-pub(crate) use backup::{advise_backup_without_quorum, name_last_backup};
+pub(crate) use backup::{name_last_backup, name_last_regular_backup};
 pub use bridges::BridgesArgs;
 pub use clients::{ClientArgs, ClientsArgs, SessionsArgs};
 pub use complete::{CompletionsArgs, ManualArgs};

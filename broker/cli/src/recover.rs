@@ -90,7 +90,8 @@ pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
         output::line("nothing to recover")?;
     }
     if !lost.is_empty() && (agreed || !args.json) {
-        manage::advise_backup_without_quorum(&node);
+        manage::name_last_regular_backup(&node);
+        output::note(backup_advice(&surveys));
     }
     if lost.is_empty() || args.dry_run || (args.json && !agreed) {
         return Ok(lost.is_empty() && stuck == 0);
@@ -120,6 +121,15 @@ pub fn run_recover(args: &RecoverArgs) -> Result<bool, CliError> {
         (false, false) => output::print(START_FIRST)?,
     }
     is_whole
+}
+
+/// Returns how to save the data of the node that has sent these surveys.
+fn backup_advice(surveys: &Surveys) -> &'static str {
+    if surveys.backs_up_without_quorum {
+        "Before you recover, save the surviving data with `hermod backup create FILE --without-quorum`."
+    } else {
+        "This node can't back up the surviving data before you recover, because that requires release 0.4.0."
+    }
 }
 
 impl RecoverArgs {
@@ -365,7 +375,9 @@ mod tests {
             question.contains("in inbox range 0@1.1 will be lost") && question.contains("(10.0.0.2:5)"),
             "{question}"
         );
-        assert!(render_surveys(&Surveys { ranges: vec![none] }).contains("only without its data"));
+        assert!(
+            render_surveys(&Surveys { ranges: vec![none], ..Surveys::default() }).contains("only without its data")
+        );
     }
 
     #[test]
@@ -385,12 +397,19 @@ mod tests {
 
     #[test]
     fn a_person_sees_whether_a_majority_is_lost_and_which_node_to_start() {
-        let shown = |range| render_surveys(&Surveys { ranges: vec![range] });
+        let shown = |range| render_surveys(&Surveys { ranges: vec![range], ..Surveys::default() });
         assert!(shown(range(&[], &["2", "3"])).contains("its majority is lost"));
         let mut risky = range(&[], &["2"]);
         risky.risk = Some("node 2 may have continued the range alone. Start that node".to_owned());
         assert!(shown(risky).contains("Start that node"));
         let stopped = shown(range(&["2"], &["3"]));
         assert!(!stopped.contains("is lost;") && stopped.contains("nothing is lost, when"), "{stopped}");
+    }
+
+    #[test]
+    fn a_backup_without_quorum_is_advised_only_if_the_node_can_make_one() {
+        let is_advised = |answer| backup_advice(&read(answer).unwrap()).contains("--without-quorum");
+        assert!(is_advised(json!({ "ranges": [], "backsUpWithoutQuorum": true })));
+        assert!(!is_advised(json!({ "ranges": [] })), "the response of release 0.3.0");
     }
 }

@@ -61,7 +61,7 @@ impl Nodes {
                 ranges.push(here.unwrap_or_else(|| self.describe_lost(&landscape, &lost)));
             }
         }
-        Surveys { ranges }
+        Surveys { ranges, backs_up_without_quorum: true }
     }
 
     /// Returns the surveys of the ranges of a store that have a replica on another node; none if it does not answer.
@@ -91,7 +91,7 @@ impl Nodes {
                 });
             }
         }
-        Surveys { ranges }
+        Surveys { ranges, backs_up_without_quorum: true }
     }
 
     /// Recovers a range that has lost its majority, on the node with its most advanced replica.

@@ -226,9 +226,8 @@ pub(crate) fn name_last_backup(node: &Node) {
 }
 
 /// Like [`name_last_backup`], for a cluster that has lost quorum.
-pub(crate) fn advise_backup_without_quorum(node: &Node) {
+pub(crate) fn name_last_regular_backup(node: &Node) {
     note_last_backup(node, "There is no regular backup of this cluster.");
-    output::note("Before you recover, save the surviving data with `hermod backup create FILE --without-quorum`.");
 }
 
 fn note_last_backup(node: &Node, if_none: &str) {

@@ -5,9 +5,13 @@ use serde::{Deserialize, Serialize};
 
 /// Ranges with the state of their members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct Surveys {
     /// Ranges that have a replica on this node, and other ranges that have lost their majority.
     pub ranges: Vec<RangeSurvey>,
+    /// Whether this node can make a backup without quorum. Nodes of release 0.3.0 can't.
+    #[serde(default)]
+    pub backs_up_without_quorum: bool,
 }
 
 /// A range with the state of its members, which this node has just asked.
