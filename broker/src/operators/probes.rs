@@ -27,8 +27,15 @@ fn respond(activity: Activity, ready: &Ready) -> Response {
 fn report(activity: Activity, alarms: &[Alarm]) -> (StatusCode, Value) {
     let listed = |activity, blocks: bool| -> Vec<Value> {
         let wanted = alarms.iter().filter(|alarm| alarm.condition().blocks(activity) == blocks);
-        let public = wanted.cloned().map(Alarm::without_names);
-        public.map(|alarm| json!({ "what": alarm.what, "why": alarm.why, "condition": alarm.condition() })).collect()
+        let mut entries = Vec::new();
+        for alarm in wanted.cloned().map(Alarm::without_names) {
+            let entry = json!({ "what": alarm.what, "why": alarm.why, "condition": alarm.condition() });
+            // Each range of a store has its own alarm, and so do clients, whose names are left out here.
+            if !entries.contains(&entry) {
+                entries.push(entry);
+            }
+        }
+        entries
     };
     let good = if activity == Activity::Health { "healthy" } else { "ready" };
     let (reasons, warnings) = (listed(activity, true), listed(Activity::Ready, false));
@@ -62,5 +69,12 @@ mod tests {
         let (status, body) = report(Activity::Ready, &[Condition::QueueFilling.because("meter-7".to_owned())]);
         assert_eq!((status, &body["warnings"][0]["what"]), (StatusCode::OK, &json!("queues")));
         assert!(!body.to_string().contains("meter-7"), "{body}");
+    }
+
+    #[test]
+    fn identical_reasons_are_listed_once() {
+        let alarms = ["inbox", "dist", "inbox"].map(|store| Condition::NoQuorum.alarm().of_store(store));
+        assert_eq!(report(Activity::Ready, &alarms), report(Activity::Ready, &alarms[..2]));
+        assert_eq!(report(Activity::Ready, &alarms).1["reasons"].as_array().map(Vec::len), Some(2));
     }
 }
