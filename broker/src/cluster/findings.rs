@@ -56,6 +56,12 @@ fn silent_part(problem: &base_kv_balance::Problem) -> Option<u64> {
     (number != 0).then_some(number)
 }
 
+/// Returns whether a lost node has a vote in a range in which all `takers` have one already.
+fn lacks_successor(range: &RangeHealth, lost: NodeId, takers: &[NodeId]) -> bool {
+    let votes = |node: &NodeId| range.voters.values().any(|home| home == node);
+    votes(&lost) && takers.iter().all(votes)
+}
+
 impl Status {
     /// Returns the problems of the cluster, the worst first.
     pub(crate) fn problems(&self) -> Vec<Alarm> {
@@ -175,8 +181,12 @@ impl Status {
             }
             ProblemKind::UnderReplicated { missing, .. } => {
                 let members = self.cluster.members().borrow().clone();
-                let is_lost = missing.iter().any(|(_, node, _)| self.known_nodes.is_gone(*node, &members));
-                alarm(Condition::ReplicaProblem).remedies(Vec::from_iter(is_lost.then(|| self.new_voter())))
+                let lost = missing.iter().find(|(_, node, _)| self.known_nodes.is_gone(*node, &members));
+                let to_do = lost.map(|(_, node, _)| match self.needs_new_node(*node, &control.diagnosis()) {
+                    true => "Start another node with an empty data directory: it gets the vote by itself".to_owned(),
+                    false => "Another node gets the vote by itself, within a minute".to_owned(),
+                });
+                alarm(Condition::ReplicaProblem).remedies(Vec::from_iter(to_do))
             }
             ProblemKind::NoLeader | ProblemKind::NotFound { .. } | ProblemKind::NotMade { .. } => {
                 alarm(Condition::RangeUnavailable).remedies(problem.to_do())
@@ -185,19 +195,12 @@ impl Status {
         }
     }
 
-    /// Returns what to do if a voter is lost for good.
-    fn new_voter(&self) -> String {
+    /// Returns whether the running nodes can't take over all votes that a node has in a store.
+    fn needs_new_node(&self, lost: NodeId, diagnosis: &Diagnosis) -> bool {
         let members = self.cluster.members().borrow().clone();
-        let live = || members.nodes.values().filter(|it| it.state.is_live() && !self.is_standby(it.run.node));
-        let has_spare = |control: &Arc<Control>| {
-            let ranges = control.diagnosis().ranges;
-            let votes = |node: NodeId| ranges.iter().any(|range| range.voters.values().any(|home| *home == node));
-            live().any(|member| !votes(member.run.node))
-        };
-        match self.controls.iter().any(has_spare) {
-            true => "Another node gets the vote by itself, within a minute".to_owned(),
-            false => "Start another node with an empty data directory: it gets the vote by itself".to_owned(),
-        }
+        let live = members.nodes.values().filter(|member| member.state.is_live()).map(|member| member.run.node);
+        let takers: Vec<NodeId> = live.filter(|node| !self.is_standby(*node)).collect();
+        diagnosis.ranges.iter().any(|range| lacks_successor(range, lost, &takers))
     }
 
     /// Returns whether a node runs, although this node refuses it or is refused by it.
@@ -248,10 +251,9 @@ impl Status {
             } else {
                 "Check that the machine runs and can be reached, and start the node. It catches up by itself".to_owned()
             }];
-            to_do.push(format!(
-                "If it is gone for good, run `hermod evict {}`, and start a new node with an empty data directory",
-                shell(&name)
-            ));
+            let needs_new_node = diagnoses.iter().any(|(_, diagnosis)| self.needs_new_node(node, diagnosis));
+            let then = if needs_new_node { ", and start a new node with an empty data directory" } else { "" };
+            to_do.push(format!("If it is gone for good, run `hermod evict {}`{then}", shell(&name)));
             if tolerates == 0 {
                 to_do.push(format!("Until then, don't stop {}", list(&others)));
             }
@@ -354,5 +356,27 @@ impl Status {
             Condition::SeedMissing.because(cause)
         };
         missing.map(finding).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_kv_api::RangeId;
+
+    #[test]
+    fn a_new_node_is_needed_only_until_one_has_joined() {
+        let range = RangeHealth {
+            range: RangeId { id: 0, lineage: 7, epoch: 1 },
+            leader: None,
+            voters: (1..=3).map(|node| (node.into(), NodeId(node))).collect(),
+            learners: BTreeMap::new(),
+            in_sync: 2,
+            lag: BTreeMap::new(),
+            tolerates: 0,
+        };
+        assert!(lacks_successor(&range, NodeId(3), &[1, 2].map(NodeId)));
+        assert!(!lacks_successor(&range, NodeId(3), &[1, 2, 4].map(NodeId)));
+        assert!(!lacks_successor(&range, NodeId(4), &[1, 2, 3].map(NodeId)), "the lost node has no vote");
     }
 }
