@@ -244,15 +244,19 @@ proptest! {
                 let mut commands = Vec::new();
                 loser.coproc().import(LOSER, loser.space(), &after.clone(), &mut |place, command| {
                     after = place.to_vec();
-                    commands.push(command);
+                    commands.push((place.to_vec(), command));
                     if commands.len() < piece { Visit::More } else { Visit::Enough }
                 }).unwrap();
                 if commands.is_empty() {
                     break;
                 }
-                for command in commands {
-                    let reply = Reply::decode(winner.apply(WallMs(100_000_000), command)).unwrap();
-                    prop_assert!(matches!(reply, Reply::Done | Reply::Outdated | Reply::Repeated), "{:?}", reply);
+                for (key, command) in commands {
+                    let expected = match (retained(&winner).contains_key(&key[..]), want.contains_key(&key[..])) {
+                        (true, _) => Reply::Repeated,
+                        (false, true) => Reply::Done,
+                        (false, false) => Reply::Outdated,
+                    };
+                    prop_assert_eq!(Reply::decode(winner.apply(WallMs(100_000_000), command)).unwrap(), expected);
                 }
             }
             prop_assert_eq!(retained(&winner), want.clone());
