@@ -147,6 +147,37 @@ async fn the_log_level_is_read_and_changed_by_those_who_may() {
     assert_eq!(logs.filter(), "info");
 }
 
+/// Many clients read the response only after they have sent the whole request.
+#[tokio::test]
+async fn a_refusal_reaches_a_client_that_is_still_sending_its_body() {
+    let (server, body) = (Server::start(None, None).await, vec![b'x'; 8 << 20]);
+    for (extra, expected) in [(String::new(), "405"), (format!("X: {}\r\n", "y".repeat(9000)), "431")] {
+        let mut stream = server.connect().await;
+        let head = format!("POST /ready HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n{extra}\r\n", body.len());
+        stream.write_all(head.as_bytes()).await.unwrap();
+        stream.peek(&mut [0]).await.unwrap();
+        stream.write_all(&body).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert_eq!(status(&response), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_client_cannot_send_for_ever() {
+    let server = Server::start(None, None).await;
+    let mut stream = server.connect().await;
+    // The kernel would delay small writes by the real clock.
+    stream.set_nodelay(true).unwrap();
+    stream.write_all(b"POST /ready HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n").await.unwrap();
+    let sending = async {
+        while stream.write_all(b"x").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), sending).await.unwrap();
+}
+
 #[tokio::test]
 async fn giant_heads_are_refused() {
     let server = Server::start(None, None).await;

@@ -9,7 +9,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use std::cell::RefCell;
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -46,6 +46,8 @@ const LAST_RESPONSE_AFTER: Duration = Duration::from_secs(30);
 const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("timeout=8");
 /// Time for HTTP responses in progress to finish when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for which a client may go on sending after the last response.
+const LINGER: Duration = Duration::from_secs(5);
 /// Interval between two warnings that no connection can be accepted.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Maximum size of the request line and the headers together, in bytes. This is the smallest buffer that hyper accepts.
@@ -187,10 +189,20 @@ async fn secure(mut stream: TcpStream, encrypt: Encrypt) -> io::Result<Option<Bo
     let body = "{\"error\":\"this port accepts only TLS: use https:// instead of http://\"}\n";
     let head = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\nConnection: close";
     stream.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
-    stream.shutdown().await?;
-    // If the request were not read, the system would reset the connection, and the client might not receive the error.
-    tokio::io::copy(&mut stream.take(MAX_HEAD as u64), &mut tokio::io::sink()).await?;
+    linger(&mut stream).await;
     Ok(None)
+}
+
+/// Ends the output to a client, and discards its input until it closes the connection, for at most [`LINGER`].
+///
+/// A request may be refused before its body has arrived. Input on a closed socket makes the system reset the
+/// connection, and the client would then see that error instead of the response (RFC 9112 §9.6).
+async fn linger(stream: &mut impl Stream) {
+    let discard = async {
+        stream.shutdown().await?;
+        tokio::io::copy(stream, &mut tokio::io::sink()).await
+    };
+    drop(timeout(LINGER, discard).await);
 }
 
 async fn connection(
@@ -201,7 +213,7 @@ async fn connection(
     place: Place,
     shutdown: CancellationToken,
 ) {
-    let stream: Box<dyn Stream> = match encrypt {
+    let mut stream: Box<dyn Stream> = match encrypt {
         None => Box::new(stream),
         Some(encrypt) => match timeout(HEADER_TIMEOUT, secure(stream, encrypt)).await {
             Ok(Ok(Some(stream))) => stream,
@@ -210,13 +222,32 @@ async fn connection(
             Err(_) => return,
         },
     };
+    // The connection keeps its place while it lingers.
+    let place = Mutex::new(place);
+    let Some(ended) = exchange(&mut stream, peer, router, &place, &shutdown).await else { return };
+    if let Err(error) = &ended {
+        tracing::debug!(%peer, %error, "connection of an HTTP client failed");
+    }
+    if !ended.is_err_and(|error| error.is_timeout()) {
+        shutdown.run_until_cancelled(linger(&mut stream)).await;
+    }
+}
+
+/// Responds to the requests of a connection until it ends. Returns `None` if a response has taken too long.
+async fn exchange(
+    stream: &mut Box<dyn Stream>,
+    peer: SocketAddr,
+    router: Router,
+    place: &Mutex<Place>,
+    shutdown: &CancellationToken,
+) -> Option<hyper::Result<()>> {
     let router = TowerToHyperService::new(router);
-    let (place, begin, long) = (RefCell::new(place), Instant::now(), LongResponse::default());
+    let (begin, long) = (Instant::now(), LongResponse::default());
     let permission = long.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
         request.extensions_mut().insert(permission.clone());
-        let answer = place.borrow_mut().admits(request.uri().path()).then(|| router.call(request));
+        let answer = place.lock().admits(request.uri().path()).then(|| router.call(request));
         async move {
             let Some(answer) = answer else { return Ok(busy()) };
             let mut response = answer.await?;
@@ -248,12 +279,10 @@ async fn connection(
                 match timeout(CONNECTION_TIMEOUT, connection.as_mut()).await {
                     Ok(ended) => break ended,
                     Err(_) if long.has_gone_on() => {}
-                    Err(_) => return,
+                    Err(_) => return None,
                 }
             }
         }
     };
-    if let Err(error) = ended {
-        tracing::debug!(%peer, %error, "connection of an HTTP client failed");
-    }
+    Some(ended)
 }
