@@ -9,8 +9,10 @@
 //!
 //! A voter waits 2 s for a silent member, or 60 s if all voters that answer have crashed. After a power cut, two nodes
 //! can't tell a third that is lost from one that was recovered meanwhile and starts late: their disks are the same,
-//! their clocks may be wrong, and evicting the third does not help, because its data would win. Voters that were shut
-//! down normally are given up only with `--force`, so they need not wait.
+//! their clocks may be wrong, and evicting the third does not help, because its data would win. Nor does an empty node
+//! with the third's name or address: the recovered group may have moved on to nodes that neither of them has met, or
+//! the third's volume may only be unmounted. Voters that were shut down normally are given up only with `--force`, so
+//! they need not wait.
 //!
 //! If the old majority has worked since before the time in the new epoch, the recovery was a mistake, and is archived
 //! instead. Interruptions of less than 20 s don't count. The old leader first asks its majority again, because it may
