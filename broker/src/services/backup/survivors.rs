@@ -43,44 +43,53 @@ fn own_replicas(node: &Node, host: &Host) -> Vec<SessionReplica> {
         .collect()
 }
 
-/// Chooses the most advanced replica of each range. Returns the ranges to read on each node, and those without a
-/// replica. Among equals, the last one in `replicas` wins.
-fn choose(
-    ranges: impl Iterator<Item = u64>,
-    replicas: &[(NodeId, SessionReplica)],
-) -> (BTreeMap<NodeId, Vec<u64>>, Vec<u64>) {
+/// Response of a node to the request for its replicas.
+struct Listing {
+    node: NodeId,
+    /// `None` if the request has failed.
+    replicas: Option<Vec<SessionReplica>>,
+    /// Whether the node responds to other calls.
+    runs: bool,
+}
+
+/// Ranges to read on each node, and those without a replica.
+type Choice = (BTreeMap<NodeId, Vec<u64>>, Vec<u64>);
+
+/// Chooses the most advanced replica of each range. Among equals, the last one in `listings` wins.
+///
+/// # Errors
+/// Returns a running node that has not listed its replicas, if it may have the only one of a range.
+fn choose(ranges: impl Iterator<Item = u64>, listings: &[Listing]) -> Result<Choice, NodeId> {
     let (mut chosen, mut missing) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
     for range in ranges {
-        let candidates = replicas.iter().filter(|(_, replica)| replica.range == range);
+        let replicas = listings.iter().flat_map(|it| it.replicas.iter().flatten().map(|replica| (it.node, replica)));
+        let candidates = replicas.filter(|(_, replica)| replica.range == range);
         match candidates.max_by_key(|(_, replica)| (replica.epoch, replica.works, replica.applied)) {
-            Some((node, _)) => chosen.entry(*node).or_default().push(range),
+            Some((node, _)) => chosen.entry(node).or_default().push(range),
             None => missing.push(range),
         }
     }
-    (chosen, missing)
+    match listings.iter().find(|it| it.runs && it.replicas.is_none()) {
+        Some(unlisted) if !missing.is_empty() => Err(unlisted.node),
+        _ => Ok((chosen, missing)),
+    }
 }
 
 impl Source {
-    /// Returns the replicas of the sessions on all nodes that respond, those on this node last. Also returns the
-    /// name of a node that responds but does not list its replicas, if there is one.
-    async fn reachable_replicas(&self) -> (Vec<(NodeId, SessionReplica)>, Option<String>) {
-        let (mut found, mut unlisted) = (Vec::new(), None);
+    /// Asks all live nodes for their replicas of the sessions. This node comes last.
+    async fn listings(&self) -> Vec<Listing> {
+        let mut listings = Vec::new();
         if let Some(membership) = &self.membership {
             let members = membership.cluster.members().borrow().clone();
             let asked = members.live_peers().map(async |member| {
-                (member, peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await)
+                let replicas = peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await.ok();
+                Listing { node: member.run.node, replicas, runs: member.rpc == Some(true) }
             });
-            for (member, replicas) in join_all(asked).await {
-                match replicas {
-                    Ok(replicas) => found.push((member.run.node, replicas)),
-                    Err(_) if member.rpc == Some(true) => unlisted = Some(membership.status.name_of(member.run.node)),
-                    Err(_) => {}
-                }
-            }
+            listings = join_all(asked).await;
         }
-        found.push((self.node.run.node, own_replicas(&self.node, &self.host)));
-        let replicas = found.into_iter().flat_map(|(node, replicas)| replicas.into_iter().map(move |it| (node, it)));
-        (replicas.collect(), unlisted)
+        let replicas = Some(own_replicas(&self.node, &self.host));
+        listings.push(Listing { node: self.node.run.node, replicas, runs: true });
+        listings
     }
 
     /// Like [`Source::try_run`], without quorum. Returns false if a node could not open the replicas chosen for it.
@@ -91,14 +100,14 @@ impl Source {
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
         let division = node.inbox.division().ok_or_else(|| failed("this node has found no replica of the sessions"))?;
-        let (replicas, unlisted) = self.runtime.block_on(self.reachable_replicas());
-        let (mut chosen, missing_ranges) = choose(division.ranges(), &replicas);
-        if let Some(name) = unlisted.filter(|_| !missing_ranges.is_empty()) {
-            return Err(failed(format!(
+        let listings = self.runtime.block_on(self.listings());
+        let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
+            let name = self.membership.as_ref().map_or_else(|| unlisted.to_string(), |it| it.status.name_of(unlisted));
+            failed(format!(
                 "node {name} may have sessions that no other node has, but it is starting or runs release 0.3.0 or \
                  older; upgrade it, or stop it to make a backup without these sessions"
-            )));
-        }
+            ))
+        })?;
         let own = chosen.remove(&node.run.node).unwrap_or_default();
         let opening = Elsewhere::open_replicas(self.membership.as_ref(), &id, self.with_streams, chosen);
         let Some(elsewhere) = self.runtime.block_on(opening) else { return Ok(false) };
@@ -127,11 +136,25 @@ impl Source {
 mod tests {
     use super::*;
 
+    /// Returns the listing of a node with these ranges, epochs and applied indexes.
+    fn listing(node: u64, replicas: &[(u64, u64, u64)]) -> Listing {
+        let replica = |&(range, epoch, applied)| SessionReplica { range, epoch, works: true, applied };
+        Listing { node: NodeId(node), replicas: Some(replicas.iter().map(replica).collect()), runs: true }
+    }
+
     #[test]
     fn each_range_is_read_from_the_most_advanced_replica_of_its_latest_epoch() {
-        let on = |node, range, epoch, applied| (NodeId(node), SessionReplica { range, epoch, works: true, applied });
-        let replicas = [on(1, 8, 1, 90), on(2, 8, 1, 80), on(1, 9, 1, 90), on(2, 9, 2, 5), on(1, 0, 1, 7)];
+        let listings = [listing(1, &[(8, 1, 90), (9, 1, 90), (0, 1, 7)]), listing(2, &[(8, 1, 80), (9, 2, 5)])];
         let chosen = BTreeMap::from([(NodeId(1), vec![8]), (NodeId(2), vec![9])]);
-        assert_eq!(choose(8..=10, &replicas), (chosen, vec![10]));
+        assert_eq!(choose(8..=10, &listings), Ok((chosen, vec![10])));
+    }
+
+    #[test]
+    fn no_range_is_omitted_while_a_running_node_has_not_listed_its_replicas() {
+        let listings = |runs| [Listing { node: NodeId(2), replicas: None, runs }, listing(1, &[(8, 1, 90)])];
+        let chosen = || BTreeMap::from([(NodeId(1), vec![8])]);
+        assert_eq!(choose(8..=9, &listings(true)), Err(NodeId(2)));
+        assert_eq!(choose(8..=8, &listings(true)), Ok((chosen(), Vec::new())), "no range is missing");
+        assert_eq!(choose(8..=9, &listings(false)), Ok((chosen(), vec![9])), "the node is unreachable");
     }
 }
