@@ -47,6 +47,16 @@ mod tests {
     }
 
     #[test]
+    fn each_command_in_the_remedy_for_a_condition_is_complete() {
+        let marked = management::Condition::ALL.iter().flat_map(|it| it.row().remedy.split('`').skip(1).step_by(2));
+        let lines: Vec<_> = marked.filter(|text| text.starts_with("hermod ")).collect();
+        assert!(!lines.is_empty());
+        for line in lines {
+            command::Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+
+    #[test]
     fn arguments_do_not_contradict_each_other() {
         Program::command().debug_assert();
     }

@@ -212,7 +212,7 @@ conditions! {
     Promoting "promoting" =>
         row("region", Critical, Cluster, "this node accepts no clients until the promotion of a region is complete")
         .blocks(&[Ready, Connect, Publish, Will])
-        .remedy("If `hermod region promote` has ended, repeat it");
+        .remedy("If `hermod region promote REGION` has ended, repeat it");
     NoLease "no_lease" => row(
             "standby region",
             Critical,
