@@ -15,6 +15,7 @@ mod outlets;
 pub(crate) mod peers;
 mod rebalance;
 pub(crate) mod receivers;
+mod stalls;
 pub(crate) mod standby;
 pub(crate) mod streams;
 mod sys_topics;
@@ -92,6 +93,7 @@ impl Services {
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));
         service("history", stop, Arc::clone(&history).run(own(), stopped()));
         service("queue watch", stop, losses::watch_queues(own(), stopped()));
+        service("stall watch", stop, stalls::run(own(), stopped()));
         let drain = Arc::new(Drain::new(own(), Arc::clone(host), membership.cloned()));
         let rebalance = Arc::new(Rebalance::new(own(), membership.cloned()));
         if let Some(membership) = membership {

@@ -252,6 +252,9 @@ conditions! {
     DiskFilling "disk_filling" => row("disk", Warning, Node, "the disk is nearly full (diskAlarmPercent)")
         .remedy(FREE_SPACE)
         .alert("HermodDiskFills");
+    CommitsStalled "commits_stalled" =>
+        row("messages", Critical, Node, "publishers on this node have waited 10 s without any message being stored")
+        .remedy("Check the CPU load, disks and network of all nodes. Publish less, or give the nodes more resources");
     CertificateExpired "certificate_expired" => row("certificate", Critical, Node, "a certificate has expired")
         .remedy(RENEW)
         .alert("HermodCertificateEnded");

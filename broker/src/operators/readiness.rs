@@ -115,7 +115,10 @@ impl Ready {
             return alarms;
         }
         alarms.extend(self.node.conditions.alarms());
-        alarms.extend(self.of_storage(&stats));
+        let of_storage = self.of_storage(&stats);
+        // These alarms name the cause of a stall.
+        alarms.retain(|alarm| alarm.condition() != Condition::CommitsStalled || of_storage.is_empty());
+        alarms.extend(of_storage);
         if self.limit.is_full() {
             let cause = format!("this node has {} connections and takes no more", self.limit.max());
             alarms.push(Condition::Full.because(cause));

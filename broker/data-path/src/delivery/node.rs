@@ -27,7 +27,7 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::Settings;
 use retain_store::RetainStore;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use telemetry::Metrics;
 use tokio::sync::oneshot;
@@ -214,6 +214,8 @@ impl Node {
 pub struct OpenPublishes {
     messages: AtomicUsize,
     bytes: AtomicUsize,
+    /// Whether a store has decided on a message since the last call of [`Self::is_stalled`].
+    has_progress: AtomicBool,
 }
 
 impl OpenPublishes {
@@ -230,6 +232,19 @@ impl OpenPublishes {
     pub(crate) fn leave(&self, bytes: usize) {
         self.messages.fetch_sub(1, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that a store has accepted or rejected a message, rather than being too busy for it.
+    pub(crate) fn record_progress(&self) {
+        // All shards share the flag, so they write it only when it changes.
+        if !self.has_progress.load(Ordering::Relaxed) {
+            self.has_progress.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether messages wait, and none has made progress since the last call.
+    pub(crate) fn is_stalled(&self) -> bool {
+        !self.has_progress.swap(false, Ordering::Relaxed) && self.messages.load(Ordering::Relaxed) > 0
     }
 
     #[cfg(any(test, feature = "testing"))]

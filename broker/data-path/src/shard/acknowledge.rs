@@ -96,6 +96,9 @@ impl Shard {
                 let is_retained = outcome.is_retained && message.retain;
                 self.trace_stored(&conn.borrow().identity.tenant.id, &message, outcome.inboxes, is_retained);
             }
+            if outcome.for_publisher != BUSY {
+                self.node.open.record_progress();
+            }
             self.node.open.leave(bytes);
             if let Some(load) = load {
                 drop(load);
