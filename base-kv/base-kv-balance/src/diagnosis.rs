@@ -39,6 +39,8 @@ pub struct RangeHealth {
     pub leader: Option<(ReplicaId, NodeId)>,
     /// The voters of the range, each with its node.
     pub voters: BTreeMap<ReplicaId, NodeId>,
+    /// Number of voters that a majority of the nodes wants for the range.
+    pub wanted_voters: usize,
     /// The learners of the range, each with its node.
     pub learners: BTreeMap<ReplicaId, NodeId>,
     /// Number of voters that work and, as far as the leader knows, have caught up.
@@ -213,6 +215,7 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
     }
     let (live, needed) = (view.voters.len() - missing.len(), quorum(view.voters.len()));
     let in_sync = view.voters.len() - not_in_sync.len();
+    let wanted_voters = agreed_voters(landscape, &[view], wanted as usize);
 
     // A new replica learns its voters from the leader. Before that, nothing shows that they are lost.
     if live < needed && !view.voters.is_empty() {
@@ -236,11 +239,7 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
             problem(ProblemKind::UnderReplicated { in_sync, voters: view.voters.len(), missing: not_in_sync });
         }
         let there = landscape.nodes.iter().filter(|(id, node)| is_alive(node) && !is_standby(landscape, **id)).count();
-        let wanted = agreed_voters(landscape, &[view], wanted as usize).min(if there == 2 {
-            2
-        } else {
-            there - usize::from(there % 2 == 0 && there > 0)
-        });
+        let wanted = wanted_voters.min(if there == 2 { 2 } else { there - usize::from(there % 2 == 0 && there > 0) });
         if view.voters.len() < wanted {
             problem(ProblemKind::TooFewVoters { voters: view.voters.len(), wanted });
         }
@@ -264,6 +263,7 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
         range,
         leader,
         voters: view.voters.clone(),
+        wanted_voters,
         learners: view.learners.clone(),
         in_sync,
         lag,

@@ -370,6 +370,7 @@ mod tests {
             range: RangeId { id: 0, lineage: 7, epoch: 1 },
             leader: None,
             voters: (1..=3).map(|node| (node.into(), NodeId(node))).collect(),
+            wanted_voters: 3,
             learners: BTreeMap::new(),
             in_sync: 2,
             lag: BTreeMap::new(),

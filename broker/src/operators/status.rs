@@ -227,6 +227,7 @@ impl Nodes {
                 available: is_available(range, &diagnosis),
                 leader: range.leader.map(|(_, node)| node.to_string()),
                 voters: replicas(&range.voters),
+                wanted_voters: Some(range.wanted_voters),
                 learners: replicas(&range.learners),
                 in_sync: range.in_sync,
                 tolerates: range.tolerates,

@@ -4,7 +4,7 @@ use super::{Access, Node, escape, output, read};
 use crate::CliError;
 use crate::node::find;
 use clap::Args;
-use management::model::{Health, Member, NodeList};
+use management::model::{Health, Member, NodeList, Range};
 use management::words::{count, list};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -14,8 +14,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// Time without progress after which `hermod drain` gives up.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
-/// Time for which too few nodes must be left before `hermod drain` says so. While a vote moves, a range may briefly
-/// have an additional voter or no leader.
+/// Time for which too few nodes must be left before `hermod drain` says so.
 const SETTLES_WITHIN: Duration = Duration::from_secs(5);
 
 /// Check whether a node can be stopped safely
@@ -157,10 +156,13 @@ impl DrainArgs {
                 return Ok(true);
             }
             let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining).count();
-            let has_takers = health.ranges.iter().all(|range| staying > range.voters().0 / 2 && range.is_available);
+            let has_nodes = health.ranges.iter().all(|range| can_form_quorum(staying, range));
+            let has_takers = has_nodes && health.ranges.iter().all(|range| range.is_available);
+            // While leaderships move, one range after the other may be without a leader.
+            let patience = if has_nodes { PROGRESS_WITHIN } else { SETTLES_WITHIN };
             if has_takers {
                 hopeful = Instant::now();
-            } else if hopeful.elapsed() >= SETTLES_WITHIN {
+            } else if hopeful.elapsed() >= patience {
                 output::line(format_args!(
                     "node {name} is drained, but don't stop it: {}. Start more nodes, end the maintenance of another \
                      one, or lower the number of voters with `hermod balancer set ReplicaCntBalancer votersPerRange=N`",
@@ -178,6 +180,12 @@ impl DrainArgs {
     }
 }
 
+/// Returns whether this many nodes suffice for the quorum of a range, once it has no more voters than it should. While
+/// a vote moves, the range has an additional voter.
+fn can_form_quorum(nodes: usize, range: &Range) -> bool {
+    nodes > range.voters().0.min(range.wanted_voters.unwrap_or(usize::MAX)) / 2
+}
+
 /// Returns the number of clients of a node, and the stores whose Raft leader the node is.
 fn left(api: &Node, node: &Member) -> Result<(u64, Vec<String>), CliError> {
     let nodes: NodeList = read(api.get("/api/v1/nodes")?)?;
@@ -185,4 +193,19 @@ fn left(api: &Node, node: &Member) -> Result<(u64, Vec<String>), CliError> {
     found
         .map(|it| (it.clients, it.leads))
         .ok_or_else(|| CliError::NotFound(format!("node {} no longer answers", node.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use management::model::Copy;
+
+    #[test]
+    fn a_vote_that_is_moving_does_not_count_as_a_lack_of_nodes() {
+        let two_voters = |wanted_voters| Range { copies: vec![Copy::default(); 2], wanted_voters, ..Range::default() };
+        assert_eq!(
+            [Some(1), Some(3), None].map(|wanted| can_form_quorum(1, &two_voters(wanted))),
+            [true, false, false]
+        );
+    }
 }

@@ -90,6 +90,9 @@ pub struct Range {
     pub range: String,
     /// Whether the range can store data at the moment.
     pub is_available: bool,
+    /// Number of voters that the balancers aim for. Nodes of release 0.3.0 don't report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wanted_voters: Option<usize>,
     /// Copies of the range.
     pub copies: Vec<Copy>,
 }

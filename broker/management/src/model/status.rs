@@ -64,6 +64,7 @@ impl From<ClusterStatus> for Health {
                 store: store.to_owned(),
                 range: range.range.clone(),
                 is_available: range.available,
+                wanted_voters: range.wanted_voters,
                 copies: voters.chain(range.learners.iter().map(|learner| copy(learner, "learner"))).collect(),
             }
         };
@@ -136,6 +137,9 @@ pub struct RangeStatus {
     pub epoch: u64,
     /// Whether the range can store data now.
     pub available: bool,
+    /// Number of voters that the balancers aim for. Nodes of release 0.3.0 don't report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wanted_voters: Option<usize>,
     /// Id of the node that leads the range.
     pub leader: Option<String>,
     /// Replicas with a vote.
