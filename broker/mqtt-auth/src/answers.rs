@@ -56,6 +56,17 @@ pub struct Verdict {
     pub valid_for: Option<Duration>,
 }
 
+/// Result of a question to the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ruling {
+    /// The client may do what it wants.
+    Allowed,
+    /// The client must not do it.
+    Denied,
+    /// The service has failed, so the client must not do it now.
+    Undecided,
+}
+
 /// Service that decides what clients may do.
 #[async_trait]
 pub trait Ask: Send + Sync + 'static {
@@ -83,7 +94,7 @@ type Question = [u64; 2];
 
 #[derive(Clone, Copy)]
 struct Known {
-    allow: bool,
+    ruling: Ruling,
     /// Time of the answer; `None` if the service has never answered this question.
     answered: Option<Instant>,
     ends: Instant,
@@ -121,19 +132,19 @@ impl Answers {
 
     /// Returns whether a client may do something, if the answer is known. Asks the service again in the background if
     /// the answer ends soon.
-    pub fn known(self: &Arc<Self>, client: &Principal, action: &Action) -> Option<bool> {
+    pub fn known(self: &Arc<Self>, client: &Principal, action: &Action) -> Option<Ruling> {
         let question = self.question(client, action);
-        let (allow, is_due) = self.look(question)?;
+        let (ruling, is_due) = self.look(question)?;
         if is_due {
             let (answers, client, action) = (Arc::clone(self), client.clone(), action.clone());
             base_task::isolated("permission request")
                 .spawn(async move { answers.ask_service(question, &client, &action).await });
         }
-        Some(allow)
+        Some(ruling)
     }
 
     /// Returns the valid answer to a question, and whether it has to be renewed by the caller.
-    fn look(&self, question: Question) -> Option<(bool, bool)> {
+    fn look(&self, question: Question) -> Option<(Ruling, bool)> {
         let now = Instant::now();
         let mut all = self.known.lock();
         let known = all.get_mut(&question).filter(|known| now < known.ends)?;
@@ -141,46 +152,51 @@ impl Answers {
         if is_due {
             known.renews = now + TRY_EVERY;
         }
-        Some((known.allow, is_due))
+        Some((known.ruling, is_due))
     }
 
     /// Returns whether a client may do something. Asks the service if the answer is not known.
     pub async fn ask(&self, client: &Principal, action: &Action) -> bool {
+        self.decide(client, action).await == Ruling::Allowed
+    }
+
+    /// Like [`Self::ask`], but tells a denial from a failure of the service.
+    pub async fn decide(&self, client: &Principal, action: &Action) -> Ruling {
         let question = self.question(client, action);
         let line = Arc::clone(self.open.lock().entry(question).or_default());
         let turn = Turn { answers: self, question, line };
         let _alone = turn.line.lock().await;
         match self.look(question) {
-            Some((allow, _)) => allow,
+            Some((ruling, _)) => ruling,
             None => self.ask_service(question, client, action).await,
         }
     }
 
     /// Like [`Self::ask`], but returns true only if the service itself has denied the action, not if it has failed.
     pub async fn denies(&self, client: &Principal, action: &Action) -> bool {
-        let is_denial = |known: &Known| !known.allow && known.answered.is_some();
-        !self.ask(client, action).await && self.known.lock().get(&self.question(client, action)).is_some_and(is_denial)
+        self.decide(client, action).await == Ruling::Denied
     }
 
-    async fn ask_service(&self, question: Question, client: &Principal, action: &Action) -> bool {
+    async fn ask_service(&self, question: Question, client: &Principal, action: &Action) -> Ruling {
         let answer = timeout(DEADLINE, self.service.ask(&client.tenant, client.user.as_ref(), action)).await;
         let now = Instant::now();
         let mut all = self.known.lock();
         let known = if let Ok(Ok(Verdict { allow, valid_for })) = answer {
             let valid_for = valid_for.unwrap_or(KEEP).min(KEEP_MAX);
-            Known { allow, answered: Some(now), ends: now + valid_for, renews: now + valid_for * 3 / 4 }
+            let ruling = if allow { Ruling::Allowed } else { Ruling::Denied };
+            Known { ruling, answered: Some(now), ends: now + valid_for, renews: now + valid_for * 3 / 4 }
         } else {
             let old = all.get(&question).copied();
             match old.and_then(|old| Some((old, old.answered? + HOLD))) {
                 Some((old, ends)) if now < ends => Known { ends, renews: now + TRY_EVERY, ..old },
-                _ => Known { allow: false, answered: None, ends: now + DENY, renews: now + DENY },
+                _ => Known { ruling: Ruling::Undecided, answered: None, ends: now + DENY, renews: now + DENY },
             }
         };
         if all.len() >= KNOWN_MAX && !all.contains_key(&question) {
             make_room(&mut all, now);
         }
         all.insert(question, known);
-        known.allow
+        known.ruling
     }
 }
 
@@ -254,7 +270,7 @@ mod tests {
         assert!(!answers.ask(&clients[0], &b).await && answers.open.lock().is_empty());
         for _ in 0..10 {
             tokio::time::sleep(Duration::from_secs(50)).await;
-            assert_eq!(answers.known(&clients[1], &a), Some(true));
+            assert_eq!(answers.known(&clients[1], &a), Some(Ruling::Allowed));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(service.asked.load(Ordering::Relaxed), 12);
@@ -263,7 +279,7 @@ mod tests {
     #[test]
     fn a_full_list_keeps_half_of_its_answers_and_is_not_full_again_soon() {
         let now = Instant::now();
-        let known = |ends| Known { allow: true, answered: Some(now), ends, renews: ends };
+        let known = |ends| Known { ruling: Ruling::Allowed, answered: Some(now), ends, renews: ends };
         let answer = |number: usize| ([number as u64; 2], known(if number < 9 { now } else { now + KEEP }));
         let mut all: HashMap<Question, Known> = (0..KNOWN_MAX).map(answer).collect();
         make_room(&mut all, now);
@@ -278,9 +294,13 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(100)).await;
         assert!(answers.ask(&client("c"), &to("a")).await, "the old answer has ended, but there is no new one");
         assert!(!answers.ask(&client("c"), &to("a/b")).await);
-        assert_eq!(answers.known(&client("c"), &to("a/b")), Some(false), "equal questions are denied at once");
+        assert_eq!(
+            answers.known(&client("c"), &to("a/b")),
+            Some(Ruling::Undecided),
+            "equal questions are denied at once"
+        );
         tokio::time::sleep(Duration::from_secs(400)).await;
-        assert_eq!(answers.known(&client("c"), &to("a")), Some(true));
+        assert_eq!(answers.known(&client("c"), &to("a")), Some(Ruling::Allowed));
         tokio::time::sleep(Duration::from_secs(101)).await;
         assert_eq!(answers.known(&client("c"), &to("a")), None);
         assert!(!answers.ask(&client("c"), &to("a")).await, "ten minutes after the last answer");

@@ -45,7 +45,7 @@ pub use access::{
     Access, AccessConfig, AccessDigests, AccessError, Anonymous, Attempt, ClusterRules, Explanation, ListenerAccess,
 };
 pub use acl::AclError;
-pub use answers::{Action, Answers, Ask, Verdict};
+pub use answers::{Action, Answers, Ask, Ruling, Verdict};
 pub use cluster_users::{Account, ClusterUsers, UserSource, UsersUnavailable};
 pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;

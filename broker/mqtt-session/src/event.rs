@@ -132,6 +132,10 @@ pub enum PublishOutcome {
     DiskIsFull,
     /// The tenant has no room for the message now. Like [`Self::DiskIsFull`], with another reason string.
     TenantIsFull,
+    /// The authorization service has not decided whether the client may publish the message. Like [`Self::Refused`]
+    /// with [`ReasonCode::NotAuthorized`], but a 5.0 client is advised to retry. An older bridge is disconnected, so
+    /// that it keeps the message.
+    Undecided,
 }
 
 /// Outcome for one topic filter of a SUBSCRIBE.

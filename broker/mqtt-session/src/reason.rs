@@ -94,12 +94,12 @@ impl Fault {
     }
 }
 
-/// Advice in a PUBACK or PUBREC with the code Quota exceeded, which alone doesn't say whether the shortage may pass.
+/// Advice in a PUBACK or PUBREC whose reason code alone doesn't say whether the cause may pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// A disk or a tenant has no room now.
+    /// A disk, a tenant or the queues have no room now, or the authorization service is unavailable.
     Later,
-    /// The queues of all receivers are full, or there are too many retained messages.
+    /// The message is too large.
     Never,
 }
 
@@ -121,19 +121,16 @@ impl Retry {
     /// Reads the advice of an acknowledgement. Returns `None` if it has none, as with other brokers.
     #[must_use]
     pub fn of(properties: &ReasonProperties) -> Option<Self> {
-        let given =
-            [Self::Later, Self::Never].into_iter().find(|it| properties.user_properties.contains(&it.property()));
-        given.or_else(|| Self::of_older_node(properties.reason_string.as_deref()?))
-    }
-
-    /// Recognizes the reason strings of nodes before release 0.4.0, which send no user property.
-    fn of_older_node(text: &str) -> Option<Self> {
-        if text.ends_with(DISK_IS_FULL) { Some(Self::Later) } else { (text == NOBODY_GETS_IT).then_some(Self::Never) }
+        [Self::Later, Self::Never].into_iter().find(|it| properties.user_properties.contains(&it.property()))
     }
 }
 
-/// Reason string with [`Retry::Never`]. Bridges before release 0.4.0 recognize it, so it never changes.
+/// Reason string for a message that exceeds a limit of the queues or of the retained messages. Bridges before release
+/// 0.4.0 recognize it, so it never changes.
 pub const NOBODY_GETS_IT: &str = "a limit for waiting or retained messages is reached, and nobody gets this message";
+
+/// Reason string for [`PublishOutcome::Undecided`].
+pub(crate) const UNDECIDED: &str = "the authorization service is unavailable: send the message again later";
 
 /// Reason string with [`Retry::Later`] for a full disk. Bridges before release 0.4.0 recognize it, so it never changes.
 pub const DISK_IS_FULL: &str = "a disk of the broker is full: send the message again later";
@@ -151,9 +148,11 @@ pub(crate) enum AckState {
     /// The client gets a PUBACK or PUBREC with this code.
     Ack(ReasonCode),
     /// The client gets a PUBACK or PUBREC with the code Quota exceeded and the reason [`NOBODY_GETS_IT`].
-    NobodyGetsIt,
+    NobodyGetsIt(Retry),
     /// The same with the reason [`TENANT_IS_FULL`].
     TenantIsFull,
+    /// The client gets a PUBACK or PUBREC with the code Not authorized and the reason [`UNDECIDED`].
+    Undecided,
     /// The client gets no acknowledgement for the PUBLISH.
     Silent,
 }
@@ -165,9 +164,11 @@ pub(crate) fn published(is_v5: bool, outcome: PublishOutcome) -> AckState {
     match (outcome, is_v5) {
         (PublishOutcome::Accepted { receivers: 0 }, true) => AckState::Ack(ReasonCode::NoMatchingSubscribers),
         (PublishOutcome::Accepted { .. }, _) => AckState::Ack(ReasonCode::Success),
-        (PublishOutcome::Refused(ReasonCode::QuotaExceeded), true) => AckState::NobodyGetsIt,
+        (PublishOutcome::Refused(ReasonCode::QuotaExceeded), true) => AckState::NobodyGetsIt(Retry::Later),
+        (PublishOutcome::Refused(ReasonCode::PacketTooLarge), true) => AckState::NobodyGetsIt(Retry::Never),
+        (PublishOutcome::Undecided, true) => AckState::Undecided,
         (PublishOutcome::Refused(reason) | PublishOutcome::Failed(reason), true) => AckState::Ack(in_pub_ack(reason)),
-        (PublishOutcome::Refused(_), false) => AckState::Ack(ReasonCode::Success),
+        (PublishOutcome::Refused(_) | PublishOutcome::Undecided, false) => AckState::Ack(ReasonCode::Success),
         (PublishOutcome::TenantIsFull, true) => AckState::TenantIsFull,
         (PublishOutcome::DiskIsFull, true) => AckState::Ack(ReasonCode::QuotaExceeded),
         (PublishOutcome::Failed(_) | PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull, false) => {

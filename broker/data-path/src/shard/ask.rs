@@ -8,7 +8,7 @@ use super::{Moment, Shard};
 use crate::tenants::Tenant;
 use base_types::{Message, SubscriptionFilter, WallMs};
 use futures_util::future::join_all;
-use mqtt_auth::{Action, Principal};
+use mqtt_auth::{Action, Principal, Ruling};
 use mqtt_session::{OpId, SubscribeEntry};
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -70,19 +70,19 @@ impl Conn {
 
     /// Returns whether the client may publish a message, or `None` if a service has to be asked. A message also has to
     /// wait for earlier ones.
-    pub(super) fn may_publish(&self, message: &Message) -> Option<bool> {
-        let Some(client) = &self.identity.principal else { return Some(false) };
+    pub(super) fn may_publish(&self, message: &Message) -> Option<Ruling> {
+        let Some(client) = &self.identity.principal else { return Some(Ruling::Denied) };
         if self.is_asking() {
             return None;
         }
-        client.answers().map_or(Some(true), |answers| answers.known(client, &publishing(message)))
+        client.answers().map_or(Some(Ruling::Allowed), |answers| answers.known(client, &publishing(message)))
     }
 }
 
 /// Asks the service that decides about a client, if there is one. Access rules have allowed the actions already.
-pub(super) async fn ask(client: &Principal, actions: &[Action]) -> Vec<bool> {
-    let Some(answers) = client.answers() else { return vec![true; actions.len()] };
-    join_all(actions.iter().map(|action| answers.ask(client, action))).await
+pub(super) async fn ask(client: &Principal, actions: &[Action]) -> Vec<Ruling> {
+    let Some(answers) = client.answers() else { return vec![Ruling::Allowed; actions.len()] };
+    join_all(actions.iter().map(|action| answers.decide(client, action))).await
 }
 
 impl Shard {
@@ -107,7 +107,7 @@ impl Shard {
                 first.map(Asked::actions).zip(conn.identity.principal.clone())
             };
             let Some((actions, client)) = next else { break };
-            let mut allowed = ask(&client, &actions).await;
+            let rulings = ask(&client, &actions).await;
             let tenant = self.tenant_to_recount(&conn.borrow());
             let recount = match tenant {
                 Some(tenant) => Some(self.node.other_nodes.recount(&tenant, &client.client).await),
@@ -116,8 +116,9 @@ impl Shard {
             let at = self.moment();
             let request = conn.borrow_mut().rare().asking.requests.pop_front();
             match request {
-                Some(Asked::Publish(published)) => self.publish_decided(conn, at, published, &allowed),
+                Some(Asked::Publish(published)) => self.publish_decided(conn, at, published, &rulings),
                 Some(Asked::Subscribe(op, entries)) => {
+                    let mut allowed: Vec<_> = rulings.iter().map(|ruling| *ruling == Ruling::Allowed).collect();
                     let (mut conn, rights) = (conn.borrow_mut(), allowed.split_off(entries.len()));
                     let of_streams =
                         allowed.iter_mut().zip(&entries).filter(|(_, entry)| stream_right(entry).is_some());
@@ -150,12 +151,18 @@ impl Shard {
         self.needs_recount(conn, entries).then(|| Arc::clone(&conn.identity.tenant))
     }
 
-    fn publish_decided(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, published: Published, allowed: &[bool]) {
+    fn publish_decided(
+        self: &Rc<Self>,
+        conn: &Rc<RefCell<Conn>>,
+        at: Moment,
+        published: Published,
+        rulings: &[Ruling],
+    ) {
         let is_connected = conn.borrow().is_open() && conn.borrow().session.is_connected();
         // Without its session, a message with QoS 1 or 2 can't be acknowledged, so the client sends it again.
         if is_connected || published.op.is_none() {
-            let is_allowed = published.is_allowed && allowed.iter().all(|allowed| *allowed);
-            self.route(conn, at, vec![Published { is_allowed, ..published }]);
+            let ruling = rulings.first().copied().filter(|_| published.is_allowed()).unwrap_or(Ruling::Denied);
+            self.route(conn, at, vec![Published { ruling, ..published }]);
         }
     }
 }
@@ -170,7 +177,8 @@ mod tests {
         Access, AccessConfig, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights, UserName,
         Verdict,
     };
-    use mqtt_codec::{Packet, Version};
+    use mqtt_codec::{Packet, ReasonCode, Version};
+    use mqtt_session::Retry;
     use retain_store::RetainConfig;
     use tokio::sync::Semaphore;
 
@@ -197,6 +205,30 @@ mod tests {
         async fn login(&self, _: &ConnectInfo) -> Answer {
             let user = UserName::new("user").unwrap();
             Answer::Accept(Grant { rights: Rights::Ask(Arc::clone(&self.0)), ..Grant::to(user) })
+        }
+    }
+
+    struct Down;
+
+    #[async_trait]
+    impl Ask for Down {
+        async fn ask(&self, _: &TenantId, _: Option<&UserName>, _: &Action) -> Result<Verdict, ProviderError> {
+            Err("status 503".into())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_message_that_the_service_cannot_decide_is_refused_with_the_advice_to_retry() {
+        let access = Access::open(AccessConfig::default()).unwrap();
+        let access = access.with_providers([Arc::new(Everybody(Arc::new(Answers::new(Down)))) as _]);
+        let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        // The second refusal comes from the cache.
+        for _ in 0..2 {
+            let answer = publisher.publish(publish("t", "x", QoS::AtLeastOnce, 1)).await;
+            let Some(Packet::PubAck(ack)) = answer else { panic!("{answer:?}") };
+            let retry = ack.properties.and_then(|properties| Retry::of(&properties));
+            assert_eq!((ack.reason_code, retry), (ReasonCode::NotAuthorized, Some(Retry::Later)));
         }
     }
 

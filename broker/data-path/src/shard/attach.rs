@@ -121,7 +121,7 @@ impl Shard {
         };
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
-            let may_have_will = ask(&client, &[will]).await == [true];
+            let may_have_will = ask(&client, &[will]).await == [mqtt_auth::Ruling::Allowed];
             shard.take_session_later(me, id, request, may_have_will, None);
         });
         Vec::new()

@@ -18,6 +18,7 @@ use crate::tenants::backlog::weight;
 use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{Chain, ClientKey, Message, NodeId, PacketId, TenantId};
 use inbox_api::SessionVersion;
+use mqtt_auth::Ruling;
 use mqtt_codec::{ReasonCode, Version};
 use mqtt_session::{OpId, PublishOutcome};
 use std::cell::{RefCell, RefMut};
@@ -35,7 +36,13 @@ pub(super) struct Published {
     /// Packet id of a QoS 2 message, which must be stored with the client's session to recognize a repetition.
     pub(super) inbound: Option<PacketId>,
     /// Whether the client is allowed to publish this message.
-    pub(super) is_allowed: bool,
+    pub(super) ruling: Ruling,
+}
+
+impl Published {
+    pub(super) fn is_allowed(&self) -> bool {
+        self.ruling == Ruling::Allowed
+    }
 }
 
 /// Messages of one client that are being committed, or that wait until this node has confirmed that it knows all
@@ -137,7 +144,7 @@ impl Shard {
         let count = published.len();
         batch.receivers.begin_batch(count > 1);
         for published in published {
-            if published.is_allowed {
+            if published.is_allowed() {
                 self.publish(&mut batch, published);
             } else {
                 self.refuse_publish(&mut batch, &published);
@@ -192,7 +199,10 @@ impl Shard {
             self.node.events.denied.add(&client, action, 1, message.topic.as_str());
         }
         if let Some(op) = published.op {
-            batch.done.push((op, PublishOutcome::Refused(ReasonCode::NotAuthorized)));
+            let denied = PublishOutcome::Refused(ReasonCode::NotAuthorized);
+            batch
+                .done
+                .push((op, if published.ruling == Ruling::Undecided { PublishOutcome::Undecided } else { denied }));
         }
     }
 

@@ -8,6 +8,7 @@ use super::write::OUTBOX_HIGH;
 use super::{Moment, Shard};
 use crate::records::counters;
 use crate::records::refusals::Reason;
+use mqtt_auth::Ruling;
 use mqtt_codec::Packet;
 use mqtt_session::{Action, CloseReason, Delivery, Event};
 use std::collections::VecDeque;
@@ -86,8 +87,8 @@ impl Shard {
                         let permissions = conn.identity.permissions(&self.node.access);
                         let is_allowed = permissions.may_publish(&message.topic, message.qos, message.retain);
                         let decided = conn.may_publish(&message);
-                        let is_allowed = is_allowed && decided.unwrap_or(true);
-                        let next = Published { op, message, inbound, is_allowed };
+                        let ruling = if is_allowed { decided.unwrap_or(Ruling::Allowed) } else { Ruling::Denied };
+                        let next = Published { op, message, inbound, ruling };
                         match decided {
                             Some(_) => published.push(next),
                             None => self.ask_first(conn, Asked::Publish(next)),

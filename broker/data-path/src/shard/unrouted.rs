@@ -51,7 +51,7 @@ impl Shard {
         let must_ask = self.must_ask_owner(&conn_ref);
         let is_stored = |message: &Message| message.qos > QoS::AtMostOnce;
         let is_first = !conn_ref.has_unrouted();
-        if is_first && !published.iter().any(|next| next.is_allowed && (must_ask || is_stored(&next.message))) {
+        if is_first && !published.iter().any(|next| next.is_allowed() && (must_ask || is_stored(&next.message))) {
             return;
         }
         let (me, unrouted) = (conn_ref.me, &mut conn_ref.rare().publishing.unrouted);
@@ -60,7 +60,7 @@ impl Shard {
             let waits = must_ask
                 || is_stored(message)
                 || unrouted.iter().any(|(_, earlier)| earlier.message.topic == message.topic);
-            if !next.is_allowed || !waits {
+            if !next.is_allowed() || !waits {
                 published.push(next);
             } else if next.op.is_some() || unrouted.len() < UNROUTED_MAX {
                 // QoS 1 and 2 are limited by what the client may have unacknowledged. QoS 0 has no such limit.

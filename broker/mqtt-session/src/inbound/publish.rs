@@ -1,7 +1,9 @@
 //! Handles PUBLISH and PUBREL from the client (5.0 §3.3, §4.3).
 
 use super::{AliasesIn, EarlierUse, PendingAck, Rate, Waiting};
-use crate::reason::{self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, Retry, TENANT_IS_FULL};
+use crate::reason::{
+    self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, Retry, TENANT_IS_FULL, UNDECIDED,
+};
 use crate::session::{Phase, Session};
 use crate::{Action, OpId, PublishOutcome};
 use base_types::{Message, PacketId, QoS, TopicName, WallMs};
@@ -171,7 +173,9 @@ impl Session {
         let settled = match outcome {
             // The message was accepted the first time, when the client was allowed to publish it. The client must get a
             // success code, or it would use the packet identifier for another message.
-            PublishOutcome::Refused(ReasonCode::NotAuthorized) if answer.earlier == EarlierUse::Stored => {
+            PublishOutcome::Refused(ReasonCode::NotAuthorized) | PublishOutcome::Undecided
+                if answer.earlier == EarlierUse::Stored =>
+            {
                 AckState::Ack(ReasonCode::Success)
             }
             _ => reason::published(is_v5, outcome),
@@ -182,6 +186,7 @@ impl Session {
             PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull => {
                 (answer.earlier == EarlierUse::Stored).then_some(ReasonCode::QuotaExceeded)
             }
+            PublishOutcome::Undecided => (self.is_bridge && !is_v5).then_some(ReasonCode::ServerBusy),
             PublishOutcome::Accepted { .. } | PublishOutcome::Refused(_) => None,
         };
         if let Some(reason) = failure {
@@ -201,6 +206,10 @@ impl Session {
     }
 
     fn over_quota(&self, id: PacketId, why: &'static str, retry: Retry) -> Ack {
+        self.advised(id, ReasonCode::QuotaExceeded, why, retry)
+    }
+
+    fn advised(&self, id: PacketId, code: ReasonCode, why: &'static str, retry: Retry) -> Ack {
         /// Upper bound for the bytes of the packet besides the reason string.
         const OVERHEAD: usize = 40;
         let mut properties = self.explanation(why.into());
@@ -208,7 +217,7 @@ impl Session {
         if let Some(properties) = properties.as_mut().filter(|_| fits) {
             properties.user_properties.push(retry.property());
         }
-        Ack { properties, ..Ack::new(id, ReasonCode::QuotaExceeded) }
+        Ack { properties, ..Ack::new(id, code) }
     }
 
     /// Acknowledges PUBLISHes in the order in which they arrived, up to the first one whose outcome is not known yet.
@@ -219,7 +228,8 @@ impl Session {
                 AckState::Waiting | AckState::Silent => None,
                 AckState::Ack(ReasonCode::QuotaExceeded) => Some(self.over_quota(id, DISK_IS_FULL, Retry::Later)),
                 AckState::Ack(code) => Some(Ack::new(id, code)),
-                AckState::NobodyGetsIt => Some(self.over_quota(id, NOBODY_GETS_IT, Retry::Never)),
+                AckState::NobodyGetsIt(retry) => Some(self.over_quota(id, NOBODY_GETS_IT, retry)),
+                AckState::Undecided => Some(self.advised(id, ReasonCode::NotAuthorized, UNDECIDED, Retry::Later)),
                 AckState::TenantIsFull => Some(self.over_quota(id, TENANT_IS_FULL, Retry::Later)),
             };
             if let Some(ack) = ack {

@@ -117,7 +117,7 @@ fn a_refused_qos_2_message_frees_its_id() {
     op_of(&rig.packet(Packet::Publish(publish(QoS::ExactlyOnce, 5))));
 }
 
-/// Both have the same reason code, but only the disk may soon take the message.
+/// Both have the same reason code, and both get room again.
 #[test]
 fn a_publisher_can_tell_full_queues_from_a_full_disk() {
     let answer = |outcome: fn(ReasonCode) -> PublishOutcome, wants_reasons: Option<bool>| {
@@ -136,11 +136,34 @@ fn a_publisher_can_tell_full_queues_from_a_full_disk() {
         }
     };
     for wants_reasons in [None, Some(true)] {
-        assert_eq!(answer(PublishOutcome::Refused, wants_reasons), Some((NOBODY_GETS_IT.into(), Some(Retry::Never))));
+        assert_eq!(answer(PublishOutcome::Refused, wants_reasons), Some((NOBODY_GETS_IT.into(), Some(Retry::Later))));
         assert_eq!(answer(PublishOutcome::Failed, wants_reasons), Some((DISK_IS_FULL.into(), Some(Retry::Later))));
     }
     // The client wants no reason strings in PUBACK [MQTT-3.1.2-29].
     assert_eq!(answer(PublishOutcome::Refused, Some(false)), None);
+}
+
+#[test]
+fn a_publisher_learns_whether_a_refusal_is_final() {
+    for (outcome, code, retry) in [
+        (PublishOutcome::Refused(ReasonCode::NotAuthorized), ReasonCode::NotAuthorized, None),
+        (PublishOutcome::Undecided, ReasonCode::NotAuthorized, Some(Retry::Later)),
+        (PublishOutcome::Refused(ReasonCode::PacketTooLarge), ReasonCode::QuotaExceeded, Some(Retry::Never)),
+    ] {
+        let mut rig = Rig::transient(Version::V5);
+        let op = op_of(&rig.packet(Packet::Publish(publish(QoS::AtLeastOnce, 1))));
+        let Some(Packet::PubAck(ack)) = done(&mut rig, op, outcome).pop() else { panic!("no PUBACK") };
+        assert_eq!((ack.reason_code, ack.properties.and_then(|it| Retry::of(&it))), (code, retry));
+    }
+}
+
+#[test]
+fn an_older_bridge_gets_no_puback_while_the_authorization_service_is_unavailable() {
+    for is_bridge in [false, true] {
+        let mut rig = Rig::transient_with(Version::V4, Settings::default(), |connect| connect.is_bridge = is_bridge);
+        let op = op_of(&rig.packet(Packet::Publish(publish(QoS::AtLeastOnce, 1))));
+        assert_eq!(done(&mut rig, op, PublishOutcome::Undecided).is_empty(), is_bridge);
+    }
 }
 
 #[test]
