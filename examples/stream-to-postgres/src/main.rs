@@ -48,7 +48,10 @@ fn main() -> ExitCode {
 
 fn work(database: &str, subscription: &str, node: &str) -> Result<Infallible> {
     let mut database = postgres::Client::connect(database, NoTls)?;
-    database.batch_execute(CREATE)?;
+    // Even with IF NOT EXISTS, PostgreSQL refuses the statement to a user who must not create tables.
+    if database.query_one("SELECT to_regclass('messages') IS NULL", &[])?.try_get(0)? {
+        database.batch_execute(CREATE)?;
+    }
 
     let (host, port) = node.rsplit_once(':').ok_or("a node is given as HOST:PORT")?;
     // The broker chooses a client id.
@@ -78,7 +81,9 @@ fn receive(connection: &mut Connection) -> Result<Vec<Publish>> {
             Some(Event::Incoming(Packet::SubAck(answer))) => {
                 if !matches!(answer.return_codes[..], [SubscribeReasonCode::Success(_)]) {
                     let why = answer.properties.and_then(|properties| properties.reason_string).unwrap_or_default();
-                    return Err(format!("the broker has refused the subscription: {why}").into());
+                    return Err(
+                        format!("the broker has refused the subscription: {:?} {why}", answer.return_codes).into()
+                    );
                 }
             }
             Some(_) => {}

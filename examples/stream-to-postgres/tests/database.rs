@@ -140,20 +140,55 @@ fn each_message_is_written_once_although_worker_database_and_node_are_killed() -
     database.expect(1000)
 }
 
+/// Returns the first code block of the manual in a language.
+fn block(language: &str) -> &'static str {
+    MANUAL.split("```").find_map(|block| block.strip_prefix(language)).unwrap_or_default()
+}
+
+/// Creates the table of the manual, and returns the address for a user who may only insert into it.
+fn restricted_user(database: &Database) -> io::Result<String> {
+    for statement in [
+        block("sql"),
+        "CREATE USER worker",
+        "GRANT INSERT ON messages TO worker",
+        "REVOKE CREATE ON SCHEMA public FROM PUBLIC",
+    ] {
+        database.query(statement).map_err(io::Error::other)?;
+    }
+    Ok(database.address().replace("user=postgres", "user=worker dbname=postgres"))
+}
+
 #[test]
-fn the_python_of_the_manual_writes_each_message_once() -> io::Result<()> {
+fn the_worker_reports_a_missing_stream_and_needs_no_right_to_create_tables() -> io::Result<()> {
+    if lacks(&[Program::PostgreSql]) {
+        return Ok(());
+    }
+    let (database, node) = (Database::create()?, Node::start_default()?);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_stream-to-postgres"));
+    command.args([&restricted_user(&database)?, "$share/stream:t:db/#", &node.mqtt().to_string()]);
+    let worker = Daemon::spawn(&mut command, &node.scratch().join("worker.log"))?;
+    wait_until("the worker has failed", LIMIT, || Ok(worker.log().contains('\n')))?;
+    assert!(worker.log().contains("refused the subscription"), "{}", worker.log());
+    assert!(node.run(&["stream", "create", "t", "dev/#"])?.0);
+    publish(node.mqtt(), 0..50)?;
+    database.expect(50)
+}
+
+#[test]
+fn the_python_of_the_manual_fails_without_its_stream_and_writes_each_message_once() -> io::Result<()> {
     if lacks(&[Program::PostgreSql, Program::Python]) {
         return Ok(());
     }
-    let block = |language: &str| MANUAL.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
     let (database, node) = (Database::create()?, Node::start_default()?);
-    database.query(block("sql")).unwrap();
-    assert!(node.run(&["stream", "create", "telemetry", "dev/#"])?.0);
     let program = node.scratch().join("worker.py");
     fs::write(&program, block("python").replace("1883", &node.mqtt().port().to_string()))?;
     let mut command = Command::new(python());
-    let _worker =
-        Daemon::spawn(command.arg(program).env("DATABASE_URL", database.address()), &node.scratch().join("log"))?;
+    command.arg(program).env("DATABASE_URL", restricted_user(&database)?);
+    let mut early = Daemon::spawn(&mut command, &node.scratch().join("early.log"))?;
+    assert!(!early.wait(LIMIT)?.success() && early.log().contains("subscription refused"), "{}", early.log());
+
+    assert!(node.run(&["stream", "create", "telemetry", "dev/#"])?.0);
+    let _worker = Daemon::spawn(&mut command, &node.scratch().join("log"))?;
     publish(node.mqtt(), 0..50)?;
     database.expect(50)?;
     assert!(node.run(&["stream", "seek", "telemetry", "db", "--to", "first"])?.0);
