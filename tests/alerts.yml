@@ -194,7 +194,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: Full queues or streams drop messages that their publishers take for delivered
+              summary: Full queues, streams or bridges drop messages that their publishers take for delivered
               description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
       - { eval_time: 14m, alertname: HermodStrangersOnClusterPort, exp_alerts: [] }
 
@@ -259,6 +259,9 @@ tests:
       - { series: 'hermod_connects_refused_total{cause="password", instance="a"}', values: "0+45x80" }
       - { series: 'process_open_fds{instance="a"}', values: "950x80" }
       - { series: 'process_max_fds{instance="a"}', values: "1000x80" }
+      - { series: 'hermod_ready{instance="a"}', values: "1x80" }
+      - { series: 'process_open_fds{job="other", instance="a"}', values: "950x80" }
+      - { series: 'process_max_fds{job="other", instance="a"}', values: "1000x80" }
       - { series: 'process_open_fds{instance="b"}', values: "850x80" }
       - { series: 'process_max_fds{instance="b"}', values: "1000x80" }
       - { series: 'hermod_cluster_refused_total{cause="secret", instance="a"}', values: "0+1x80" }

@@ -114,10 +114,10 @@ groups:
           description: "`hermod status` says what to do, and `hermod top` names the client."
 
       - alert: HermodAcknowledgedMessagesDropped
-        expr: sum(increase(hermod_messages_dropped_total{cause=~"queue_full|queue_full_oldest|queue_full_newest|stream_retention"}[5m])) > 0
+        expr: sum(increase(hermod_messages_dropped_total{cause=~"queue_full|queue_full_oldest|queue_full_newest|stream_retention|bridge_left_out"}[5m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Full queues or streams drop messages that their publishers take for delivered"
+          summary: "Full queues, streams or bridges drop messages that their publishers take for delivered"
           description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
 
       - alert: HermodStreamGroupBehind
@@ -153,7 +153,7 @@ groups:
           description: "`hermod events --kind refused` names the clients."
 
       - alert: HermodFilesRunOut
-        expr: process_open_fds / process_max_fds > 0.9
+        expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) hermod_ready
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -2,8 +2,9 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Peer, Program, free_port, lacks, wait_until};
 use serde_json::Value;
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 use tempfile::TempDir;
@@ -158,5 +159,75 @@ fn a_bridge_that_stays_disconnected_is_a_problem_in_the_metrics_but_not_of_the_c
     let is_it = |line: &str| line.starts_with("hermod_problem{") && line.ends_with("condition=\"bridge_down\"} 1");
     wait_until("the metrics name the problem", LIMIT, || Ok(hall.get("/metrics")?.1.lines().any(is_it)))?;
     assert!(!hall.run(&["status"])?.0 && hall.run(&["status", "--cluster-only"])?.0);
+    Ok(())
+}
+
+/// Waits until a node has a condition of its only bridge, and until `hermod bridges` explains it.
+fn until_warning(node: &Node, condition: &str, text: &str) -> io::Result<()> {
+    let is_it = |line: &str| line.starts_with("hermod_problem{") && line.contains(condition);
+    wait_until(condition, LIMIT, || Ok(node.get("/metrics")?.1.lines().any(is_it)))?;
+    wait_until(text, LIMIT, || Ok(node.run(&["bridges"])?.1.contains(text)))
+}
+
+#[test]
+fn a_bridge_to_its_own_node_stops_the_loop_and_raises_an_alarm() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let file = node.scratch().join("bridge.yml");
+    fs::write(
+        &file,
+        format!("{{remote: {{url: 'mqtt://{}', maxMessagesPerSec: 500}}, topics: [{{topic: a}}]}}", node.mqtt()),
+    )?;
+    let (is_done, why) = node.run(&["bridges", "set", "self", &file.to_string_lossy()])?;
+    assert!(is_done, "{why}");
+    let metric = |name: &str| node.metric(&format!("hermod_bridge_{name}{{tenant=\"default\",bridge=\"self\"}}"));
+    wait_until("the bridge is connected", LIMIT, || Ok(metric("up").is_ok_and(|up| up == 1.0)))?;
+    Client::connect(node.mqtt(), &Connect::clean(Level::V5, "sensor"))?.publish("a", "x", 1, false)?;
+    until_warning(&node, "bridge_loop", "connected, but forwarded messages come back in a loop")?;
+    wait_until("the queue is empty", LIMIT, || Ok(metric("waiting_messages")? == 0.0))?;
+    assert_eq!(node.metric("hermod_messages_dropped_total{cause=\"bridge_left_out\"}")?, 1.0);
+    Ok(())
+}
+
+#[test]
+fn overlapping_topics_double_no_message_and_a_restart_of_mosquitto_is_a_lost_session() -> io::Result<()> {
+    if lacks(&[Program::Mosquitto]) {
+        return Ok(());
+    }
+    let port = free_port()?;
+    let start = || Peer::mosquitto(Path::new("/usr/sbin/mosquitto"), &format!("listener {port} 127.0.0.1"));
+    let topics = "[{topic: a/+/c, direction: both}, {topic: 'a/b/#', direction: both}]";
+    let top = format!("bridges: {{centre: {{remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: {topics}}}}}\n");
+    let (centre, hall) = (start()?, Node::start(NodeSetup { top, ..NodeSetup::default() })?);
+    wait_until("the bridge is connected", LIMIT, || Ok(hall.run(&["bridges"])?.1.ends_with(" connected\n")))?;
+    for (from, to) in [(centre.mqtt(), hall.mqtt()), (hall.mqtt(), centre.mqtt())] {
+        let mut reader = Client::connect(to, &Connect::clean(Level::V5, "reader"))?;
+        reader.subscribe("a/#", 1)?;
+        let mut sensor = Client::connect(from, &Connect::clean(Level::V5, "sensor"))?;
+        let sent = ["1", "1", "2"].map(|payload| ("a/b/c".to_owned(), payload.to_owned()));
+        sent.iter().try_for_each(|(topic, payload)| sensor.publish(topic, payload, 1, false).map(drop))?;
+        assert_eq!(reader.messages(3)?, sent);
+    }
+    drop(centre);
+    let _centre = start()?;
+    until_warning(&hall, "bridge_session_lost", "connected, but the remote broker lost its session")
+}
+
+#[test]
+fn config_check_reads_the_files_of_a_bridge() -> io::Result<()> {
+    let scratch = TempDir::new()?;
+    let file = scratch.path().join("node.yml");
+    for key in ["passwordFile", "trustCertsFile"] {
+        let remote = format!("{{url: 'mqtts://127.0.0.1', {key}: {}}}", scratch.path().join("missing").display());
+        fs::write(
+            &file,
+            format!("allowAnonymous: true\nbridges: {{centre: {{remote: {remote}, topics: [{{topic: a}}]}}}}"),
+        )?;
+        let output = std::process::Command::new(hermod_tests::hermod()?)
+            .args(["config", "check", "--config"])
+            .arg(&file)
+            .output()?;
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && text.contains("bridges.centre: ") && text.contains("missing"), "{text}");
+    }
     Ok(())
 }

@@ -11,12 +11,16 @@ use std::time::Duration;
 /// Time limit for a test that hangs.
 const LIMIT: Duration = Duration::from_secs(300);
 
+const NO_BRIDGE: &str = "the node has no bridge";
 const NO_CLUSTER: &str = "the node has no cluster";
 const MOMENTARY: &str = "commands wait only for moments while the disk keeps up";
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 28] = [
+const ZERO: [(&str, &str); 31] = [
+    ("hermod_bridge_lag_seconds", NO_BRIDGE),
+    ("hermod_bridge_up", NO_BRIDGE),
+    ("hermod_bridge_waiting_messages", NO_BRIDGE),
     ("hermod_certificate_alarm", "the node has no certificate"),
     ("hermod_cluster_nodes", NO_CLUSTER),
     ("hermod_cluster_packets_total", NO_CLUSTER),

@@ -33,8 +33,8 @@ pub fn run_bridge(args: &BridgeArgs) -> Result<(), CliError> {
     let bridge = Bridge::between(BridgeFile::read(&args.file).map_err(CliError::Bridge)?, |report| match report {
         Report::Connected(text) => output::note(text),
         Report::Lost { why, pause } => output::note(format_args!("{why}; trying again in {} s", pause.as_secs())),
-        Report::Warning(text) | Report::LeftOut(Some(text)) => output::warn(text),
-        Report::LeftOut(None) => {}
+        Report::Blocked(text) | Report::Warning(text) | Report::LeftOut(Some(text)) => output::warn(text),
+        Report::LeftOut(None) | Report::Incident(_) => {}
     });
     runtime()?.block_on(async {
         let listen = |kind| signal(kind).map_err(CliError::io("cannot wait for signals"));

@@ -130,6 +130,7 @@ impl LoginArgs {
             trusted: self.cafile.clone(),
             identity: self.cert.clone().zip(self.key.clone()),
             accepts_legacy: false,
+            alpn: None,
         });
         let password = match (&self.pw, &self.password_file) {
             (Some(password), _) => Some(Bytes::from(password.clone())),

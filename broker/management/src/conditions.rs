@@ -320,8 +320,15 @@ conditions! {
     ChangesPending "changes_pending" =>
         row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
         .remedy("They are committed once there is a quorum. If their node is lost before that, repeat them");
-    BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is not connected, so it passes no messages on")
+    BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is disconnected or blocked, so messages don't pass")
         .remedy("`hermod bridges` shows the cause");
+    BridgeBehind "bridge_behind" => row("bridges", Warning, Clients, "messages have waited in a bridge for over 5 minutes")
+        .remedy("`hermod bridges` names it. Check the network, the remote broker's limits and maxMessagesPerSec");
+    BridgeSessionLost "bridge_session_lost" =>
+        row("bridges", Warning, Clients, "a remote broker has lost the session of a bridge, with its incoming messages")
+        .remedy("`hermod bridges` names it. Check that broker's persistence, and its limits for sessions");
+    BridgeLoop "bridge_loop" => row("bridges", Warning, Clients, "a bridge receives messages that it has already forwarded")
+        .remedy("`hermod bridges` names it. Change its topics, or those of the bridge that sends them back");
 
     RegionState "region_state" => row("region", Note, Cluster, "the cluster has an active region");
     Recovered "recovered" => row("recovery", Note, Cluster, "a range was recovered within the last day")

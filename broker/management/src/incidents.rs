@@ -364,15 +364,25 @@ pub fn advice_for_absent(client: &str, tenant: Option<&str>) -> String {
 #[must_use]
 pub fn advice_for_loss(event: &Event) -> String {
     match event.is_offline {
+        _ if client_of(event).starts_with(base_types::ClientId::BRIDGE)
+            && cause_of(event).starts_with("queue_full") =>
+        {
+            FOR_BRIDGE.to_owned()
+        }
         true => advice_for_absent(client_of(event), event.tenant.as_deref()),
         false => advice(cause_of(event)).to_owned(),
     }
 }
 
+/// Advice for the full queue of a bridge.
+const FOR_BRIDGE: &str =
+    "`hermod bridges` shows why the bridge is behind. Raise its queueBytes to outlast longer outages.";
+
 /// Returns advice for a queue that fills up.
 #[must_use]
 pub fn advice_for_queue(queue: &WaitingQueue) -> String {
     match queue.is_connected {
+        _ if queue.client_id.starts_with(base_types::ClientId::BRIDGE) => FOR_BRIDGE.to_owned(),
         true => advice("queue_full").to_owned(),
         false => advice_for_absent(&queue.client_id, queue.tenant.as_deref()),
     }

@@ -1,28 +1,26 @@
-//! Keeps the connections of a bridge to both brokers, and lets the messages pass.
+//! Runs a bridge: joins its two connections and its two directions, and reports its state.
 
 use crate::broker::{Broker, connect};
+use crate::catch_up::CatchUp;
 use crate::file::{BridgeFile, Definition, Topics};
-use crate::way::Way;
-use base_types::{ClientId, QoS};
-use mqtt_client::{Client, ClientError, Incoming, Options};
-use mqtt_codec::{ConnAck, ReasonCode, Version};
+use crate::link::{Dial, Event, Link, connect_with_first};
+use crate::way::{Destination, Way};
+use base_types::QoS;
+use mqtt_client::{Client, ClientError, Incoming};
+use mqtt_codec::{ConnAck, Version};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::UnixStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until};
 
 /// A boxed future is compiled in this crate, and not in the unoptimized ones that await it in the `quick` profile.
-type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Time before the first new attempt to connect. It doubles with each attempt, up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Longest time between two attempts to connect.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Longest time between two attempts of a bridge in a node.
 const PAUSE_IN_NODE_MAX: Duration = Duration::from_secs(4);
-/// Time limit for sending a DISCONNECT.
-const DISCONNECT: Duration = Duration::from_secs(1);
 
 /// Time for which a broker must keep the session of the bridge, in seconds. A shorter one causes a warning.
 const SESSION_MIN: u32 = 3600;
@@ -45,10 +43,23 @@ pub enum Report {
         /// Time until the next attempt.
         pause: Duration,
     },
+    /// Both brokers are connected, but messages or subscriptions are held up. The bridge keeps trying.
+    Blocked(String),
     /// Messages are lost, or can be lost.
     Warning(String),
     /// One message is not passed on. The text is missing if many such messages would fill the log.
     LeftOut(Option<String>),
+    /// Something has happened that needs an operator. Another report has the details.
+    Incident(Incident),
+}
+
+/// Event that needs an operator, although messages pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Incident {
+    /// The remote broker has lost the session of the bridge, with the messages that waited in it.
+    SessionLost,
+    /// A message that the bridge had passed on has come back.
+    Loop,
 }
 
 pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
@@ -72,191 +83,237 @@ pub enum BridgeError {
     },
 }
 
-/// Connections to the local and the remote broker.
-type Clients = [Client; 2];
+/// One of the two brokers.
+struct End {
+    link: Link,
+    destination: Destination,
+    /// Whether the bridge asks the broker to keep its session.
+    is_persistent: bool,
+}
 
-enum Local {
-    Broker(Box<Broker>),
-    /// The node in which the bridge runs, and the client id there.
-    Node(Pipe, ClientId),
+impl End {
+    fn of(broker: Broker, name: &str, is_local: bool, pause_max: Duration) -> Self {
+        let (urls, destination, is_persistent) = (broker.urls().to_vec(), broker.destination(), broker.is_persistent());
+        let name = name.to_owned();
+        let dial: Dial = Box::new(move |url| {
+            let mut attempts = broker.attempts(url, &name)?;
+            if is_local {
+                // One of the two brokers must know the option No Local, or messages could go in circles.
+                attempts.truncate(1);
+            }
+            Ok(Box::pin(connect_with_first(attempts)))
+        });
+        Self { link: Link::new(urls, dial, pause_max), destination, is_persistent }
+    }
 }
 
 /// Bridge between two brokers.
 pub struct Bridge {
     name: String,
-    local: Local,
-    remote: Broker,
-    has_both_directions: bool,
-    /// Number of the next URL of each broker.
-    next: [usize; 2],
-    /// Time until the next attempt to connect.
-    pause: Duration,
+    links: [Link; 2],
     /// Messages from each of the brokers to the other one.
     ways: [Way; 2],
+    is_persistent: [bool; 2],
+    has_both_directions: bool,
+    /// Whether incoming retained messages can replace local ones that the bridge sends.
+    shares_retained: bool,
+    catch_up: Option<CatchUp>,
+    /// Returns the number of messages that wait at the local broker, if it is known.
+    queued: Box<dyn Fn() -> Option<u64> + Send>,
+    /// Last [`Report::Connected`] or [`Report::Blocked`] since a connection was lost.
+    told: Option<Report>,
     report: Reporter,
 }
-
-/// Lost or refused connection to one of the two brokers.
-pub(crate) struct Lost {
-    /// Number of the broker: [`LOCAL`] or [`REMOTE`].
-    pub(crate) broker: usize,
-    pub(crate) error: ClientError,
-}
-
-/// Result of an attempt to connect. Another attempt is useless after the outer error.
-type Attempt<T> = Result<Result<T, Lost>, BridgeError>;
-
-/// Connection with its CONNACK, and whether the client has said that it is a bridge.
-type Greeted = (Client, ConnAck, bool);
 
 impl Bridge {
     /// Creates a bridge between the two brokers of a file.
     pub fn between(file: BridgeFile, report: impl Fn(Report) + Send + Sync + 'static) -> Self {
-        Self::new(file.name, Local::Broker(Box::new(file.local)), file.remote, &file.topics, Arc::new(report))
+        let BridgeFile { name, local, remote, topics } = file;
+        let ends = [End::of(local, &name, true, PAUSE_MAX), End::of(remote, &name, false, PAUSE_MAX)];
+        Self::new(name, ends, &topics, Arc::new(report))
     }
 
     /// Creates a bridge that runs in a node.
     pub fn in_node(definition: Definition, pipe: Pipe, report: impl Fn(Report) + Send + Sync + 'static) -> Self {
         let Definition { name, session, remote, topics, .. } = definition;
-        Self::new(name, Local::Node(pipe, session.client), remote, &topics, Arc::new(report))
+        let dial: Dial = Box::new(move |_| {
+            let (pipe, connect) = (pipe(), connect(session.client.as_str(), Version::V5, false));
+            Ok(Box::pin(async { Client::over(pipe?, connect).await.map(|(client, connack)| (client, connack, false)) }))
+        });
+        let link = Link::new(vec!["this node".to_owned()], dial, PAUSE_IN_NODE_MAX);
+        let local =
+            End { link, destination: Destination { retains: true, messages_per_sec: None }, is_persistent: true };
+        let remote = End::of(remote, &name, false, PAUSE_IN_NODE_MAX);
+        Self::new(name, [local, remote], &topics, Arc::new(report))
     }
 
-    fn new(name: String, local: Local, remote: Broker, topics: &Topics, report: Reporter) -> Self {
-        let way = |from, retains| Way::new(from, topics.passed_from(from == LOCAL), retains, Arc::clone(&report));
-        let local_retains = !matches!(&local, Local::Broker(local) if !local.takes_retained());
-        let (ways, has_both_directions) =
-            ([way(LOCAL, remote.takes_retained()), way(REMOTE, local_retains)], topics.has_both_directions());
-        Self { name, local, remote, has_both_directions, next: [0; 2], pause: PAUSE_MIN, ways, report }
+    fn new(name: String, [local, remote]: [End; 2], topics: &Topics, report: Reporter) -> Self {
+        let way =
+            |from, to: &End| Way::new(from, topics.passed_from(from == LOCAL), to.destination, Arc::clone(&report));
+        Self {
+            name,
+            ways: [way(LOCAL, &remote), way(REMOTE, &local)],
+            is_persistent: [local.is_persistent, remote.is_persistent],
+            has_both_directions: topics.has_both_directions(),
+            shares_retained: local.destination.retains && remote.destination.retains && topics.share_local_topics(),
+            links: [local.link, remote.link],
+            catch_up: None,
+            queued: Box::new(|| None),
+            told: None,
+            report,
+        }
     }
 
     /// Lets the bridge end those of the `subscriptions` of its local session that its topics no longer have.
     #[must_use]
     pub fn with_subscriptions(mut self, subscriptions: impl IntoIterator<Item = String>) -> Self {
-        self.ways[LOCAL].found_subscriptions(subscriptions);
+        self.ways[LOCAL].subscriptions.found(subscriptions);
         self
+    }
+
+    /// Lets the bridge look up the number of messages in its local session.
+    #[must_use]
+    pub fn with_queue_length(self, queued: impl Fn() -> Option<u64> + Send + 'static) -> Self {
+        Self { queued: Box::new(queued), ..self }
     }
 
     /// Passes messages on, and connects again after each failure, until `stop` completes.
     ///
     /// # Errors
     /// Fails if a file can't be used, or if another bridge with the same name has connected.
-    pub fn run(self, stop: Boxed<'_, ()>) -> Boxed<'_, Result<(), BridgeError>> {
-        Box::pin(self.run_until(stop))
+    pub fn run(mut self, stop: Boxed<'_, ()>) -> Boxed<'_, Result<(), BridgeError>> {
+        Box::pin(async move {
+            let ended = tokio::select! {
+                error = self.pass() => Err(error),
+                () = stop => Ok(()),
+            };
+            for link in self.links {
+                link.disconnect().await;
+            }
+            ended
+        })
     }
 
-    async fn run_until(mut self, mut stop: Boxed<'_, ()>) -> Result<(), BridgeError> {
+    async fn pass(&mut self) -> BridgeError {
         loop {
-            let began = Instant::now();
-            let connected = tokio::select! {
-                connected = self.connect() => connected?,
-                () = &mut stop => return Ok(()),
-            };
-            let lost = match connected {
-                Ok(mut clients) => {
-                    let ended = tokio::select! {
-                        lost = self.pass(&mut clients) => Some(lost),
-                        () = &mut stop => None,
-                    };
-                    // The connection that still works ends normally. The other one can't.
-                    for client in clients {
-                        let _ = timeout(DISCONNECT, client.disconnect()).await;
-                    }
-                    let Some(lost) = ended else { return Ok(()) };
-                    lost
+            let now = Instant::now();
+            let sent = self.send(now).await;
+            [LOCAL, REMOTE].into_iter().for_each(|broker| self.excuse(broker, now.elapsed()));
+            let event = match sent {
+                Ok(()) => {
+                    self.tell_state(now);
+                    self.wait(now).await
                 }
-                Err(lost) => lost,
+                Err((broker, error)) => Some((broker, Event::Lost(error))),
             };
-            if matches!(lost.error, ClientError::TakenOver) {
-                return Err(BridgeError::TakenOver { at: self.url(lost.broker).to_owned(), name: self.name });
-            }
-            if self.ways.iter().any(Way::has_passed) || began.elapsed() > PAUSE_MAX {
-                self.pause = PAUSE_MIN;
-            }
-            self.ways[lost.broker].reset();
-            if !self.ways[1 - lost.broker].lost_connection(&lost.error) {
-                tokio::select! {
-                    () = sleep(self.report_loss(&lost)) => {}
-                    () = &mut stop => return Ok(()),
+            match event {
+                Some((broker, Event::Connected(connack, is_bridge))) => self.connected(broker, &connack, is_bridge),
+                Some((broker, Event::Received(incoming))) => self.received(broker, incoming),
+                Some((broker, Event::Lost(ClientError::TakenOver))) => {
+                    return BridgeError::TakenOver { name: self.name.clone(), at: self.links[broker].url().to_owned() };
                 }
+                Some((broker, Event::Lost(error))) => self.lost(broker, &error),
+                Some((_, Event::Unusable(why))) => return BridgeError::Unusable(why),
+                None => {}
             }
         }
     }
 
-    /// Reports a lost or refused connection, and returns the time until the next attempt, which uses the next URL.
-    fn report_loss(&mut self, Lost { broker, error }: &Lost) -> Duration {
-        // The advice after the first semicolon is about the options of `hermod pub`.
-        let (error, pause) = (error.to_string(), self.pause);
-        let why = format!(
-            "{} broker at {}: {}",
-            NAMES[*broker],
-            self.url(*broker),
-            error.split("; ").next().unwrap_or_default()
-        );
-        (self.report)(Report::Lost { why, pause });
-        self.next[*broker] += 1;
-        self.pause = (pause * 2).min(if matches!(self.local, Local::Node(..)) { PAUSE_IN_NODE_MAX } else { PAUSE_MAX });
-        pause
-    }
-
-    /// Returns the URL of the broker that the next attempt uses.
-    fn url(&self, broker: usize) -> &str {
-        let urls = match &self.local {
-            _ if broker == REMOTE => self.remote.urls(),
-            Local::Broker(local) => local.urls(),
-            Local::Node(..) => return "this node",
-        };
-        urls.get(self.next[broker] % urls.len().max(1)).map_or("", String::as_str)
-    }
-
-    fn attempts(&self, number: usize, broker: &Broker) -> Result<Vec<Options>, BridgeError> {
-        broker.attempts(self.url(number), &self.name).map_err(BridgeError::Unusable)
-    }
-
-    /// Connects to both brokers. While the remote one can't be reached, the messages wait at the local one.
-    async fn connect(&mut self) -> Attempt<Clients> {
-        let mut attempts = match &self.local {
-            Local::Broker(local) => self.attempts(LOCAL, local)?,
-            Local::Node(pipe, id) => {
-                let (pipe, connect) = (pipe(), connect(id.as_str(), Version::V5, false));
-                return match async { Client::over(pipe?, connect).await }.await {
-                    Ok((client, connack)) => {
-                        self.ways[LOCAL].sender_connected(Version::V5, connack.session_present);
-                        self.wait_for_remote(client).await
-                    }
-                    Err(error) => Ok(Err(Lost { broker: LOCAL, error })),
-                };
+    /// Sends all packets that are due. An error comes with the number of its broker.
+    async fn send(&mut self, now: Instant) -> Result<(), (usize, ClientError)> {
+        // SUBSCRIBEs go first, because one that follows a suspect could take the blame for a closed connection.
+        for from in [LOCAL, REMOTE] {
+            let may_subscribe = from == LOCAL || self.has_caught_up(now);
+            if let Some(client) = self.links[from].client() {
+                let subscriptions = &mut self.ways[from].subscriptions;
+                subscriptions.check_deadline(now).map_err(|error| (from, error))?;
+                if may_subscribe {
+                    subscriptions.request(client, now).await.map_err(|error| (from, error))?;
+                }
             }
-        };
-        let remote = match dial(REMOTE, self.attempts(REMOTE, &self.remote)?).await? {
-            Ok(remote) => self.connected(REMOTE, remote),
-            Err(lost) => return Ok(Err(lost)),
-        };
-        // One of the two brokers must know the option No Local, or messages could go in circles.
-        attempts.truncate(1);
-        Ok(dial(LOCAL, attempts).await?.map(|local| [self.connected(LOCAL, local), remote]))
+        }
+        for (from, to) in [(LOCAL, REMOTE), (REMOTE, LOCAL)] {
+            let is_quiet = self.ways[to].subscriptions.is_quiet();
+            loop {
+                self.ways[from].acknowledge(self.links[from].client()).await.map_err(|error| (from, error))?;
+                let Some(client) = self.links[to].client() else { break };
+                if !self.ways[from].send(client, is_quiet, now).await.map_err(|error| (to, error))? {
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 
-    /// Connects to the remote broker as often as necessary. The bridge stays connected to its node meanwhile, so that
-    /// its session has the subscriptions from the start, and never expires.
-    async fn wait_for_remote(&mut self, mut local: Client) -> Attempt<Clients> {
-        let mut pause = Duration::ZERO;
-        loop {
-            let attempts = self.attempts(REMOTE, &self.remote)?;
-            let remote = tokio::select! {
-                remote = async { sleep(pause).await; dial(REMOTE, attempts).await } => remote?,
-                Err(lost) = self.ways[LOCAL].collect(&mut local) => return Ok(Err(lost)),
-            };
-            match remote {
-                Ok(remote) => return Ok(Ok([local, self.connected(REMOTE, remote)])),
-                Err(lost) => pause = self.report_loss(&lost),
+    /// Returns whether the bridge may subscribe at the remote broker; see [`CatchUp`].
+    fn has_caught_up(&mut self, now: Instant) -> bool {
+        let is_held = self.shares_retained && self.ways[REMOTE].subscriptions.would_replay(now);
+        let progress = self.ways[LOCAL].progress();
+        if !is_held || self.links[LOCAL].client().is_none() {
+            self.catch_up = None;
+            return !is_held;
+        }
+        self.catch_up.get_or_insert_with(|| CatchUp::begin(now, progress)).is_done(now, progress, &self.queued)
+    }
+
+    /// Extends the deadlines for the responses of a broker by a time in which the bridge did not read from it.
+    fn excuse(&mut self, broker: usize, time: Duration) {
+        self.ways[broker].subscriptions.excuse(time);
+        self.ways[1 - broker].excuse(time);
+    }
+
+    /// Waits for an event of a broker, or until a timer after `now` is due.
+    async fn wait(&mut self, now: Instant) -> Option<(usize, Event)> {
+        let timers = self.ways.iter().flat_map(Way::timers).chain(self.links.iter().filter_map(Link::trusted_from));
+        let timer = timers.chain(self.catch_up.as_ref().map(CatchUp::look_at)).filter(|at| *at > now).min();
+        let [local, remote] = &mut self.links;
+        let attends_remote = match remote.client() {
+            // Before MQTT 5.0, a broker may send any number of messages that are not acknowledged.
+            Some(client) => client.version() == Version::V5 || !self.ways[REMOTE].is_full(),
+            // A node that has lost the local session must not take the remote one from the node that has it now.
+            None => local.client().is_some(),
+        };
+        let event = tokio::select! {
+            event = local.step() => Some((LOCAL, event)),
+            event = remote.step(), if attends_remote => Some((REMOTE, event)),
+            () = sleep_until(timer.unwrap_or(now)), if timer.is_some() => None,
+        };
+        if !attends_remote {
+            self.excuse(REMOTE, now.elapsed());
+        }
+        event
+    }
+
+    fn received(&mut self, broker: usize, incoming: Incoming) {
+        let [out, back] = &mut self.ways;
+        match incoming {
+            Incoming::Message(message) if broker == LOCAL => out.add(message, None),
+            Incoming::Message(message) => back.add(message, self.shares_retained.then_some(out)),
+            Incoming::Acknowledged { packet_id, refusal, .. } => {
+                self.ways[1 - broker].answered(packet_id, refusal);
+                self.links.iter_mut().for_each(Link::has_worked);
             }
+            Incoming::SubAck(suback) => self.ways[broker].subscribed(&suback),
+            Incoming::UnsubAck | Incoming::Other => {}
         }
     }
 
     /// Learns from the CONNACK of a broker, and warns about everything that loses or repeats messages.
-    fn connected(&mut self, broker: usize, (client, connack, is_bridge): Greeted) -> Client {
-        self.ways[broker].sender_connected(client.version(), connack.session_present);
+    fn connected(&mut self, broker: usize, connack: &ConnAck, is_bridge: bool) {
+        let Some(version) = self.links[broker].client().map(|client| client.version()) else { return };
         let (name, warn) = (NAMES[broker], |text| (self.report)(Report::Warning(text)));
+        let subscriptions = &mut self.ways[broker].subscriptions;
+        // The CONNACK of MQTT 3.1 does not say whether the session was kept.
+        if subscriptions.has_any() && self.is_persistent[broker] && !connack.session_present && version != Version::V3 {
+            warn(format!(
+                "the {name} broker has lost the session of the bridge, with the messages that waited in it; check its \
+                 persistence, and its limits for the age and size of sessions"
+            ));
+            if broker == REMOTE {
+                (self.report)(Report::Incident(Incident::SessionLost));
+            }
+        }
+        subscriptions.connected(version, connack);
         if let Some(seconds) = connack.properties.session_expiry_interval.filter(|seconds| *seconds < SESSION_MIN) {
             warn(format!(
                 "the {name} broker keeps the session of the bridge for {seconds} s, so a longer outage loses its messages"
@@ -265,80 +322,65 @@ impl Bridge {
         if connack.properties.maximum_qos == Some(QoS::AtMostOnce) {
             warn(format!("the {name} broker takes only QoS 0, so messages to it can be lost"));
         }
-        if client.version() < Version::V5 && !is_bridge && self.has_both_directions {
+        if version < Version::V5 && !is_bridge && self.has_both_directions {
             warn(format!(
                 "the {name} broker sends the messages of the bridge back, so those with `direction: both` arrive twice"
             ));
         }
-        client
     }
 
-    /// Passes messages on until a connection is lost.
-    async fn pass(&mut self, clients: &mut Clients) -> Lost {
-        let mut is_told = false;
-        loop {
-            if !is_told && self.ways.iter().all(Way::is_ready) {
-                let text = format!("the bridge connects {} with {}", self.url(LOCAL), self.url(REMOTE));
-                (self.report)(Report::Connected(text));
-                is_told = true;
-            }
-            if let Err(lost) = step(clients, &mut self.ways).await {
-                return lost;
-            }
+    /// Handles and reports a lost or refused connection.
+    fn lost(&mut self, broker: usize, error: &ClientError) {
+        let (link, is_quiet) = (&mut self.links[broker], self.ways[broker].subscriptions.is_quiet());
+        self.ways[broker].lost_sender();
+        if self.ways[1 - broker].lost_receiver(error, is_quiet) {
+            link.has_worked();
         }
-    }
-}
-
-/// Returns whether a broker may have refused a connection because it does not know its MQTT version.
-fn may_be_about_version(error: &ClientError) -> bool {
-    use ClientError::{Closed, NotUnderstood, Refused};
-    matches!(error, Refused { code: ReasonCode::UnsupportedProtocolVersion, .. } | Closed | NotUnderstood(_))
-}
-
-/// Tries the options in turn, until the broker understands one.
-async fn dial(broker: usize, attempts: Vec<Options>) -> Attempt<Greeted> {
-    let mut error = ClientError::Closed;
-    for options in attempts {
-        let is_bridge = options.connect.is_bridge;
-        error = match Client::connect(options).await {
-            Ok((client, connack)) => return Ok(Ok((client, connack, is_bridge))),
-            Err(error @ ClientError::Unusable { .. }) => return Err(BridgeError::Unusable(error.to_string())),
-            Err(error) => error,
+        let (url, pause, text) = (link.url().to_owned(), link.pause_after(error), error.to_string());
+        // The advice after the first semicolon is about the options of `hermod pub`.
+        let cause = text.split("; ").next().unwrap_or_default();
+        let advice = match error {
+            ClientError::NoResponse("PUBACK", _) => " (if it limits the rate, set `maxMessagesPerSec`)",
+            _ if link.is_contested() => " (it does so again and again: check that no other client has the same id)",
+            _ => "",
         };
-        if !may_be_about_version(&error) {
-            break;
-        }
+        (self.told, self.catch_up) = (None, None);
+        (self.report)(Report::Lost { why: format!("{} broker at {url}: {cause}{advice}", NAMES[broker]), pause });
     }
-    Ok(Err(Lost { broker, error }))
-}
 
-/// Sends the messages for which the brokers have room, and handles one received packet.
-async fn step(clients: &mut Clients, ways: &mut [Way; 2]) -> Result<(), Lost> {
-    let ([local, remote], [out, back]) = (&mut *clients, &mut *ways);
-    out.subscribe(local).await?;
-    back.give_way_to(out);
-    back.subscribe(remote).await?;
-    out.send(local, remote, back.is_quiet()).await?;
-    back.send(remote, local, out.is_quiet()).await?;
-    // Before MQTT 5.0, a broker may send any number of messages that are not acknowledged.
-    let reads_remote = remote.version() == Version::V5 || !back.is_full();
-    let (from, incoming) = tokio::select! {
-        incoming = local.step() => (LOCAL, incoming),
-        incoming = remote.step(), if reads_remote => (REMOTE, incoming),
-        () = out.wait_for_held() => return Ok(()),
-        () = back.wait_for_held() => return Ok(()),
-    };
-    let to = 1 - from;
-    match incoming.map_err(|error| Lost { broker: from, error })? {
-        Incoming::Message(message) => ways[from].add(message, &mut clients[from]).await,
-        Incoming::Acknowledged { packet_id, refusal, .. } => {
-            ways[to].finish(packet_id, refusal, &mut clients[to]).await
+    /// Reports whether messages pass, if that has changed. A connection alone doesn't end a fault: the message that has
+    /// failed must pass too.
+    fn tell_state(&mut self, now: Instant) {
+        if !self.links.iter().all(|link| link.trusted_from().is_some_and(|from| from <= now)) {
+            return;
         }
-        Incoming::SubAck(suback) => ways[from].subscribed(&suback),
-        Incoming::UnsubAck | Incoming::Other => Ok(()),
+        let is_behind = self.catch_up.as_ref().is_some_and(CatchUp::is_behind);
+        let [local, remote] = self.ways.each_ref().map(|way| &way.subscriptions);
+        // A resumed session still has the subscriptions of the last connection.
+        let is_subscribed = local.are_granted() && (remote.are_granted() || is_behind && remote.has_resumed());
+        let behind = || {
+            let why = "sending the queue before subscribing at the remote broker";
+            (is_behind && !remote.has_resumed()).then(|| why.to_owned())
+        };
+        let state = match self.ways.iter().find_map(Way::obstacle).or_else(behind) {
+            Some(why) => Report::Blocked(why),
+            None if matches!(self.told, Some(Report::Connected(_))) => return,
+            None if !is_subscribed || self.ways.iter().any(Way::is_retrying) => return,
+            None => {
+                let [local, remote] = self.links.each_ref().map(Link::url);
+                Report::Connected(format!("the bridge connects {local} with {remote}"))
+            }
+        };
+        if self.told.as_ref() != Some(&state) {
+            self.told = Some(state.clone());
+            (self.report)(state);
+        }
     }
 }
 
 #[cfg(test)]
 #[path = "bridge_test.rs"]
 mod bridge_test;
+#[cfg(test)]
+#[path = "mock_broker.rs"]
+mod mock_broker;

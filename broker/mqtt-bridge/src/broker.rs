@@ -1,10 +1,11 @@
 //! One of the two brokers of a bridge: its addresses, and the login of the bridge there.
 
+use crate::way::Destination;
 use mqtt_client::{Options, Tls};
 use mqtt_codec::{Connect, ConnectProperties, Version};
 use serde::{Deserialize, Deserializer, de::Error};
 use std::fmt::{self, Display};
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -25,6 +26,8 @@ pub(super) struct Broker {
     /// Whether a certificate of X.509 version 1 is accepted, and one with the name of the host only in its subject.
     #[serde(default, deserialize_with = "parsed")]
     legacy_certificates: Option<bool>,
+    /// Protocol name for the TLS extension ALPN.
+    alpn: Option<String>,
     /// MQTT version. Default: 5.0, or 3.1.1 if the broker refuses that.
     protocol_version: Option<ProtocolVersion>,
     /// Whether the bridge first identifies itself as one before MQTT 5.0, as those of Mosquitto do. Default: yes.
@@ -38,6 +41,9 @@ pub(super) struct Broker {
     /// Whether messages to this broker keep their RETAIN flag. Default: yes.
     #[serde(default, deserialize_with = "parsed")]
     retain: Option<bool>,
+    /// Maximum rate of messages to this broker.
+    #[serde(default, deserialize_with = "parsed")]
+    max_messages_per_sec: Option<NonZeroU32>,
 }
 
 /// Reads a number or a flag from its text.
@@ -84,6 +90,12 @@ impl Broker {
             if !Target::parse(url)?.is_tls && names_certificates {
                 return Err(format!("url {url:?} is not encrypted, although certificates are named; write mqtts://"));
             }
+            if !Target::parse(url)?.is_tls && self.alpn.is_some() {
+                return Err(format!("url {url:?} is not encrypted, but `alpn` needs TLS; write mqtts://"));
+            }
+        }
+        if self.alpn.as_ref().is_some_and(|name| !(1..=255).contains(&name.len())) {
+            return Err("`alpn` must have 1 to 255 bytes".to_owned());
         }
         if self.urls().is_empty() {
             return Err("`url` is an empty list".to_owned());
@@ -98,8 +110,24 @@ impl Broker {
         self.client_id.as_deref().unwrap_or(name)
     }
 
-    pub(super) fn takes_retained(&self) -> bool {
-        self.retain.unwrap_or(true)
+    pub(super) fn destination(&self) -> Destination {
+        Destination { retains: self.retain.unwrap_or(true), messages_per_sec: self.max_messages_per_sec }
+    }
+
+    pub(super) fn is_persistent(&self) -> bool {
+        self.clean_session != Some(true)
+    }
+
+    /// Returns a key that is set, and that release 0.3.0 does not know.
+    pub(super) fn new_key(&self) -> Option<&'static str> {
+        self.alpn.as_ref().map(|_| "alpn").or(self.max_messages_per_sec.map(|_| "maxMessagesPerSec"))
+    }
+
+    /// Reads the files that a connection needs.
+    pub(super) fn check_files(&self) -> Result<(), String> {
+        let Some(url) = self.urls().first().filter(|_| self.names_files()) else { return Ok(()) };
+        let tls = self.attempts(url, "")?.into_iter().find_map(|options| options.tls);
+        tls.map_or(Ok(()), |tls| tls.check().map_err(|error| error.to_string()))
     }
 
     pub(super) fn names_files(&self) -> bool {
@@ -121,6 +149,7 @@ impl Broker {
             trusted: self.trust_certs_file.clone(),
             identity: self.cert_file.clone().zip(self.key_file.clone()),
             accepts_legacy: self.legacy_certificates == Some(true),
+            alpn: self.alpn.clone(),
         });
         let password = match (&self.password, &self.password_file) {
             (None, Some(path)) => Some(read_password(path).map_err(|why| format!("{}: {why}", path.display()))?),
@@ -137,7 +166,7 @@ impl Broker {
             older.map(|older| (older, false)),
         ];
         let options = |(version, is_bridge)| {
-            let lasting = connect(self.client_id(name), version, self.clean_session == Some(true));
+            let lasting = connect(self.client_id(name), version, !self.is_persistent());
             let (username, password) = (self.username.clone().map(Into::into), password.clone().map(Into::into));
             let connect =
                 Connect { is_bridge, keep_alive: self.keep_alive_sec.unwrap_or(60), username, password, ..lasting };

@@ -1,6 +1,7 @@
 //! Configuration of a bridge: the brokers, and the topics that the bridge passes on.
 
 use crate::broker::Broker;
+use crate::overlap::for_each_overlap;
 use base_files::yaml::{self, Data, Node};
 use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName, units};
 use serde::Deserialize;
@@ -102,6 +103,20 @@ impl Definition {
     #[must_use]
     pub fn names_files(&self) -> bool {
         self.remote.names_files()
+    }
+
+    /// Reads the files with the password and the certificates.
+    ///
+    /// # Errors
+    /// Fails if one of them can't be used.
+    pub fn check_files(&self) -> Result<(), String> {
+        self.remote.check_files()
+    }
+
+    /// Returns a key of the definition for which a node of release 0.3.0 would ignore the whole bridge.
+    #[must_use]
+    pub fn new_key(&self) -> Option<&'static str> {
+        self.remote.new_key()
     }
 }
 
@@ -207,6 +222,14 @@ impl Topics {
 
     pub(super) fn has_both_directions(&self) -> bool {
         self.0.iter().any(|topic| topic.direction == Direction::Both)
+    }
+
+    /// Returns whether incoming messages can have a local topic that the bridge also sends.
+    pub(super) fn share_local_topics(&self) -> bool {
+        let local: Vec<_> = self.0.iter().map(|it| format!("{}{}", it.local_prefix, it.topic)).collect();
+        let (local, mut is_shared) = (local.iter().map(String::as_str).collect::<Vec<_>>(), self.has_both_directions());
+        for_each_overlap(&local, |one, other| is_shared |= self.0[one].direction != self.0[other].direction);
+        is_shared
     }
 
     /// Returns the topics that the bridge passes on from the local broker, or from the remote one.
@@ -341,6 +364,9 @@ mod tests {
             ("topic: a", "topic: ", "line 1: topics[0].topic: the value is missing"),
             ("'mqtt://b'", "'mqtt://b', trustCertsFile: ca.pem", "is not encrypted"),
             ("'mqtt://b'", "'mqtts://b', certFile: cert.pem", "need each other"),
+            ("'mqtt://b'", "'mqtt://b', alpn: mqtt", "`alpn` needs TLS"),
+            ("'mqtt://b'", "'mqtts://b', alpn: ''", "1 to 255 bytes"),
+            ("'mqtt://b'", "'mqtt://b', maxMessagesPerSec: 0", "remote.maxMessagesPerSec"),
             ("'mqtt://a'", "'mqtt://a', protocolVersion: 3.1.1", "needs MQTT 5.0"),
             ("topic: a", "topic: a#", "'#' must be the last level"),
             ("topic: a", "topic: a, qos: 2", "expected `0` or `1`"),

@@ -5,10 +5,17 @@
 
 mod bridge;
 mod broker;
+mod catch_up;
 mod file;
+mod link;
+mod loops;
+mod outbox;
+mod overlap;
+mod pace;
+mod subscriptions;
 mod suspects;
 mod topic_size;
 mod way;
 
-pub use bridge::{Bridge, BridgeError, Pipe, Report};
+pub use bridge::{Bridge, BridgeError, Incident, Pipe, Report};
 pub use file::{BridgeFile, Definition, yaml_as_json};

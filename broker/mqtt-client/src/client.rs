@@ -12,7 +12,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time limit for the TCP connection, for the TLS handshake, and for CONNACK.
@@ -94,9 +94,9 @@ pub enum ClientError {
     /// The broker, or the network on the way to it, accepts no more data.
     #[error("the broker no longer answers: it has accepted no data for {0} s")]
     NotReading(u64),
-    /// The broker could not store a message, for a reason that may pass.
-    #[error("the broker can't store a message at the moment: {1}")]
-    NotStored(ReasonCode, String),
+    /// The broker did not send a packet of this type within this number of seconds.
+    #[error("the broker sent no {0} within {1} s")]
+    NoResponse(&'static str, u64),
     /// The received bytes are not a valid packet.
     #[error("{}", not_understood(.0))]
     NotUnderstood(#[from] DecodeError),
@@ -272,7 +272,10 @@ impl Client {
     }
 
     /// Sends CONNECT over a stream to a broker in the same process, and waits for CONNACK.
-    pub async fn over(stream: UnixStream, connect: Connect) -> Result<(Self, ConnAck), ClientError> {
+    pub async fn over(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        connect: Connect,
+    ) -> Result<(Self, ConnAck), ClientError> {
         Self::greet(Box::new(stream), connect, None).await
     }
 
@@ -363,7 +366,7 @@ impl Client {
         }
         let packet_id = publish.packet_id;
         let sent = self.send(&Packet::Publish(publish)).await;
-        if let (Err(ClientError::TooLarge { .. }), Some(id)) = (&sent, packet_id) {
+        if let (Err(ClientError::TooLarge { .. } | ClientError::NotExpressible(_)), Some(id)) = (&sent, packet_id) {
             self.open.remove(&id);
         }
         sent.map(|()| packet_id)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
 /// Certificates of a connection with TLS.
@@ -19,6 +20,36 @@ pub struct Tls {
     pub identity: Option<(PathBuf, PathBuf)>,
     /// Whether the certificate of the broker may have X.509 version 1, or the name of the host only in its subject.
     pub accepts_legacy: bool,
+    /// Protocol name that the client offers by ALPN (RFC 7301).
+    pub alpn: Option<String>,
+}
+
+impl Tls {
+    /// Reads the certificates and the key.
+    ///
+    /// # Errors
+    /// Fails if one of them can't be used.
+    pub fn check(&self) -> Result<(), ClientError> {
+        self.config(|reason| ClientError::Unusable { path: self.trusted.clone().unwrap_or_default(), reason }).map(drop)
+    }
+
+    /// `untrusted` creates the error for CAs that can't be used.
+    fn config(&self, untrusted: impl Fn(String) -> ClientError) -> Result<ClientConfig, ClientError> {
+        let trusted = self.trusted.as_deref().map(certificates).transpose()?;
+        let trusted = trusted.map_or_else(TrustedServers::of_system, TrustedServers::new);
+        let builder =
+            trusted.accepting_legacy(self.accepts_legacy).config().map_err(|error| untrusted(error.to_string()))?;
+        let mut config = match &self.identity {
+            Some((cert, key)) => {
+                let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
+                let private = PrivateKeyDer::try_from(private).map_err(|error| unusable(key, &error))?;
+                builder.with_client_auth_cert(certificates(cert)?, private).map_err(|error| unusable(cert, &error))?
+            }
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = self.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
+        Ok(config)
+    }
 }
 
 /// Performs the handshake. The certificate of the broker must be valid for `host`.
@@ -30,17 +61,7 @@ pub(crate) async fn handshake(
 ) -> Result<TlsStream<TcpStream>, ClientError> {
     let address = format!("{host}:{port}");
     let failed = |reason: String| ClientError::Tls { address: address.clone(), reason };
-    let trusted = tls.trusted.as_deref().map(certificates).transpose()?;
-    let trusted = trusted.map_or_else(TrustedServers::of_system, TrustedServers::new);
-    let builder = trusted.accepting_legacy(tls.accepts_legacy).config().map_err(|error| failed(error.to_string()))?;
-    let config = match &tls.identity {
-        Some((cert, key)) => {
-            let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
-            let private = PrivateKeyDer::try_from(private).map_err(|error| unusable(key, &error))?;
-            builder.with_client_auth_cert(certificates(cert)?, private).map_err(|error| unusable(cert, &error))?
-        }
-        None => builder.with_no_client_auth(),
-    };
+    let config = tls.config(failed)?;
     let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(error.to_string()))?;
     TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
         const LEGACY: &str = "which only a bridge with `legacyCertificates: true` accepts";

@@ -87,6 +87,9 @@ fn route_store_risks(dist: &StoreConfig, inbox: &StoreConfig) -> impl Iterator<I
 pub(super) fn check_files(loaded: &Loaded) -> Result<(), CliError> {
     let config = &loaded.config;
     let mut problems = Vec::new();
+    for bridge in &config.bridges.0 {
+        problems.extend(bridge.check_files().err().map(|error| format!("bridges.{}: {error}", bridge.name)));
+    }
     match Access::open(access_config(config)) {
         Ok(access) => access.warnings().into_iter().for_each(output::warn),
         Err(error) => problems.push(error.to_string()),

@@ -8,6 +8,7 @@ mod running;
 use super::Parts;
 use super::editor::{Editor, refuse_if_deleted};
 use super::errors::refused;
+use base_kv::Host;
 use base_types::{TenantId, TopicFilter, filter_covers};
 use hermod_data_path::delivery::arrival::ConnectionLimit;
 use hermod_data_path::delivery::node::Node;
@@ -29,14 +30,17 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Time without a connection after which a bridge is a problem.
+/// Time for which a bridge must be disconnected or blocked to be a problem.
 const ALARM_AFTER: Duration = Duration::from_secs(30);
+/// Log format of the first release that knows [`Definition::new_key`].
+const NEW_KEYS_FORMAT: u32 = 5;
 /// Memory for messages that this node has sent to its bridges, and that they have not read yet.
 const OUTPUT_BYTES: usize = 256 << 20;
 
 /// Bridges of the cluster, and those that this node runs.
 pub(crate) struct Bridges {
     node: Arc<Node>,
+    host: Arc<Host>,
     name: String,
     view: Arc<View>,
     in_file: Vec<Definition>,
@@ -55,7 +59,14 @@ impl Bridges {
     pub(super) fn new(parts: Parts<'_>) -> Arc<Self> {
         let (node, in_file) = (Arc::clone(parts.node), parts.loaded.config.bridges.0.clone());
         let view = Arc::clone(parts.metadata.view());
-        Arc::new(Self { node, name: parts.name.to_owned(), view, in_file, running: Mutex::default() })
+        Arc::new(Self {
+            node,
+            host: Arc::clone(parts.host),
+            name: parts.name.to_owned(),
+            view,
+            in_file,
+            running: Mutex::default(),
+        })
     }
 
     /// Returns all bridges by their names. Those in the file win.
@@ -100,6 +111,9 @@ impl Bridges {
         if !self.node.inbox.streams().are_known() {
             let why = "a node of the cluster may run a release without bridges; upgrade all nodes";
             return Err(AskError::conflict(why));
+        }
+        if let Some(key) = bridge.new_key().filter(|_| self.host.log_format().writes() < NEW_KEYS_FORMAT) {
+            return Err(AskError::conflict(format!("a node of the cluster may not know `{key}`; upgrade all nodes")));
         }
         if bridge.names_files() {
             return Err(refused(
@@ -155,6 +169,11 @@ impl Bridges {
 
     /// Runs the bridges whose sessions this node leads, until `stop`.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let bridges = Arc::downgrade(&self);
+        self.node.metrics.on_private_scrape(move |out| {
+            let Some(bridges) = bridges.upgrade() else { return };
+            bridges.running.lock().values().for_each(|bridge| bridge.read_metrics(out));
+        });
         let limit = ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES));
         let (changed, mut definitions) = (Arc::new(Notify::new()), self.definitions());
         let notifier = Arc::clone(&changed);
@@ -200,6 +219,10 @@ impl Bridges {
     fn update_alarm(&self, unattended_since: Option<Instant>) {
         let since = self.running.lock().values().filter_map(Running::failed_since).chain(unattended_since).min();
         self.node.conditions.set(Condition::BridgeDown, since.is_some_and(|since| since.elapsed() >= ALARM_AFTER));
+        for warning in running::WARNINGS {
+            let holds = self.running.lock().values().any(|bridge| bridge.has(warning));
+            self.node.conditions.set(warning, holds);
+        }
     }
 }
 

@@ -244,6 +244,13 @@ metrics! {
             ranges that this node leads.";
         QUEUE_FULL_IN [], Gauge, "hermod_queue_full_in_seconds", "seconds",
             "Time until the first queue in hermod_queues_filling is full. Absent if there is no such queue.";
+        BRIDGE_UP ["tenant", "bridge"], Gauge, "hermod_bridge_up", "1",
+            "1 while a bridge passes messages. The node that runs a bridge reports its metrics, which require \
+            the `view` role.";
+        BRIDGE_WAITING ["tenant", "bridge"], Gauge, "hermod_bridge_waiting_messages", "messages",
+            "Messages in a bridge's queue.";
+        BRIDGE_LAG ["tenant", "bridge"], Gauge, "hermod_bridge_lag_seconds", "seconds",
+            "Age of the oldest message in a bridge's queue.";
         GROUPS_AT_RISK [], Gauge, "hermod_stream_groups_at_risk", "groups",
             "Consumer groups whose oldest unread message has reached 80% of the stream's retention limit.";
         STREAM_MESSAGES ["tenant", "stream"], Gauge, "hermod_stream_messages", "messages",

@@ -71,6 +71,7 @@ pub(super) fn convert(bridge: &Part<'_>, local: Local<'_>, host_name: &str) -> R
     if let Some(setting) = settings.find("bridge_cafile").filter(|_| has_system) {
         setting.warn("the bridge trusts only the authorities in this file");
     }
+    file.set_some("remote.alpn", is_tls.then(|| text("bridge_alpn")).flatten());
     file.set_some("remote.legacyCertificates", is_tls.then_some(true));
     let version = settings.take("bridge_protocol_version").map(|version| match version {
         "mqttv31" => "3.1",

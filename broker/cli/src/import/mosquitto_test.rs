@@ -240,6 +240,7 @@ fn each_bridge_gets_a_file_of_its_own() {
         keepalive_interval 240\n\
         topic sensors/# out 1 \"\" hall-7/\n\
         topic \"two words/#\" IN # commands\n\
+        bridge_alpn x-amzn-mqtt-ca\n\
         connection lab\n\
         address 10.0.0.7\n\
         bridge_identity hall-7\n\
@@ -257,6 +258,7 @@ remote:
   clientId: gate.cloud
   username: hall-7
   password: "pass: # word"
+  alpn: x-amzn-mqtt-ca
   legacyCertificates: true
   protocolVersion: 3.1.1
   cleanSession: true
@@ -266,6 +268,6 @@ topics: [{topic: "sensors/#", remotePrefix: hall-7/}, {topic: "two words/#", dir
     assert_eq!(files, [("cloud", cloud.to_owned())]);
     assert_eq!(
         warnings,
-        ["mosquitto.conf:16: bridge_psk: Hermod has no TLS with pre-shared keys, so this bridge is left out"]
+        ["mosquitto.conf:17: bridge_psk: Hermod has no TLS with pre-shared keys, so this bridge is left out"]
     );
 }

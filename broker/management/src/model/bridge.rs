@@ -16,8 +16,10 @@ pub struct Bridge {
     pub remote: Vec<String>,
     /// Name of the node that runs the bridge; `null` if none does.
     pub node: Option<String>,
-    /// Reason why no messages pass; `null` while the bridge is connected.
+    /// Reason why messages don't pass; `null` while the bridge works.
     pub fault: Option<String>,
+    /// Problem that needs attention although messages pass, such as a loop.
+    pub warning: Option<String>,
     /// Number of messages that wait for the remote broker; 0 if no node runs the bridge.
     pub messages: u64,
     /// Size of these messages.
@@ -30,7 +32,8 @@ impl Bridge {
     /// Returns the state in words.
     #[must_use]
     pub fn state(&self) -> String {
-        self.fault.clone().unwrap_or_else(|| "connected".to_owned())
+        let warning = || self.warning.as_ref().map(|warning| format!("connected, but {warning}"));
+        self.fault.clone().or_else(warning).unwrap_or_else(|| "connected".to_owned())
     }
 
     /// Returns the number of waiting messages. Only the node that runs the bridge knows it.

@@ -4,14 +4,15 @@ use hermod_data_path::delivery::arrival::{BridgeArrival, BridgeLogin, Connection
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::counters::BRIDGE_LEFT_OUT;
 use inbox_api::{FullPolicy, QueueLimits};
-use management::model;
-use mqtt_bridge::{Bridge, Definition, Pipe, Report};
+use management::{Condition, model};
+use mqtt_bridge::{Bridge, Definition, Incident, Pipe, Report};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use telemetry::{Samples, table};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
@@ -19,13 +20,46 @@ use tracing::{info, warn};
 const START_AGAIN: Duration = Duration::from_secs(4);
 /// Maximum number of remembered ends of the queue. Beyond it, every second one is forgotten.
 const ENDS_MAX: usize = 4096;
+/// Age of the oldest waiting message at which a bridge is a problem.
+const BEHIND_AFTER: Duration = Duration::from_secs(300);
+/// Time for which an incident is a problem.
+const REMEMBERED_FOR: Duration = Duration::from_secs(600);
+/// Conditions of a bridge whose messages pass.
+pub(super) const WARNINGS: [Condition; 3] =
+    [Condition::BridgeLoop, Condition::BridgeSessionLost, Condition::BridgeBehind];
 
-/// Reason why no messages pass, and the time since which none has.
-type Fault = Mutex<Option<(String, Instant)>>;
+#[derive(Default)]
+struct Health {
+    /// Reason why messages don't pass, and the time since which they haven't.
+    fault: Option<(String, Instant)>,
+    /// Time of the last [`Incident::SessionLost`].
+    session_lost: Option<Instant>,
+    /// Time of the last [`Incident::Loop`].
+    looped: Option<Instant>,
+}
+
+impl Health {
+    /// Returns those of [`WARNINGS`] that hold, with their texts. `oldest` is the time of the oldest waiting message.
+    fn warnings(
+        &self,
+        oldest: Option<Instant>,
+        now: Instant,
+    ) -> impl Iterator<Item = (Condition, &'static str)> + use<> {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + REMEMBERED_FOR);
+        let is_behind = oldest.is_some_and(|at| now >= at + BEHIND_AFTER);
+        let all = [
+            is_recent(self.looped).then_some((Condition::BridgeLoop, "forwarded messages come back in a loop")),
+            is_recent(self.session_lost)
+                .then_some((Condition::BridgeSessionLost, "the remote broker lost its session")),
+            is_behind.then_some((Condition::BridgeBehind, "its queue is more than 5 minutes behind")),
+        ];
+        all.into_iter().flatten()
+    }
+}
 
 pub(super) struct Running {
     pub(super) definition: Definition,
-    fault: Arc<Fault>,
+    health: Arc<Mutex<Health>>,
     /// Number and size of the waiting messages.
     queue: (u64, u64),
     /// Numbers behind the last queued message, each with the time at which this node first saw it.
@@ -36,12 +70,12 @@ pub(super) struct Running {
 impl Running {
     /// Starts a bridge on the thread of a shard, so that it does not delay Raft.
     pub(super) fn start(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) -> Self {
-        let (stop, fault) =
-            (CancellationToken::new(), Arc::new(Mutex::new(Some(("connecting".to_owned(), Instant::now())))));
+        let health = Health { fault: Some(("connecting".to_owned(), Instant::now())), ..Health::default() };
+        let (stop, health) = (CancellationToken::new(), Arc::new(Mutex::new(health)));
         let runtime = node.bridge_runtime();
-        let work = keep_running(Arc::clone(node), definition.clone(), limit.clone(), Arc::clone(&fault), stop.clone());
+        let work = keep_running(Arc::clone(node), definition.clone(), limit.clone(), Arc::clone(&health), stop.clone());
         base_task::critical("bridge").long_lived().spawn_on(&runtime, work);
-        Self { definition: definition.clone(), fault, queue: (0, 0), ends: VecDeque::new(), _stop: stop.drop_guard() }
+        Self { definition: definition.clone(), health, queue: (0, 0), ends: VecDeque::new(), _stop: stop.drop_guard() }
     }
 
     pub(super) fn look_at_queue(&mut self, node: &Node) {
@@ -60,13 +94,31 @@ impl Running {
 
     pub(super) fn state(&self) -> model::Bridge {
         let ((messages, bytes), oldest_seconds) = (self.queue, self.ends.front().map(|(_, at)| at.elapsed().as_secs()));
-        let fault = self.fault.lock().as_ref().map(|(why, _)| why.clone());
-        model::Bridge { fault, messages, bytes, oldest_seconds, ..model::Bridge::default() }
+        let fault = self.health.lock().fault.as_ref().map(|(why, _)| why.clone());
+        let warning = self.warnings().next().map(|(_, text)| text.to_owned());
+        model::Bridge { fault, warning, messages, bytes, oldest_seconds, ..model::Bridge::default() }
     }
 
     /// Returns the time since which no messages pass.
     pub(super) fn failed_since(&self) -> Option<Instant> {
-        self.fault.lock().as_ref().map(|(_, since)| *since)
+        self.health.lock().fault.as_ref().map(|(_, since)| *since)
+    }
+
+    fn warnings(&self) -> impl Iterator<Item = (Condition, &'static str)> {
+        self.health.lock().warnings(self.ends.front().map(|(_, at)| *at), Instant::now())
+    }
+
+    /// Returns whether the bridge has one of [`WARNINGS`].
+    pub(super) fn has(&self, warning: Condition) -> bool {
+        self.warnings().any(|(condition, _)| condition == warning)
+    }
+
+    #[allow(clippy::cast_precision_loss, reason = "Prometheus knows only floats")]
+    pub(super) fn read_metrics(&self, out: &mut Samples) {
+        let (state, labels) = (self.state(), [self.definition.session.tenant.as_str(), &self.definition.name]);
+        out.add(&table::BRIDGE_UP, &labels, f64::from(u8::from(state.fault.is_none())));
+        out.add(&table::BRIDGE_WAITING, &labels, state.messages as f64);
+        out.add(&table::BRIDGE_LAG, &labels, state.oldest_seconds.unwrap_or(0) as f64);
     }
 }
 
@@ -74,43 +126,47 @@ async fn keep_running(
     node: Arc<Node>,
     definition: Definition,
     limit: ConnectionLimit,
-    fault: Arc<Fault>,
+    health: Arc<Mutex<Health>>,
     stop: CancellationToken,
 ) {
     let name = &definition.name;
     info!(bridge = name, "this node runs the bridge {name} now");
     while !stop.is_cancelled() {
-        let (own_node, own_name, own_fault) = (Arc::clone(&node), name.clone(), Arc::clone(&fault));
-        let report = move |report| record(&own_node, &own_name, &own_fault, report);
+        let (own_node, own_name, own_health) = (Arc::clone(&node), name.clone(), Arc::clone(&health));
+        let report = move |report| record(&own_node, &own_name, &own_health, report);
         let bridge = Bridge::in_node(definition.clone(), pipe(&node, &definition, &limit), report);
+        let (own_node, key) = (Arc::clone(&node), definition.session.clone());
+        let bridge = bridge.with_queue_length(move || Some(own_node.inbox.view(&key, 0, 0).ok()??.summary.messages));
         let session = node.inbox.view(&definition.session, 0, 0).ok().flatten();
         let subscriptions = session.into_iter().flat_map(|it| it.subscriptions).map(|(filter, _)| filter.to_text());
         if let Err(error) = bridge.with_subscriptions(subscriptions).run(Box::pin(stop.cancelled())).await {
-            record(&node, name, &fault, Report::Lost { why: error.to_string(), pause: START_AGAIN });
+            record(&node, name, &health, Report::Lost { why: error.to_string(), pause: START_AGAIN });
             stop.run_until_cancelled(tokio::time::sleep(START_AGAIN)).await;
         }
     }
 }
 
 /// Records the state of a bridge, and logs each change.
-fn record(node: &Node, name: &str, fault: &Fault, report: Report) {
-    let mut fault = fault.lock();
+fn record(node: &Node, name: &str, health: &Mutex<Health>, report: Report) {
+    let mut health = health.lock();
     match report {
         Report::Connected(text) => {
             info!(bridge = name, "bridge {name}: {text}");
-            *fault = None;
+            health.fault = None;
         }
-        Report::Lost { why, .. } => {
-            if fault.as_ref().is_none_or(|(before, _)| *before != why) {
-                warn!(bridge = name, "bridge {name}: {why}; its messages wait, and it connects again by itself");
+        Report::Lost { why, .. } | Report::Blocked(why) => {
+            if health.fault.as_ref().is_none_or(|(before, _)| *before != why) {
+                warn!(bridge = name, "bridge {name}: {why}; its messages wait, and it retries by itself");
             }
-            *fault = Some((why, fault.as_ref().map_or_else(Instant::now, |(_, since)| *since)));
+            health.fault = Some((why, health.fault.as_ref().map_or_else(Instant::now, |(_, since)| *since)));
         }
         Report::Warning(text) => warn!(bridge = name, "bridge {name}: {text}"),
         Report::LeftOut(text) => {
             node.metrics.node().dropped.inc(BRIDGE_LEFT_OUT);
             text.inspect(|text| warn!(bridge = name, cause = BRIDGE_LEFT_OUT, "bridge {name}: {text}"));
         }
+        Report::Incident(Incident::SessionLost) => health.session_lost = Some(Instant::now()),
+        Report::Incident(Incident::Loop) => health.looped = Some(Instant::now()),
     }
 }
 
@@ -127,4 +183,23 @@ fn pipe(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) -> P
         node.connect_bridge(BridgeArrival { stream, login, permit });
         tokio::net::UnixStream::from_std(own)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_queue_is_a_warning_while_it_lasts_and_an_incident_for_ten_minutes() {
+        let now = Instant::now();
+        let health = Health { session_lost: Some(now), ..Health::default() };
+        let after = |seconds, oldest| {
+            let warnings = health.warnings(oldest, now + Duration::from_secs(seconds));
+            warnings.map(|(condition, _)| condition).collect::<Vec<_>>()
+        };
+        assert_eq!(after(299, Some(now)), [Condition::BridgeSessionLost]);
+        assert_eq!(after(300, Some(now)), [Condition::BridgeSessionLost, Condition::BridgeBehind]);
+        assert_eq!(after(600, Some(now)), [Condition::BridgeBehind]);
+        assert_eq!(after(600, None), []);
+    }
 }

@@ -22,6 +22,8 @@ pub(super) struct Remote {
     url: String,
     /// Topic of the messages that wait in the cluster.
     pub(super) awaited: Option<String>,
+    /// Whether one of these messages is too large for Mosquitto.
+    has_oversized: bool,
 }
 
 fn start(site: &Site<'_>) -> io::Result<Remote> {
@@ -33,7 +35,7 @@ fn start(site: &Site<'_>) -> io::Result<Remote> {
     let mut witness = Client::connect(mosquitto.mqtt(), &Connect::persistent(Level::V5, "witness"))?;
     witness.subscribe("hall/#", 1)?;
     witness.disconnect()?;
-    Ok(Remote { mosquitto, url: format!("mqtt://{host}:{port}"), awaited: None })
+    Ok(Remote { mosquitto, url: format!("mqtt://{host}:{port}"), awaited: None, has_oversized: false })
 }
 
 /// Sets up the bridge, lets Mosquitto hang, and publishes messages of each QoS for it.
@@ -65,7 +67,7 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
             Ok(())
         })
     })?;
-    site.remote = Some(Remote { awaited: Some(topic), ..remote });
+    site.remote = Some(Remote { awaited: Some(topic), has_oversized: is_oversized, ..remote });
     Ok(())
 }
 
@@ -86,12 +88,21 @@ pub(super) fn resume(site: &mut Site<'_>) -> io::Result<()> {
     site.remote.as_mut().map_or(Ok(()), |remote| remote.mosquitto.signal(Signal::CONT))
 }
 
-/// Lets Mosquitto go on, and checks that it gets all queued messages in order. Some may come twice.
+/// Lets Mosquitto go on, and checks that it gets all queued messages in order. Some may come twice. Only an
+/// oversized one is missing, and the bridge must report it.
 pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     let Some(remote) = &mut site.remote else { return Ok(()) };
     remote.mosquitto.signal(Signal::CONT)?;
     let (Some(topic), address) = (remote.awaited.take(), remote.mosquitto.mqtt()) else { return Ok(()) };
+    let has_oversized = remote.has_oversized;
     until_connected(site)?;
+    // The metric restarts with its node, but the log continues.
+    let report = format!("left out a message with the topic {topic:?}");
+    let mut logs = (0..site.cluster.len()).filter_map(|node| fs::read_to_string(site.cluster.log(node)).ok());
+    if logs.any(|log| log.contains(&report)) != has_oversized {
+        let wrong = if has_oversized { "has not reported the oversized message" } else { "has dropped a message" };
+        return Err(io::Error::other(format!("the bridge {wrong} on {topic}")));
+    }
     site.beside_clients(TIMEOUT, move || read_all(address, &topic))??;
     site.note("  Mosquitto has all messages of the bridge");
     Ok(())
