@@ -21,8 +21,13 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> io
                 format!("timed out after {limit:?}; expected: {what}"),
             ));
         }
-        thread::sleep((check.elapsed() * 9).clamp(PAUSE_MIN, PAUSE_MAX));
+        thread::sleep(pause_after(check));
         check = Instant::now();
     }
     Ok(())
+}
+
+/// Returns the pause after a check that began at `check` and has just ended.
+pub(crate) fn pause_after(check: Instant) -> Duration {
+    (check.elapsed() * 9).clamp(PAUSE_MIN, PAUSE_MAX)
 }

@@ -5,6 +5,7 @@ mod state;
 pub use state::Range;
 
 use super::net::Net;
+use crate::wait::pause_after;
 use crate::{Daemon, Disk, Tool, Usage, free_port};
 use rustix::process::Signal;
 use std::net::SocketAddr;
@@ -439,6 +440,7 @@ impl<'a> Cluster<'a> {
             if let Some(ended) = self.ended()? {
                 return Err(io::Error::other(ended));
             }
+            let check = Instant::now();
             match self.ailment() {
                 None => return Ok(start.elapsed()),
                 Some(ailment) if start.elapsed() > limit => {
@@ -447,7 +449,7 @@ impl<'a> Cluster<'a> {
                         format!("cluster not healthy after {limit:?}: {ailment}"),
                     ));
                 }
-                Some(_) => thread::sleep(Duration::from_millis(20)),
+                Some(_) => thread::sleep(pause_after(check)),
             }
         }
     }

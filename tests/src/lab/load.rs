@@ -16,6 +16,7 @@ mod worker;
 use super::checker::{Checker, Event as Seen, Loss, Sink, SinkKind, Source};
 use super::findings::{Breach, Findings};
 use crate::random::Random;
+use crate::wait::pause_after;
 use crate::wire::Level;
 use crate::{Histogram, Swarm};
 use actor::{Actor, Identity, Io, LinkRequest, Phase, millis};
@@ -310,10 +311,11 @@ impl Load {
     ) -> io::Result<Option<Duration>> {
         let start = Instant::now();
         while start.elapsed() < limit {
+            let check = Instant::now();
             if done()? {
                 return Ok(Some(start.elapsed()));
             }
-            self.play(Duration::from_millis(50))?;
+            self.play(pause_after(check).max(Duration::from_millis(50)))?;
         }
         Ok(None)
     }
