@@ -81,7 +81,7 @@ impl Flow {
             deliveries: 0,
             closed: 0,
         };
-        run.for_a(WARM_UP, &mut swarm)?;
+        run.for_a(WARM_UP.min(target.measure), &mut swarm)?;
         run.latency = Histogram::default();
         let (span, delivered) = (Span::start(target)?, run.deliveries);
         run.for_a(target.measure, &mut swarm)?;
