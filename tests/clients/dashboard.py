@@ -6,11 +6,13 @@ tasks are about. Prints `watching` when the test may stop a node, and `passed` a
 saves a picture of each page in that folder.
 """
 
+import itertools
 import os
 import re
 import socket
 import sys
 from pathlib import Path
+from typing import Literal
 from urllib.parse import urlsplit
 
 from playwright.sync_api import Browser, Locator, Page, Request, expect, sync_playwright
@@ -40,7 +42,10 @@ TIMEOUT = 240_000
 # An operator must find each answer with at most so many clicks from the overview.
 CLICKS_MAX = 4
 AXE = Path(__file__).parent.parent / "node_modules/axe-core/axe.min.js"
+WIDTHS = (1280, 390)
 PICTURES = os.environ.get("PICTURES")
+
+Scheme = Literal["light", "dark"]
 
 
 class Visit:
@@ -222,34 +227,29 @@ def look_at_all(browser: Browser, page: Page) -> None:
     assert not plain.get_by_label("Password").is_visible(), "the browser could send the MQTT password in the URL"
     plain.context.close()
     print("plain done", flush=True)
-    for width in (1280, 390):
-        for scheme in ("light", "dark"):
-            context = browser.new_context(
-                viewport={"width": width, "height": 900}, color_scheme=scheme, storage_state=state
-            )
-            page = context.new_page()
-            for name, path in PAGES.items():
-                page.goto(URL + path)
-                look_at(page, f"{name}-{width}-{scheme}")
-            context.close()
-            print(f"{width} {scheme} done", flush=True)
+    page = browser.new_context(storage_state=state).new_page()
+    for name, path in PAGES.items():
+        page.goto(URL + path)
+        look_at(page, name, WIDTHS, ("light", "dark"))
+    page.context.close()
+    print("pages done", flush=True)
 
 
-def look_at(page: Page, name: str) -> None:
-    if PICTURES:
-        page.screenshot(path=f"{PICTURES}/{name}.png", full_page=True)
-    wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
-    assert not wide, f"{name} is wider than the screen"
+def look_at(page: Page, name: str, widths: tuple[int, ...], schemes: tuple[Scheme, ...] = ("light",)) -> None:
+    """Checks the open page in each width and color scheme. Only the style sheet depends on them."""
     page.add_script_tag(path=AXE)
-    found = page.evaluate("axe.run().then((result) => result.violations)")
-    faults = [f"{it['id']}: {it['help']}: {it['nodes'][0]['html']}" for it in found]
-    assert not faults, f"{name}: {faults}"
-
-
-def look_at_overview(page: Page, name: str) -> None:
-    for width in (1280, 390):
+    for width, scheme in itertools.product(widths, schemes):
         page.set_viewport_size({"width": width, "height": 900})
-        look_at(page, f"{name}-{width}")
+        page.emulate_media(color_scheme=scheme)
+        view = f"{name}-{width}-{scheme}"
+        if PICTURES:
+            page.screenshot(path=f"{PICTURES}/{view}.png", full_page=True)
+        wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
+        assert not wide, f"{view} is wider than the screen"
+        # By default, axe also describes each element that passes.
+        found = page.evaluate("axe.run({resultTypes: ['violations']}).then((result) => result.violations)")
+        faults = [f"{it['id']}: {it['help']}: {it['nodes'][0]['html']}" for it in found]
+        assert not faults, f"{view}: {faults}"
 
 
 def look_at_eight_ranges(page: Page) -> None:
@@ -258,15 +258,15 @@ def look_at_eight_ranges(page: Page) -> None:
     page.goto(f"{DIRECT}/ui/overview")
     expect(page.locator("#nodes .card")).to_have_count(4)
     expect(page.locator('#nodes .card .leader[title*="session store range"]')).to_have_count(8)
-    look_at_overview(page, "ranges")
+    look_at(page, "ranges", WIDTHS)
     for name in ("cluster", "streams", "backups", "trace"):
         page.goto(DIRECT + PAGES[name])
-        look_at(page, f"ranges-{name}")
+        look_at(page, f"ranges-{name}", (390,))
 
 
 def main() -> None:
     with sync_playwright() as playwright:
-        options = ["--no-sandbox", "--disable-dev-shm-usage"]
+        options = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
         browser = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=options)
         page = browser.new_page(viewport={"width": 1280, "height": 900})
         page.set_default_timeout(TIMEOUT)
@@ -307,7 +307,7 @@ def main() -> None:
         # The open page must show the failed node without a reload.
         expect(page.locator("#troubles")).to_be_visible()
         expect(page.locator("#nodes")).to_contain_text("Unreachable")
-        look_at_overview(page, "outage")
+        look_at(page, "outage", WIDTHS)
         assert not faults, faults
         browser.close()
     print("passed")

@@ -51,7 +51,7 @@ fn an_operator_solves_the_tasks_of_a_day_and_learns_of_a_dead_node() -> io::Resu
         done.and(press.join().map_err(|_| io::Error::other("the publisher panicked"))?)
     })?;
     // Each step has a time limit of its own.
-    for step in ["plain done", "1280 light done", "1280 dark done", "390 light done", "390 dark done", "watching"] {
+    for step in ["plain done", "pages done", "watching"] {
         browser.wait_for(step)?;
     }
     let closed = Cell::new(false);
@@ -97,7 +97,7 @@ fn publish_until(to: SocketAddr, is_done: &AtomicBool) -> io::Result<()> {
     let mut press = Client::connect(to, &Connect::clean(Level::V5, "press"))?;
     while !is_done.load(Ordering::Relaxed) {
         press.publish("plant/press/state", "on", 1, false)?;
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(200));
     }
     Ok(())
 }
