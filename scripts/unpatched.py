@@ -40,6 +40,17 @@ def copy_without_patches(copy: Path) -> None:
     subprocess.run(["sh", "-ec", commands], cwd=copy, check=True)
 
 
+def copy_libraries(source: Path, target: Path) -> None:
+    """Copies a build folder without its programs. Cargo then compiles only the crates that the patch affects."""
+
+    def unneeded(folder: str, names: list[str]) -> list[str]:
+        if Path(folder) == source:
+            return [name for name in names if name not in (".fingerprint", "build", "deps")]
+        return [name for name in names if "." not in name] if Path(folder) == source / "deps" else []
+
+    shutil.copytree(source, target, ignore=unneeded)
+
+
 def declarations(report: dict[str, Any]) -> set[str]:
     """Returns the functions, types and constants in the bindings of a build, each in a normal form."""
     text = (Path(report["out_dir"]) / "bindings.rs").read_text(encoding="utf-8")
@@ -91,8 +102,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="hermod-unpatched.") as name:
         copy = Path(name) / "hermod"
         copy_without_patches(copy)
-        environment |= installed | {"CARGO_TARGET_DIR": str(copy / "target"), "CARGO_PROFILE_DEV_DEBUG": "0"}
-        unpatched = build(copy, environment, "--package", "hermod")
+        environment |= installed | {"CARGO_TARGET_DIR": str(copy / "target")}
+        copy_libraries(Path(patched["out_dir"]).parents[2], copy / "target/debug")
+        # With `--examples`, the crates have the same features as in the build of `make test`.
+        unpatched = build(copy, environment, "--workspace", "--bin", "hermod", "--examples")
         packages = subprocess.run(["cargo", "tree", "--package", "hermod"], cwd=copy, check=True, capture_output=True)
         if re.search(rb"bindgen v\S+ \(/", packages.stdout):
             sys.exit("The build without patches still uses a replaced crate.")
