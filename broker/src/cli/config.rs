@@ -127,7 +127,7 @@ fn lenient_defaults(config: &NodeConfig) -> Vec<String> {
     if auth.acl_file.is_none() && exposed.any(|listener| listener.auth.acl_file.is_none()) {
         warnings.push(
             "without ACL rules, every client can read the IDs, usernames and addresses of its tenant's other clients; \
-             deny subscriptions to $SYS/events/#"
+             deny subscriptions to $SYS/events/# in auth.aclFile or with `hermod acl set`"
                 .to_owned(),
         );
     }
