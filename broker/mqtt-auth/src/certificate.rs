@@ -80,8 +80,8 @@ impl Provider for Certificate {
     }
 
     fn standing(&self, client: &Principal) -> Standing {
-        // Each user may have a certificate, and the rules of the node are known without it. If a password is needed too,
-        // the provider that checks it knows the user.
+        // Each user may have a certificate, and the rules of the node are known without it. If a password is needed
+        // too, the provider that checks it knows the user.
         if client.user.is_some() && !self.0.password { Standing::Listed(Rights::Node) } else { Standing::Unknown }
     }
 }

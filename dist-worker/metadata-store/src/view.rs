@@ -180,7 +180,8 @@ impl View {
         }
     }
 
-    /// Sets the pending transactions that this node honors. Two calls never run `select` at once, so the later one wins.
+    /// Sets the pending transactions that this node honors. Two calls never run `select` at once, so the later one
+    /// wins.
     pub(crate) fn set_pending(&self, select: impl FnOnce() -> Vec<Txn>) {
         let mut followers = self.followers.lock();
         let pending = select();

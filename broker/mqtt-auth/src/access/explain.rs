@@ -31,8 +31,8 @@ pub struct Explanation {
 }
 
 impl Access {
-    /// Explains what would happen if a client connected to this listener and made an attempt. A subscription to a single
-    /// topic counts as denied if it is accepted but would receive nothing.
+    /// Explains what would happen if a client connected to this listener and made an attempt. A subscription to a
+    /// single topic counts as denied if it is accepted but would receive nothing.
     #[must_use]
     pub fn explain(&self, mut client: Principal, attempt: &Attempt) -> Explanation {
         let mut notes = Vec::new();

@@ -1,4 +1,5 @@
-//! Keeps this node's pending changes on disk, commits pending changes in order, and decides which pending changes are in force.
+//! Keeps this node's pending changes on disk, commits pending changes in order, and decides which pending changes are
+//! in force.
 
 use super::{ChangeError, Store, Turn};
 use crate::command::Command;
