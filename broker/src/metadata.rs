@@ -2,9 +2,8 @@
 //! (`docs/decisions/metadata.md`). The crate `metadata-store` has the tables; this module connects them to gossip, to
 //! the node's conditions, and to the files of earlier releases.
 
-pub(crate) mod acl;
 mod gossiped;
-mod losses;
+pub(crate) mod losses;
 mod migration;
 mod pending;
 pub(crate) mod released;
@@ -77,7 +76,6 @@ impl Metadata {
             data_dir: data_dir.to_owned(),
         });
         users::serve(users, store.view(), node, stop);
-        acl::serve(store.view(), node);
         let metadata = Arc::new(Self {
             store,
             node: Arc::clone(node),

@@ -30,12 +30,12 @@ mod tenants;
 mod users;
 
 use crate::cluster::{Membership, Status};
-use crate::metadata::{Metadata, acl};
+use crate::metadata::{Metadata, losses};
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
 use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
-use crate::services::{self, Services};
+use crate::services::{self, Services, acl};
 use async_trait::async_trait;
 use base_cluster::MemberState;
 use base_kv::Host;
@@ -259,7 +259,7 @@ impl Nodes {
             PromoteRegion { name, is_dry_run } => self.promote_region(&name, is_dry_run).await?,
             DeferWills => self.defer_wills().await?,
             Recoveries => self.recoveries().await?,
-            AcknowledgeLoss => self.metadata.acknowledge_loss(editor).await?,
+            AcknowledgeLoss => editor.edit("acknowledge a loss", |draft| Ok(losses::acknowledge(draft))).await?,
             Archives => self.archives().await?,
             ArchivedMessages(part) => self.archived_messages(&part).await?,
             JoinOtherCluster => self.join_other_cluster().await?,

@@ -2,6 +2,7 @@
 //! [`Services::start`]. Its tasks are supervised: if one ends early, the node stops serving
 //! (`docs/decisions/tasks.md`).
 
+pub(crate) mod acl;
 mod backup;
 pub(crate) mod bans;
 mod bridges;
@@ -78,6 +79,7 @@ impl Services {
             settings
         };
 
+        acl::serve(metadata.view(), node);
         let bans = Bans::new(node, metadata.view());
         let tokens = Tokens::new(node, metadata.view(), shared("logins", LOGINS_MAX), own_tokens);
         let tenants = TenantSettings::new(parts);

@@ -4,17 +4,17 @@
 //! examined. So if a node is interrupted before it has committed its assessment, that work is still visibly due.
 
 use super::{CHECK_INTERVAL, Metadata, STORE};
-use crate::services::editor::Editor;
 use base_kv_api::RangeId;
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::RecoveryReport;
 use base_types::{TenantId, WallMs};
+use management::Condition;
 use management::model::{AcknowledgedLoss, Alarm, later_changes_lost};
 use management::words::instant;
-use management::{AskError, Condition};
-use metadata_store::{Draft, Key, Row, Table, Tables};
+use metadata_store::{Author, ChangeError, Draft, Key, Row, Table, Tables};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -134,7 +134,7 @@ impl Metadata {
         }
     }
 
-    async fn assess(&self, range: RangeId, imported: WallMs, waited: Duration) -> Result<(), AskError> {
+    async fn assess(&self, range: RangeId, imported: WallMs, waited: Duration) -> Result<(), ChangeError> {
         let reports = self.host.recoveries().unwrap_or_default();
         let evidence = match reports.iter().find(|report| report.store == STORE && report.after == range) {
             Some(_) if !self.store.catch_up().await => return Ok(()),
@@ -147,12 +147,12 @@ impl Metadata {
             None if waited >= REPORTER_WAIT && self.range.stats().is_some_and(|it| it.role == Role::Leader) => None,
             None => return Ok(()),
         };
-        let editor = Editor::committing(&self.store, None);
-        let recorded = editor.edit("record a recovery", |draft| {
+        let author = Author { requires_commit: true, ..Author::default() };
+        let recorded = self.store.change(&author, "record a recovery", |draft| {
             Assessment::of(draft.get(&key())).including(range, imported, evidence).put(draft);
-            Ok(())
+            Ok::<(), Infallible>(())
         });
-        recorded.await
+        recorded.await.map(drop)
     }
 
     pub(crate) fn loss_alarm(&self) -> Option<Alarm> {
@@ -165,18 +165,15 @@ impl Metadata {
                 .because(format!("the route store lost its quorum and was recovered at {at}: {lost}")),
         )
     }
+}
 
-    /// Ends the alarm on all nodes.
-    pub(crate) async fn acknowledge_loss(&self, editor: &Editor<'_>) -> Result<AcknowledgedLoss, AskError> {
-        let acknowledged = editor.edit("acknowledge a loss", |draft| {
-            let assessment = Assessment::of(draft.get(&key()));
-            if assessment.loss.is_some() {
-                Assessment { loss: None, ..assessment }.put(draft);
-            }
-            Ok(AcknowledgedLoss { acknowledged: assessment.loss.is_some() })
-        });
-        acknowledged.await
+/// Ends the alarm on all nodes.
+pub(crate) fn acknowledge(draft: &mut Draft<'_>) -> AcknowledgedLoss {
+    let assessment = Assessment::of(draft.get(&key()));
+    if assessment.loss.is_some() {
+        Assessment { loss: None, ..assessment }.put(draft);
     }
+    AcknowledgedLoss { acknowledged: assessment.loss.is_some() }
 }
 
 #[cfg(test)]

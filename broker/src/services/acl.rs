@@ -1,7 +1,7 @@
 //! Stores the ACL rules of the cluster in one row, and applies them to this node.
 
-use crate::services::editor::Editor;
-use crate::services::errors::refused;
+use super::editor::Editor;
+use super::errors::refused;
 use base_types::TenantId;
 use hermod_data_path::delivery::node::Node;
 use management::AskError;
