@@ -37,6 +37,10 @@ const NEW_KEYS_FORMAT: u32 = 5;
 /// Memory for messages that this node has sent to its bridges, and that they have not read yet.
 const OUTPUT_BYTES: usize = 256 << 20;
 
+/// Start of each bridge's fault, and the time at which it was last seen. An election restarts a bridge, which must not
+/// postpone the alarm.
+type Faults = BTreeMap<String, (Instant, Instant)>;
+
 /// Bridges of the cluster, and those that this node runs.
 pub(crate) struct Bridges {
     node: Arc<Node>,
@@ -179,9 +183,9 @@ impl Bridges {
         let notifier = Arc::clone(&changed);
         self.view.watch(Table::Bridges, move |_| notifier.notify_one());
         let follow = async {
-            let mut unattended_since = None;
+            let (mut unattended_since, mut faults) = (None, Faults::new());
             loop {
-                self.start_and_stop(&definitions, &limit);
+                self.start_and_stop(&definitions, &limit, &mut faults);
                 let is_unattended = self.in_file.iter().any(|bridge| self.is_unattended(bridge));
                 unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
                 self.update_alarm(unattended_since);
@@ -194,16 +198,23 @@ impl Bridges {
         self.running.lock().clear();
     }
 
-    fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, limit: &ConnectionLimit) {
+    fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, limit: &ConnectionLimit, faults: &mut Faults) {
         let (node, mut running) = (&self.node, self.running.lock());
         // During a restore, incoming messages would miss the sessions that have no routes yet.
         let is_restoring = node.conditions.has(Condition::Restoring);
         let is_here = |bridge: &&Definition| !is_restoring && node.inbox.leads_session(&bridge.session);
+        faults.retain(|_, (_, seen)| seen.elapsed() < ALARM_AFTER);
+        for (name, bridge) in running.iter() {
+            match bridge.failed_since() {
+                Some(since) => faults.insert(name.clone(), (since, Instant::now())),
+                None => faults.remove(name),
+            };
+        }
         running.retain(|name, bridge| definitions.get(name).filter(is_here) == Some(&bridge.definition));
         for bridge in definitions.values().filter(is_here) {
             running
                 .entry(bridge.name.clone())
-                .or_insert_with(|| Running::start(node, bridge, limit))
+                .or_insert_with(|| Running::start(node, bridge, limit, faults.get(&bridge.name).map(|it| it.0)))
                 .look_at_queue(node);
         }
     }

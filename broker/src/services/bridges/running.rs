@@ -69,8 +69,16 @@ pub(super) struct Running {
 
 impl Running {
     /// Starts a bridge on the thread of a shard, so that it does not delay Raft.
-    pub(super) fn start(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) -> Self {
-        let health = Health { fault: Some(("connecting".to_owned(), Instant::now())), ..Health::default() };
+    pub(super) fn start(
+        node: &Arc<Node>,
+        definition: &Definition,
+        limit: &ConnectionLimit,
+        failed_since: Option<Instant>,
+    ) -> Self {
+        let health = Health {
+            fault: Some(("connecting".to_owned(), failed_since.unwrap_or_else(Instant::now))),
+            ..Health::default()
+        };
         let (stop, health) = (CancellationToken::new(), Arc::new(Mutex::new(health)));
         let runtime = node.bridge_runtime();
         let work = keep_running(Arc::clone(node), definition.clone(), limit.clone(), Arc::clone(&health), stop.clone());
