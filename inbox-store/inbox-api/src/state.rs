@@ -21,7 +21,7 @@ pub struct SessionVersion {
     pub incarnation: u64,
     /// Number of the connection among all connections to this session. The first one has 1, and each later one a larger
     /// number, which is at least its time in milliseconds. So the number of a connection that a recovery has lost is
-    /// not used again.
+    /// not used again. The lowest byte counts the connections, because packet ids for streams are derived from it.
     pub attach: u64,
 }
 

@@ -65,7 +65,10 @@ impl State {
         let version = match (kept, form) {
             // A recovery may have lost later connections than `old`, whose nodes still send commands. A counter would
             // assign their numbers again.
-            (Some(old), AttachForm::Stamped) => SessionVersion { attach: cx.stamped.0.max(old.attach + 1), ..old },
+            (Some(old), AttachForm::Stamped) => {
+                let next = old.attach + 1;
+                SessionVersion { attach: next + cx.stamped.0.saturating_sub(next).next_multiple_of(256), ..old }
+            }
             (Some(old), AttachForm::Counted | AttachForm::Timed) => SessionVersion { attach: old.attach + 1, ..old },
             (None, AttachForm::Timed | AttachForm::Stamped) => self.allot(cx, range, space),
             (None, AttachForm::Counted) => self.allot_from(0, range, space),

@@ -242,7 +242,9 @@ impl Model {
                 will_delay: None,
             }
         });
-        inbox.version.attach = if inbox.version.attach == 0 { 1 } else { now.0.max(inbox.version.attach + 1) };
+        let next = inbox.version.attach + 1;
+        let has_counter = |number: &u64| number % 256 == next % 256;
+        inbox.version.attach = if next == 1 { 1 } else { (now.0.max(next)..).find(has_counter).unwrap() };
         (inbox.sent_upto, inbox.mark) = (inbox.sent_upto.min(inbox.next), 0);
         inbox.attached = Some(attach.node);
         inbox.expiry_secs = attach.expiry_secs;

@@ -281,7 +281,8 @@ async fn a_takeover_fences_the_older_connection() {
     let attached = node.store.attach(attach("c", 100)).await.unwrap();
     let new = attached.version.unwrap();
     assert!(attached.session_present);
-    assert_eq!((new.incarnation, new.attach), (old.incarnation, START.0));
+    assert_eq!((new.incarnation, new.attach % 256), (old.incarnation, old.attach + 1));
+    assert!(new.attach >= START.0);
     assert_eq!(node.told(), [TestAnswer::Queued(inbox("c"), old), TestAnswer::Fenced(inbox("c"), old)]);
 
     assert_eq!(node.store.fetch(&inbox("c"), old, 1, 10, 100).await, Err(InboxError::Fenced));
