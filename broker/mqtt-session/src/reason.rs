@@ -168,7 +168,8 @@ pub(crate) fn published(is_v5: bool, outcome: PublishOutcome) -> AckState {
         (PublishOutcome::Refused(ReasonCode::PacketTooLarge), true) => AckState::NobodyGetsIt(Retry::Never),
         (PublishOutcome::Undecided, true) => AckState::Undecided,
         (PublishOutcome::Refused(reason) | PublishOutcome::Failed(reason), true) => AckState::Ack(in_pub_ack(reason)),
-        (PublishOutcome::Refused(_) | PublishOutcome::Undecided, false) => AckState::Ack(ReasonCode::Success),
+        (PublishOutcome::Refused(_), false) => AckState::Ack(ReasonCode::Success),
+        (PublishOutcome::Undecided, false) => AckState::Silent,
         (PublishOutcome::TenantIsFull, true) => AckState::TenantIsFull,
         (PublishOutcome::DiskIsFull, true) => AckState::Ack(ReasonCode::QuotaExceeded),
         (PublishOutcome::Failed(_) | PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull, false) => {

@@ -186,7 +186,7 @@ impl Session {
             PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull => {
                 (answer.earlier == EarlierUse::Stored).then_some(ReasonCode::QuotaExceeded)
             }
-            PublishOutcome::Undecided => (self.is_bridge && !is_v5).then_some(ReasonCode::ServerBusy),
+            PublishOutcome::Undecided => (!is_v5).then_some(ReasonCode::ServerBusy),
             PublishOutcome::Accepted { .. } | PublishOutcome::Refused(_) => None,
         };
         if let Some(reason) = failure {

@@ -158,12 +158,10 @@ fn a_publisher_learns_whether_a_refusal_is_final() {
 }
 
 #[test]
-fn an_older_bridge_gets_no_puback_while_the_authorization_service_is_unavailable() {
-    for is_bridge in [false, true] {
-        let mut rig = Rig::transient_with(Version::V4, Settings::default(), |connect| connect.is_bridge = is_bridge);
-        let op = op_of(&rig.packet(Packet::Publish(publish(QoS::AtLeastOnce, 1))));
-        assert_eq!(done(&mut rig, op, PublishOutcome::Undecided).is_empty(), is_bridge);
-    }
+fn an_older_client_gets_no_puback_while_the_authorization_service_is_unavailable() {
+    let mut rig = Rig::transient(Version::V4);
+    let op = op_of(&rig.packet(Packet::Publish(publish(QoS::AtLeastOnce, 1))));
+    assert_eq!(done(&mut rig, op, PublishOutcome::Undecided), []);
 }
 
 #[test]
