@@ -311,8 +311,10 @@ impl Shard {
         let is_lasting = matches!(shortage, Shortage::Quota(Quota::RetainTopics | Quota::RetainBytes));
         let is_told = is_lasting && batch.conn.borrow().session.version() == Some(Version::V5);
         self.lacks_space_for(batch.conn, Some(Arc::clone(message)));
-        let refused = PublishOutcome::Refused(ReasonCode::QuotaExceeded);
-        batch.done.push((op, if is_told { refused } else { PublishOutcome::TenantIsFull }));
+        let bytes_max = Quota::RetainBytes.limit(&batch.share.tenant.settings());
+        let never_fits = bytes_max.is_some_and(|max| message.cost() as u64 > max);
+        let refused = if never_fits { ReasonCode::PacketTooLarge } else { ReasonCode::QuotaExceeded };
+        batch.done.push((op, if is_told { PublishOutcome::Refused(refused) } else { PublishOutcome::TenantIsFull }));
         None
     }
 
