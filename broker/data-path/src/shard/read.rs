@@ -216,8 +216,8 @@ impl Shard {
                 // A client that sends a large packet over a slow line can't send a PINGREQ meanwhile.
                 conn.session.progress(at.now);
                 let has_metered = self.decode(conn, &mut buffer, step);
-                let pause = is_claimed.then(|| conn.identity.tenant.count_read(self.index, at.now, count as u64));
-                let pause = pause.flatten().filter(|_| has_metered);
+                let tenant = Some(&conn.identity.tenant).filter(|_| is_claimed && has_metered);
+                let pause = tenant.and_then(|tenant| tenant.count_read(self.index, at.now, count as u64));
                 let delay = pause.map_or(delay, |pause| delay.max(self.hold_back(conn, at.now, pause, buffer.first())));
                 // The client does not have to make up for the delay by the bandwidth limit.
                 conn.input.packet_due = conn.input.packet_due.and_then(|due| due.checked_add(delay));
