@@ -182,6 +182,8 @@ impl Backups {
         let progress = Progress { run: run.clone(), wanted, active_millis: 0, is_of_tenant: false };
         // The default tenant is also restored without being named.
         let is_of_tenant = progress.tenant().is_some_and(|tenant| tenant != TenantId::default().as_str());
+        // A later request of this restore may reach an older node.
+        let is_of_tenant = is_of_tenant && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
         self.note_restore(Progress { is_of_tenant, ..progress }).await?;
         Ok(Restore { run, goes_on: false })
     }
