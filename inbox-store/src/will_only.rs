@@ -13,7 +13,8 @@ impl WillOnly {
         match self.0.get_mut(tenant) {
             Some(sessions) if is_will_only => _ = sessions.insert(incarnation),
             Some(sessions) => {
-                if sessions.remove(&incarnation) && sessions.is_empty() {
+                sessions.remove(&incarnation);
+                if sessions.is_empty() {
                     self.0.remove(tenant);
                 }
             }

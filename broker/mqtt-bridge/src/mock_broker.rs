@@ -29,13 +29,15 @@ pub(super) enum Reaction {
     Disconnect(ReasonCode),
 }
 
+/// Returns the code for a filter. With `None`, the SUBSCRIBE gets no response.
+type Grant = Box<dyn FnMut(&str) -> Option<ReasonCode> + Send>;
+
 pub(super) struct State {
     pub(super) version: Version,
     pub(super) connack: ConnAck,
     pub(super) is_down: bool,
     pub(super) react: Box<dyn FnMut(&Publish) -> Reaction + Send>,
-    /// Returns the code for a filter. With `None`, the SUBSCRIBE gets no response.
-    pub(super) grant: Box<dyn FnMut(&str) -> Option<ReasonCode> + Send>,
+    pub(super) grant: Grant,
     /// Broker to which another bridge forwards the accepted messages.
     pub(super) forwards_to: Option<Mock>,
     pub(super) accepted: Vec<(Instant, Publish)>,

@@ -61,7 +61,7 @@ fn values(rows: Vec<(Key, Row)>) -> Overrides {
 
 /// Returns whether an operator has disabled a tenant, and makes the change depend on that.
 pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
-    draft.get(&key(tenant, ENABLED)).is_some_and(|row| row.value == json!("false").to_string())
+    draft.get(&key(tenant, ENABLED)).is_some_and(|row| row.value == r#""false""#)
 }
 
 /// Begins to delete a tenant: disables it, removes its tokens, and keeps anybody from adding users or tokens.
