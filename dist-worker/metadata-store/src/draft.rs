@@ -64,9 +64,11 @@ impl<'a> Draft<'a> {
     /// Reads a row, and makes the change depend on it: it is committed only if the row is still the same.
     pub fn get(&mut self, key: &Key) -> Option<Row> {
         let row = self.peek(key);
-        self.txn
-            .conditions
-            .push((key.clone(), row.as_ref().map_or(Expect::Absent, |row| Expect::Version(row.version))));
+        let expect = match &row {
+            Some(row) => Expect::Version(row.version),
+            None => Expect::Absent(self.read(|tables| tables.last_removal(key))),
+        };
+        self.txn.conditions.push((key.clone(), expect));
         row
     }
 

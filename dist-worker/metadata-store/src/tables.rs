@@ -5,6 +5,7 @@
 //! | rest of the key | value |
 //! | --- | --- |
 //! | `r`, table, tenant, a zero byte, name | [`Row`] |
+//! | `d`, table, slot | [`Version`] of the [last removal](Tables::last_removal) of a row in that slot |
 //! | `u`, table, tenant or nothing | [`Usage`] of a [`Scope`] |
 //! | `h` | [`Head`], once the import is complete |
 //! | `i` | [`Version`] of the import in progress |
@@ -22,6 +23,8 @@ use std::ops::Range;
 pub(crate) const PREFIX: u8 = 0x80;
 pub(crate) const HEAD: &[u8] = &[PREFIX, b'h'];
 pub(crate) const IMPORT: &[u8] = &[PREFIX, b'i'];
+/// Number of removals that each table remembers. A row's slot is a checksum of its key.
+const REMOVAL_SLOTS: u32 = 1 << 20;
 
 /// Position of a replica in the history of the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +93,12 @@ impl Tables<'_> {
         Ok(self.head()?.filter(|head| has_rows || head.changed != head.imported).map(|head| head.changed))
     }
 
+    /// Returns the last transaction that removed this row, or another one in the same slot. Sharing slots bounds the
+    /// space that removals take, at the price of a rare needless conflict.
+    pub(crate) fn last_removal(self, key: &Key) -> Result<Option<Version>, KvError> {
+        self.load(&removal_key(key))
+    }
+
     pub(crate) fn decision(self, node: NodeId) -> Result<Option<Decision>, KvError> {
         self.load(&decision_key(node))
     }
@@ -131,6 +140,15 @@ pub(crate) fn set_row(space: &mut dyn KvSpace, key: &Key, row: Option<&Row>) -> 
     resize(space, key.table, &key.tenant, before, after)
 }
 
+/// Deletes a row if it exists, and records which transaction has done so.
+pub(crate) fn remove_row(space: &mut dyn KvSpace, key: &Key, by: Version) -> Result<(), KvError> {
+    if Tables(space).get(key)?.is_none() {
+        return Ok(());
+    }
+    store(space, &removal_key(key), &by);
+    set_row(space, key, None)
+}
+
 /// Deletes the rows of a tenant in a table.
 pub(crate) fn clear(space: &mut dyn KvSpace, table: Table, tenant: &TenantId) -> Result<(), KvError> {
     let scope = Scope::Tenant(table, tenant.clone());
@@ -168,6 +186,11 @@ pub(crate) fn decision_key(node: NodeId) -> Vec<u8> {
 
 fn row_key(Key { table, tenant, name }: &Key) -> Vec<u8> {
     [&[PREFIX, b'r', *table as u8], tenant.as_str().as_bytes(), &[0], name.as_bytes()].concat()
+}
+
+fn removal_key(key: &Key) -> Vec<u8> {
+    let slot = crc32fast::hash(&row_key(key)) % REMOVAL_SLOTS;
+    [[PREFIX, b'd', key.table as u8].as_slice(), &slot.to_be_bytes()].concat()
 }
 
 /// Returns the keys of the rows in a scope. No tenant contains a zero byte, and no text the byte 0xff.

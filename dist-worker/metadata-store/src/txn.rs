@@ -21,7 +21,9 @@ pub(crate) struct Txn {
 /// State that a transaction requires of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Expect {
-    Absent,
+    /// The row is absent, and this is still its [last removal](Tables::last_removal). Otherwise somebody may have added
+    /// and removed it meanwhile.
+    Absent(Option<Version>),
     Version(Version),
     /// The row is absent, or is still the one that this transaction created. It may have been edited.
     NotRecreated(Version),
@@ -63,12 +65,13 @@ pub(crate) enum Refusal {
 }
 
 impl Expect {
-    fn holds(self, row: Option<&Row>) -> bool {
-        match self {
-            Self::Absent => row.is_none(),
+    fn holds(self, tables: Tables<'_>, key: &Key) -> Result<bool, KvError> {
+        let row = tables.get(key)?;
+        Ok(match self {
+            Self::Absent(removal) => row.is_none() && tables.last_removal(key)? == removal,
             Self::Version(version) => row.is_some_and(|row| row.version == version),
             Self::NotRecreated(created) => row.is_none_or(|row| row.created == created),
-        }
+        })
     }
 }
 
@@ -83,7 +86,7 @@ impl Txn {
     /// Returns the writes that the transaction makes to `keys`, or the reason why it makes none.
     pub(crate) fn effect(&self, keys: &dyn KvRead) -> Result<Result<Writes, Refusal>, KvError> {
         for (key, expect) in &self.conditions {
-            if !expect.holds(Tables(keys).get(key)?.as_ref()) {
+            if !expect.holds(Tables(keys), key)? {
                 return Ok(Err(Refusal::Conflict(key.clone())));
             }
         }
@@ -106,7 +109,7 @@ impl Txn {
                 tables::set_row(space, key, Some(&row))
             }
             Write::Purge(key) if !Tables(space).get(key)?.is_some_and(|row| row.has_expired(self.at)) => Ok(()),
-            Write::Purge(key) | Write::Delete(key) => tables::set_row(space, key, None),
+            Write::Purge(key) | Write::Delete(key) => tables::remove_row(space, key, self.id),
             Write::Clear(key) => tables::clear(space, key.table, &key.tenant),
         }
     }

@@ -120,6 +120,23 @@ async fn a_pending_change_does_not_undo_those_of_the_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pending_addition_does_not_revive_a_row_that_was_added_and_removed_meanwhile() {
+    let (cluster, [ann, bob, eve]) = (Cluster::start().await, ["ann", "bob", "eve"].map(|it| key(Table::Users, it)));
+    cluster.change(0, set(&eve, "old")).await;
+    cluster.cut_off(2);
+    cluster.change(2, set(&ann, "pending")).await;
+    cluster.change(2, set(&bob, "pending")).await;
+    cluster.change(2, revoke(&eve)).await;
+    cluster.change(2, set(&eve, "pending")).await;
+    cluster.change(0, set(&ann, "repeated")).await;
+    cluster.change(0, revoke(&ann)).await;
+    assert_eq!(cluster.heal(2).await, ["\"ann\" has changed in the users meanwhile"]);
+    assert_eq!([&ann, &bob, &eve].map(|key| cluster.values(key)), [[""; 3], ["pending"; 3], ["pending"; 3]]);
+
+    assert_eq!(cluster.change(2, set(&ann, "new")).await, Outcome::Committed);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_removed_token_changes_nothing_through_a_cut_off_node() {
     let (cluster, token, ann) = (Cluster::start().await, key(Table::Tokens, "leaked"), ann());
     cluster.change(0, set(&token, "hash")).await;
@@ -361,6 +378,12 @@ fn replicas_agree_and_the_stored_format_stays() {
         (b"\x80u\x00acme", b"\x01\x05"),
     ];
     assert_eq!(stored, expected);
+
+    let (id, writes) = (Version { number: 3, ..second }, vec![Write::Delete(ann())]);
+    let removal = Txn { id, at: WallMs(6), conditions: Vec::new(), writes, limits: Vec::new() };
+    harness.apply(WallMs(1), Command::Txn(removal).encode());
+    let first = harness.space().pairs().map(|(key, value)| (&key[..], &value[..])).next();
+    assert_eq!(first, Some((&b"\x80d\x00\x00\x0c\x68\x53"[..], &b"\x03\x03"[..])));
 }
 
 #[tokio::test(start_paused = true)]
