@@ -507,8 +507,12 @@ fn a_survivor_is_backed_up_without_quorum_also_after_a_restart() -> io::Result<(
     let path = |name: &str| scratch.path().join(name).display().to_string();
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, &scratch.path().join("nodes"), LIMIT)?;
     let names = fill_meters(&cluster)?;
+    for name in ["kept", "revoked"] {
+        assert_eq!(cluster.run(0, &["token", "add", name, "--role", "view"])?.0, Some(0));
+    }
     cluster.kill(1)?;
     cluster.kill(2)?;
+    assert!(cluster.run(0, &["token", "remove", "revoked"])?.1.contains("not committed"));
     let (code, text) = cluster.run(0, &["backup", "create", &path("regular")])?;
     assert!(code == Some(1) && text.contains("--without-quorum"), "{text}");
     assert!(cluster.run(0, &["recover", "--dry-run"])?.1.contains("--without-quorum"));
@@ -525,7 +529,10 @@ fn a_survivor_is_backed_up_without_quorum_also_after_a_restart() -> io::Result<(
     assert!(run(&new, &["backup", "list", &path("")])?.contains("(without quorum)"));
     let checked = run(&new, &["backup", "check", &path("second")])?;
     assert!(checked.contains("may be stale") && !checked.contains("a complete backup"), "{checked}");
-    assert!(run(&new, &["restore", &path("second")])?.contains("may be stale"));
+    let restored = run(&new, &["restore", &path("second")])?;
+    assert!(restored.contains("may be stale") && restored.contains("Remove any that you had revoked"), "{restored}");
+    let tokens = run(&new, &["token", "list"])?;
+    assert!(tokens.contains("kept") && !tokens.contains("revoked"), "{tokens}");
     assert_eq!(new.metric("hermod_retained_messages")?, 1.0);
     names
         .iter()

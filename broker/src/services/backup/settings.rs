@@ -8,7 +8,7 @@ use backup_file::{Head, Record, SettingKind};
 use base_types::TenantId;
 use management::AskError;
 use management::model::Restored;
-use metadata_store::{Key, Row, Scope, Table, View};
+use metadata_store::{Key, Row, Scope, Table, Tables, View};
 use mqtt_auth::Account;
 use mqtt_bridge::Definition;
 use serde_json::Value;
@@ -25,11 +25,20 @@ const EXTENDED: [(SettingKind, Table); 3] =
     [(SettingKind::Acl, Table::Acl), (SettingKind::Deletion, Table::Deletions), (SettingKind::Bridge, Table::Bridges)];
 const ROWS_PER_READ: usize = 1000;
 
+/// Which rows a backup gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Committed,
+    /// The rows in force, which include the pending changes.
+    InForce,
+    /// The rows in memory, because the replica can't be read. Users are not among them.
+    Memory,
+}
+
 /// Settings for one backup. The kinds that need format 2 are read first, because the head names the format.
 pub(super) struct Settings<'a> {
     view: &'a View,
-    /// Whether the replica can't be read, so that only the rows in memory are left. Users are not among them.
-    is_from_memory: bool,
+    source: Source,
     /// ACL, deleted tenants and balancers.
     extended: Vec<Record>,
     /// Bridges. They end the backup, so that a restore starts them only after their sessions.
@@ -38,10 +47,14 @@ pub(super) struct Settings<'a> {
 
 impl<'a> Settings<'a> {
     pub(super) fn read(view: &'a View, membership: Option<&Membership>, without_quorum: bool) -> io::Result<Self> {
-        let is_from_memory = without_quorum && view.read_committed(|_| Ok(())).is_err();
+        let source = match without_quorum {
+            false => Source::Committed,
+            true if view.read(|_| Ok(())).is_ok() => Source::InForce,
+            true => Source::Memory,
+        };
         let (mut extended, mut bridges) = (membership.map(balancers::records).unwrap_or_default(), Vec::new());
         for (kind, table) in EXTENDED {
-            each_row(view, table, is_from_memory, &mut |key, row| {
+            each_row(view, table, source, &mut |key, row| {
                 match kind {
                     // The reuse of a name only hides earlier events, and a backup has no events.
                     SettingKind::Deletion if row.value != DELETED => {}
@@ -54,7 +67,7 @@ impl<'a> Settings<'a> {
                 Ok(())
             })?;
         }
-        Ok(Self { view, is_from_memory, extended, bridges })
+        Ok(Self { view, source, extended, bridges })
     }
 
     /// Leaves out the settings that releases up to 0.3.0 can't read.
@@ -65,32 +78,33 @@ impl<'a> Settings<'a> {
     /// Adds what a reader must know about the settings to `head`.
     pub(super) fn describe(&self, head: Head) -> Head {
         let is_extended = !self.extended.is_empty() || !self.bridges.is_empty();
-        Head { is_extended, lacks_users: self.is_from_memory, ..head }
+        Head { is_extended, lacks_users: self.source == Source::Memory, ..head }
     }
 
     /// Passes everything except the bridges to `add`. The ACL precedes the users that it restricts.
     pub(super) fn write(&self, add: &mut dyn FnMut(&Record) -> io::Result<()>) -> io::Result<()> {
         self.extended.iter().try_for_each(&mut *add)?;
         for (kind, table) in BASIC {
-            each_row(self.view, table, self.is_from_memory, &mut |key, row| add(&record(kind, &key, row)))?;
+            each_row(self.view, table, self.source, &mut |key, row| add(&record(kind, &key, row)))?;
         }
         Ok(())
     }
 }
 
-/// Passes each committed row of a table to `take`, or each one that is in memory.
+/// Passes each row of a table to `take`.
 fn each_row(
     view: &View,
     table: Table,
-    is_from_memory: bool,
+    source: Source,
     take: &mut dyn FnMut(Key, Row) -> io::Result<()>,
 ) -> io::Result<()> {
     let (scope, mut after) = (Scope::Table(table), None);
-    if is_from_memory {
+    if source == Source::Memory {
         return view.cached(&scope).into_iter().try_for_each(|(key, row)| take(key, row));
     }
     loop {
-        let page = view.read_committed(|tables| tables.page(&scope, after.as_ref(), ROWS_PER_READ));
+        let read = |tables: Tables<'_>| tables.page(&scope, after.as_ref(), ROWS_PER_READ);
+        let page = if source == Source::Committed { view.read_committed(read) } else { view.read(read) };
         let page = page.map_err(io::Error::other)?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(last.clone());

@@ -123,6 +123,10 @@ impl RestoreArgs {
                 .as_ref()
                 .map_or_else(|| name_logins("may have added", &logins), |it| name_logins("has added", it));
             revived.into_iter().for_each(output::note);
+        } else if all.users + all.tokens > 0 {
+            output::note(
+                "Users and tokens are as they were at the time of the backup. Remove any that you had revoked.",
+            );
         }
         if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
             let names: Vec<_> = left_out.iter().map(|name| format!("{name:?}")).collect();
