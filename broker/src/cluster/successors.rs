@@ -72,6 +72,7 @@ impl Status {
             };
             voters.extend(diagnosis.ranges.iter().filter(|range| !votes(range)).flat_map(|it| it.voters.values()));
         }
+        voters.remove(&members.me);
         voters.into_iter().filter(is_predecessor).collect()
     }
 
