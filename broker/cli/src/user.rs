@@ -66,7 +66,7 @@ enum UserCommand {
         name: String,
         #[command(flatten)]
         rules: OwnRules,
-        /// Remove the user's own rules, so that the rules in auth.aclFile apply
+        /// Remove the user's own rules, so that only the ACL applies
         #[arg(long, conflicts_with_all = ["publish", "subscribe"])]
         reset: bool,
     },
@@ -128,7 +128,7 @@ struct NewPassword {
 #[derive(Args, Debug)]
 struct OwnRules {
     /// Topic filter that the user may publish to; %u is the username and %c the client id. With --publish or
-    /// --subscribe, all other topics are denied. With neither, auth.aclFile applies
+    /// --subscribe, all other topics are denied. With neither, the ACL applies
     #[arg(long, value_name = "FILTER")]
     publish: Vec<String>,
     /// Topic filter that the user may subscribe to
@@ -262,7 +262,7 @@ fn is_in_file(node: &Node, name: &str) -> bool {
 /// Describes the access rules of a user.
 fn describe(user: &UserView) -> String {
     let UserView { name, acl, .. } = user;
-    let Some(acl) = acl else { return format!("{name:?} may do what auth.aclFile allows\n") };
+    let Some(acl) = acl else { return format!("{name:?} may do what the ACL allows\n") };
     let filters = |key: &str| -> String {
         let of = |key: &str| acl[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
         let all = [of(key), of("all")].concat();
@@ -273,7 +273,7 @@ fn describe(user: &UserView) -> String {
             format!("{name:?} may publish to: {}\n{name:?} may subscribe to: {}\n", filters("pub"), filters("sub"))
         }
         // A list of rules with their order.
-        rules => format!("{name:?} has these rules, and then those of auth.aclFile:\n{rules:#}\n"),
+        rules => format!("{name:?} has these rules, and then those of the ACL:\n{rules:#}\n"),
     }
 }
 
@@ -355,7 +355,7 @@ mod tests {
             let name = "ann".to_owned();
             describe(&UserView { name, is_in_cluster: true, is_in_file: false, changed_millis: None, acl })
         };
-        assert_eq!(of(None), "\"ann\" may do what auth.aclFile allows\n");
+        assert_eq!(of(None), "\"ann\" may do what the ACL allows\n");
         let own = OwnRules { publish: vec!["a/#".into(), "b".into()], subscribe: Vec::new() };
         assert_eq!(of(own.acl()), "\"ann\" may publish to: a/#, b\n\"ann\" may subscribe to: nothing\n");
     }
