@@ -7,6 +7,7 @@ use base_kv_api::balance::{Balancer, Command, Decision as Wanted, Landscape};
 use base_kv_balance::testing::{Finding, Report, Trial};
 use base_kv_balance::{BalancerSpec, ProgramSpec, SCHEMA};
 use base_kv_program::Tried;
+use base_types::units::Unit;
 use clap::{Args, Subcommand};
 use management::model::{BalancerList, Balancers, Decision};
 use serde_json::{Map, Value};
@@ -76,7 +77,7 @@ enum Action {
         #[arg(long, default_value_t = 0)]
         first: u64,
         /// Timeout for each plugin response, in milliseconds
-        #[arg(long, default_value_t = 1000)]
+        #[arg(long, default_value_t = 1000, value_parser = |text: &str| Unit::Millis.parse(text))]
         timeout: u64,
         /// Comma-separated balancers to run alongside the plugin. `none` runs only those that can't be disabled.
         /// Default: the default balancers

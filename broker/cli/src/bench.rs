@@ -2,6 +2,7 @@
 
 use super::connection::{LoginArgs, qos, topic_name};
 use super::{CliError, output};
+use crate::amount::positive_seconds;
 use base_types::units;
 use clap::{Args, value_parser};
 use management::words::{count, grouped, per_second};
@@ -59,7 +60,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     wait: Duration,
     /// Keep-alive interval. A client fails over after one or two intervals without a response
-    #[arg(short, long, value_name = "SECONDS", default_value_t = 5, value_parser = value_parser!(u16).range(1..))]
+    #[arg(short, long, value_name = "SECONDS", default_value_t = 5, value_parser = positive_seconds::<u16>)]
     keepalive: u16,
     /// Print the result as JSON. Progress always goes to standard error
     #[arg(long)]
@@ -189,15 +190,14 @@ fn interval(rate: &str) -> Result<Duration, &'static str> {
     rate.map(|rate| Duration::from_secs_f64(1.0 / rate)).ok_or("write a number from 0.001 to 100000")
 }
 
-fn payload_bytes(text: &str) -> Result<usize, &'static str> {
-    let bytes = text.parse().ok().or_else(|| units::bytes(text));
-    let bytes = bytes.filter(|bytes| (PAYLOAD_BYTES_MIN as u64..=PAYLOAD_BYTES_MAX).contains(bytes));
-    bytes.map(|bytes| bytes as usize).ok_or("write a size from 20 bytes to 1MiB, such as 256 or 4KiB")
+fn payload_bytes(text: &str) -> Result<usize, String> {
+    let bytes = units::bytes(text).map_err(|error| error.to_string())?;
+    let is_allowed = (PAYLOAD_BYTES_MIN as u64..=PAYLOAD_BYTES_MAX).contains(&bytes);
+    is_allowed.then_some(bytes as usize).ok_or_else(|| "write a size from 20 bytes to 1MiB".to_owned())
 }
 
-fn duration(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text.parse().ok().or_else(|| units::seconds(text)).filter(|seconds| *seconds > 0);
-    seconds.map(Duration::from_secs).ok_or("write a whole number above zero with s, m, h or d, such as 30s")
+fn duration(text: &str) -> Result<Duration, String> {
+    positive_seconds(text).map(Duration::from_secs)
 }
 
 #[cfg(test)]
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn rates_sizes_and_times_outside_their_limits_are_refused() {
-        assert_eq!((interval("0.5"), payload_bytes("4KiB")), (duration("2s"), Ok(4096)));
+        assert_eq!((interval("0.5").ok(), payload_bytes("4KiB")), (duration("2s").ok(), Ok(4096)));
         assert!(["0", "-1", "NaN", "inf"].into_iter().all(|rate| interval(rate).is_err()));
         assert!(payload_bytes("19").is_err() && payload_bytes("2MB").is_err() && duration("0s").is_err());
     }

@@ -1,5 +1,6 @@
 //! Arguments of `hermod pub`, `sub` and `bench` that describe the connection to a broker.
 
+use super::amount::seconds;
 use super::{CliError, output, password};
 use base_types::{QoS, TopicName};
 use bytes::Bytes;
@@ -29,7 +30,7 @@ pub(crate) struct ConnectionArgs {
     pub(crate) id: Option<String>,
 
     /// Keep-alive interval in seconds. 0 disables pings
-    #[arg(short = 'k', long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(short = 'k', long, value_name = "SECONDS", default_value_t = 60, value_parser = seconds::<u16>)]
     pub(crate) keepalive: u16,
 
     /// Use a persistent session, which keeps subscriptions and queues messages while disconnected. Requires -i
@@ -37,7 +38,7 @@ pub(crate) struct ConnectionArgs {
     pub(crate) disable_clean_session: bool,
 
     /// Session expiry interval in seconds (MQTT 5.0). Default: never expires with -c, otherwise 0
-    #[arg(short = 'x', long, value_name = "SECONDS")]
+    #[arg(short = 'x', long, value_name = "SECONDS", value_parser = seconds::<u32>)]
     session_expiry_interval: Option<u32>,
 
     /// Topic of the will, which the broker publishes if the connection is lost
@@ -57,7 +58,7 @@ pub(crate) struct ConnectionArgs {
     will_retain: bool,
 
     /// Seconds to delay the will after the connection is lost (MQTT 5.0)
-    #[arg(long, value_name = "SECONDS", requires = "will_topic", default_value_t = 0)]
+    #[arg(long, value_name = "SECONDS", requires = "will_topic", default_value_t = 0, value_parser = seconds::<u32>)]
     will_delay: u32,
 
     /// Log the type of each packet sent or received to standard error

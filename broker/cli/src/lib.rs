@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 
+mod amount;
 mod archive;
 mod ask;
 mod balancer;

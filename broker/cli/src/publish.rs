@@ -1,7 +1,9 @@
 //! `hermod pub`: publishes messages to a topic.
 
 use super::CliError;
+use super::amount::seconds;
 use super::connection::{ConnectionArgs, qos, topic_name};
+use base_types::units;
 use bytes::Bytes;
 use clap::Args;
 use mqtt_client::{Client, ClientError};
@@ -45,11 +47,11 @@ pub struct PubArgs {
     repeat: u64,
 
     /// Seconds to wait between repeated messages
-    #[arg(long, value_name = "SECONDS", default_value_t = 0.0, value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 0.0, value_parser = delay)]
     repeat_delay: f64,
 
     /// Message expiry interval in seconds (MQTT 5.0)
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds::<u32>)]
     message_expiry: Option<u32>,
 
     /// MIME type of the payload (MQTT 5.0)
@@ -96,9 +98,11 @@ struct What {
     null_message: bool,
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
-    let allowed = "must be a number of seconds from 0 to 86400";
-    text.parse().ok().filter(|seconds| (0.0..=86_400.0).contains(seconds)).ok_or_else(|| allowed.to_owned())
+/// Parses a number of seconds, which may have decimals as in `mosquitto_pub`, or a duration such as `500ms`.
+fn delay(text: &str) -> Result<f64, String> {
+    let seconds = text.parse().or_else(|_| units::millis(text).map(|millis| millis as f64 / 1000.0));
+    let seconds = seconds.map_err(|error| error.to_string())?;
+    (0.0..=86_400.0).contains(&seconds).then_some(seconds).ok_or_else(|| "must be from 0 to 86400 seconds".to_owned())
 }
 
 /// Runs `hermod pub`.

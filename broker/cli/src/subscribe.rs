@@ -1,5 +1,6 @@
 //! `hermod sub`: subscribes to topics and prints the messages.
 
+use super::amount::positive_seconds;
 use super::connection::{ConnectionArgs, qos};
 use super::format::Format;
 use super::{CliError, output};
@@ -46,7 +47,7 @@ pub struct SubArgs {
     count: Option<u64>,
 
     /// Exit with code 27 after this many seconds
-    #[arg(short = 'W', value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(short = 'W', value_name = "SECONDS", value_parser = positive_seconds::<u64>)]
     timeout: Option<u64>,
 
     /// Exit once the broker acknowledges the subscriptions. With -c and -q 1 or 2, the session then queues QoS 1 and 2

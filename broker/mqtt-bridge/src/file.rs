@@ -3,7 +3,8 @@
 use crate::broker::Broker;
 use crate::overlap::for_each_overlap;
 use base_files::yaml::{self, Data, Node};
-use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName, units};
+use base_types::units::Unit;
+use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -65,7 +66,7 @@ impl Definition {
         if !(1..=64).contains(&name.len()) || !name.chars().all(is_plain) {
             return Err("the name of a bridge has 1 to 64 letters, digits, `-`, `_` and `.`".to_owned());
         }
-        let source = with_texts(source);
+        let source = with_texts(source)?;
         let keys: DefinitionKeys = serde_path_to_error::deserialize(&source).map_err(|error| error.to_string())?;
         let DefinitionKeys { tenant, remote, topics, queue_bytes } = keys;
         remote.check().map_err(|why| format!("remote: {why}"))?;
@@ -73,7 +74,7 @@ impl Definition {
         let tenant = tenant.map(TenantId::new).transpose().map_err(|error| format!("tenant: {error}"))?;
         let client = ClientId::new(format!("{}{name}", ClientId::BRIDGE)).map_err(|error| error.to_string())?;
         let session = ClientKey { tenant: tenant.unwrap_or_default(), client };
-        let size = queue_bytes.map_or(Some(QUEUE_BYTES), |text| text.parse().ok().or_else(|| units::bytes(&text)));
+        let size = queue_bytes.map_or(Some(QUEUE_BYTES), |text| text.parse().ok());
         let queue_bytes = size
             .filter(|size| *size >= 1_000_000)
             .ok_or("`queueBytes` must be a size of at least 1MB, such as 10GB")?;
@@ -120,13 +121,21 @@ impl Definition {
     }
 }
 
-/// Turns numbers and flags into texts, as they are in YAML.
-fn with_texts(value: &Value) -> Value {
+/// Turns numbers and flags into texts, as they are in YAML. Sizes and durations become plain numbers, which nodes of
+/// all releases read.
+fn with_texts(value: &Value) -> Result<Value, String> {
+    let entry = |(key, value): (&String, &Value)| {
+        let value = match Unit::of_key(key).zip(value.as_str()) {
+            Some((unit, text)) => unit.parse(text).map_err(|error| format!("{key}: {error}"))?.to_string().into(),
+            None => with_texts(value)?,
+        };
+        Ok((key.clone(), value))
+    };
     match value {
-        Value::Bool(_) | Value::Number(_) => value.to_string().into(),
+        Value::Bool(_) | Value::Number(_) => Ok(value.to_string().into()),
         Value::Array(items) => items.iter().map(with_texts).collect(),
-        Value::Object(entries) => entries.iter().map(|(key, value)| (key.clone(), with_texts(value))).collect(),
-        Value::Null | Value::String(_) => value.clone(),
+        Value::Object(entries) => entries.iter().map(entry).collect(),
+        Value::Null | Value::String(_) => Ok(value.clone()),
     }
 }
 
@@ -338,6 +347,14 @@ mod tests {
         };
         let sizes = [2_000_000.into(), "5GB".into(), Value::Null, "999kB".into(), "much".into()];
         assert_eq!(sizes.map(read), [Some(2_000_000), Some(5_000_000_000), Some(QUEUE_BYTES), None, None]);
+    }
+
+    #[test]
+    fn the_stored_definition_has_no_units_which_older_nodes_would_refuse() {
+        let remote = serde_json::json!({"url": "mqtt://b", "keepAliveSec": "2m"});
+        let keys = serde_json::json!({"remote": remote, "topics": [{"topic": "#"}], "queueBytes": "1.5 GB"});
+        let source = Definition::read("b", &keys).unwrap().source;
+        assert_eq!((&source["queueBytes"], &source["remote"]["keepAliveSec"]), (&"1500000000".into(), &"120".into()));
     }
 
     #[test]

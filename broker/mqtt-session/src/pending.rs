@@ -18,6 +18,8 @@ pub(crate) struct PendingSubscribe {
     pub(crate) packet_id: PacketId,
     /// One reason code for each filter; `None` while the outcome is unknown.
     pub(crate) codes: Vec<Option<ReasonCode>>,
+    /// Reason why a filter is invalid; empty if all are valid.
+    pub(crate) why: String,
 }
 
 /// SUBSCRIBEs and UNSUBSCRIBEs that wait for their outcomes. Usually there is none or one.
@@ -28,10 +30,10 @@ pub(crate) struct PendingSubscribes {
 }
 
 impl PendingSubscribes {
-    pub(crate) fn push(&mut self, packet_id: PacketId, codes: Vec<Option<ReasonCode>>) -> OpId {
+    pub(crate) fn push(&mut self, packet_id: PacketId, codes: Vec<Option<ReasonCode>>, why: String) -> OpId {
         let op = OpId(self.next);
         self.next += 1;
-        self.open.push(PendingSubscribe { op, packet_id, codes });
+        self.open.push(PendingSubscribe { op, packet_id, codes, why });
         op
     }
 

@@ -3,7 +3,7 @@
 use crate::reason::{self, Fault, Restriction};
 use crate::session::Session;
 use crate::{Action, OpId, SubscribeEntry, SubscribeOutcome, UnsubscribeOutcome};
-use base_types::{MatchKind, PacketId, SubscriptionFilter, SubscriptionOptions};
+use base_types::{MatchKind, PacketId, SubscriptionFilter, SubscriptionOptions, TopicError};
 use bytestring::ByteString;
 use mqtt_codec::{Packet, ReasonCode, SubAck, Subscribe, SubscribeFilter, UnsubAck, Unsubscribe};
 use std::num::NonZeroU32;
@@ -22,8 +22,9 @@ impl Session {
         }
         let mut codes = Vec::with_capacity(filters.len());
         let mut entries = Vec::with_capacity(filters.len());
+        let mut why = String::new();
         for asked in filters {
-            match self.judge_filter(&asked.filter)? {
+            match self.judge_filter(&asked.filter, &mut why)? {
                 Ok(filter) => {
                     let shared = filter.kind() == MatchKind::Shared;
                     if shared && asked.no_local {
@@ -43,9 +44,9 @@ impl Session {
             }
         }
         if entries.is_empty() {
-            return self.send_suback(packet_id, codes.into_iter().flatten().collect(), String::new(), out);
+            return self.send_suback(packet_id, codes.into_iter().flatten().collect(), why, out);
         }
-        let op = self.subscribes.push(packet_id, codes);
+        let op = self.subscribes.push(packet_id, codes, why);
         out.push(Action::Subscribe { op, entries });
         Ok(())
     }
@@ -71,11 +72,23 @@ impl Session {
     }
 
     /// Checks a topic filter. The inner error is a reason code that refuses only this filter; the outer error ends the
-    /// connection.
-    fn judge_filter(&self, text: &ByteString) -> Result<Result<SubscriptionFilter, ReasonCode>, Fault> {
-        let Ok(filter) = SubscriptionFilter::parse(text) else { return Ok(Err(ReasonCode::TopicFilterInvalid)) };
+    /// connection. For an invalid filter, `why` gets the reason.
+    fn judge_filter(
+        &self,
+        text: &ByteString,
+        why: &mut String,
+    ) -> Result<Result<SubscriptionFilter, ReasonCode>, Fault> {
+        let filter = match SubscriptionFilter::parse(text) {
+            Ok(filter) => filter,
+            Err(error) => {
+                let is_time = error == TopicError::InvalidShareName && text.starts_with("$share/stream:");
+                *why = format!("{error}{}", if is_time { "; write a start time in UTC, with Z" } else { "" });
+                return Ok(Err(ReasonCode::TopicFilterInvalid));
+            }
+        };
         let settings = &self.settings;
         if !settings.allows_topic(filter.topic_filter().as_str()) {
+            "the topic filter exceeds MaxTopicLength, MaxTopicLevels or MaxTopicLevelLength".clone_into(why);
             return Ok(Err(ReasonCode::TopicFilterInvalid));
         }
         let unsupported = if filter.kind() == MatchKind::Shared && !settings.shared_subscription_enabled {
@@ -105,7 +118,9 @@ impl Session {
             return Err(Fault::new(reason, ""));
         }
         match self.complete(op, outcomes.iter().map(|outcome| reason::subscribed(*outcome))) {
-            Some((packet_id, codes)) => self.send_suback(packet_id, codes, why, out),
+            Some((packet_id, codes, invalid)) => {
+                self.send_suback(packet_id, codes, if why.is_empty() { invalid } else { why }, out)
+            }
             None => Ok(()),
         }
     }
@@ -129,7 +144,7 @@ impl Session {
         if filters.is_empty() {
             return self.send_unsuback(packet_id, codes.into_iter().flatten().collect(), out);
         }
-        let op = self.subscribes.push(packet_id, codes);
+        let op = self.subscribes.push(packet_id, codes, String::new());
         out.push(Action::Unsubscribe { op, filters });
         Ok(())
     }
@@ -149,7 +164,7 @@ impl Session {
             return Err(Fault::new(reason, ""));
         }
         match self.complete(op, outcomes.iter().map(|outcome| reason::unsubscribed(*outcome))) {
-            Some((packet_id, codes)) => self.send_unsuback(packet_id, codes, out),
+            Some((packet_id, codes, _)) => self.send_unsuback(packet_id, codes, out),
             None => Ok(()),
         }
     }
@@ -160,14 +175,14 @@ impl Session {
         &mut self,
         op: OpId,
         mut outcomes: impl Iterator<Item = ReasonCode>,
-    ) -> Option<(PacketId, Vec<ReasonCode>)> {
+    ) -> Option<(PacketId, Vec<ReasonCode>, String)> {
         if !self.is_connected() {
             return None;
         }
         let pending = self.subscribes.take(op)?;
         let code =
             |known: Option<ReasonCode>| known.or_else(|| outcomes.next()).unwrap_or(ReasonCode::UnspecifiedError);
-        Some((pending.packet_id, pending.codes.into_iter().map(code).collect()))
+        Some((pending.packet_id, pending.codes.into_iter().map(code).collect(), pending.why))
     }
 
     /// Sends SUBACK, with `why` as its reason string if that is not empty and fits.

@@ -1,11 +1,12 @@
 //! Reads and checks the setting `balanceConfig.balancers` of a store. A balancer decides which nodes hold and lead the
 //! replicas of the store. It is either built into Hermod or an external program.
 
-use crate::leaf::{resolved, scalar_text, whole_number};
+use crate::leaf::{resolved, scalar_text};
 use crate::nearest::nearest;
 use crate::path::expand;
 use crate::section::Leaf;
 use base_kv_balance::{BalancerError, BalancerSpec, ProgramSpec, Registry, StoreSetup};
+use base_types::units::Unit;
 use serde_yaml::{Mapping, Value};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::PermissionsExt;
@@ -20,8 +21,7 @@ pub struct Balancers(Option<Vec<Entry>>);
 enum Entry {
     Known(BalancerSpec),
     Program(ProgramSpec),
-    /// Invalid entry for a balancer that is an external program. [`Balancers::check`] reports it, so a configuration
-    /// that was loaded never contains one.
+    /// Invalid entry. [`Balancers::check`] reports it, so a configuration that was loaded never contains one.
     Broken(EntryError),
 }
 
@@ -134,11 +134,27 @@ fn known(name: &Value, options: &Value) -> Result<Entry, String> {
     let name = scalar_text(name).filter(is_name).ok_or(ALLOWED)?;
     let name = Registry::installed().canonical(&name).map_or(name, str::to_owned);
     match serde_json::to_value(resolved(options)) {
-        Ok(options @ (serde_json::Value::Null | serde_json::Value::Object(_))) => {
+        Ok(mut options @ (serde_json::Value::Null | serde_json::Value::Object(_))) => {
+            for (option, value) in options.as_object_mut().into_iter().flatten() {
+                if let Err(message) = plain_option(option, value) {
+                    return Ok(Entry::Broken(EntryError::option(option, message)));
+                }
+            }
             Ok(Entry::Known(BalancerSpec { name, options }))
         }
         _ => Err(format!("a mapping of names to options, but the options of {name} are not a mapping")),
     }
+}
+
+/// Converts the value of a balancer's option, such as `5m` for `replaceDeadAfterSec`, to a plain number.
+///
+/// # Errors
+/// Fails if the option's name ends with a unit, and the value is a text that can't be converted to it.
+pub fn plain_option(option: &str, value: &mut serde_json::Value) -> Result<(), String> {
+    if let Some((unit, text)) = Unit::of_key(option).zip(value.as_str().filter(|it| it.parse::<u64>().is_err())) {
+        *value = unit.parse(text).map_err(|error| format!("{option} = {text}: {error}"))?.into();
+    }
+    Ok(())
 }
 
 fn program(map: &Mapping) -> Result<ProgramSpec, EntryError> {
@@ -163,10 +179,14 @@ fn program(map: &Mapping) -> Result<ProgramSpec, EntryError> {
     command[0] = path.display().to_string();
     let number = |key: &str, allowed: RangeInclusive<u64>, default: u64| match map.get(key) {
         None | Some(Value::Null) => Ok(default),
-        Some(value) => whole_number(value).filter(|number| allowed.contains(number)).ok_or_else(|| {
-            let (value, from, to) = (scalar_text(value).unwrap_or_default(), allowed.start(), allowed.end());
-            EntryError::option(key, format!("{key} = {value} must be a whole number from {from} to {to}"))
-        }),
+        Some(value) => {
+            let mut number = serde_json::to_value(resolved(value)).unwrap_or_default();
+            plain_option(key, &mut number).map_err(|message| EntryError::option(key, message))?;
+            number.as_u64().filter(|number| allowed.contains(number)).ok_or_else(|| {
+                let (value, from, to) = (scalar_text(value).unwrap_or_default(), allowed.start(), allowed.end());
+                EntryError::option(key, format!("{key} = {value} must be a whole number from {from} to {to}"))
+            })
+        }
     };
     let file_name = || path.file_name().map(|name| name.to_string_lossy().into_owned());
     let name = map.get(NAME).and_then(scalar_text).or_else(file_name).unwrap_or_default();

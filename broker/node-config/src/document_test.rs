@@ -18,7 +18,7 @@ const HEAD: &str = "\
 # You can also set a key on the command line (-D mqttServiceConfig.server.tcpListener.port=1884) or in the environment
 # (HERMOD_mqttServiceConfig__server__tcpListener__port=1884, with `__` for each dot, in upper or lower case). The
 # command line overrides the environment, which overrides the file. Relative paths are resolved from the working
-# directory.
+# directory. Sizes and durations may have a unit, such as 1.5GB, 64MiB, 90s or 1d12h.
 #
 # A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts BifroMQ configuration
 # files, including `mqttServerConfig` from versions 2 and 3, and warns about each key that has no effect in Hermod.

@@ -36,7 +36,7 @@ mod tenants;
 mod words;
 
 pub use address::{AddressError, Hosts};
-pub use balancers::Balancers;
+pub use balancers::{Balancers, plain_option};
 pub use bridges::DeclaredBridges;
 pub use cluster::{
     Cluster, ClusterConfig, ClusterTls, ClusterTlsConfig, Endpoint, EndpointError, Protection, SecretText,
@@ -49,6 +49,7 @@ pub use error::{Refused, Violation, Warning};
 pub use listener::{Listener, ListenerAuth, ListenerKind, Listeners, ProxyProtocol, ProxyProtocolMode, SslConfig};
 pub use load::{Inputs, Loaded, load};
 pub use name::{Labels, Word};
+pub use nearest::nearest;
 pub use print::InForce;
 pub use providers::Providers;
 pub use rename::{Rename, RenameError};
@@ -56,7 +57,7 @@ pub use secret::{Secret, SecretError};
 pub use source::{Place, Source, Sources};
 pub use store::{BalanceConfig, StoreConfig, VoterCount};
 pub use streams::{DeclaredStream, DeclaredStreams};
-pub use tenants::{Overrides, SettingError, TenantOverrides, override_setting, setting_name};
+pub use tenants::{Overrides, SettingError, TenantOverrides, override_setting, plain_setting, setting_name};
 
 /// File in the data directory with a token that permits everything at the HTTP port of the node.
 pub const TOKEN_FILE: &str = "api-token";

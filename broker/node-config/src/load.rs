@@ -3,7 +3,7 @@
 use crate::bifromq::{self, Meaning};
 use crate::check;
 use crate::cluster::{self, Cluster};
-use crate::leaf::{flag, typed, whole_number};
+use crate::leaf::{flag, typed};
 use crate::listener::{LISTENERS, SERVER};
 use crate::nearest::nearest;
 use crate::section::{Entry, join};
@@ -356,15 +356,10 @@ impl Loader {
             _ => {}
         }
         let entry = self.config.entries().into_iter().find(|entry| entry.path == path);
-        let Some(Entry { leaf: Some(leaf), range, .. }) = entry else { return };
+        let Some(mut entry) = entry.filter(|entry| entry.leaf.is_some()) else { return };
         let parsed =
             value.as_str().filter(|_| is_text).and_then(|text| yaml::parse(text).ok()).map(|node| typed(&node));
-        let mut set = |value: &Value| match &range {
-            Some(range) if whole_number(value).is_none_or(|number| !range.contains(&number)) => {
-                Err(format!("a whole number from {} to {}", range.start(), range.end()))
-            }
-            _ => leaf.set(value),
-        };
+        let mut set = |value: &Value| entry.set(value);
         let outcome = match parsed {
             // `[a, b]` is a list for each setting that can have one, and otherwise a text.
             Some(parsed @ (Value::Sequence(_) | Value::Mapping(_))) => {
@@ -373,7 +368,7 @@ impl Loader {
             Some(parsed) => set(value).or_else(|_| set(&parsed)),
             None => set(value),
         };
-        let is_secret = leaf.is_secret();
+        let is_secret = entry.leaf.is_some_and(|leaf| leaf.is_secret());
         match outcome {
             Ok(()) => {
                 self.sources.set(path, source.clone());

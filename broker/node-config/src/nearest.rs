@@ -4,7 +4,8 @@ use strsim::osa_distance;
 
 /// Returns the candidate that differs least from a misspelled name, if the difference is small. Upper and lower case
 /// make no difference.
-pub(crate) fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+#[must_use]
+pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     // No candidate has 200 characters.
     let name: String = name.to_lowercase().chars().take(200).collect();
     let limit = (name.chars().count() / 3).clamp(1, 5);

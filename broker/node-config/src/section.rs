@@ -1,6 +1,8 @@
 //! The macro `section!`, which declares the settings of a node, and the list of all settings that the macro creates.
 
 use crate::NodeConfig;
+use crate::leaf::whole_number;
+use base_types::units::Unit;
 use serde_yaml::Value;
 use std::ops::RangeInclusive;
 
@@ -31,7 +33,6 @@ pub(crate) struct Entry<'a> {
     /// Allowed range of a number.
     pub(crate) range: Option<RangeInclusive<u64>>,
     /// Unit of a number, such as `s`.
-    #[cfg(test)]
     pub(crate) unit: &'static str,
     /// Documentation of the key, line by line.
     #[cfg(test)]
@@ -42,6 +43,36 @@ impl Entry<'_> {
     /// Returns the path of the section with this key, and the key itself.
     pub(crate) fn split(&self) -> (&str, &str) {
         self.path.rsplit_once('.').unwrap_or(("", &self.path))
+    }
+
+    /// Checks and sets the value of a setting. A number may have a unit, such as `5GB` or `90s`.
+    ///
+    /// # Errors
+    /// Returns a description of the allowed values that completes the sentence "… must be".
+    pub(crate) fn set(&mut self, value: &Value) -> Result<(), String> {
+        let number = self.range.as_ref().map(|range| self.number(value, range)).transpose()?.map(Value::from);
+        self.leaf.as_mut().map_or(Ok(()), |leaf| leaf.set(number.as_ref().unwrap_or(value)))
+    }
+
+    fn number(&self, value: &Value, range: &RangeInclusive<u64>) -> Result<u64, String> {
+        let (from, to, text) = (range.start(), range.end(), value.as_str().unwrap_or_default().trim());
+        let (unit, text) = match self.unit {
+            "B" => (Some((Unit::Bytes, "a size")), text),
+            "B/s" => (Some((Unit::Bytes, "a size per second")), text.strip_suffix("/s").unwrap_or(text)),
+            "ms" => (Some((Unit::Millis, "a duration")), text),
+            "s" => (Some((Unit::Seconds, "a duration")), text),
+            "days" => (Some((Unit::Days, "a duration")), text),
+            own => (None, text.strip_suffix(own).unwrap_or(text)),
+        };
+        let (number, allowed) = match (whole_number(value).or_else(|| whole_number(&text.into())), unit) {
+            // Digits that are no whole number begin with 0, which YAML parsers read differently.
+            (None, Some((unit, kind))) if text.parse::<i128>().is_err() => {
+                let number = unit.parse(text).map_err(|error| format!("{kind}: {error}"))?;
+                (Some(number), format!("{kind} from {from} to {to} {}", self.unit))
+            }
+            (number, _) => (number, format!("a whole number from {from} to {to}")),
+        };
+        number.filter(|number| range.contains(number)).ok_or(allowed)
     }
 }
 
@@ -105,7 +136,6 @@ macro_rules! keys {
                             path: $crate::section::join(&section, $key),
                             leaf: None,
                             range: None$(.or(Some($range)))?,
-                            #[cfg(test)]
                             unit: concat!($($($unit)?)?),
                             #[cfg(test)]
                             text,

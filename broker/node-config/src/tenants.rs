@@ -1,7 +1,7 @@
 //! Settings of single tenants, which replace those of `tenantSettings`.
 
 use crate::bifromq;
-use crate::leaf::{resolved, scalar_text, whole_number};
+use crate::leaf::{resolved, scalar_text};
 use crate::load::{PACKET_BETWEEN_NODES, TENANT_SETTINGS};
 use crate::nearest::nearest;
 use crate::section::{Entry, Field, Leaf, join};
@@ -53,25 +53,36 @@ pub fn override_setting(
     value: &str,
     is_in_cluster: bool,
 ) -> Result<(), SettingError> {
-    let (name, value) = (setting_name(name), Value::from(value));
+    set(settings, name, value, is_in_cluster).map(drop)
+}
+
+/// Checks the value of a tenant's setting, and returns it without a unit, which is how nodes of all releases read it.
+///
+/// # Errors
+/// Fails if the name or the value is wrong.
+pub fn plain_setting(name: &str, value: &str, is_in_cluster: bool) -> Result<String, SettingError> {
+    let number = set(&mut Settings::default(), name, value, is_in_cluster)?;
+    Ok(number.map_or_else(|| value.to_owned(), |number| number.to_string()))
+}
+
+/// Replaces a setting, and returns its new value if that is a number.
+fn set(settings: &mut Settings, name: &str, value: &str, is_in_cluster: bool) -> Result<Option<u64>, SettingError> {
+    let name = setting_name(name);
     if name == OF_ALL_TENANTS {
         return Err(SettingError::OfAllTenants);
     }
     let mut entries = Vec::new();
     settings.add_to(&mut entries, Entry::default());
-    let Some(Entry { leaf: Some(leaf), range, .. }) = entries.iter_mut().find(|entry| entry.path == name) else {
-        let names = entries.iter().filter(|entry| entry.leaf.is_some()).map(|entry| entry.path.as_str());
+    entries.retain(|entry| entry.leaf.is_some());
+    let Some(entry) = entries.iter_mut().find(|entry| entry.path == name) else {
+        let names = entries.iter().map(|entry| entry.path.as_str());
         return Err(SettingError::Unknown(nearest(&name, names).map(str::to_owned)));
     };
     if is_in_cluster && name == "MaxUserPayloadBytes" {
-        *range = Some(1..=PACKET_BETWEEN_NODES.into());
+        entry.range = Some(1..=PACKET_BETWEEN_NODES.into());
     }
-    match range {
-        Some(range) if whole_number(&value).is_none_or(|number| !range.contains(&number)) => {
-            Err(SettingError::Value(format!("a whole number from {} to {}", range.start(), range.end())))
-        }
-        _ => leaf.set(&value).map_err(SettingError::Value),
-    }
+    entry.set(&value.into()).map_err(SettingError::Value)?;
+    Ok(entry.leaf.as_ref().and_then(|leaf| leaf.get().as_u64()))
 }
 
 impl Leaf for TenantOverrides {
@@ -115,12 +126,28 @@ mod tests {
     }
 
     #[test]
+    fn a_value_with_a_unit_is_stored_as_a_plain_number() {
+        for (name, value, plain) in [
+            ("TotalPersistentSessionSpaceBytes", "5GB", "5000000000"),
+            ("InBoundBandWidth", "1.5 MB/s", "1500000"),
+            ("MaxSessionExpirySeconds", "1d12h", "129600"),
+            ("MsgPubPerSec", "10", "10"),
+            ("NodeGroup", "5m", "5m"),
+        ] {
+            assert_eq!(plain_setting(name, value, true).unwrap(), plain);
+        }
+    }
+
+    #[test]
     fn a_wrong_name_or_value_is_explained_and_changes_nothing() {
         let mut settings = Settings::default();
         for (name, value, why) in [
             ("TotalConnection", "5", "unknown key; did you mean \"TotalConnections\"?"),
             ("MaximumQoS", "3", "must be a whole number from 0 to 2"),
             ("MaxUserPayloadBytes", "20000000", "must be a whole number from 1 to 12582912"),
+            ("MaxUserPayloadBytes", "20MB", "must be a size from 1 to 12582912 B"),
+            ("SessionInboxBytes", "1G", "must be a size: G can mean a power of 1000 or of 1024; write GB or GiB"),
+            ("SessionInboxSize", "5MB", "must be a whole number from 1 to 4294967295"),
             (OF_ALL_TENANTS, "false", "this key holds for all tenants; set it in tenantSettings"),
         ] {
             assert_eq!(override_setting(&mut settings, name, value, true).unwrap_err().to_string(), why);

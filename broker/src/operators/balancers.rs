@@ -6,6 +6,7 @@ use crate::services::errors::not_agreed;
 use axum::http::StatusCode;
 use management::AskError;
 use management::model::{Balancer, Balancers, ChangedBalancer, Decision, Named};
+use node_config::plain_option;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
@@ -29,8 +30,9 @@ impl Nodes {
         &self,
         named: &Named,
         enabled: Option<bool>,
-        options: Map<String, Value>,
+        mut options: Map<String, Value>,
     ) -> Result<ChangedBalancer, AskError> {
+        options.iter_mut().try_for_each(|(name, value)| plain_option(name, value)).map_err(AskError::Refused)?;
         let (control, membership) = (self.control_of(named)?, self.membership.as_ref().ok_or_else(no_balancers)?);
         let store = control.store();
         let balancer = control.policies().may_change(&named.balancer_factory_class, enabled, &options);

@@ -14,7 +14,7 @@ use management::AskError;
 use management::Condition;
 use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use mqtt_session::Settings;
-use node_config::{Overrides, SettingError, override_setting, setting_name};
+use node_config::{Overrides, SettingError, override_setting, plain_setting, setting_name};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -125,10 +125,6 @@ impl TenantSettings {
         self.view.cached_row(&deletion_of(tenant)).filter(|row| row.value == REUSED).map(|row| row.changed)
     }
 
-    fn set(&self, settings: &mut Settings, name: &str, value: &str) -> Result<(), SettingError> {
-        override_setting(settings, name, value, self.cluster.is_some())
-    }
-
     /// Changes settings of a tenant. `None` returns to the value in the configuration.
     pub(crate) async fn change(
         &self,
@@ -151,11 +147,11 @@ impl TenantSettings {
         let mut set = values(draft.peek_all(Table::Settings, tenant));
         for (name, value) in changes {
             let was_set = set.remove(name).is_some();
-            match self.set(&mut Settings::default(), name, value.as_deref().unwrap_or_default()) {
-                Ok(()) => {}
-                Err(error) if value.is_none() && (was_set || matches!(error, SettingError::Value(_))) => {}
+            let value = match plain_setting(name, value.as_deref().unwrap_or_default(), self.cluster.is_some()) {
+                Ok(plain) => value.is_some().then_some(plain),
+                Err(error) if value.is_none() && (was_set || matches!(error, SettingError::Value(_))) => None,
                 Err(error) => return Err(refused(format_args!("{name}: {error}"))),
-            }
+            };
             set.extend(value.clone().map(|value| (name.clone(), value)));
             match value {
                 Some(value) => draft.put(key(tenant, name), json!(value).to_string(), None),
@@ -180,7 +176,7 @@ impl TenantSettings {
     fn resolve(&self, tenant: &TenantId, overrides: Overrides) -> Settings {
         let mut settings = Settings::clone(&self.node.tenants.defaults);
         for (name, value) in overrides {
-            if let Err(error) = self.set(&mut settings, &name, &value) {
+            if let Err(error) = override_setting(&mut settings, &name, &value, self.cluster.is_some()) {
                 let tenant = tenant.as_str();
                 warn!(
                     tenant,

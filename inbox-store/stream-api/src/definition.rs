@@ -141,14 +141,17 @@ impl Wanted {
             settings.key = text.parse()?;
         }
         if let Some(text) = &self.keep {
-            let allowed = "a whole number with s, m, h, d or w, such as 7d, from one second to 100 years";
-            let seconds = units::seconds(text).filter(|seconds| (1..=KEEP_SECS_MAX).contains(seconds));
-            settings.keep_secs = seconds.ok_or_else(|| Invalid::new("the time to keep messages", text, allowed))?;
+            const WHAT: &str = "the time to keep messages";
+            settings.keep_secs = units::seconds(text).map_err(|why| Invalid::because(WHAT, text, why))?;
+            if !(1..=KEEP_SECS_MAX).contains(&settings.keep_secs) {
+                return Err(Invalid::new(WHAT, text, "from one second to 100 years"));
+            }
         }
         if let Some(text) = &self.max_size {
-            let allowed = "a whole number with MB, GB, TB, MiB, GiB or TiB, such as 5GB, and at least 1MB";
-            let bytes = units::bytes(text).filter(|bytes| *bytes >= BYTES_MIN);
-            settings.max_bytes = bytes.ok_or_else(|| Invalid::new("the size", text, allowed))?;
+            settings.max_bytes = units::bytes(text).map_err(|why| Invalid::because("the size", text, why))?;
+            if settings.max_bytes < BYTES_MIN {
+                return Err(Invalid::new("the size", text, "at least 1MB"));
+            }
         }
         Ok(settings)
     }
@@ -276,14 +279,16 @@ mod tests {
 
     #[test]
     fn settings_are_read_with_their_units_or_refused() {
-        let typed = Wanted { keep: Some("36h".into()), max_size: Some("5 GB".into()), ..wanted() };
+        let typed = Wanted { keep: Some("1d12h".into()), max_size: Some("5000000000".into()), ..wanted() };
         let settings = typed.apply(Settings::default()).unwrap();
         assert_eq!((settings.keep_secs, settings.max_bytes), (129_600, 5_000_000_000));
         for (wrong, why) in [
             (Wanted::default(), "number of topic filters"),
             (Wanted { topics: vec!["$SYS/#".into()], ..wanted() }, "outside $SYS"),
             (Wanted { keep: Some("7".into()), ..wanted() }, "such as 7d"),
-            (Wanted { max_size: Some("99999999999TB".into()), ..wanted() }, "such as 5GB"),
+            (Wanted { max_size: Some("99999999999TB".into()), ..wanted() }, "too large"),
+            (Wanted { max_size: Some("5G".into()), ..wanted() }, "write GB or GiB"),
+            (Wanted { max_size: Some("5".into()), ..wanted() }, "at least 1MB"),
             (Wanted { partitions: Some("10".into()), ..wanted() }, "8, 16, 32 or 64"),
             (Wanted { key: Some("topic:0".into()), ..wanted() }, "topic:N"),
         ] {

@@ -27,16 +27,20 @@ pub const WORKERS_MAX: usize = 256;
 
 /// Mistake in the name or the settings of a stream, or in a subscription to one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {given:?} is not valid: it must be {allowed}")]
+#[error("{what} {given:?} is not valid: {why}")]
 pub struct Invalid {
     what: &'static str,
     given: String,
-    allowed: &'static str,
+    why: String,
 }
 
 impl Invalid {
     fn new(what: &'static str, given: impl ToString, allowed: &'static str) -> Self {
-        Self { what, given: given.to_string(), allowed }
+        Self::because(what, given, format_args!("it must be {allowed}"))
+    }
+
+    fn because(what: &'static str, given: impl ToString, why: impl ToString) -> Self {
+        Self { what, given: given.to_string(), why: why.to_string() }
     }
 }
 

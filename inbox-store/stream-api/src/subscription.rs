@@ -3,8 +3,8 @@
 use crate::{Invalid, check_name};
 use base_types::{SubscriptionFilter, TopicFilter, WallMs, units};
 use serde::{Deserialize, Serialize};
-use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
+use time::{Date, OffsetDateTime};
 
 /// Maximum length of the topic filter of a group, which is part of stored keys.
 const FILTER_BYTES_MAX: usize = 1024;
@@ -21,22 +21,60 @@ pub enum Start {
 }
 
 impl Start {
-    /// Parses `first`, `now`, a time before `now` such as `-1h`, or a time with its zone such as `2026-12-01T08:00Z`.
+    /// Parses `first`, `now`, a time before `now` such as `-1d12h`, a time with its zone such as `2026-12-01T08:00Z`, a
+    /// date, which stands for midnight UTC, or the seconds or milliseconds since 1970.
     ///
     /// # Errors
     /// Fails for any other text, and for a time after `now`.
     pub fn parse(text: &str, now: WallMs) -> Result<Self, Invalid> {
-        let at = match (text, text.strip_prefix('-')) {
+        match Self::parse_any(text, now)? {
+            Self::At(at) if at > now => Err(Invalid::new("the time", text, "a past time")),
+            start => Ok(start),
+        }
+    }
+
+    /// Parses the end of a period like [`Start::parse`], except that a future time stands for `now`.
+    ///
+    /// # Errors
+    /// Fails if the text is no time.
+    pub fn parse_end(text: &str, now: WallMs) -> Result<WallMs, Invalid> {
+        Ok(match Self::parse_any(text, now)? {
+            Self::First => WallMs(0),
+            Self::Now => now,
+            Self::At(at) => at.min(now),
+        })
+    }
+
+    fn parse_any(text: &str, now: WallMs) -> Result<Self, Invalid> {
+        let at = match (text.trim(), text.trim().strip_prefix('-')) {
             ("first", _) => return Ok(Self::First),
             ("now", _) => return Ok(Self::Now),
-            (_, Some(ago)) => units::seconds(ago).map(|ago| now.0.saturating_sub(ago.saturating_mul(1000))),
-            (_, None) => OffsetDateTime::parse(text, &Iso8601::PARSING)
-                .ok()
-                .map(|at| u64::try_from(at.unix_timestamp_nanos() / 1_000_000).unwrap_or(0)),
+            (_, Some(ago)) => units::millis(ago).map(|ago| now.0.saturating_sub(ago)).map_err(|why| why.to_string()),
+            (time, None) => millis_since_1970(time).map_err(str::to_owned),
         };
-        let allowed = "`first`, `now`, a time ago such as -90m or -2d, or a past time such as 2026-12-01T08:00Z";
-        at.filter(|at| *at <= now.0).map(WallMs).map(Self::At).ok_or_else(|| Invalid::new("the time", text, allowed))
+        at.map(WallMs).map(Self::At).map_err(|why| Invalid::because("the time", text, why))
     }
+}
+
+fn millis_since_1970(text: &str) -> Result<u64, &'static str> {
+    // These lengths cover the years 2001 to 2286. A date without dashes has eight digits.
+    match (text.parse::<u64>(), text.len()) {
+        (Ok(seconds), 10) => return Ok(seconds * 1000),
+        (Ok(millis), 13) => return Ok(millis),
+        _ => {}
+    }
+    let iso = text.to_ascii_uppercase().replace("UTC", "Z").replacen(' ', "T", 1).replace(' ', "");
+    // The parser of dates also accepts a time after the date, and ignores it.
+    let at = match (OffsetDateTime::parse(&iso, &Iso8601::PARSING), Date::parse(&iso, &Iso8601::PARSING)) {
+        (Ok(at), _) => at,
+        (_, Ok(date)) if !iso.contains('T') => date.midnight().assume_utc(),
+        (_, Ok(_)) => return Err("it has no time zone; append Z for UTC, or an offset such as -05:00"),
+        _ if text.split(['/', '.']).count() == 3 => {
+            return Err("the order of day and month differs between countries; write the date as 2026-12-01");
+        }
+        _ => return Err("write `first`, `now`, a time ago such as -90m, a date, or a time such as 2026-12-01T08:00Z"),
+    };
+    Ok(u64::try_from(at.unix_timestamp_nanos() / 1_000_000).unwrap_or(0))
 }
 
 /// Identity of a group within its stream.
@@ -110,6 +148,33 @@ mod tests {
             let (group, filter) = (group.map(str::to_owned), TopicFilter::new("dev/#").unwrap());
             assert_eq!(parse(text), Some(Ok(Subscription { stream: "t".into(), group, start, filter })), "{text}");
         }
+    }
+
+    #[test]
+    fn a_time_has_any_unambiguous_spelling() {
+        let midnight = Ok(Start::At(WallMs(1_796_083_200_000)));
+        for text in [
+            "2026-12-01",
+            "20261201",
+            "2026-12-01T01:00+01:00",
+            "2026-12-01 00:00:00 UTC",
+            "2026-11-30 19:00:00 -05:00",
+            "1796083200",
+            "1796083200000",
+            "-45d8h",
+        ] {
+            assert_eq!(Start::parse(text, NOW), midnight, "{text}");
+        }
+        for (text, why) in [
+            ("2026-12-01 08:00", "no time zone"),
+            ("01/12/2026", "order of day and month"),
+            ("1.12.2026", "order of day and month"),
+            ("-7", "needs a unit"),
+            ("2026-13-01", "a date"),
+        ] {
+            assert!(Start::parse(text, NOW).unwrap_err().to_string().contains(why), "{text}");
+        }
+        assert_eq!(Start::parse_end("2099-01-01", NOW), Ok(NOW));
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 use super::table::{Table, shown};
 use super::{InTenant, escape, output, path, read};
-use crate::CliError;
 use crate::node::CommitArgs;
+use crate::{CliError, amount};
+use base_types::units;
 use clap::{Args, Subcommand, ValueEnum};
 use management::model::{Ban, BanKind, Banned, ListedBan, NewToken, Token};
 use management::words::{exists_in, moment, now_millis};
@@ -69,17 +70,7 @@ impl From<Kind> for BanKind {
 
 /// Converts a duration such as `15m` to milliseconds.
 fn millis(text: &str) -> Result<u64, String> {
-    let wrong = || "must be a number followed by s, m, h or d, such as 15m".to_owned();
-    let unit = text.chars().last().ok_or_else(wrong)?;
-    let factor = match unit {
-        's' => 1_000,
-        'm' => 60_000,
-        'h' => 3_600_000,
-        'd' => 86_400_000,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
-    number.checked_mul(factor).filter(|millis| *millis > 0).ok_or_else(wrong)
+    amount::positive(units::millis(text))
 }
 
 fn end(until: Option<u64>) -> String {
@@ -111,7 +102,7 @@ impl BanArgs {
             }),
             BanCommand::Add { kind, value, lasts, why } => {
                 let kind = BanKind::from(*kind);
-                let until_millis = lasts.map(|lasts| now_millis() + lasts);
+                let until_millis = lasts.map(|lasts| now_millis().saturating_add(lasts));
                 let ban = Ban { kind, value: value.clone(), until_millis, why: why.clone(), by: String::new() };
                 let Banned { clients, other_tenants, .. } = read(node.post("/api/v1/bans", &json!(ban))?)?;
                 output::line(format_args!("the {} {} is banned", kind.name(), shown(value)))?;
@@ -193,7 +184,7 @@ impl TokenArgs {
                 if table.is_empty() { "there are no tokens\n".to_owned() } else { table.to_string() }
             }),
             TokenCommand::Add { name, role, lasts } => {
-                let until_millis = lasts.map(|lasts| now_millis() + lasts);
+                let until_millis = lasts.map(|lasts| now_millis().saturating_add(lasts));
                 let token =
                     Token { name: name.clone(), role: role.clone(), until_millis, tenant: self.access.tenant.clone() };
                 let made: NewToken = read(node.post("/api/v1/tokens", &json!(token))?)?;
@@ -213,8 +204,8 @@ mod tests {
 
     #[test]
     fn a_time_has_a_number_and_a_unit() {
-        assert_eq!(["30s", "15m", "7d"].map(millis), [Ok(30_000), Ok(900_000), Ok(604_800_000)]);
-        for wrong in ["", "5", "m", "0s", "-1h", "5 m", "99999999999999999999d", "5ü"] {
+        assert_eq!(["30s", "15m", "1d12h"].map(millis), [Ok(30_000), Ok(900_000), Ok(129_600_000)]);
+        for wrong in ["", "5", "m", "0s", "-1h", "99999999999999999999d", "5ü"] {
             assert!(millis(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -77,9 +77,8 @@ enum Limit {
     Off,
 }
 
-fn limit(text: &str) -> Result<Limit, &'static str> {
-    let seconds = units::seconds(text).or_else(|| text.parse().ok()).ok_or("write a time, such as 30s or 5m, or off");
-    if text == "off" { Ok(Limit::Off) } else { seconds.map(Limit::Seconds) }
+fn limit(text: &str) -> Result<Limit, units::UnitError> {
+    if text == "off" { Ok(Limit::Off) } else { units::Unit::Seconds.parse(text).map(Limit::Seconds) }
 }
 
 impl RegionArgs {

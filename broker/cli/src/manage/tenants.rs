@@ -5,9 +5,11 @@ use super::{Access, escape, name_last_backup, output, read};
 use crate::CliError;
 use crate::ask::confirmed;
 use crate::node::{CommitArgs, Node};
+use base_types::shell;
 use clap::{Args, Subcommand};
 use management::model::{DeletedTenant, Tenant};
 use management::words::{count, grouped, size};
+use node_config::nearest;
 use serde_json::{Map, Value, json};
 use std::time::{Duration, Instant};
 
@@ -73,7 +75,7 @@ fn settings(tenant: &Tenant) -> String {
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod tenant show acme
-  hermod tenant set acme TotalConnections=5000 MaximumQoS=1
+  hermod tenant set acme TotalConnections=5000 TotalPersistentSessionSpaceBytes=5GB MaximumQoS=1
   hermod tenant unset acme MaximumQoS
   hermod tenant delete acme")]
 pub struct TenantArgs {
@@ -92,7 +94,7 @@ enum TenantCommand {
         /// Name of the tenant
         name: String,
     },
-    /// Change a tenant's settings or quotas on all nodes
+    /// Create a tenant, or change its settings or quotas on all nodes
     ///
     /// These values override the configuration files. They apply immediately, except that a lowered queue limit and the
     /// values agreed at CONNECT, such as MaximumQoS, apply the next time a client connects.
@@ -146,7 +148,10 @@ impl TenantArgs {
                 format!("{}\n{}", usage(std::slice::from_ref(&tenant)), settings(&tenant))
             }),
             TenantCommand::Set { name, values } => {
-                change(name, values.iter().map(|(key, value)| (key.clone(), json!(value))).collect())
+                let before = node.get("/api/v1/tenants").and_then(read::<Vec<Tenant>>);
+                change(name, values.iter().map(|(key, value)| (key.clone(), json!(value))).collect())?;
+                before.ok().and_then(|before| creation(name, &before)).iter().for_each(output::note);
+                Ok(())
             }
             TenantCommand::Unset { name, keys } => {
                 change(name, keys.iter().map(|key| (key.clone(), Value::Null)).collect())
@@ -193,6 +198,30 @@ impl TenantArgs {
     }
 }
 
+/// Returns the note that a change has created a tenant, unless it was among the `existing` ones.
+fn creation(name: &str, existing: &[Tenant]) -> Option<String> {
+    let names = || existing.iter().map(|tenant| tenant.name.as_str());
+    let hint = nearest(name, names()).map(|near| {
+        format!("; if you meant {near:?}, remove this one with `hermod tenant unset {} KEY...`", shell(name))
+    });
+    names().all(|known| known != name).then(|| format!("created the tenant {name:?}{}", hint.unwrap_or_default()))
+}
+
 fn path_of(name: &str) -> String {
     format!("/api/v1/tenants/{}", escape(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_tenant_is_reported_with_a_similar_name() {
+        let existing = ["default", "acme"].map(|name| Tenant { name: name.to_owned(), ..Tenant::default() });
+        assert_eq!(creation("acme", &existing), None);
+        assert_eq!(creation("globex", &existing).unwrap(), "created the tenant \"globex\"");
+        for slip in ["acem", "Acme"] {
+            assert!(creation(slip, &existing).unwrap().contains("if you meant \"acme\""), "{slip}");
+        }
+    }
 }

@@ -2,12 +2,18 @@
 
 use crate::rig::*;
 use base_types::{QoS, RetainHandling};
-use mqtt_codec::{MAX_FILTERS, Packet, ReasonCode, SubAck, UnsubAck, Unsubscribe, Version};
+use mqtt_codec::{MAX_FILTERS, Packet, ReasonCode, ReasonProperties, SubAck, UnsubAck, Unsubscribe, Version};
 use mqtt_session::{Action, CloseReason, Event, OpId, Settings, SubscribeOutcome, UnsubscribeOutcome};
 use std::num::NonZeroU32;
 
 fn suback(packet_id: u16, reason_codes: &[ReasonCode]) -> Packet {
     Packet::SubAck(SubAck { packet_id: id(packet_id), reason_codes: reason_codes.to_vec(), properties: None })
+}
+
+fn explained(packet_id: u16, reason_codes: &[ReasonCode], why: &str) -> Packet {
+    let properties =
+        Some(Box::new(ReasonProperties { reason_string: Some(why.into()), ..ReasonProperties::default() }));
+    Packet::SubAck(SubAck { packet_id: id(packet_id), reason_codes: reason_codes.to_vec(), properties })
 }
 
 fn unsuback(packet_id: u16, reason_codes: &[ReasonCode]) -> Packet {
@@ -36,7 +42,7 @@ fn suback_has_a_code_for_each_filter_in_their_order_and_waits_for_the_answer() {
     ];
     assert_eq!(
         sent(&rig.event(Event::SubscribeDone(*op, outcomes))),
-        [suback(
+        [explained(
             9,
             &[
                 ReasonCode::GrantedQoS2,
@@ -44,9 +50,19 @@ fn suback_has_a_code_for_each_filter_in_their_order_and_waits_for_the_answer() {
                 ReasonCode::GrantedQoS1,
                 ReasonCode::TopicFilterInvalid,
                 ReasonCode::UnspecifiedError,
-            ]
+            ],
+            "a share name must have at least one character and none of '/', '+', '#'"
         )]
     );
+}
+
+#[test]
+fn a_start_time_east_of_greenwich_is_refused_with_advice() {
+    let mut rig = Rig::transient(Version::V5);
+    let out = rig.packet(Packet::Subscribe(subscribe(1, &["$share/stream:t@2026-12-01T08:00+01:00/#"])));
+    let why =
+        "a share name must have at least one character and none of '/', '+', '#'; write a start time in UTC, with Z";
+    assert_eq!(sent(&out), [explained(1, &[ReasonCode::TopicFilterInvalid], why)]);
 }
 
 #[test]
@@ -140,7 +156,8 @@ fn limits_on_filters_refuse_them() {
     }
     let mut rig = Rig::transient_with(Version::V5, with(|it| it.max_topic_levels = 2), |_| {});
     let out = rig.packet(Packet::Subscribe(subscribe(1, &["$share/group/a/b/c"])));
-    assert_eq!(sent(&out), [suback(1, &[ReasonCode::TopicFilterInvalid])]);
+    let why = "the topic filter exceeds MaxTopicLength, MaxTopicLevels or MaxTopicLevelLength";
+    assert_eq!(sent(&out), [explained(1, &[ReasonCode::TopicFilterInvalid], why)]);
     let out = rig.packet(Packet::Subscribe(subscribe(2, &["$share/group/a/b"])));
     op_of(&out);
 }

@@ -500,3 +500,16 @@ inboxServiceConfig: { store: { balanceConfig: { votersPerRange: 1 } } }
     let loaded = load_yaml("apiServerConfig: { enableSSL: true }\n").unwrap();
     assert!(loaded.warnings[0].message.contains("HTTP is not encrypted"), "{:?}", loaded.warnings);
 }
+
+#[test]
+fn sizes_and_durations_may_have_units() {
+    let file = |[timeout, size, days, percent, dead]: [&str; 5]| {
+        let yaml = format!(
+            "mqttServiceConfig: {{server: {{connTimeoutSec: {timeout}}}}}\n\
+             stateStoreConfig: {{archiveMaxBytes: {size}, archiveMaxDays: {days}, diskAlarmPercent: {percent}, \
+             inboxStoreConfig: {{balanceConfig: {{balancers: {{ReplicaCntBalancer: {{replaceDeadAfterSec: {dead}}}}}}}}}}}"
+        );
+        load_yaml(&yaml).unwrap().config
+    };
+    assert_eq!(file(["1m30s", "1.5 GB", "2w", "80%", "1h"]), file(["90", "1500000000", "14", "80", "3600"]));
+}

@@ -80,20 +80,19 @@ fn a_wrong_value_is_refused_with_its_line_and_the_allowed_ones() {
     for (value, wanted) in [
         ("0", "connTimeoutSec = 0 (node.yml line 3): must be a whole number from 1 to 300\n"),
         ("301", "connTimeoutSec = 301 (node.yml line 3): must be a whole number from 1 to 300\n"),
-        ("1,000", "connTimeoutSec = 1,000 (node.yml line 3): must be a whole number from 1 to 300\n"),
-        ("20s", "connTimeoutSec = 20s (node.yml line 3): must be a whole number from 1 to 300, without a unit\n"),
-        (
-            "0.5 min",
-            "connTimeoutSec = 0.5 min (node.yml line 3): must be a whole number from 1 to 300, without a unit\n",
-        ),
+        ("010", "connTimeoutSec = 010 (node.yml line 3): must be a whole number from 1 to 300\n"),
+        ("1,000", "connTimeoutSec = 1,000 (node.yml line 3): must be a duration: a comma can mean decimals or "),
+        ("6 min", "connTimeoutSec = 6 min (node.yml line 3): must be a duration from 1 to 300 s\n"),
+        ("0.5s", "connTimeoutSec = 0.5s (node.yml line 3): must be a duration: the value must be a whole number of s"),
     ] {
         assert_refused(format!("{server}connTimeoutSec: {value}\n"), wanted);
     }
     let tenant = "tenantSettings:\n  ";
     for (line, wanted) in [
+        ("MaxUserPayloadBytes: 8M", "MaxUserPayloadBytes = 8M (node.yml line 2): must be a size: M can mean a power"),
         (
-            "MaxUserPayloadBytes: 8MB",
-            "MaxUserPayloadBytes = 8MB (node.yml line 2): must be a whole number from 1 to 268435455, ",
+            "SessionInboxSize: 8MB",
+            "= 8MB (node.yml line 2): must be a whole number from 1 to 4294967295, without a unit",
         ),
         ("MaxTopicLevels: 65536", "MaxTopicLevels = 65536 (node.yml line 2): must be a whole number from 1 to 65535\n"),
         ("RetainEnabled: on", "RetainEnabled = on (node.yml line 2): must be one of true, false\n"),

@@ -63,11 +63,7 @@ impl Nodes {
         let filter = TopicFilter::new(wanted.filter.unwrap_or_else(|| "#".to_owned()));
         let filter = filter.map_err(|error| refused(format_args!("this is no topic filter: {error}")))?;
         let start = Start::parse(wanted.from.as_deref().unwrap_or("first"), now).map_err(refused)?;
-        let until = match Start::parse(wanted.to.as_deref().unwrap_or("now"), now).map_err(refused)? {
-            Start::First => WallMs(0),
-            Start::Now => now,
-            Start::At(time) => time,
-        };
+        let until = Start::parse_end(wanted.to.as_deref().unwrap_or("now"), now).map_err(refused)?;
         if matches!(start, Start::At(from) if from > until) {
             return Err(refused("the search ends before it begins: `from` must be earlier than `to`"));
         }
