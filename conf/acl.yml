@@ -17,13 +17,14 @@
 #   users         usernames, one or a list; a trailing `*` matches any suffix. Default: all users.
 #   clients       client ids, in the same way. `%u` stands for the username.
 #   anonymous     true: only anonymous clients. false: only authenticated clients. Default: both.
+#   exact         true: only subscriptions to these very filters, not to narrower ones. Use it to deny `#` alone.
 #
 # For subscriptions, the first rule that covers the whole topic filter applies. If a `deny` rule covers only part of the
 # filter, the client may subscribe, but receives no live, retained or queued messages from that part. Shared
 # subscriptions are checked using the filter after the share name. Clients can publish to topics that start with `$` if
 # a rule lists them, such as `$aws/#`, but never to `$SYS`.
 #
-# A Mosquitto `acl_file` works unchanged (docs/access.md).
+# A Mosquitto `acl_file` works unchanged (docs/access.md), and `hermod import` translates EMQX's acl.conf.
 #
 # The node reloads this file when it changes and on SIGHUP. If it is invalid, the previous rules stay in effect.
 

@@ -25,7 +25,7 @@ impl AclError {
 
 /// Maximum number of mistakes in the access rules that are listed.
 const PROBLEMS_MAX: usize = 100;
-const KEYS: &str = "allow or deny, topics, users, clients, anonymous";
+const KEYS: &str = "allow or deny, topics, users, clients, anonymous, exact";
 const ACTIONS: &str = "publish, subscribe, retain, all (these three), or connect alone";
 
 impl RuleList {
@@ -86,7 +86,9 @@ impl Reader<'_> {
             return None;
         };
         for (key, _) in entries {
-            if !["allow", "deny", "topics", "users", "clients", "anonymous"].contains(&key.text().unwrap_or_default()) {
+            if !["allow", "deny", "topics", "users", "clients", "anonymous", "exact"]
+                .contains(&key.text().unwrap_or_default())
+            {
                 self.line = key.line;
                 self.problem(format!("unknown key {}; valid keys are {KEYS}", show(key)));
             }
@@ -100,13 +102,7 @@ impl Reader<'_> {
                 (false, Vec::new())
             }
         };
-        let anonymous = rule.get("anonymous").and_then(|value| {
-            let flag = value.text().and_then(|text| text.to_ascii_lowercase().parse().ok());
-            if flag.is_none() {
-                self.problem(format!("anonymous = {} must be true or false", show(value)));
-            }
-            flag
-        });
+        let (anonymous, is_exact) = (self.flag(rule, "anonymous"), self.flag(rule, "exact") == Some(true));
         let users = self.names(rule, "users");
         if anonymous == Some(true) && !users.is_empty() {
             self.problem(
@@ -115,7 +111,16 @@ impl Reader<'_> {
         }
         let clients = self.names(rule, "clients");
         let topics = self.topics(rule, actions.contains(&Action::Connect));
-        Some(Rule { allow, actions, users, clients, anonymous, topics, line: rule.line })
+        Some(Rule { allow, actions, users, clients, anonymous, topics, is_exact, line: rule.line })
+    }
+
+    fn flag(&mut self, rule: &Node, key: &str) -> Option<bool> {
+        let value = rule.get(key)?;
+        let flag = value.text().and_then(|text| text.to_ascii_lowercase().parse().ok());
+        if flag.is_none() {
+            self.problem(format!("{key} = {} must be true or false", show(value)));
+        }
+        flag
     }
 
     fn actions(&mut self, value: &Node) -> Vec<Action> {

@@ -206,6 +206,10 @@ impl Compiled {
             subscribe.extend(separate(next.subscribe, &next.receive));
             self.subscribe = Some(subscribe);
         }
+        // Mosquitto's files let clients retain whatever they may publish. That must not cover the topics of `next`.
+        if matches!(&self.retain[..], [Entry { allow: true, pattern: Pattern::Everything, rule: 0, .. }]) {
+            self.retain.clone_from(&self.publish);
+        }
         self.publish.extend(next.publish);
         self.retain.extend(next.retain);
         self.receive.extend(next.receive);

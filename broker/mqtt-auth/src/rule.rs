@@ -2,7 +2,7 @@
 
 use crate::RuleText;
 use crate::pattern::{Pattern, Widened, substitute};
-use crate::permissions::{Compiled, Entry};
+use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
 use bytestring::ByteString;
 
 /// Action that an access rule allows or denies.
@@ -29,6 +29,8 @@ pub(crate) struct Rule {
     pub(crate) anonymous: Option<bool>,
     /// Topic filters in which `%c` and `%u` are not replaced yet.
     pub(crate) topics: Vec<String>,
+    /// Whether the rule applies only to a subscription or topic with exactly the text of one of `topics`.
+    pub(crate) is_exact: bool,
     /// Line on which the rule begins.
     pub(crate) line: usize,
 }
@@ -76,26 +78,37 @@ impl RuleList {
         let lists = [("topics", &rule.topics), ("users", &rule.users), ("clients", &rule.clients)];
         keys.extend(lists.iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| format!("{key}: {list:?}")));
         keys.extend(rule.anonymous.map(|anonymous| format!("anonymous: {anonymous}")));
+        keys.extend(rule.is_exact.then(|| "exact: true".to_owned()));
         Some(RuleText { number: Some(number), line: Some(rule.line), text: format!("{{{}}}", keys.join(", ")) })
     }
 
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
-        let entries = |action: Action| {
-            let mut entries = Vec::new();
-            for (rule, number) in self.0.iter().zip(1..) {
-                if rule.actions.contains(&action) && rule.is_about(client, user) {
-                    let topics = rule.topics.iter().filter_map(|topic| entry(rule.allow, topic, client, user));
-                    entries.extend(topics.map(|entry| entry.of_rule(number)));
+        // Without exact rules, the rules for receiving also decide about SUBSCRIBE.
+        let subscribe = self.0.iter().any(|rule| rule.is_exact).then(Vec::new);
+        let mut compiled = Compiled { subscribe, ..Compiled::default() };
+        for (rule, number) in self.0.iter().zip(1..).filter(|(rule, _)| rule.is_about(client, user)) {
+            for topic in &rule.topics {
+                let Some(entry) = entry(rule.allow, topic, client, user) else { continue };
+                let (filters, is_no_topic) = match &entry.pattern {
+                    Pattern::Filter(text) if rule.is_exact && substitute(topic, client, user).is_ok() => {
+                        (Filters::Exactly(text.clone()), text.contains(['+', '#']))
+                    }
+                    pattern => (Filters::Within(pattern.clone()), false),
+                };
+                let (has, entry) = (|action| rule.actions.contains(&action), entry.of_rule(number));
+                if let Some(subscribe) = compiled.subscribe.as_mut().filter(|_| has(Action::Subscribe)) {
+                    subscribe.push(FilterEntry::new(rule.allow, filters).of_rule(number, Kinds::ALL));
                 }
+                // An exact filter with wildcards is no message's topic, but an allowed subscription gets its messages.
+                let lists = [
+                    (&mut compiled.publish, has(Action::Publish) && !is_no_topic),
+                    (&mut compiled.retain, has(Action::Retain) && !is_no_topic),
+                    (&mut compiled.receive, has(Action::Subscribe) && (rule.allow || !is_no_topic)),
+                ];
+                lists.into_iter().filter(|(_, applies)| *applies).for_each(|(list, _)| list.push(entry.clone()));
             }
-            entries
-        };
-        Compiled {
-            publish: entries(Action::Publish),
-            retain: entries(Action::Retain),
-            receive: entries(Action::Subscribe),
-            ..Compiled::default()
         }
+        compiled
     }
 }
 

@@ -65,10 +65,21 @@ impl Rules {
     /// # Errors
     /// Returns all mistakes at once. A file without rules is a mistake too, because it would deny everything.
     pub fn parse(text: &str) -> Result<Self, AclError> {
+        if Self::are_of_emqx(text) {
+            return Err(AclError::new(vec!["this is an acl.conf of EMQX; translate it with `hermod import`".into()]));
+        }
         match AclFile::is_one(text) {
             true => AclFile::parse(text).map(Self::from),
             false => RuleList::parse(text).map(Self::from),
         }
+    }
+
+    /// Returns whether a text begins like an `acl.conf` of EMQX, with `{allow,` or `{deny,`.
+    #[must_use]
+    pub fn are_of_emqx(text: &str) -> bool {
+        let signs = text.lines().flat_map(|line| line.split('%').take(1)).flat_map(str::chars);
+        let start: String = signs.filter(|sign| !sign.is_whitespace()).take(7).collect();
+        start == "{allow," || start.starts_with("{deny,")
     }
 
     /// Returns whether the rules allow a client to connect.

@@ -94,6 +94,6 @@ mod tests {
         assert!(matches!(encode(&padded(BYTES_MAX + 1)), Err(AskError::TooLarge(_))));
         let error = encode("rules: [{allow: fly, topics: a}, {deny: all}]").unwrap_err().to_string();
         assert!(error.contains("rule 1: ") && error.contains("rule 2: "), "{error}");
-        assert!(["7", "\"\"", "\"topic a\""].iter().all(|value| parse(value).is_err()));
+        assert!(["7", "\"\"", "\"topic a#\""].iter().all(|value| parse(value).is_err()));
     }
 }

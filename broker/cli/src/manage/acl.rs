@@ -34,7 +34,7 @@ enum AclCommand {
     Show,
     /// Replace the cluster's rules. Connected clients are affected immediately
     Set {
-        /// File of up to 64 KiB, in the YAML syntax of conf/acl.yml
+        /// File of up to 64 KiB, in the YAML syntax of conf/acl.yml or in that of Mosquitto's acl_file
         file: PathBuf,
     },
     /// Remove the cluster's rules. On nodes without an aclFile, clients may then use all topics

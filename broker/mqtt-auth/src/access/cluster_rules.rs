@@ -2,7 +2,6 @@
 
 use super::Access;
 use crate::permissions::{Compiled, Origin};
-use crate::rule::RuleList;
 use crate::{AclError, Permissions, Principal, Rights, Rules, Source};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,12 +19,12 @@ pub enum ClusterRules {
 }
 
 impl ClusterRules {
-    /// Parses rules in the YAML format of `conf/acl.yml`.
+    /// Parses rules in one of the formats of [`Rules::parse`].
     ///
     /// # Errors
     /// Returns all errors at once.
     pub fn parse(text: &str) -> Result<Self, AclError> {
-        Ok(Self::Valid(Arc::new(RuleList::parse(text)?.into())))
+        Ok(Self::Valid(Arc::new(Rules::parse(text)?)))
     }
 }
 
@@ -38,6 +37,8 @@ pub(super) struct SharedRules {
 impl Access {
     /// Replaces the rules of the cluster, for all listeners. The caller must then check its connected clients again.
     pub fn set_cluster_rules(&self, rules: ClusterRules) {
+        let is_wide = matches!(&rules, ClusterRules::Valid(rules) if rules.accept_wide_filters());
+        self.has_wide_filters.fetch_or(is_wide, Ordering::Relaxed);
         self.cluster_rules.store(Arc::new(rules));
         self.generation.fetch_add(1, Ordering::AcqRel);
     }

@@ -53,6 +53,29 @@ fn own_rules_come_first_then_those_of_the_cluster_then_the_file() {
 }
 
 #[test]
+fn a_mosquitto_file_can_be_the_rules_of_the_cluster() {
+    let file = "rules: [{allow: [publish, subscribe], topics: b}]";
+    let access = open(Standing::Listed(Rights::Node), Some("user ann\ntopic a/#"), Some(file));
+    let may = access.permissions(&principal(Some("ann"), "c"));
+    let publishes = [("a/x", true), ("b", false), ("b", true), ("c", false)];
+    assert_eq!(publishes.map(|(name, retain)| may.may_publish(&topic(name), Q1, retain)), [true, true, false, false]);
+    assert_eq!(may.may_subscribe(&filter("#"), Q1), Subscribing::Allowed { check_each: true });
+    assert_eq!(["a/x", "b", "c"].map(|name| may.may_receive(&topic(name))), [true, true, false]);
+    assert!(access.accepts_wide_filters(), "queues take only the messages that their clients may receive");
+}
+
+#[test]
+fn an_exact_rule_applies_to_one_filter_and_not_to_those_within_it() {
+    let rules = "rules: [{deny: all, topics: '#', exact: true}, {allow: all, topics: a/+, exact: true}, \
+                 {allow: all, topics: b/#}]";
+    let may = open(Standing::Listed(Rights::Node), Some(rules), None).permissions(&principal(Some("ann"), "c"));
+    let subscribes = ["#", "a/+", "a/x", "b/+"].map(|text| may.may_subscribe(&filter(text), Q1) != Subscribing::Denied);
+    assert_eq!(subscribes, [false, true, false, true]);
+    let rights = ["a/x", "b/x"].map(|name| (may.may_receive(&topic(name)), may.may_publish(&topic(name), Q1, false)));
+    assert_eq!(rights, [(true, false), (true, true)]);
+}
+
+#[test]
 fn rules_of_the_cluster_deny_by_default_at_every_listener_and_so_do_unreadable_ones() {
     let mut files = Files::new(&[], None);
     files.config.listeners.push(ListenerAccess { name: "other".into(), ..ListenerAccess::default() });
