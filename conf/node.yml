@@ -7,7 +7,9 @@
 # You can also set a key on the command line (-D mqttServiceConfig.server.tcpListener.port=1884) or in the environment
 # (HERMOD_mqttServiceConfig__server__tcpListener__port=1884, with `__` for each dot, in upper or lower case). The
 # command line overrides the environment, which overrides the file. Relative paths are resolved from the working
-# directory.
+# directory. Sizes and durations may have a unit, such as 1.5GB, 64MiB, 90s or 1d12h.
+#
+# On SIGHUP, a node applies changes to the keys marked [reload], and logs which other changed keys need a restart.
 #
 # A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts BifroMQ configuration
 # files, including `mqttServerConfig` from versions 2 and 3, and warns about each key that has no effect in Hermod.
@@ -240,14 +242,14 @@ auth:
   renamedUsers: []
   # How often to check the users, ACL and certificate files for changes and reload them. If a file is invalid, the
   # previous version stays in effect and `hermod status` reports the error. SIGHUP always triggers a reload. 0: reload
-  # only on SIGHUP. (0 to 86400 s)
+  # only on SIGHUP. (0 to 86400 s) [reload]
   reloadIntervalSec: 5
   # Reason code for a denied subscription in MQTT 5.0: `not-authorized` (0x87) or `generic` (0x80). MQTT 3.1 and 3.1.1
   # clients always get 0x80.
   subAckDeniedCode: not-authorized
 
 # Client features and limits, named as in BifroMQ. You can also set them without the section name:
-# `-D MaxTopicLevels=16`
+# `-D MaxTopicLevels=16` [reload]
 tenantSettings:
   # Whether clients may connect with MQTT 3.1. (true or false)
   MQTT3Enabled: true
@@ -284,7 +286,7 @@ tenantSettings:
   ForceTransient: false
   # Maximum size of an incoming packet, including the topic and properties. MQTT 5.0 clients get it as Maximum Packet
   # Size in CONNACK. A client that sends a larger packet is disconnected. A higher value lets a single client use more
-  # memory. (1 to 268435455 B)
+  # memory. (1 to 268435455 B) [restart]
   # In a cluster, the limit is capped at 12 MiB, because nodes cannot exchange larger messages.
   # The default of 8 MiB fits the device list that zigbee2mqtt publishes for several hundred devices.
   MaxUserPayloadBytes: 8388608
@@ -433,7 +435,7 @@ tenantSettings:
   MaxBans: 1000
 
 # Per-tenant overrides of tenantSettings, such as `acme: {TotalConnections: 5000}`. Configure the same values on all
-# nodes, or use `hermod tenant set`, which takes precedence (docs/tenants.md).
+# nodes, or use `hermod tenant set`, which takes precedence (docs/tenants.md). [reload]
 tenants:
 
 # Streams to create at startup if they don't exist, such as
@@ -607,7 +609,7 @@ events:
 
 # Logging. The node logs to standard error.
 log:
-  # `error`, `warn`, `info`, `debug`, `trace` or `off`. You can also set levels per module: `info,hermod=debug`
+  # `error`, `warn`, `info`, `debug`, `trace` or `off`. You can also set levels per module: `info,hermod=debug` [reload]
   level: info
   # `text` is human-readable, and `json` writes one JSON object per line.
   format: text

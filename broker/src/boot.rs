@@ -40,7 +40,9 @@ use management::Condition;
 use management::model::EventKind;
 use mqtt_auth::{Access, AccessConfig, ClusterUsers};
 use network::Network;
-use node_config::Loaded;
+use node_config::{Inputs, Loaded};
+use reload::Reloader;
+pub(crate) use reload::log_filter;
 pub(crate) use running::Running;
 use sockets::NodeSockets;
 use std::pin::pin;
@@ -48,21 +50,26 @@ use std::sync::Arc;
 use std::time::Duration;
 use stores::Stores;
 use telemetry::{BuildInfo, LogHandle, Metrics};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Time limit for closing the stores of a node that has lost one of its tasks.
 const CLOSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
-/// Starts a node. The node accepts no clients until the caller calls [`Running::serve`].
+/// Starts a node with the configuration `loaded`, which it reads again from `inputs` on SIGHUP. The node accepts
+/// no clients until the caller calls [`Running::serve`].
 pub(crate) async fn start(
     loaded: &Loaded,
+    inputs: Inputs,
     logs: LogHandle,
     supervisor: &'static Supervisor,
 ) -> Result<Running, StartError> {
     let config = &loaded.config;
     let server = &config.mqtt_service.server;
     let (stop, stop_http) = (CancellationToken::new(), CancellationToken::new());
+    // From here on, SIGHUP does not end the process.
+    let hangup = signal(SignalKind::hangup()).map_err(StartError::Signal)?;
 
     // Find mistakes that an operator has to correct, before the data directory changes.
     late_addresses::wait(loaded).await;
@@ -111,7 +118,7 @@ pub(crate) async fn start(
     let status = membership.as_ref().map(|membership| Arc::clone(&membership.status));
     let listeners: Arc<[_]> = sockets.listeners.into();
     tasks::start(&node, &network, membership.as_ref(), stores.queues, &stop);
-    tasks::reload(config, access, Arc::clone(&certificates), &node, membership.as_ref(), &stop);
+    base_task::service("certificates", &stop, Arc::clone(&certificates).watch(stop.clone()));
     let metadata = metadata::Parts {
         node: &node,
         host: &stores.host,
@@ -135,7 +142,7 @@ pub(crate) async fn start(
         metadata,
         limit: limit.clone(),
         listeners,
-        certificates,
+        certificates: Arc::clone(&certificates),
         cast_out: std::sync::OnceLock::new(),
         supervisor,
     });
@@ -157,8 +164,12 @@ pub(crate) async fn start(
         );
     }
     let (host, joined) = (&stores.host, membership.as_ref());
-    let parts = HttpParts { loaded, node: &node, host, membership: joined, users, ready: &ready, logs, mqtt };
-    http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
+    let parts =
+        HttpParts { loaded, node: &node, host, membership: joined, users, ready: &ready, logs: logs.clone(), mqtt };
+    let operators = http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
+    let (loaded, cluster) = (loaded.clone(), joined.map(|membership| membership.cluster.clone()));
+    let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
+    base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,

@@ -173,6 +173,11 @@ impl Nodes {
         nodes
     }
 
+    /// Applies a configuration that was reloaded.
+    pub(crate) fn reconfigure(&self, loaded: &Loaded) {
+        self.services.tenants.reconfigure(&loaded.config);
+    }
+
     /// Returns the tokens that operators have created for the HTTP interface.
     pub(crate) fn tokens(&self) -> Tokens {
         self.services.tokens.clone()

@@ -44,6 +44,7 @@ mod recovery;
 mod refused_start;
 mod regions;
 mod released;
+mod reload;
 mod replacement;
 mod restart;
 mod retained;

@@ -23,7 +23,13 @@ impl ConfigSource {
     /// # Errors
     /// Fails with a list of all mistakes.
     pub fn load(&self) -> Result<Loaded, Refused> {
-        node_config::load(&Inputs::of_process(self.config.clone(), self.define.clone()))
+        node_config::load(&self.inputs())
+    }
+
+    /// Returns these arguments together with the environment of the process.
+    #[must_use]
+    pub fn inputs(&self) -> Inputs {
+        Inputs::of_process(self.config.clone(), self.define.clone())
     }
 }
 

@@ -61,7 +61,7 @@ pub struct Tenants {
     /// Tenant of the clients whose login names none, and of connections before their login.
     pub default: Arc<Tenant>,
     /// Settings of the tenants that have none of their own.
-    pub defaults: Arc<Settings>,
+    defaults: ArcSwap<Settings>,
     others: RwLock<HashMap<TenantId, Arc<Tenant>>>,
     /// Whether `others` has ever had a tenant.
     has_had_others: AtomicBool,
@@ -78,14 +78,24 @@ impl Tenants {
         let defaults = Arc::new(defaults);
         let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), shards);
         let (others, has_had_others, connected, compete, groups) = Default::default();
-        Self { default, defaults, others, has_had_others, connected, compete, groups, shards }
+        Self { default, defaults: defaults.into(), others, has_had_others, connected, compete, groups, shards }
+    }
+
+    /// Returns the settings of the tenants that have none of their own.
+    pub fn defaults(&self) -> Guard<Arc<Settings>> {
+        self.defaults.load()
+    }
+
+    /// Replaces the defaults. Tenants that are in use get them from the next call of [`Self::configure`].
+    pub fn set_defaults(&self, defaults: Settings) {
+        self.defaults.store(Arc::new(defaults));
     }
 
     /// Returns a tenant. It is remembered at least while somebody has it.
     pub fn find(&self, id: &TenantId) -> Arc<Tenant> {
         self.known(id).unwrap_or_else(|| {
             self.has_had_others.store(true, Ordering::Relaxed);
-            let new = || Tenant::new(id.detached(), Arc::clone(&self.defaults), self.shards);
+            let new = || Tenant::new(id.detached(), self.defaults.load_full(), self.shards);
             Arc::clone(self.others.write().entry(id.detached()).or_insert_with(new))
         })
     }
@@ -124,7 +134,7 @@ impl Tenants {
     pub fn configure(&self, own: &HashMap<TenantId, Arc<Settings>>) {
         let configured: Vec<_> = own.keys().map(|id| self.find(id)).collect();
         for tenant in self.all() {
-            tenant.settings.store(Arc::clone(own.get(&tenant.id).unwrap_or(&self.defaults)));
+            tenant.settings.store(own.get(&tenant.id).map_or_else(|| self.defaults.load_full(), Arc::clone));
             tenant.update_limits(&tenant.meter.tally());
         }
         drop(configured);
@@ -132,7 +142,7 @@ impl Tenants {
 
     /// Returns whether a tenant has settings of its own.
     pub fn is_configured(&self, tenant: &Tenant) -> bool {
-        !Arc::ptr_eq(&tenant.settings(), &self.defaults)
+        !Arc::ptr_eq(&tenant.settings(), &self.defaults())
     }
 
     /// Forgets the tenants that have no clients, no data and no settings.

@@ -1,6 +1,7 @@
 //! Writes `conf/node.yml` from the declarations of the settings.
 
 use crate::NodeConfig;
+use crate::reload::{EFFECTS, Effect};
 use crate::section::Entry;
 use base_kv_balance::Registry;
 use serde_yaml::Value;
@@ -19,6 +20,8 @@ const HEAD: &str = "\
 # (HERMOD_mqttServiceConfig__server__tcpListener__port=1884, with `__` for each dot, in upper or lower case). The
 # command line overrides the environment, which overrides the file. Relative paths are resolved from the working
 # directory. Sizes and durations may have a unit, such as 1.5GB, 64MiB, 90s or 1d12h.
+#
+# On SIGHUP, a node applies changes to the keys marked [reload], and logs which other changed keys need a restart.
 #
 # A node refuses to start with an unknown key, an invalid value or an unreadable file. It accepts BifroMQ configuration
 # files, including `mqttServerConfig` from versions 2 and 3, and warns about each key that has no effect in Hermod.
@@ -76,6 +79,9 @@ fn comment(entry: &Entry, width: usize) -> Vec<String> {
     }
     if let (Some(first), Some(allowed)) = (paragraphs.first_mut(), allowed(entry)) {
         *first += &format!(" ({})", allowed.replace(' ', NO_BREAK));
+    }
+    if let (Some(first), Some((_, effect))) = (paragraphs.first_mut(), EFFECTS.iter().find(|it| it.0 == entry.path)) {
+        *first += if *effect == Effect::Reload { " [reload]" } else { " [restart]" };
     }
     paragraphs.iter().flat_map(|paragraph| wrap(paragraph, width)).map(|line| line.replace(NO_BREAK, " ")).collect()
 }

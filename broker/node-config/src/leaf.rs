@@ -111,7 +111,7 @@ impl Leaf for PathBuf {
 }
 
 /// A setting that can be absent: an empty value removes it.
-impl<L: Leaf + Default> Leaf for Option<L> {
+impl<L: Leaf + Clone + Default + PartialEq> Leaf for Option<L> {
     fn set(&mut self, value: &Value) -> Result<(), String> {
         *self = if value.is_null() || value.as_str() == Some("") {
             None
@@ -162,7 +162,7 @@ fn list(items: impl Iterator<Item = String>) -> Value {
 }
 
 /// Type whose values can be in a list.
-pub(crate) trait Item: Sized + Display {
+pub(crate) trait Item: Clone + Display + PartialEq + 'static {
     /// Description of the list, which completes the sentence "… must be".
     const ALLOWED: &'static str;
 

@@ -4,10 +4,31 @@ use crate::NodeConfig;
 use crate::leaf::whole_number;
 use base_types::units::Unit;
 use serde_yaml::Value;
+use std::any::Any;
 use std::ops::RangeInclusive;
 
+/// Compares and copies the values of settings, whatever their type.
+pub(crate) trait AnyValue: Any {
+    fn equals(&self, other: &dyn Leaf) -> bool;
+
+    /// Copies a value of the same type.
+    fn assign(&mut self, other: &dyn Leaf);
+}
+
+impl<L: Any + Clone + PartialEq> AnyValue for L {
+    fn equals(&self, other: &dyn Leaf) -> bool {
+        (other as &dyn Any).downcast_ref() == Some(self)
+    }
+
+    fn assign(&mut self, other: &dyn Leaf) {
+        if let Some(other) = (other as &dyn Any).downcast_ref() {
+            self.clone_from(other);
+        }
+    }
+}
+
 /// Type of a setting.
-pub(crate) trait Leaf {
+pub(crate) trait Leaf: AnyValue {
     /// Parses and sets the value.
     ///
     /// # Errors

@@ -115,6 +115,14 @@ impl Sources {
         self.lines.insert(entry, line);
     }
 
+    /// Takes over the source of a key's value from `other`.
+    pub(crate) fn adopt(&mut self, path: &str, other: &Self) {
+        match other.of(path) {
+            Source::Default => drop(self.values.remove(path)),
+            source => self.set(path, source),
+        }
+    }
+
     /// Iterates over the paths of all values that differ from the default, with their sources.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Source)> {
         self.values.iter().map(|(path, source)| (path.as_str(), source))

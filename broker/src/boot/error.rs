@@ -32,4 +32,7 @@ pub(crate) enum StartError {
     /// A thread can't be started.
     #[error("the operating system starts no more threads: {0}; raise the limit of processes (`ulimit -u`, `TasksMax`)")]
     Thread(std::io::Error),
+    /// The handler of a signal can't be installed.
+    #[error("cannot handle SIGHUP: {0}")]
+    Signal(std::io::Error),
 }

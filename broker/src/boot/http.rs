@@ -49,7 +49,7 @@ pub(super) fn serve(
     parts: HttpParts<'_>,
     stop: &CancellationToken,
     stop_http: &CancellationToken,
-) {
+) -> Arc<Nodes> {
     let HttpParts { loaded, node, host, membership, users, ready, logs, mqtt } = parts;
     let gate = Arc::new(Gate::new(loaded.api_token.as_ref().and_then(|token| Token::new(token.expose()))));
     let addresses: Vec<SocketAddr> = sockets.iter().map(|(address, _)| *address).collect();
@@ -70,7 +70,7 @@ pub(super) fn serve(
         stop,
     );
     if sockets.is_empty() {
-        return;
+        return nodes;
     }
     gate.accept(Arc::new(nodes.tokens()));
     let changed = Arc::clone(node);
@@ -81,7 +81,7 @@ pub(super) fn serve(
     });
     let state = ApiState { metrics: Arc::clone(&node.metrics), logs: Some(logs), gate: Arc::clone(&gate) };
     let tokens_are_current = from_fn_with_state((Arc::clone(&gate), Arc::clone(&ready.metadata)), with_current_tokens);
-    let management = Management::new(nodes, gate);
+    let management = Management::new(Arc::clone(&nodes) as _, gate);
     let management =
         management::router(Arc::new(management)).layer(from_fn_with_state(ready.supervisor, unless_failed));
     let router = telemetry::router(Arc::new(state)).merge(probes::router(Arc::clone(ready))).merge(management);
@@ -92,6 +92,7 @@ pub(super) fn serve(
         stop_http,
         telemetry::serve(sockets, tls.map(encrypt), router, stop_http.clone()),
     );
+    nodes
 }
 
 /// Refuses the request of an operator if this node has lost one of its tasks. The node has then left the cluster, so

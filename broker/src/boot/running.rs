@@ -242,7 +242,7 @@ impl Running {
 /// does not connect again soon. If `NoLWTWhenServerShuttingDown` is false, all wills are published as after a lost
 /// connection.
 fn end_sessions(node: &Node, reason: ReasonCode) {
-    let wills = match node.tenants.defaults.no_lwt_when_server_shutting_down {
+    let wills = match node.tenants.defaults().no_lwt_when_server_shutting_down {
         false => WillFate::Publish,
         true => WillFate::Defer { secs: DEFERRED_SECS },
     };

@@ -1,17 +1,13 @@
 //! Starts the threads and background tasks of a node.
 
 use super::network::Network;
-use super::reload;
 use crate::cluster::{self, Membership};
 use base_task::service;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::tasks;
 use hermod_data_path::delivery::tasks::StoreQueues;
-use hermod_data_path::machine::certificates::Certificates;
 use hermod_data_path::machine::disk::run_disk;
 use hermod_data_path::shard;
-use mqtt_auth::Access;
-use node_config::NodeConfig;
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -47,26 +43,6 @@ fn start_in_cluster(membership: &Arc<Membership>, node: &Arc<Node>, network: &Ne
     let (gossip, host) = (membership.cluster.clone(), Arc::clone(&membership.status.host));
     service("disk space", stop, cluster::room::share(gossip, Arc::clone(node), host, stop.clone()));
     service("other clusters", stop, cluster::watch_other_clusters(Arc::clone(&membership.status), stop.clone()));
-}
-
-/// Starts the task that reads users, access rules and certificates again when their files change. It runs until `stop`
-/// is cancelled. Also starts the task that warns before certificates end.
-pub(super) fn reload(
-    config: &NodeConfig,
-    access: Arc<Access>,
-    certificates: Arc<Certificates>,
-    node: &Arc<Node>,
-    membership: Option<&Arc<Membership>>,
-    stop: &CancellationToken,
-) {
-    service("certificates", stop, Arc::clone(&certificates).watch(stop.clone()));
-    let every = reload::interval(config);
-    let cluster = membership.map(|membership| membership.cluster.clone());
-    service(
-        "changed files",
-        stop,
-        reload::reload_files(access, cluster, certificates, Arc::clone(node), every, stop.clone()),
-    );
 }
 
 /// Starts the threads that serve the clients (shards).

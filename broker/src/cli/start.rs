@@ -19,7 +19,8 @@ use tracing::{info, warn};
 /// Run a node
 ///
 /// By default, the node accepts only local clients: MQTT on 127.0.0.1:1883, MQTT over WebSocket on 127.0.0.1:8080/mqtt,
-/// and HTTP on 127.0.0.1:8091. It stores its data in ./data. Stop it with SIGTERM or Ctrl-C.
+/// and HTTP on 127.0.0.1:8091. It stores its data in ./data. Stop it with SIGTERM or Ctrl-C. SIGHUP reloads its
+/// configuration, and logs which changed keys need a restart.
 #[derive(Debug, clap::Args)]
 pub struct StartArgs {
     #[command(flatten)]
@@ -40,7 +41,7 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
     let supervisor = Supervisor::install();
     let loaded = args.source.load()?;
     let config = &loaded.config;
-    let logs = init_logs(&LogConfig { filter: quieter(&config.log.level), format: config.log.format })
+    let logs = init_logs(&LogConfig { filter: boot::log_filter(&config.log.level), format: config.log.format })
         .map_err(|error| CliError::Start(error.to_string()))?;
     for warning in &loaded.warnings {
         warn!("{warning}");
@@ -62,7 +63,7 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
         .map_err(|error| CliError::Start(StartError::Thread(error).to_string()))?;
     let result = runtime.block_on(async {
         let mut running = tokio::select! {
-            started = boot::start(&loaded, logs.clone(), supervisor) => started.map_err(|error| error.to_string()),
+            started = boot::start(&loaded, args.source.inputs(), logs.clone(), supervisor) => started.map_err(|error| error.to_string()),
             failure = supervisor.failed() => Err(failure.to_string()),
         }
         .map_err(CliError::Start)?;
@@ -138,21 +139,6 @@ fn check_processor() -> Result<(), CliError> {
         return Err(CliError::Start(missing.to_owned()));
     }
     Ok(())
-}
-
-/// Silences useless messages of other crates, unless the log filter names these crates:
-///
-/// - openraft logs an error for each message to a replica that was stopped on purpose. Hermod itself reports replicas
-///   that have stopped for another reason.
-/// - rustls logs a warning for each client that sends an IP address as server name, which is harmless.
-fn quieter(filter: &str) -> String {
-    let mut filter = filter.to_owned();
-    for (module, level) in [("openraft", "off"), ("rustls::msgs::handshake", "error")] {
-        if !filter.contains(module) {
-            filter.push_str(&format!(",{module}={level}"));
-        }
-    }
-    filter
 }
 
 /// Prints the addresses of the node, and commands for a first test.

@@ -156,7 +156,7 @@ mod tests {
                 node: run,
                 since: 0,
                 will: None,
-                limits: node.tenants.defaults.queue_limits(),
+                limits: node.tenants.defaults().queue_limits(),
                 expected: None,
             };
             node.inbox.attach(attach).await.unwrap();

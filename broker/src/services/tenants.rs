@@ -14,12 +14,13 @@ use management::AskError;
 use management::Condition;
 use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use mqtt_session::Settings;
-use node_config::{Overrides, SettingError, override_setting, plain_setting, setting_name};
+use node_config::{NodeConfig, Overrides, SettingError, override_setting, plain_setting, setting_name};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -43,12 +44,14 @@ pub(crate) struct TenantSettings {
     node: Arc<Node>,
     cluster: Option<Cluster>,
     view: Arc<View>,
-    in_file: BTreeMap<TenantId, Overrides>,
+    in_file: Mutex<BTreeMap<TenantId, Overrides>>,
     own: ForClients,
     /// Settings of the tenants that have their own.
     configured: Mutex<HashMap<TenantId, Arc<Settings>>>,
     /// Groups of nodes that tenants name.
     named_groups: Mutex<BTreeSet<String>>,
+    /// Whether this node has learned what operators have set.
+    knows_changes: AtomicBool,
 }
 
 fn key(tenant: &TenantId, name: &str) -> Key {
@@ -87,20 +90,33 @@ impl TenantSettings {
             node: Arc::clone(parts.node),
             cluster: parts.membership.map(|membership| membership.cluster.clone()),
             view: Arc::clone(parts.metadata.view()),
-            in_file: config.tenants.0.iter().cloned().collect(),
+            in_file: Mutex::new(config.tenants.0.iter().cloned().collect()),
             own: ForClients { label, address: config.cluster.client_address.clone(), is_drained: false },
             configured: Mutex::default(),
             named_groups: Mutex::default(),
+            knows_changes: AtomicBool::new(false),
         });
-        settings.apply(settings.in_file.keys());
+        settings.apply(config.tenants.0.iter().map(|(id, _)| id));
         let weak = Arc::downgrade(&settings);
         settings.view.watch(Table::Settings, move |changes| {
             if let Some(settings) = weak.upgrade() {
                 settings.apply(changes.iter().map(|change| &change.key.tenant));
+                settings.knows_changes.store(true, Ordering::Release);
                 settings.apply_queue_limits();
             }
         });
         settings
+    }
+
+    /// Applies the sections `tenantSettings` and `tenants` of a configuration that was reloaded.
+    pub(crate) fn reconfigure(&self, config: &NodeConfig) {
+        *self.in_file.lock() = config.tenants.0.iter().cloned().collect();
+        self.node.tenants.set_defaults(config.tenant.clone());
+        let own: Vec<_> = self.configured.lock().keys().cloned().collect();
+        self.apply(own.iter().chain(config.tenants.0.iter().map(|(id, _)| id)));
+        if self.knows_changes.load(Ordering::Acquire) {
+            self.apply_queue_limits();
+        }
     }
 
     /// Returns the values of a tenant that replace the defaults.
@@ -110,7 +126,8 @@ impl TenantSettings {
 
     /// Adds the values in the configuration file to those that operators have `set`.
     fn with_file(&self, tenant: &TenantId, set: &Overrides) -> Overrides {
-        let all = self.in_file.get(tenant).into_iter().chain([set]).flatten();
+        let in_file = self.in_file.lock();
+        let all = in_file.get(tenant).into_iter().chain([set]).flatten();
         all.map(|(name, value)| (setting_name(name), value.clone())).collect()
     }
 
@@ -174,7 +191,7 @@ impl TenantSettings {
     }
 
     fn resolve(&self, tenant: &TenantId, overrides: Overrides) -> Settings {
-        let mut settings = Settings::clone(&self.node.tenants.defaults);
+        let mut settings = Settings::clone(&self.node.tenants.defaults());
         for (name, value) in overrides {
             if let Err(error) = override_setting(&mut settings, &name, &value, self.cluster.is_some()) {
                 let tenant = tenant.as_str();
@@ -192,13 +209,13 @@ impl TenantSettings {
         let mut configured = self.configured.lock();
         for id in changed.collect::<BTreeSet<_>>() {
             match self.overrides(id) {
-                overrides if overrides.is_empty() && !self.in_file.contains_key(id) => configured.remove(id),
+                overrides if overrides.is_empty() && !self.in_file.lock().contains_key(id) => configured.remove(id),
                 overrides => configured.insert(id.clone(), Arc::new(self.resolve(id, overrides))),
             };
         }
         self.node.tenants.configure(&configured);
-        let (all, mut named_groups) =
-            (configured.values().chain([&self.node.tenants.defaults]), self.named_groups.lock());
+        let (defaults, mut named_groups) = (self.node.tenants.defaults(), self.named_groups.lock());
+        let all = configured.values().chain([&*defaults]);
         *named_groups = all.filter_map(|settings| settings.node_group.clone()).collect();
         self.update_groups(&named_groups);
         self.node.recheck_access();
@@ -206,8 +223,9 @@ impl TenantSettings {
 
     /// Applies the queue limits to offline sessions too. That must wait until this node knows what operators have set.
     fn apply_queue_limits(&self) {
-        let own = self.configured.lock().iter().map(|(id, settings)| (id.clone(), settings.queue_limits())).collect();
-        self.node.inbox.set_limits(TenantLimits { defaults: self.node.tenants.defaults.queue_limits(), own });
+        let configured = self.configured.lock();
+        let own = configured.iter().map(|(id, settings)| (id.clone(), settings.queue_limits())).collect();
+        self.node.inbox.set_limits(TenantLimits { defaults: self.node.tenants.defaults().queue_limits(), own });
     }
 
     fn own(&self) -> ForClients {

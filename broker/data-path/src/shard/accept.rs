@@ -90,8 +90,8 @@ impl Shard {
         self.metrics.connections_total[layer].inc();
         let now = self.node.clock.now();
         let limits = self.node.limits;
-        let (settings, guests) = (&self.node.tenants.defaults, Rc::clone(&self.shares.guests));
-        let session = Session::new(Arc::clone(settings), limits.connect_timeout, now, random_seed());
+        let (settings, guests) = (self.node.tenants.defaults(), Rc::clone(&self.shares.guests));
+        let session = Session::new(Arc::clone(&settings), limits.connect_timeout, now, random_seed());
         let input = Input::new(limits.connect_bytes_max.min(settings.max_packet_size()));
         let conn = self.insert_conn(|me| Conn::new(me, session, (transport, peer), permit, input, guests, now));
         conn.borrow_mut().identity.bridge = bridge;
