@@ -1,8 +1,9 @@
 //! `hermod import`: turns the configuration of Mosquitto into one of Hermod, and brings its sessions and retained
-//! messages into a running node.
+//! messages into a running node. Also translates the ACL rules of EMQX.
 
 mod bridges;
 mod database;
+mod emqx_acl;
 mod listeners;
 mod logins;
 mod mosquitto;
@@ -17,6 +18,7 @@ use crate::{CliError, ConfigSource, output};
 use clap::Args;
 use management::words::count;
 use mosquitto::{Machine, convert, fate};
+use mqtt_auth::Rules;
 use mqtt_bridge::BridgeFile;
 use node_config::Loaded;
 use settings::{Fate, Setting};
@@ -25,7 +27,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Import configuration, sessions and retained messages from Mosquitto
+/// Import configuration, sessions and retained messages from Mosquitto, or ACL rules from EMQX
 ///
 /// Given a mosquitto.conf, this command writes a Hermod configuration with the same listeners, certificates, limits,
 /// users and ACL. Password and ACL files are used unchanged. Each bridge either gets a file for `hermod bridge` or runs
@@ -35,19 +37,22 @@ use std::path::{Path, PathBuf};
 /// Given a mosquitto.db, it loads retained messages and persistent sessions, including subscriptions and queues, into a
 /// running node or cluster. Stop Mosquitto first. Existing retained messages are not replaced, and you can retry after
 /// an error.
+///
+/// Given EMQX's acl.conf, it writes the same rules for `hermod acl set`, or lists each rule that it can't translate.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   hermod import /etc/mosquitto/mosquitto.conf
   hermod config check --config node.yml
   hermod start --config node.yml
-  hermod import /var/lib/mosquitto/mosquitto.db --config node.yml")]
+  hermod import /var/lib/mosquitto/mosquitto.db --config node.yml
+  hermod import /etc/emqx/acl.conf")]
 pub struct ImportArgs {
-    /// Path to mosquitto.conf or mosquitto.db
+    /// Path to mosquitto.conf, mosquitto.db or acl.conf
     file: PathBuf,
 
-    /// Configuration file to create. It must not exist yet
-    #[arg(short, long, value_name = "FILE", default_value = "node.yml")]
-    output: PathBuf,
+    /// File to create. It must not exist yet. Default: node.yml, or acl.yml for an acl.conf
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
 
     /// Import only the listener with this port
     #[arg(long)]
@@ -76,6 +81,10 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
     if is_database(&args.file) {
         return sessions::import(&args.file, &args.node.node()?.of_tenant(args.tenant.clone()));
     }
+    if let Some(text) = base_files::read(&args.file).ok().filter(|text| Rules::are_of_emqx(text)) {
+        return import_acl(&args.file, &text, args.output.as_deref().unwrap_or(Path::new("acl.yml")));
+    }
+    let target = args.output.as_deref().unwrap_or(Path::new("node.yml"));
     let settings = settings::read_files(&args.file).map_err(CliError::Import)?;
     if settings.is_empty() {
         output::warn(format_args!(
@@ -93,10 +102,10 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
     let content = format!("{}{}", imported.file, account(&settings));
     // A bridge can have a password.
     let mode = if imported.file.has("bridges") { 0o600 } else { 0o666 };
-    let mut files = vec![NewFile { path: args.output.clone(), content, mode }];
+    let mut files = vec![NewFile { path: target.to_owned(), content, mode }];
     for (name, content) in &imported.bridges {
         let mut name: String = name.chars().map(|c| if c.is_alphanumeric() { c } else { '-' }).collect();
-        let path = |name: &str| args.output.with_file_name(format!("bridge-{name}.yml"));
+        let path = |name: &str| target.with_file_name(format!("bridge-{name}.yml"));
         // Bridges with different names, such as `hall/7` and `hall-7`, need different files.
         while files.iter().any(|file| file.path == path(&name)) {
             name.push('-');
@@ -106,7 +115,7 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
     write_all(&files)?;
     let summary = report(&settings);
     imported.notes.iter().for_each(output::warn);
-    let output = args.output.display();
+    let output = target.display();
     check(&files, check_files)
         .map_err(|error| CliError::Import(format!("wrote {output}, but you have to correct this: {error}")))?;
     output::line(format_args!("wrote and checked {output}; {summary}"))?;
@@ -125,6 +134,26 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
         )),
         None => Ok(()),
     }
+}
+
+/// Translates the `acl.conf` of EMQX.
+fn import_acl(source: &Path, text: &str, target: &Path) -> Result<(), CliError> {
+    let translation = emqx_acl::translate(text).map_err(|errors| {
+        CliError::Import(format!(
+            "cannot translate {}; nothing was written:\n  {}",
+            source.display(),
+            errors.join("\n  ")
+        ))
+    })?;
+    write_all(&[NewFile { path: target.to_owned(), content: translation.yaml, mode: 0o666 }])?;
+    if !translation.is_complete {
+        output::warn(
+            "Hermod denies whatever no rule matches. If EMQX has `authorization.no_match = allow`, append the rule \
+             `- {allow: all, topics: \"#\"}`",
+        );
+    }
+    let (rules, word) = (count(translation.rules as u64, "rule"), management::words::shell(&target.to_string_lossy()));
+    output::line(format_args!("translated {rules} into {}; apply them with `hermod acl set {word}`", target.display()))
 }
 
 /// Returns remarks for the new file that say what has become of each setting.

@@ -13,6 +13,7 @@ mod bench;
 mod bridge;
 mod config_source;
 mod connection;
+mod erlang;
 mod error;
 mod evict;
 mod format;

@@ -9,7 +9,7 @@ use super::{CliError, output, password};
 use base_files::FileError;
 use clap::{Args, Subcommand};
 use management::model::User as UserView;
-use mqtt_auth::{EmqxAlgorithm, HashCost, Users, UsersError, check_random, hash_password, random_password};
+use mqtt_auth::{HashCost, Users, UsersError, check_random, hash_password, random_password};
 use serde_json::{Value, json};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -80,12 +80,12 @@ enum UserCommand {
     },
     /// Import users into the cluster from a Hermod, Mosquitto or EMQX file, replacing any with the same name
     Import {
-        /// Users file, or EMQX CSV or JSON file
+        /// Users file, EMQX CSV or JSON file, or the output of `emqx eval 'ets:tab2list(emqx_authn_mnesia)'`
         users: PathBuf,
         /// Hash algorithm of an EMQX file, if not bcrypt. Give the name and salt_position from password_hash_algorithm
-        /// (such as sha256-suffix), or pbkdf2-DIGEST-ITERATIONS (such as pbkdf2-sha256-4096)
+        /// (such as sha256-suffix), pbkdf2-DIGEST-ITERATIONS (such as pbkdf2-sha256-4096), or plain
         #[arg(long, value_name = "ALGORITHM")]
-        emqx_hash: Option<EmqxAlgorithm>,
+        emqx_hash: Option<emqx::Hashing>,
     },
 }
 

@@ -1,11 +1,35 @@
-//! Reads the users of EMQX from the CSV and JSON files that its built-in database imports and exports.
+//! Reads the users of EMQX: the table of its built-in database as `emqx eval` prints it (the record `user_info` in
+//! `emqx_authn_mnesia.erl`), and the CSV and JSON files that it imports.
 
+use crate::erlang::{Parser, Term};
 use mqtt_auth::{EmqxAlgorithm, HashCost, check_hash, hash_password};
 use serde::Deserializer as _;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
+use std::str::FromStr;
+
+/// Command that prints the users of EMQX.
+pub(super) const EXPORT: &str = "emqx eval 'ets:tab2list(emqx_authn_mnesia)' > users.txt";
+/// Number of lines, such as a title, that may stand above the header of a CSV file.
+const TITLE_LINES_MAX: usize = 20;
+
+/// EMQX's setting `password_hash_algorithm`.
+#[derive(Clone, Debug)]
+pub(super) enum Hashing {
+    /// The field `password_hash` contains the password itself.
+    Plain,
+    Algorithm(EmqxAlgorithm),
+}
+
+impl FromStr for Hashing {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if ["plain", "plain-disable"].contains(&text) { Ok(Self::Plain) } else { text.parse().map(Self::Algorithm) }
+    }
+}
 
 /// User of EMQX, with the hash in the form of Hermod.
 #[derive(Debug)]
@@ -21,8 +45,21 @@ type Fields = BTreeMap<String, String>;
 /// Returns whether a text is a file of EMQX, and no users file.
 pub(super) fn is_one(text: &str) -> bool {
     let first = text.trim_start().lines().next().unwrap_or_default();
-    first.starts_with('[') && !first.contains(":$")
-        || first.split(',').any(|name| name.trim_matches([' ', '"']) == "user_id")
+    first.starts_with('[') && !first.contains(":$") || header(text).is_some()
+}
+
+/// Finds the header of a CSV file. Returns the number of lines above it, and the separator.
+fn header(text: &str) -> Option<(usize, char)> {
+    let separator = |line: &str| {
+        let has_name = |sign: &char| line.split(*sign).any(|name| field_name(name) == "user_id");
+        [',', ';', '\t', '|'].into_iter().find(has_name)
+    };
+    text.lines().take(TITLE_LINES_MAX + 1).enumerate().find_map(|(above, line)| Some((above, separator(line)?)))
+}
+
+/// Returns the name of a field as EMQX spells it: `User ID` becomes `user_id`.
+fn field_name(text: &str) -> String {
+    text.trim().trim_matches('"').trim().to_lowercase().replace([' ', '-'], "_")
 }
 
 /// Reads all users. `algorithm` has made their hashes, except for those of bcrypt, which name their algorithm. Passes
@@ -32,7 +69,7 @@ pub(super) fn is_one(text: &str) -> bool {
 /// Fails with the first user that has a mistake.
 pub(super) fn read(
     text: &str,
-    algorithm: Option<&EmqxAlgorithm>,
+    algorithm: Option<&Hashing>,
     mut progress: impl FnMut(usize),
 ) -> Result<Vec<EmqxUser>, String> {
     let (mut users, mut names) = (Vec::new(), HashSet::new());
@@ -45,23 +82,95 @@ pub(super) fn read(
         progress(users.len());
         Ok(())
     };
-    let read = if text.trim_start().starts_with('[') { from_json(text, &mut add) } else { from_csv(text, &mut add) };
+    let mut start = Parser::new(text);
+    let is_table = start.take('[') && start.take('{') && matches!(start.term(), Ok(Term::Atom(_)));
+    let read = match header(text).filter(|_| !text.trim_start().starts_with('[')) {
+        Some((above, separator)) => from_csv(text, above, separator, &mut add),
+        None if is_table => from_table(text, &mut add),
+        None => from_json(text, &mut add),
+    };
     read.map(|()| users)
 }
 
 /// Takes the fields of one user. They need much more memory than the user, so they are not kept.
 type Add<'a> = &'a mut dyn FnMut(Fields) -> Result<(), String>;
 
-fn from_csv(text: &str, add: Add<'_>) -> Result<(), String> {
-    let mut reader = csv::ReaderBuilder::new().trim(csv::Trim::Headers).from_reader(text.as_bytes());
-    let names = reader.headers().map_err(|error| error.to_string())?.clone();
-    for record in reader.records() {
-        let record = record.map_err(|error| error.to_string())?;
-        let fields = names.iter().zip(&record).filter(|(_, value)| !value.is_empty());
-        let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        add(fields).map_err(|why| format!("line {}: {why}", record.position().map_or(0, csv::Position::line)))?;
+/// Reads a CSV file, whose header has `above` lines above it.
+fn from_csv(text: &str, above: usize, separator: char, add: Add<'_>) -> Result<(), String> {
+    let mut names: Vec<String> = Vec::new();
+    let mut take = |line: &str| {
+        let values = split(line, separator)?;
+        if names.is_empty() {
+            names = values.iter().map(|name| field_name(name)).collect();
+            let twice = names.iter().enumerate().find(|(at, name)| !name.is_empty() && names[..*at].contains(name));
+            return twice.map_or(Ok(()), |(_, name)| Err(format!("the header has the field {name:?} twice")));
+        }
+        if values.iter().all(String::is_empty) {
+            return Ok(());
+        }
+        let used = |fields: &[String]| fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1);
+        if used(&values) > used(&names) || values.len() < used(&names) {
+            return Err(format!("the line has {} fields, but the header {}", values.len(), used(&names)));
+        }
+        add(names.iter().cloned().zip(values).filter(|(_, value)| !value.is_empty()).collect())
+    };
+    let mut lines = text.lines().zip(1..).skip(above);
+    lines.try_for_each(|(line, number)| take(line).map_err(|why| format!("line {number}: {why}")))
+}
+
+/// Splits a line of a CSV file. Spaces around a field are removed, as in EMQX, but not those within quotation marks.
+fn split(line: &str, separator: char) -> Result<Vec<String>, String> {
+    let trim = |text| str::trim_start_matches(text, |sign: char| sign.is_whitespace() && sign != separator);
+    let (mut fields, mut rest) = (Vec::new(), Some(line));
+    while let Some(mut text) = rest.map(trim) {
+        let (mut quoted, is_quoted) = (Vec::new(), text.starts_with('"'));
+        // Two quotation marks in a row stand for one.
+        while let Some(open) = text.strip_prefix('"') {
+            let (part, after) = open.split_once('"').ok_or("a quotation mark is not closed")?;
+            quoted.push(part);
+            text = after;
+        }
+        let (plain, after) = text.split_once(separator).map_or((text, None), |(plain, after)| (plain, Some(after)));
+        if is_quoted && !plain.trim().is_empty() {
+            return Err("a field continues after its closing quotation mark".to_owned());
+        }
+        fields.push(if is_quoted { quoted.join("\"") } else { plain.trim_end().to_owned() });
+        rest = after;
     }
-    Ok(())
+    Ok(fields)
+}
+
+/// Reads the output of [`EXPORT`].
+fn from_table(text: &str, add: Add<'_>) -> Result<(), String> {
+    let (mut parser, mut first_group) = (Parser::new(text), None);
+    let mut take = |record: Term| {
+        let wrong = || format!("this is no user from `{EXPORT}`");
+        let [kind, key, Term::Text(hash), Term::Text(salt), is_superuser] = record.tuple() else { return Err(wrong()) };
+        let ("user_info", [Term::Atom(group), Term::Text(name)]) = (kind.atom(), key.tuple()) else {
+            return Err(wrong());
+        };
+        let first = first_group.get_or_insert_with(|| group.clone());
+        if first != group {
+            return Err(format!(
+                "this user belongs to {group:?}, and the first one to {first:?}. Hermod would accept both at every \
+                 listener, so print one group: emqx eval \"ets:match_object(emqx_authn_mnesia, \
+                 {{'_', {{'mqtt:global', '_'}}, '_', '_', '_'}})\""
+            ));
+        }
+        let fields =
+            [("user_id", &**name), ("password_hash", hash), ("salt", salt), ("is_superuser", is_superuser.atom())];
+        add(fields
+            .into_iter()
+            .filter(|(_, it)| !it.is_empty())
+            .map(|(key, it)| (key.to_owned(), it.to_owned()))
+            .collect())
+    };
+    parser.expect('[')?;
+    parser.items(']', |parser| {
+        let line = parser.line();
+        take(parser.term()?).map_err(|why| format!("line {line}: {why}"))
+    })?;
+    if parser.is_at_end() { Ok(()) } else { Err(format!("line {}: the file continues after the list", parser.line())) }
 }
 
 fn from_json(text: &str, add: Add<'_>) -> Result<(), String> {
@@ -104,7 +213,7 @@ impl<'de> Visitor<'de> for JsonUsers<'_, '_> {
     }
 }
 
-fn user(mut fields: Fields, algorithm: Option<&EmqxAlgorithm>) -> Result<EmqxUser, String> {
+fn user(mut fields: Fields, algorithm: Option<&Hashing>) -> Result<EmqxUser, String> {
     let [name, hash, salt, password, is_superuser] =
         ["user_id", "password_hash", "salt", "password", "is_superuser"].map(|name| fields.remove(name));
     if let Some(field) = fields.keys().next() {
@@ -112,8 +221,11 @@ fn user(mut fields: Fields, algorithm: Option<&EmqxAlgorithm>) -> Result<EmqxUse
     }
     let name = name.ok_or("the field user_id is missing")?;
     let hash = match (hash, password, algorithm) {
+        (Some(password), None, Some(Hashing::Plain)) | (None, Some(password), _) => {
+            hash_password(password.as_bytes(), HashCost::default())
+        }
         (Some(hash), None, _) if hash.starts_with("$2") => check_hash(&hash).map(|()| hash),
-        (Some(hash), None, Some(algorithm)) => algorithm.convert(&hash, &salt.unwrap_or_default()),
+        (Some(hash), None, Some(Hashing::Algorithm(algorithm))) => algorithm.convert(&hash, &salt.unwrap_or_default()),
         (Some(_), None, None) => {
             return Err(
                 "the file does not say how EMQX has hashed the passwords; name its password_hash_algorithm with \
@@ -121,7 +233,6 @@ fn user(mut fields: Fields, algorithm: Option<&EmqxAlgorithm>) -> Result<EmqxUse
                     .to_owned(),
             );
         }
-        (None, Some(password), _) => hash_password(password.as_bytes(), HashCost::default()),
         _ => return Err("a user must have either password_hash or password".to_owned()),
     };
     let is_superuser = is_superuser.is_some_and(|flag| flag == "1" || flag.eq_ignore_ascii_case("true"));
@@ -152,10 +263,50 @@ mod tests {
     }
 
     #[test]
+    fn a_csv_file_may_be_saved_in_any_common_way() {
+        let hashes = |text: String| {
+            assert!(is_one(&text), "{text}");
+            let users = read(&text, Some(&"md5-prefix".parse().unwrap()), drop).unwrap();
+            users.into_iter().map(|user| (user.name, user.hash, user.is_superuser)).collect::<Vec<_>>()
+        };
+        let wanted = hashes(format!("user_id,password_hash,salt,is_superuser\nann,{HASH},x,true\n"));
+        for text in [
+            format!("user_id, password_hash, salt, is_superuser\nann , {HASH}, x , true\n"),
+            format!(
+                "\"user_id\", \"password_hash\", \"salt\", \"is_superuser\"\n\"ann\", \"{HASH}\", \"x\", \"true\"\n"
+            ),
+            format!("Our \"users;;;\n\nUser ID;Password Hash;SALT;Is_Superuser;\nann;{HASH};x;TRUE;\n;;;;\n"),
+            format!("user_id\tpassword_hash\tsalt\tis_superuser\n \nann\t{HASH}\tx\t1"),
+        ] {
+            assert_eq!(hashes(text), wanted);
+        }
+        assert_eq!(split(r#"a, " b,""c"" " ,, d"e "#, ',').unwrap(), ["a", " b,\"c\" ", "", "d\"e"]);
+    }
+
+    #[test]
+    fn the_table_that_emqx_prints_has_the_same_users() {
+        let user = |group, name, flag| format!("{{user_info,{{{group},{name}}},\n <<\"{HASH}\">>,\n <<>>,{flag}}}");
+        let ann = user("'mqtt:global'", "<<\"ann\">>", true);
+        let table = format!("[{ann},\n {}]\n", user("'mqtt:global'", "<<208,175>>", false));
+        assert_eq!(names(&table), Ok(vec![("ann".to_owned(), true), ("Я".to_owned(), false)]));
+        let mixed = format!("[{ann},\n {}]\n", user("'stomp:global'", "<<\"bob\">>", false));
+        assert!(names(&mixed).unwrap_err().starts_with("line 4: this user belongs to \"stomp:global\""));
+        assert!(names(&table[..table.len() - 2]).is_err(), "a truncated table is refused");
+    }
+
+    #[test]
     fn a_user_that_is_not_understood_stops_the_import() {
         for (text, part) in [
             (format!("user_id,password_hash,namespace\nann,{HASH},acme\n"), "line 2: the field \"namespace\""),
             (format!("user_id,password_hash\nann,{HASH}\nann,{HASH}\n"), "line 3: the file has user \"ann\" twice"),
+            (
+                format!("Users\nuser_id,password_hash\n\nann,{HASH},x\n"),
+                "line 4: the line has 3 fields, but the header 2",
+            ),
+            (
+                format!("user_id,password_hash,salt,Salt\nann,{HASH},a,b\n"),
+                "line 1: the header has the field \"salt\" twice",
+            ),
             ("user_id,password_hash\nann,secret\n".to_owned(), "line 2: the password hash"),
             (r#"[{"user_id": "ann"}]"#.to_owned(), "user 1: a user must have"),
         ] {

@@ -3,10 +3,13 @@
 use super::{emqx, in_file};
 use crate::node::Node;
 use crate::{CliError, output};
+use base_files::FileError;
 use management::words::{count, grouped};
-use mqtt_auth::{EmqxAlgorithm, Users, UsersError};
+use mqtt_auth::{Users, UsersError};
 use serde_json::{Value, json};
 use std::collections::HashSet;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -31,9 +34,16 @@ impl Progress {
 }
 
 /// Checks the whole file, and then imports its users in their order.
-pub(super) fn import(node: &Node, path: &Path, emqx_hash: Option<&EmqxAlgorithm>) -> Result<(), CliError> {
+pub(super) fn import(node: &Node, path: &Path, emqx_hash: Option<&emqx::Hashing>) -> Result<(), CliError> {
     let mut progress = Progress(Instant::now());
-    let text = base_files::read(path).map_err(|error| in_file(path)(error.into()))?;
+    let text = base_files::read(path).map_err(|error| match error {
+        FileError::Text(_) if is_gzip(path) => CliError::Import(format!(
+            "{} is a compressed archive. If it is from `emqx ctl data export`, print the users with `{}` instead",
+            path.display(),
+            emqx::EXPORT
+        )),
+        error => in_file(path)(error.into()),
+    })?;
     let checked = |users: usize| progress.report(|| format!("checked {}", count(users as u64, "user")));
     let converted;
     let users: Vec<Entry<'_>> = if emqx::is_one(&text) {
@@ -51,6 +61,11 @@ pub(super) fn import(node: &Node, path: &Path, emqx_hash: Option<&EmqxAlgorithm>
     };
     send(node, &users, &mut progress)?;
     output::line(format_args!("copied {} of {} to the cluster", count(users.len() as u64, "user"), path.display()))
+}
+
+fn is_gzip(path: &Path) -> bool {
+    let mut start = [0; 2];
+    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == [0x1f, 0x8b]
 }
 
 /// Reads a users file. Passes the number of users so far to `progress`.
