@@ -448,6 +448,45 @@ def values_are_checked(machine: Machine) -> None:
     expect({key: list(value.get("properties", [])) for key, value in schema.items()}, written)
 
 
+def versions_and_pod_settings_render(machine: Machine) -> None:
+    machine.needs("helm")
+
+    def render(values: str, chart: Path = CHART, *, fails: bool = False) -> str:
+        file = machine.write("rendered.yml", values)
+        return machine.run(["helm", "template", "hermod", str(chart), "-f", str(file)], fails=fails)
+
+    # Flux appends the commit to the version.
+    version = f"0.4.0+{'a' * 49}.{'b' * 9}"
+    machine.run(["helm", "package", str(CHART), "--version", version, "--app-version", "0.4.0+1a8eb505"])
+    text = render("", machine.folder / f"hermod-{version}.tgz")
+    labels = set(re.findall(r'(?:helm.sh/chart|kubernetes.io/version): "(.*)"', text))
+    expect(labels, {f"hermod-0.4.0_{'a' * 49}", "0.4.0_1a8eb505"})
+    for tag, image in {"20270101": "hermod:20270101", "'1.10'": "hermod:1.10"}.items():
+        expect_in(f'image: "{image}"', render(f"image: {{tag: {tag}}}"))
+    expect_in("Put it in quotes", render("image: {tag: 1.10}", fails=True))
+    text = render("podAnnotations: {example.org/port: 8091, scrape: true, team: a}")
+    for line in '"example.org/port": "8091"', '"scrape": "true"', '"team": "a"':
+        expect_in(line, text)
+    # The last values are those that an upgrade from an earlier chart reuses.
+    users = {"{runAsUser: 1000680000}": ["1000680000"] * 3, "{runAsUser: null}": [], "null": ["10001"] * 3}
+    for security, ids in users.items():
+        expect(re.findall(r"(?:runAsUser|runAsGroup|fsGroup): (.*)", render(f"security: {security}")), ids)
+
+
+def standby_pods_get_no_clients(machine: Machine) -> None:
+    release = machine.release("standby")
+
+    def selected() -> int:
+        selector = release.get("services/hermod")["spec"]["selector"].items()
+        return sum(selector <= pod["metadata"]["labels"].items() for pod in release.pods().values())
+
+    expect_in("regionRole=active", release.helm("--set regionRole=standby"))
+    ids = release.settle()
+    expect((node_of(release).spec["readinessProbe"]["httpGet"]["path"], selected()), ("/ready?standby=ok", 0))
+    release.helm("--set regionRole=active")
+    expect((release.settle(), selected()), (ids, 3))
+
+
 def default_chart_installs(machine: Machine) -> None:
     release = machine.release("defaults")
     expect("WARNING" in release.helm(), False)
@@ -789,12 +828,14 @@ def is_listening(port: int) -> bool:
 
 CHECKS = [
     values_are_checked,
+    versions_and_pod_settings_render,
     compose_file_is_valid,
     haproxy_recipe_works,
     default_chart_installs,
     released_chart_upgrades,
     upgrade_waits_for_missing_pods,
     only_drained_nodes_leave,
+    standby_pods_get_no_clients,
     volumes_grow,
     node_runs_with_secrets_and_is_backed_up,
     nodes_know_their_zones,

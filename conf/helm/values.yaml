@@ -7,7 +7,7 @@ replicas: 3
 image:
   # Push the image built from conf/docker/Dockerfile to a registry that the cluster can reach.
   repository: hermod
-  # Default: the chart's appVersion
+  # Put it in quotes if it looks like a number. Default: the chart's appVersion
   tag: ""
   pullPolicy: IfNotPresent
 
@@ -48,6 +48,10 @@ zones:
   # the PodTopologyLabelsAdmission feature gate.
   spread: false
 
+# For a cluster with a standby region: `active` or `standby`. With either, standby pods count as ready in Kubernetes, so
+# that they can be upgraded. With `standby`, the Service routes no clients. Switching between the two restarts no pod.
+regionRole: ""
+
 # Each node's volume. You can expand it later if the storage class allows; `helm upgrade` prints the steps.
 storage:
   size: 10Gi
@@ -83,6 +87,13 @@ resources:
   requests: {cpu: 500m, memory: 512Mi}
   # A node adapts its buffers to the memory limit.
   limits: {memory: 2Gi}
+
+security:
+  # User and group ID of the pods. Set it to null if the platform assigns them, as OpenShift does.
+  runAsUser: 10001
+
+# Annotations for the pods of the nodes
+podAnnotations: {}
 
 nodeSelector: {}
 tolerations: []

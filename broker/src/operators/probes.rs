@@ -2,24 +2,38 @@
 
 use super::readiness::Ready;
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use management::Activity;
 use management::model::Alarm;
+use management::{Activity, Condition};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 pub(crate) fn router(ready: Arc<Ready>) -> Router {
     Router::new()
-        .route("/health", get(async |State(ready): State<Arc<Ready>>| respond(Activity::Health, &ready)))
-        .route("/ready", get(async |State(ready): State<Arc<Ready>>| respond(Activity::Ready, &ready)))
+        .route("/health", get(async |State(ready): State<Arc<Ready>>| respond(Activity::Health, &ready.alarms())))
+        .route(
+            "/ready",
+            get(async |State(ready): State<Arc<Ready>>, RawQuery(query)| {
+                respond(Activity::Ready, &relevant(ready.alarms(), query.as_deref()))
+            }),
+        )
         .with_state(ready)
 }
 
-fn respond(activity: Activity, ready: &Ready) -> Response {
-    let (status, body) = report(activity, &ready.alarms());
+/// Returns the alarms that a request to `/ready` asks about. With `standby=ok`, a node in a standby region counts as
+/// ready, which an orchestrator needs to continue a rolling upgrade.
+fn relevant(mut alarms: Vec<Alarm>, query: Option<&str>) -> Vec<Alarm> {
+    if query.is_some_and(|query| query.split('&').any(|parameter| parameter == "standby=ok")) {
+        alarms.retain(|alarm| alarm.condition() != Condition::Standby);
+    }
+    alarms
+}
+
+fn respond(activity: Activity, alarms: &[Alarm]) -> Response {
+    let (status, body) = report(activity, alarms);
     (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
 }
 
@@ -52,7 +66,6 @@ fn report(activity: Activity, alarms: &[Alarm]) -> (StatusCode, Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use management::Condition;
 
     #[test]
     fn a_node_that_is_not_ready_says_why_and_stays_healthy() {
@@ -62,6 +75,17 @@ mod tests {
         let body = json!({"status": "not ready", "reasons": reasons});
         assert_eq!(report(Activity::Ready, &alarms), (StatusCode::SERVICE_UNAVAILABLE, body));
         assert_eq!(report(Activity::Health, &alarms), (StatusCode::OK, json!({"status": "healthy"})));
+    }
+
+    #[test]
+    fn a_standby_node_is_ready_only_for_a_probe_that_accepts_one() {
+        let is_ready = |conditions: &[Condition], query| {
+            let alarms = conditions.iter().map(|condition| condition.alarm()).collect();
+            report(Activity::Ready, &relevant(alarms, query)).0 == StatusCode::OK
+        };
+        let queries = [None, Some("standby=no"), Some("standby=ok")];
+        assert_eq!(queries.map(|query| is_ready(&[Condition::Standby], query)), [false, false, true]);
+        assert!(!is_ready(&[Condition::Standby, Condition::Drained], Some("standby=ok")));
     }
 
     #[test]

@@ -14,11 +14,16 @@ app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
+{{/* A version as the value of a label, which has at most 63 characters and no `+` */}}
+{{- define "hermod.labelValue" -}}
+{{- regexReplaceAll "[^a-zA-Z0-9]+$" (replace "+" "_" . | trunc 63) "" | quote -}}
+{{- end -}}
+
 {{- define "hermod.labels" -}}
 {{ include "hermod.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/version: {{ include "hermod.labelValue" .Chart.AppVersion }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+helm.sh/chart: {{ include "hermod.labelValue" (printf "%s-%s" .Chart.Name .Chart.Version) }}
 {{- end -}}
 
 {{- define "hermod.secret" -}}
@@ -113,9 +118,12 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
+  {{- /* Helm removes a value that is set to null, so only a missing section stands for the default. */}}
+  {{- with ternary (.Values.security).runAsUser 10001 (hasKey .Values "security") }}
+  runAsUser: {{ int64 . }}
+  runAsGroup: {{ int64 . }}
+  fsGroup: {{ int64 . }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.imagePullSecrets }}
@@ -129,8 +137,20 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
+{{/* Tag of the image. Helm reads each number in a values file as a float, and has lost its spelling by then. */}}
+{{- define "hermod.tag" -}}
+{{- $tag := .Values.image.tag | default (replace "+" "_" .Chart.AppVersion) -}}
+{{- if not (kindIs "float64" $tag) -}}
+  {{- $tag -}}
+{{- else if regexMatch "^[0-9]{1,15}$" (toJson $tag) -}}
+  {{- toJson $tag -}}
+{{- else -}}
+  {{- fail (printf "image.tag was read as the number %s, which may differ from what you wrote (1.10 becomes 1.1). Put it in quotes" (toJson $tag)) -}}
+{{- end -}}
+{{- end -}}
+
 {{- define "hermod.containerSettings" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ .Values.image.repository }}:{{ include "hermod.tag" . }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
@@ -140,11 +160,12 @@ securityContext:
 
 {{/* Values that the chart does not know, separated by commas. A template can't read values.schema.json. */}}
 {{- define "hermod.unknownValues" -}}
-{{- $whole := list "replicas" "imagePullSecrets" "config" "clusterSecret" "extraSecrets" "resources" "nodeSelector" "tolerations" "global" -}}
+{{- $whole := list "replicas" "imagePullSecrets" "config" "clusterSecret" "extraSecrets" "resources" "nodeSelector" "tolerations" "podAnnotations" "regionRole" "global" -}}
 {{- $sections := dict
   "image" (list "repository" "tag" "pullPolicy")
   "tls" (list "secret" "clientAuth" "only" "http")
   "auth" (list "usersSecret" "rulesSecret")
+  "security" (list "runAsUser")
   "zones" (list "spread")
   "storage" (list "size" "className")
   "backup" (list "schedule" "claim" "tokenSecret" "keep")

@@ -28,6 +28,10 @@ metadata:
 spec:
   type: {{ .Values.service.type }}
   selector: {{- include "hermod.selector" . | nindent 4 }}
+    {{- if eq (toString .Values.regionRole) "standby" }}
+    # No pod has this label. The service keeps its address, and routes to no standby pod.
+    hermod/serves-clients: "true"
+    {{- end }}
   ports:
     {{- range $ports.clients }}
     - {name: {{ .name }}, port: {{ .port }}, targetPort: {{ .name }}, protocol: TCP}

@@ -6,6 +6,9 @@ metadata:
   annotations:
     # A configuration change triggers a rolling restart.
     checksum/config: {{ include "hermod.config" . | sha256sum }}
+    {{- range $key, $value := omit (.Values.podAnnotations | default dict) "checksum/config" }}
+    {{ quote $key }}: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
+    {{- end }}
 spec:
   {{- include "hermod.podSettings" . | nindent 2 }}
   # A node hands over its clients and Raft leadership before it exits.
@@ -66,7 +69,8 @@ spec:
       livenessProbe: {httpGet: {path: /health, port: http, scheme: {{ $scheme }}}, timeoutSeconds: 5}
       # A drained node waits 5 s for the Service to drop it, and then refuses clients.
       readinessProbe:
-        httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}
+        {{- /* A rolling upgrade waits for each pod to become ready. Both roles have one path, so a change restarts nothing. */}}
+        httpGet: {path: {{ if .Values.regionRole }}"/ready?standby=ok"{{ else }}/ready{{ end }}, port: http, scheme: {{ $scheme }}}
         timeoutSeconds: 5
         periodSeconds: 1
         failureThreshold: 3
