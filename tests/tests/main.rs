@@ -22,6 +22,7 @@ mod eight_ranges;
 mod first_screen;
 mod hostile;
 mod import;
+mod init;
 mod layers;
 mod like_mosquitto;
 mod limits;

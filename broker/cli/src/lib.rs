@@ -20,6 +20,7 @@ mod format;
 mod health;
 mod http;
 mod import;
+mod init;
 mod manage;
 mod node;
 pub mod output;
@@ -40,6 +41,7 @@ pub use error::CliError;
 pub use evict::{EvictArgs, run_evict};
 pub use health::HealthArgs;
 pub use import::{CheckFiles, ImportArgs, import};
+pub use init::InitArgs;
 pub use manage::{
     AclArgs, BackupArgs, BanArgs, BridgesArgs, CanStopArgs, ClientArgs, ClientsArgs, CompletionsArgs, DrainArgs,
     EventsArgs, ManualArgs, RebalanceArgs, RegionArgs, RestoreArgs, RetainedArgs, SessionsArgs, StreamArgs,

@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Data directory of a node that systemd runs with `conf/hermod.service`.
-const SYSTEM_DATA: &str = "/var/lib/hermod";
+pub(crate) const SYSTEM_DATA: &str = "/var/lib/hermod";
 
 /// Arguments that select a node and a token.
 #[derive(Args, Clone, Debug)]

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 /// A highly available MQTT broker cluster in one binary
 #[derive(Debug, Parser)]
-#[command(name = "hermod", version = crate::VERSION, after_help = "`hermod start` runs a node. Each command has its own --help.")]
+#[command(name = "hermod", version = crate::VERSION, after_help = "`hermod start` runs a node, and `hermod init` sets up a cluster. Each command has its own --help.")]
 pub(super) struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -23,6 +23,7 @@ pub(super) struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Init(cli::InitArgs),
     Start(start::StartArgs),
     Status(cli::StatusArgs),
     Health(cli::HealthArgs),
@@ -141,6 +142,7 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
     receivers.install();
     let args = parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let result = match args.command {
+        Command::Init(args) => args.run(super::config::check_files),
         Command::Start(args) => {
             malloc::map_large_blocks();
             start::run(&args)

@@ -5,7 +5,7 @@ use clap::builder::StyledStr;
 use std::fmt::Write;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Node commands", &["start", "config", "health", "import", "bridge"]),
+    ("Node commands", &["init", "start", "config", "health", "import", "bridge"]),
     ("Message commands", &["pub", "sub", "bench", "retained", "stream", "bridges", "subscriptions", "trace"]),
     ("Client commands", &["clients", "client", "sessions", "top", "events"]),
     ("Access commands", &["user", "acl", "ban", "token", "tenants", "tenant"]),
