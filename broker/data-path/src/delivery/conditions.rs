@@ -13,16 +13,23 @@ use tokio::sync::watch;
 /// Time after which a waiting task checks the lease again, whose changes wake nobody.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const _: () = assert!(Condition::ALL.len() <= u64::BITS as usize, "each condition needs a bit");
+const _: () = {
+    let mut index = u64::BITS as usize;
+    while index < Condition::ALL.len() {
+        assert!(Condition::ALL[index].row().blocks.is_empty(), "move conditions that block an activity up the table");
+        index += 1;
+    }
+};
 
+/// Returns the bit of a condition, or 0 after the first 64 in the table.
 const fn bit(condition: Condition) -> u64 {
-    1 << condition as u32
+    if (condition as u32) < u64::BITS { 1 << condition as u32 } else { 0 }
 }
 
-/// Set of conditions. Reading it takes no lock.
+/// Set of conditions. Reading those that block an activity takes no lock.
 pub struct Conditions {
     bits: AtomicU64,
-    /// Conditions in `bits`, each with its specific cause if it has one.
+    /// Conditions that are set, each with its specific cause if it has one.
     causes: watch::Sender<BTreeMap<Condition, Option<String>>>,
     /// Decides [`Condition::NoLease`]. It has no bit, because it must begin on time even if this process was suspended.
     pub lease: Lease,
@@ -61,7 +68,10 @@ impl Conditions {
     }
 
     pub fn has(&self, condition: Condition) -> bool {
-        self.current() & bit(condition) != 0
+        match bit(condition) {
+            0 => self.causes.borrow().contains_key(&condition),
+            bit => self.current() & bit != 0,
+        }
     }
 
     /// Returns the first condition that blocks an activity.
@@ -89,7 +99,7 @@ impl Conditions {
     /// Returns an alarm for each current condition.
     pub fn alarms(&self) -> Vec<Alarm> {
         let (bits, causes) = (self.current(), self.causes.borrow());
-        let current = Condition::ALL.iter().filter(|it| bits & bit(**it) != 0);
+        let current = Condition::ALL.iter().filter(|it| bits & bit(**it) != 0 || causes.contains_key(*it));
         current
             .map(|it| causes.get(it).cloned().flatten().map_or_else(|| it.alarm(), |cause| it.because(cause)))
             .collect()
@@ -113,5 +123,15 @@ mod tests {
         assert_eq!(conditions.blocking(Activity::Publish), None);
         conditions.lease.require(Duration::ZERO, Duration::from_secs(30));
         assert_eq!(conditions.blocking(Activity::Publish), Some(Condition::NoLease));
+    }
+
+    #[test]
+    fn each_condition_of_the_table_can_be_set_alone() {
+        for &condition in Condition::ALL {
+            let conditions = Conditions::new(Arc::new(SystemClock));
+            conditions.set(condition, true);
+            assert_eq!(Vec::from_iter(Condition::ALL.iter().filter(|it| conditions.has(**it))), [&condition]);
+            assert_eq!(Vec::from_iter(conditions.alarms().iter().map(Alarm::condition)), [condition]);
+        }
     }
 }
