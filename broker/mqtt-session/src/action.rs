@@ -93,6 +93,9 @@ pub enum Action {
     /// Record that the client has acknowledged the message from a stream that has this ticket, see
     /// [`Session::stream`](crate::Session::stream).
     Acknowledged(u64),
+    /// Record that the client has answered the message with this ticket with an error. It is not sent again
+    /// [MQTT-4.4.0-2].
+    Rejected(u64),
     /// Count messages that the session has dropped instead of sending them to the client.
     Dropped {
         /// Reason why the messages were dropped.

@@ -114,6 +114,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
         (counters::EXPIRED, inboxes.expired),
         (counters::SESSION_ENDED, inboxes.discarded),
         (counters::STREAM_RETENTION, inboxes.removed_unread),
+        (counters::STREAM_SKIPPED, inboxes.skipped_unread),
     ] {
         out.add(&table::DROPPED, &[cause], count as f64);
     }

@@ -162,6 +162,7 @@ fn lost_because(cause: &str) -> &'static str {
         "slow_receiver" => "the client reads too slowly, and messages with QoS 0 don't wait",
         "offline_qos0" => "the client was not connected, and messages with QoS 0 are not kept",
         "stream_retention" => "the stream removed the messages before the client had read them",
+        "stream_skipped" => "the client answered messages from a stream with an error in PUBACK",
         "expired" => "the messages expired before their delivery",
         "packet_too_large" => "the messages are larger than the Maximum Packet Size of the client",
         "session_ended" => "the session ended while the messages were waiting",

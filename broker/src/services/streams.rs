@@ -284,7 +284,8 @@ mod tests {
             assert!(check_count(&catalog, &busy).is_ok());
             let new = successor(&catalog, (&busy, &number.to_string()), StreamId::new(1), Settings::default());
             let stream = Stream { stage: Stage::Deleted, ..new };
-            let view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups: [].into() };
+            let (groups, details) = Default::default();
+            let view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups, details };
             catalog.streams.insert((busy.clone(), number.to_string()), view);
         }
         assert_eq!([&busy, &quiet].map(|tenant| check_count(&catalog, tenant).is_ok()), [false, true]);

@@ -450,6 +450,8 @@ pub struct InboxStats {
     pub expired_sessions: u64,
     /// Number of messages that the retention of a stream has removed before a group had read them, for each group.
     pub removed_unread: u64,
+    /// Number of unread messages that operators have moved groups past.
+    pub skipped_unread: u64,
 }
 
 impl InboxStats {
@@ -457,8 +459,8 @@ impl InboxStats {
     #[must_use]
     pub fn counts(self) -> Self {
         let Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, .. } = self;
-        let counts =
-            Self { expired_sessions: self.expired_sessions, removed_unread: self.removed_unread, ..Self::default() };
+        let Self { expired_sessions, removed_unread, skipped_unread, .. } = self;
+        let counts = Self { expired_sessions, removed_unread, skipped_unread, ..Self::default() };
         Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, ..counts }
     }
 }
@@ -490,6 +492,7 @@ impl AddAssign for InboxStats {
         self.stream_messages += other.stream_messages;
         self.stream_bytes += other.stream_bytes;
         self.removed_unread += other.removed_unread;
+        self.skipped_unread += other.skipped_unread;
     }
 }
 

@@ -5,7 +5,7 @@
 //! | `Stream` | number of partition 0 | the definition, and the time of its last change |
 //! | `Group` | number of partition 0, group | the workers |
 //! | `Partition` | number of the partition | [`Partition`] |
-//! | `Position` | number of the partition, group | [`Position`] |
+//! | `Position` | number of the partition, group | [`Position`], extended by its [`Failures`] |
 //! | `Record` | number of the partition, offset | [`Mark`], then the message |
 //!
 //! Numbers have 8 bytes, big-endian. [`stream_api::encode`] writes the group and all values but that of a record.
@@ -14,7 +14,7 @@ use super::{KeyKind, below, incarnation_of, numbered};
 use base_types::WallMs;
 use base_types::wire::WireError;
 use serde::{Deserialize, Serialize};
-use stream_api::{Group, StreamId, WorkerId, decode, encode};
+use stream_api::{Group, StreamId, WorkerId, decode, decode_with, encode, encode_with};
 
 /// Bytes that a message takes on disk besides its encoding: its key and its [`Mark`].
 const OVERHEAD: u64 = 17 + Mark::BYTES as u64;
@@ -68,8 +68,34 @@ pub(crate) struct Position {
     pub(crate) offset: u64,
     pub(crate) holder: Option<WorkerId>,
     pub(crate) epoch: u64,
-    /// Number of messages that retention has removed before they were acknowledged.
+    /// Number of messages that were removed or skipped before they were acknowledged.
     pub(crate) lost: u64,
+    #[serde(skip)]
+    pub(crate) failures: Failures,
+}
+
+/// Failures of workers at the message to which a [`Position`] points.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Failures {
+    pub(crate) count: u32,
+    pub(crate) has_stalled: bool,
+}
+
+impl Failures {
+    /// Returns whether the message blocks its group. Any worker that stops while it is busy fails once.
+    pub(crate) fn block(self) -> bool {
+        self.count > 1 || self.has_stalled
+    }
+}
+
+impl Position {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        encode_with(self, &self.failures, Vec::new())
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, WireError> {
+        decode_with(value).map(|(position, failures)| Self { failures, ..position })
+    }
 }
 
 /// Returns the key of a group or of its position.

@@ -17,7 +17,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{
-    Group, Page, Piece, Progress, Read, Refusal, Stage, Start, Stream, StreamId, StreamView, WorkerId, partition_id,
+    Group, Page, Piece, Progress, Read, Refusal, Report, Stage, Start, Stream, StreamId, StreamView, WorkerId,
+    partition_id,
 };
 use tokio::time::{Instant, timeout};
 
@@ -270,23 +271,58 @@ impl<'a> Streams<'a> {
         progress: &[Progress],
         leaves: bool,
     ) -> Result<(), StreamError> {
+        self.report(stream, (group, worker), (progress, &Report::default()), leaves).await
+    }
+
+    /// Like [`Self::advance`], for a worker that may have skipped messages or failed.
+    ///
+    /// # Errors
+    /// Fails if the stream is gone, or if a range does not answer.
+    pub async fn report(
+        self,
+        stream: &Stream,
+        (group, worker): (&Group, WorkerId),
+        (progress, report): (&[Progress], &Report),
+        leaves: bool,
+    ) -> Result<(), StreamError> {
         self.change(stream, |range, partitions| {
             // After a recovery, an offset from before may be that of a message which the worker has not seen.
             let is_valid = |it: &&Progress| it.cursor.recovered_at == range.recovered_at();
             let own = progress.iter().filter(|it| partitions.contains(&it.cursor.partition));
             let progress: Vec<_> = own.filter(is_valid).copied().collect();
-            let is_needed = leaves || !progress.is_empty();
-            is_needed.then(|| StreamCommand::Advance { id: stream.id, group: group.clone(), worker, progress, leaves })
+            let (id, group) = (leaves || !progress.is_empty()).then(|| (stream.id, group.clone()))?;
+            Some(match range.has_details() {
+                true => StreamCommand::Report { id, group, worker, progress, leaves, report: report.clone() },
+                false => StreamCommand::Advance { id, group, worker, progress, leaves },
+            })
         })
         .await
     }
 
-    /// Moves a group to another place in its stream.
+    /// Moves a group to another place in its stream. Unread messages before that place count as lost.
     ///
     /// # Errors
     /// Fails if the stream is gone, or if a range does not answer.
     pub async fn seek(self, stream: &Stream, group: &Group, to: Start) -> Result<(), StreamError> {
-        self.change(stream, |_, _| Some(StreamCommand::Seek { id: stream.id, group: group.clone(), to })).await
+        let seek = |range: &SessionRange, _| match (range.has_details(), stream.id, group.clone()) {
+            (true, id, group) => Some(StreamCommand::CountingSeek { id, group, to }),
+            (false, id, group) => Some(StreamCommand::Seek { id, group, to }),
+        };
+        self.change(stream, seek).await
+    }
+
+    /// Moves a group past its next message in a partition, which counts as lost. A repetition has no further effect.
+    ///
+    /// # Errors
+    /// Fails if the group has not reached this offset, during an upgrade, or if the range does not answer.
+    pub async fn skip(self, stream: &Stream, group: &Group, partition: u8, offset: u64) -> Result<(), StreamError> {
+        if partition >= stream.settings.partitions {
+            return Err(Refusal::NotNext.into());
+        } else if !self.range_of(stream, partition).has_details() {
+            return Err(Refusal::NeedsUpgrade.into());
+        }
+        let skip = || StreamCommand::Skip { id: stream.id, group: group.clone(), partition, offset };
+        self.change(stream, |_, partitions| partitions.contains(&partition).then(skip)).await
     }
 
     /// Deletes a group with its positions.

@@ -2,10 +2,12 @@
 
 use base_types::{ClientId, NodeRun};
 use serde::{Deserialize, Serialize};
-use stream_api::{Group, Piece, Progress, Start, Stream, StreamId, WorkerId};
+use stream_api::{Group, Piece, Progress, Report, Start, Stream, StreamId, WorkerId};
 
 /// First format version of the Raft log with streams.
 pub(super) const STREAMS_FORMAT: u32 = 4;
+/// First format version with the commands after [`StreamCommand::Import`], and with the queries that came with them.
+pub(super) const DETAILS_FORMAT: u32 = 5;
 
 /// Command for one range. Applying it twice in a row has no further effect, except that a seek begins again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +47,7 @@ pub(crate) enum StreamCommand {
     Evict {
         run: NodeRun,
     },
-    /// Moves all positions of a group.
+    /// Moves all positions of a group, without adding the skipped messages to its losses.
     Seek {
         id: StreamId,
         group: Group,
@@ -57,4 +59,26 @@ pub(crate) enum StreamCommand {
     },
     /// Adds a piece of a backup to a stream that is being restored.
     Import(Box<Piece>),
+    /// Like [`Self::Advance`], for a worker that has not processed all messages.
+    Report {
+        id: StreamId,
+        group: Group,
+        worker: WorkerId,
+        progress: Vec<Progress>,
+        leaves: bool,
+        report: Report,
+    },
+    /// Moves all positions of a group, and adds the skipped messages to its losses.
+    CountingSeek {
+        id: StreamId,
+        group: Group,
+        to: Start,
+    },
+    /// Moves a group past its next message in a partition, if that has this offset.
+    Skip {
+        id: StreamId,
+        group: Group,
+        partition: u8,
+        offset: u64,
+    },
 }

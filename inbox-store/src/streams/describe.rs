@@ -7,7 +7,7 @@ use crate::schema::stream::Partition;
 use base_kv_api::{KvError, KvRead};
 use base_types::WallMs;
 use std::collections::BTreeMap;
-use stream_api::{GroupView, StreamView};
+use stream_api::{Details, GroupView, StreamView};
 
 /// Copy of the state of a stream, so that the disk is read without the lock.
 pub(super) struct Outline {
@@ -18,6 +18,7 @@ pub(super) struct Outline {
 
 impl Outline {
     pub(super) fn of(state: &StreamState) -> Self {
+        let blockers = state.groups.iter().filter_map(|(name, group)| Some((group.blocker()?, name)));
         let view = StreamView {
             stream: state.stream.clone(),
             partitions: state.logs.len() as u8,
@@ -25,6 +26,7 @@ impl Outline {
             bytes: state.sum(Partition::bytes),
             oldest: state.logs.values().filter_map(|log| log.bounds.oldest()).min(),
             groups: BTreeMap::new(),
+            details: Details { blockers: blockers.map(|(blocker, name)| (name.clone(), blocker)).collect() },
         };
         let (logs, groups) = (state.logs.clone(), state.groups.values().cloned().collect());
         Self { view, logs, groups }

@@ -5,11 +5,11 @@
 //! position.
 
 use crate::schema::KeyKind;
-use crate::schema::stream::{Position, group_key};
+use crate::schema::stream::{Failures, Position, group_key};
 use base_kv_api::KvSpace;
 use base_types::ClientId;
 use std::collections::BTreeMap;
-use stream_api::{Group, Hold, Progress, StreamId, WorkerId, encode};
+use stream_api::{Blocker, Group, Hold, Progress, Report, StreamId, WorkerId, encode};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct GroupState {
@@ -40,13 +40,16 @@ impl GroupState {
         let before = self.positions.get(&partition).copied();
         let mut position = before.unwrap_or_default();
         change(&mut position);
+        if before.is_some_and(|before| before.offset != position.offset) {
+            position.failures = Failures::default();
+        }
         if position.holder.is_none_or(|holder| !self.workers.contains_key(&holder)) {
             position.holder = self.assignee(partition);
             position.epoch += u64::from(position.holder.is_some());
         }
         if before != Some(position) {
             let key = group_key(KeyKind::Position, self.stream.number(partition), &self.group);
-            space.put(&key, &encode(&position, Vec::new()));
+            space.put(&key, &position.encode());
             self.positions.insert(partition, position);
         }
     }
@@ -60,18 +63,40 @@ impl GroupState {
     }
 
     /// Moves a position, up to `end`, if the worker still has the hold under which it has read.
-    pub(super) fn advance(&mut self, worker: WorkerId, progress: Progress, end: u64, space: &mut dyn KvSpace) {
-        let Progress { cursor, releases } = progress;
+    pub(super) fn advance(
+        &mut self,
+        worker: WorkerId,
+        (Progress { cursor, releases }, report): (Progress, &Report),
+        end: u64,
+        space: &mut dyn KvSpace,
+    ) {
         let epoch = self.hold(cursor.partition, worker).map(|(hold, _)| hold.epoch);
         #[cfg(feature = "sim")]
         let epoch =
             cursor.hold.filter(|_| crate::sim::has(crate::sim::Fault::StaleAdvance)).map(|it| it.epoch).or(epoch);
         if epoch.is_some() && epoch == cursor.hold.map(|hold| hold.epoch) {
             self.change(cursor.partition, space, |position| {
-                position.offset = position.offset.max(cursor.offset.unwrap_or(0).min(end));
-                position.holder = position.holder.filter(|_| !releases);
+                let (from, to) = (position.offset, position.offset.max(cursor.offset.unwrap_or(0).min(end)));
+                for (_, skipped) in report.skipped.iter().filter(|(partition, _)| *partition == cursor.partition) {
+                    position.lost += skipped.end.min(to).saturating_sub(skipped.start.max(from));
+                }
+                (position.offset, position.holder) = (to, position.holder.filter(|_| !releases));
             });
+            if let Some(failure) = report.failure.filter(|failure| failure.partition == cursor.partition) {
+                self.change(cursor.partition, space, |Position { offset, failures, .. }| {
+                    if *offset == failure.offset {
+                        failures.count = failures.count.saturating_add(1);
+                        failures.has_stalled |= failure.has_stalled;
+                    }
+                });
+            }
         }
+    }
+
+    /// Returns the message that blocks the group, if there is one.
+    pub(super) fn blocker(&self) -> Option<Blocker> {
+        let blocked = self.positions.iter().filter(|(_, position)| position.failures.block());
+        blocked.map(|(&partition, at)| Blocker { failures: at.failures.count, partition, offset: at.offset }).max()
     }
 
     pub(super) fn delete(&self, space: &mut dyn KvSpace) {

@@ -1,5 +1,6 @@
 //! Answers questions about the streams in one range: from the replica on this node or, without one, by the leader.
 
+use super::command::DETAILS_FORMAT;
 use super::describe::Outline;
 use super::log::Log;
 use crate::corrupt;
@@ -26,12 +27,14 @@ const NEWS_WAIT: Duration = Duration::from_secs(1);
 /// meanwhile.
 const SCANNED_MAX: usize = 1 << 20;
 
-/// Question of a node without a replica.
+/// Question of a node without a replica. Add variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StreamQuery {
     Read(Read),
     Definitions,
     Describe(Option<TenantId>),
+    /// Like [`Self::Describe`], with the details of each stream. This and the later ones need [`DETAILS_FORMAT`].
+    Details(Option<TenantId>),
 }
 
 /// Outcome of a look at the state in memory.
@@ -60,6 +63,10 @@ impl SessionRange {
             StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
             StreamQuery::Definitions => encode(&self.definitions_here(), Vec::new()),
             StreamQuery::Describe(tenant) => encode(&self.describe_here(tenant).await?, Vec::new()),
+            StreamQuery::Details(tenant) => {
+                let views = self.describe_here(tenant).await?;
+                encode(&Vec::from_iter(views.iter().map(|view| (view, &view.details))), Vec::new())
+            }
         }))
     }
 
@@ -81,10 +88,19 @@ impl SessionRange {
     }
 
     pub(super) async fn describe(&self, tenant: Option<TenantId>) -> Result<Vec<StreamView>, InboxError> {
-        match self.is_remote() {
-            true => self.ask_leader(StreamQuery::Describe(tenant)).await,
-            false => self.describe_here(tenant).await,
+        if !self.is_remote() {
+            self.describe_here(tenant).await
+        } else if self.has_details() {
+            let views: Vec<_> = self.ask_leader(StreamQuery::Details(tenant)).await?;
+            Ok(views.into_iter().map(|(view, details)| StreamView { details, ..view }).collect())
+        } else {
+            self.ask_leader(StreamQuery::Describe(tenant)).await
         }
+    }
+
+    /// Returns whether all nodes know the commands and queries of [`DETAILS_FORMAT`].
+    pub(super) fn has_details(&self) -> bool {
+        self.range.may_write(DETAILS_FORMAT)
     }
 
     /// Returns the time of the last recovery of the range, or 0.

@@ -5,7 +5,7 @@ use super::group::GroupState;
 use super::log::Log;
 use crate::command::client_tag;
 use crate::ledger::Ledger;
-use crate::schema::stream::{Partition, decode_group, owner};
+use crate::schema::stream::{Partition, Position, decode_group, owner};
 use crate::schema::{KeyKind, all_below, below};
 use crate::state::{Home, each};
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace};
@@ -13,8 +13,8 @@ use base_types::{ClientId, NodeRun, TenantId, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use stream_api::{
-    GROUPS_MAX, Group, Piece, Refusal, Stage, Start, Stream, StreamId, WORKERS_MAX, WorkerId, decode, encode,
-    partition_id,
+    GROUPS_MAX, Group, Piece, Progress, Refusal, Report, Stage, Start, Stream, StreamId, WORKERS_MAX, WorkerId, decode,
+    encode, partition_id,
 };
 use tokio::sync::Notify;
 
@@ -67,7 +67,7 @@ impl StreamsState {
                 let group = state.groups.entry(group.clone()).or_insert_with(|| GroupState::new(id, group));
                 match kind {
                     KeyKind::Group => group.workers = decode(value)?,
-                    _ => drop(group.positions.insert(partition, decode(value)?)),
+                    _ => drop(group.positions.insert(partition, Position::decode(value)?)),
                 }
                 Ok(())
             })?;
@@ -153,17 +153,25 @@ impl StreamsState {
             C::Join { id, group, worker, client, start } => {
                 self.change(id, Stage::Open, |state| state.join(group, (worker, client), start, space))
             }
-            C::Advance { id, group, worker, progress, leaves } => self.change(id, Stage::Open, |state| {
-                if let Some(group) = state.groups.get_mut(&group) {
-                    for progress in progress {
-                        let end = state.logs.get(&progress.cursor.partition).map_or(0, |log| log.bounds.next);
-                        group.advance(worker, progress, end, space);
-                    }
-                    remove_workers(group, |it| leaves && *it == worker, space);
-                }
+            C::Advance { id, group, worker, progress, leaves } => self.apply(
+                cx,
+                C::Report { id, group, worker, progress, leaves, report: Report::default() },
+                ledger,
+                space,
+            ),
+            C::Report { id, group, worker, progress, leaves, report } => self.change(id, Stage::Open, |state| {
+                state.advance((&group, worker), (&progress, &report), leaves, space);
                 Ok(Ok(()))
             }),
-            C::Seek { id, group, to } => self.change(id, Stage::Open, |state| state.seek(&group, to, space)),
+            C::Seek { id, group, to } => {
+                self.change(id, Stage::Open, |state| state.seek(&group, to, false, ledger, space))
+            }
+            C::CountingSeek { id, group, to } => {
+                self.change(id, Stage::Open, |state| state.seek(&group, to, true, ledger, space))
+            }
+            C::Skip { id, group, partition, offset } => {
+                self.change(id, Stage::Open, |state| Ok(state.skip(&group, (partition, offset), ledger, space)))
+            }
             C::DeleteGroup { id, group } => self.change(id, Stage::Open, |state| {
                 if state.groups.get(&group).is_some_and(|group| !group.workers.is_empty()) {
                     return Ok(Err(Refusal::HasWorkers));
@@ -280,14 +288,59 @@ impl StreamState {
         Ok(Ok(()))
     }
 
+    fn advance(
+        &mut self,
+        (group, worker): (&Group, WorkerId),
+        (progress, report): (&[Progress], &Report),
+        leaves: bool,
+        space: &mut dyn KvSpace,
+    ) {
+        let Some(group) = self.groups.get_mut(group) else { return };
+        for progress in progress {
+            let end = self.logs.get(&progress.cursor.partition).map_or(0, |log| log.bounds.next);
+            group.advance(worker, (*progress, report), end, space);
+        }
+        remove_workers(group, |it| leaves && *it == worker, space);
+    }
+
     /// Moves a group. Its holders get a new epoch, so that their acknowledgements of earlier messages move nothing.
-    fn seek(&mut self, group: &Group, to: Start, space: &mut dyn KvSpace) -> Applied {
+    fn seek(
+        &mut self,
+        group: &Group,
+        to: Start,
+        counts: bool,
+        ledger: &mut Ledger,
+        space: &mut dyn KvSpace,
+    ) -> Applied {
         let Some(group) = self.groups.get_mut(group) else { return Ok(Ok(())) };
         for (partition, log) in &self.logs {
             let offset = log.offset_of(to, space)?;
-            group.change(*partition, space, |position| (position.offset, position.holder) = (offset, None));
+            group.change(*partition, space, |position| {
+                let skipped = offset.saturating_sub(position.offset);
+                ledger.count(|stats| stats.skipped_unread += skipped);
+                position.lost += if counts { skipped } else { 0 };
+                (position.offset, position.holder) = (offset, None);
+            });
         }
         Ok(Ok(()))
+    }
+
+    /// Moves a group past one message. Has no effect if the group has passed it already.
+    fn skip(
+        &mut self,
+        group: &Group,
+        (partition, offset): (u8, u64),
+        ledger: &mut Ledger,
+        space: &mut dyn KvSpace,
+    ) -> Result<(), Refusal> {
+        let exists = self.logs.get(&partition).is_some_and(|log| offset < log.bounds.next);
+        let group = self.groups.get_mut(group).filter(|_| exists).ok_or(Refusal::NotNext)?;
+        let next = group.positions.get(&partition).map(|position| position.offset);
+        if next == Some(offset) {
+            group.change(partition, space, |it| (it.offset, it.holder, it.lost) = (offset + 1, None, it.lost + 1));
+            ledger.count(|stats| stats.skipped_unread += 1);
+        }
+        if next >= Some(offset) { Ok(()) } else { Err(Refusal::NotNext) }
     }
 
     fn import(&mut self, piece: Piece, space: &mut dyn KvSpace) -> Result<(), Refusal> {

@@ -5,7 +5,7 @@
 //! Each range has at least one partition of each stream, so each knows all streams and groups.
 //!
 //! Many of these types are stored with [`encode`], which writes neither names nor lengths of fields. Never change the
-//! fields of a type, and add variants only at the end.
+//! fields of a type, and add variants only at the end. Later fields skip serde, and [`encode_with`] appends them.
 
 mod definition;
 mod read;
@@ -13,9 +13,9 @@ mod subscription;
 mod view;
 
 pub use definition::{Key, Settings, Stage, Stream, StreamId, StreamRoute, Wanted, check_name, partition_id};
-pub use read::{Cursor, Hold, Page, Part, Progress, Read, Record, Worker, WorkerId};
+pub use read::{Cursor, Failure, Hold, Page, Part, Progress, Read, Record, Report, Worker, WorkerId};
 pub use subscription::{Group, Start, Subscription};
-pub use view::{GroupView, Piece, Position, StreamView};
+pub use view::{Blocker, Details, GroupView, Piece, Position, StreamView};
 
 use base_types::wire::WireError;
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,12 @@ pub enum Refusal {
     /// The range has another definition of the stream, with the same or a later revision.
     #[error("somebody else has changed the stream at the same time")]
     Outdated,
+    /// Only the next message of a group in a partition can be skipped.
+    #[error("this is not the group's next message in its partition; `hermod stream show` names the one that blocks it")]
+    NotNext,
+    /// The change needs a command that older releases can't apply.
+    #[error("this needs release 0.4.0 on all nodes; finish the upgrade first")]
+    NeedsUpgrade,
 }
 
 /// Appends a value in the binary format of postcard, which is stable from its version 1.0 on.
@@ -71,15 +77,37 @@ pub fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(value, out).unwrap_or_default()
 }
 
+/// Appends a value and its extension. With the default extension, the result is that of [`encode`], which older
+/// releases can read.
+#[must_use]
+pub fn encode_with<E: Serialize + Default + PartialEq>(value: &impl Serialize, extension: &E, out: Vec<u8>) -> Vec<u8> {
+    let out = encode(value, out);
+    if *extension == E::default() { out } else { encode(extension, out) }
+}
+
 /// Decodes a value that [`encode`] wrote.
 ///
 /// # Errors
 /// Fails if the bytes are not exactly one such value.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(WireError::Trailing(rest.len())),
-        Err(postcard::Error::DeserializeUnexpectedEnd) => Err(WireError::Truncated),
-        Err(_) => Err(WireError::Text("data of a stream")),
+    match take(bytes)? {
+        (value, []) => Ok(value),
+        (_, rest) => Err(WireError::Trailing(rest.len())),
     }
+}
+
+/// Decodes a value and its extension that [`encode_with`] wrote.
+///
+/// # Errors
+/// Fails if the bytes are not exactly one such value.
+pub fn decode_with<'a, T: Deserialize<'a>, E: Deserialize<'a> + Default>(bytes: &'a [u8]) -> Result<(T, E), WireError> {
+    let (value, rest) = take(bytes)?;
+    Ok((value, if rest.is_empty() { E::default() } else { decode(rest)? }))
+}
+
+fn take<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), WireError> {
+    postcard::take_from_bytes(bytes).map_err(|error| match error {
+        postcard::Error::DeserializeUnexpectedEnd => WireError::Truncated,
+        _ => WireError::Text("data of a stream"),
+    })
 }

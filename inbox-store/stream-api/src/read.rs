@@ -3,6 +3,7 @@
 use crate::{Start, StreamId};
 use base_types::{Message, NodeRun, TopicFilter, WallMs};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// Identity of a worker: one subscription of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -132,4 +133,25 @@ pub struct Progress {
     pub cursor: Cursor,
     /// Whether the worker gives the partition up.
     pub releases: bool,
+}
+
+/// Messages that a worker has not processed, which it reports together with its [`Progress`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// Partitions and offsets of messages that were dropped, or that the client has rejected. Each counts as lost when
+    /// the position passes it.
+    pub skipped: Vec<(u8, Range<u64>)>,
+    /// Oldest unacknowledged message of a connection that has ended.
+    pub failure: Option<Failure>,
+}
+
+/// Message at which a worker has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// Partition of the message.
+    pub partition: u8,
+    /// Offset of the message.
+    pub offset: u64,
+    /// Whether the broker has disconnected the worker, because it did not acknowledge the message in time.
+    pub has_stalled: bool,
 }

@@ -20,6 +20,27 @@ pub struct StreamView {
     pub oldest: Option<WallMs>,
     /// Groups of the stream.
     pub groups: BTreeMap<Group, GroupView>,
+    /// Figures that release 0.3.0 does not report.
+    #[serde(skip)]
+    pub details: Details,
+}
+
+/// Additional figures of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// Blocked groups, each with the message at which its workers have failed most often.
+    pub blockers: BTreeMap<Group, Blocker>,
+}
+
+/// Message at which the workers of a group have failed repeatedly, or stalled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Blocker {
+    /// Number of connections that have ended while it was their oldest unacknowledged message.
+    pub failures: u32,
+    /// Partition of the message.
+    pub partition: u8,
+    /// Offset of the message.
+    pub offset: u64,
 }
 
 /// Figures of a group.
@@ -31,7 +52,7 @@ pub struct GroupView {
     pub waiting: u64,
     /// Time of the oldest of these messages.
     pub oldest_waiting: Option<WallMs>,
-    /// Number of messages that retention has removed while they waited.
+    /// Number of messages that the group has missed: retention removed them, or an operator or a worker skipped them.
     pub lost: u64,
     /// Age of the oldest waiting message, in percent of the time for which the stream keeps it.
     pub age_percent: u64,
@@ -63,6 +84,15 @@ impl StreamView {
         self.oldest = self.oldest.into_iter().chain(other.oldest).min();
         for (group, view) in other.groups {
             self.groups.entry(group).or_default().add(view);
+        }
+        self.details.add(other.details);
+    }
+}
+
+impl Details {
+    fn add(&mut self, other: Self) {
+        for (group, blocker) in other.blockers {
+            self.blockers.entry(group).and_modify(|known| *known = blocker.max(*known)).or_insert(blocker);
         }
     }
 }

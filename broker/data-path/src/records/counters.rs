@@ -32,6 +32,8 @@ pub(crate) const PERSISTENT_FANOUT: &str = "persistent_fanout";
 pub(crate) const DISK_ALARM: &str = "disk_alarm";
 /// Dropped message: the retention of a stream has removed it before a group had read it. It counts for each group.
 pub const STREAM_RETENTION: &str = "stream_retention";
+/// Dropped message: an operator has moved a group past it, or the reader of a stream has answered it with an error.
+pub const STREAM_SKIPPED: &str = "stream_skipped";
 /// Message that was delivered, but not retained or stored in a stream: it has QoS 0, and its tenant has no room for it.
 pub(crate) const TENANT_QUOTA: &str = "tenant_quota";
 /// Dropped will: it fell due while its tenant is disabled. Each will counts once, however many subscribers it has.
@@ -106,6 +108,7 @@ pub fn expect(node: &NodeMetrics) {
     node.dropped.expect(drops.map(drop_cause));
     node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE, BRIDGE_LEFT_OUT]);
     node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM, TENANT_QUOTA, TENANT_DISABLED]);
+    node.dropped.expect([STREAM_SKIPPED]);
     node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN, STREAM]);
     node.handshakes_failed.expect([
         "proxy_header",

@@ -103,6 +103,10 @@ impl Shard {
                     Action::Detach { expiry_secs, will } => self.detach(conn, expiry_secs, will),
                     Action::Leave(unfinished) => conn.rare().unfinished = Some(unfinished),
                     Action::Acknowledged(ticket) => conn.rare().streams.acknowledge(ticket, at.now),
+                    Action::Rejected(ticket) => {
+                        conn.rare().streams.skip(ticket, at.now);
+                        self.report_dropped(conn, counters::STREAM_SKIPPED, 1);
+                    }
                     Action::Dropped { cause, count } => self.report_dropped(conn, counters::drop_cause(cause), count),
                     Action::Close(reason) => self.close(conn, &reason),
                 }

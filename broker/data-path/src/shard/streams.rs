@@ -17,7 +17,7 @@ use mqtt_auth::{Permissions, Subscribing};
 use mqtt_codec::{ForwardedBuilder, ForwardedProperty, ReasonCode, Version};
 use mqtt_session::{Delivery, SubscribeEntry, SubscribeOutcome};
 use reader::Reader;
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::fmt::Write;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -75,10 +75,23 @@ impl Refused {
 pub(super) type Opening = oneshot::Receiver<Result<(), Refused>>;
 
 impl Readings {
+    /// Returns the reader that has sent the message with this ticket, and the number of the message there.
+    fn sender(&self, ticket: u64) -> Option<(RefMut<'_, Reader>, u64)> {
+        let reading = self.all.iter().find(|reading| u64::from(reading.number) == ticket >> MESSAGE_BITS)?;
+        Some((reading.shared.reader.borrow_mut(), ticket % (1 << MESSAGE_BITS)))
+    }
+
     /// Records that the client has acknowledged the message with this ticket.
     pub(super) fn acknowledge(&self, ticket: u64, now: Instant) {
-        if let Some(reading) = self.all.iter().find(|reading| u64::from(reading.number) == ticket >> MESSAGE_BITS) {
-            reading.shared.reader.borrow_mut().acknowledge(ticket % (1 << MESSAGE_BITS), now);
+        if let Some((mut reader, number)) = self.sender(ticket) {
+            reader.acknowledge(number, now);
+        }
+    }
+
+    /// Records that the client has rejected the message with this ticket.
+    pub(super) fn skip(&self, ticket: u64, now: Instant) {
+        if let Some((mut reader, number)) = self.sender(ticket) {
+            reader.skip(number, now);
         }
     }
 }
@@ -279,7 +292,7 @@ impl Shard {
             && conn.session.has_room_for_stream(qos)
             && let Some((number, partition, record)) = reader.send()
         {
-            let is_awaited = permissions.may_receive(&record.message.topic) && {
+            let is_sent = permissions.may_receive(&record.message.topic) && {
                 let is_v5 = conn.session.version() == Some(Version::V5);
                 let message = Arc::new(if is_v5 { with_place(partition, record, &mut text) } else { record.message });
                 let (retain, subscription_identifiers) =
@@ -292,7 +305,9 @@ impl Shard {
                     &mut actions,
                 )
             };
-            if !is_awaited {
+            if !is_sent {
+                reader.skip(number, at.now);
+            } else if qos == QoS::AtMostOnce {
                 reader.acknowledge(number, at.now);
             }
             self.perform(conn, at, &mut actions, &mut Vec::new(), &mut Frames::new(1));

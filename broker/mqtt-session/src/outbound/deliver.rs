@@ -167,7 +167,8 @@ impl Session {
             // Any other PUBACK than one for a stream belongs to an earlier connection and is ignored (5.0 §4.4).
             None => {
                 if let Some(ticket) = self.streamed.as_mut().and_then(|streamed| streamed.acknowledge(ack.packet_id)) {
-                    out.push(Action::Acknowledged(ticket));
+                    let is_rejected = ack.reason_code.is_error();
+                    out.push(if is_rejected { Action::Rejected(ticket) } else { Action::Acknowledged(ticket) });
                     self.pump(wall, out);
                 }
             }

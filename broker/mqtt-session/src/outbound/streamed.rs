@@ -73,8 +73,7 @@ impl Session {
     }
 
     /// Sends a message from a stream with QoS 0 or 1. Call it only if [`Session::has_room_for_stream`] allows it.
-    /// Returns whether [`Action::Acknowledged`] with the ticket follows. Otherwise the message is sent with QoS 0, or
-    /// dropped.
+    /// Returns whether it was sent. With QoS 1, [`Action::Acknowledged`] or [`Action::Rejected`] then follows.
     pub fn stream(&mut self, wall: WallMs, delivery: Delivery, ticket: u64, out: &mut Vec<Action>) -> bool {
         if let Err(cause) = self.sender.judge(&delivery, wall) {
             out.push(Action::Dropped { cause, count: 1 });
@@ -88,6 +87,6 @@ impl Session {
             Some(id)
         });
         self.sender.send(delivery, id, false, out);
-        id.is_some()
+        true
     }
 }

@@ -311,7 +311,7 @@ impl Broker {
                 self.detached = true;
             }
             Action::Dropped { count, .. } => assert!(count > 0),
-            Action::Acknowledged(_) => panic!("no message came from a stream"),
+            Action::Acknowledged(_) | Action::Rejected(_) => panic!("no message came from a stream"),
             Action::Close(_) => {
                 assert_eq!(self.attached, self.detached, "what was attached is detached");
                 self.closed = true;

@@ -573,7 +573,8 @@ impl Pair {
                 | Action::Unsubscribe { .. }
                 | Action::Leave(_)
                 | Action::Dropped { .. }
-                | Action::Acknowledged(_) => {
+                | Action::Acknowledged(_)
+                | Action::Rejected(_) => {
                     panic!("unexpected {action:?}")
                 }
             }

@@ -151,7 +151,8 @@ impl Follower {
                 }
                 if let Some((group, worker)) = &opened.worker {
                     commits.extend(reader.begin_commits(&ranges, now).into_iter().map(async |progress| {
-                        let stored = self.streams().advance(&opened.stream, group, *worker, &progress, false).await;
+                        let (worker, report) = ((group, *worker), self.reader().report(&progress));
+                        let stored = self.streams().report(&opened.stream, worker, (&progress, &report), false).await;
                         self.reader().end_commit(&progress, stored.is_ok(), self.now());
                     }));
                 }
@@ -206,11 +207,17 @@ impl Follower {
     fn disconnect(&self) {
         let (client, stream) = (&self.client.client, &self.shared.subscription.stream);
         let seconds = STALLED_AFTER.as_secs();
-        warn!(
-            %client, stream,
-            "disconnected the worker {client} of the stream {stream}, because it has not acknowledged its oldest message \
-             for {seconds} s; `hermod stream seek` gets a group past a message that its workers can't process"
-        );
+        let why = match self.reader().oldest_sent() {
+            Some((partition, offset)) => format!(
+                "it has not acknowledged the message with offset {offset} in partition {partition} for {seconds} s; \
+                 `hermod stream show` prints that message, and `hermod stream skip` skips it"
+            ),
+            None => format!(
+                "it has had no room for a message for {seconds} s; check that it reads from its connection and \
+                 acknowledges the messages of its other subscriptions"
+            ),
+        };
+        warn!(%client, stream, "disconnected the worker {:?} of the stream {stream}, because {why}", client.as_str());
         self.reader().stop(false, self.now());
         let reason = ReasonCode::ImplementationSpecificError;
         self.shard.dispatch(self.me, Event::Disconnect { reason, will: WillFate::Publish });
@@ -219,9 +226,10 @@ impl Follower {
     /// Commits the last positions of a worker, and removes it from its group.
     async fn leave(&self, Opened { stream, worker }: &Opened) {
         let progress = self.reader().progress(self.now());
+        let report = self.reader().report(&progress);
         self.reader().begin(0, self.now());
         let Some((group, worker)) = worker else { return };
-        if let Err(error) = self.streams().advance(stream, group, *worker, &progress, true).await {
+        if let Err(error) = self.streams().report(stream, (group, *worker), (&progress, &report), true).await {
             debug!(client = %self.client.client, stream = stream.name, %error, "a worker could not leave its group; the node removes it later");
         }
     }

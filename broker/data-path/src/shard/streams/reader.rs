@@ -2,8 +2,9 @@
 //! does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::time::{Duration, Instant};
-use stream_api::{Cursor, Part, Progress, Record};
+use stream_api::{Cursor, Failure, Part, Progress, Record, Report};
 
 /// Number and size of the waiting messages below which the next page is read. A page is not larger, because the
 /// other connections of the shard wait while it is read and sent.
@@ -36,6 +37,8 @@ pub(super) struct Reader {
     ends_at: Option<Instant>,
     /// Time of the last acknowledgement; `None` once the client can't send any more.
     acknowledged_at: Option<Instant>,
+    /// Oldest unacknowledged message at the end of the connection.
+    failure: Option<Failure>,
 }
 
 #[derive(Debug)]
@@ -52,6 +55,8 @@ struct Partition {
     ends_at: Option<Instant>,
     /// Whether the commit under way gives the partition up, so that nothing may be read from it.
     is_released: bool,
+    /// Offsets of the skipped messages that the stored position has not passed.
+    skipped: Vec<Range<u64>>,
 }
 
 impl Reader {
@@ -66,6 +71,7 @@ impl Reader {
             is_committing: false,
             ends_at: None,
             is_released: false,
+            skipped: Vec::new(),
         };
         let (first, ends_at) = (self.first + self.sent.len() as u64, self.ends_at);
         *self = Self { partitions: (0..partitions).map(new).collect(), first, ends_at, ..Self::default() };
@@ -130,7 +136,7 @@ impl Reader {
         self.put_back(cursor.partition);
         self.sent.iter_mut().for_each(|sent| *sent = sent.filter(|(partition, _)| *partition != cursor.partition));
         let partition = &mut self.partitions[usize::from(cursor.partition)];
-        (partition.cursor, partition.committed) = (cursor, cursor.offset);
+        (partition.cursor, partition.committed, partition.skipped) = (cursor, cursor.offset, Vec::new());
         partition.ends_at = cursor.hold.is_some_and(|hold| hold.is_ending).then_some(now);
     }
 
@@ -165,10 +171,26 @@ impl Reader {
         Some((self.first + self.sent.len() as u64 - 1, partition, record))
     }
 
+    fn sent(&mut self, number: u64) -> Option<&mut Option<(u8, u64)>> {
+        self.sent.get_mut(usize::try_from(number.checked_sub(self.first)?).ok()?)
+    }
+
+    /// Records that the message with this number was dropped or rejected. The position passes it, and a group counts
+    /// it as lost.
+    pub(super) fn skip(&mut self, number: u64, now: Instant) {
+        if let Some(&mut Some((partition, offset))) = self.sent(number) {
+            let Partition { cursor, skipped, .. } = &mut self.partitions[usize::from(partition)];
+            match skipped.last_mut() {
+                Some(last) if last.end == offset => last.end += 1,
+                _ => skipped.extend(cursor.hold.map(|_| offset..offset + 1)),
+            }
+        }
+        self.acknowledge(number, now);
+    }
+
     /// Records that the message with this number is acknowledged, or needs no acknowledgement.
     pub(super) fn acknowledge(&mut self, number: u64, now: Instant) {
-        let index = number.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
-        if let Some(sent) = index.and_then(|index| self.sent.get_mut(index)) {
+        if let Some(sent) = self.sent(number) {
             *sent = None;
             self.acknowledged_at = Some(now);
         }
@@ -193,6 +215,14 @@ impl Reader {
             releases: partition.ends_at.is_some_and(|at| open.is_none() || self.has_passed(at, now)),
         };
         held.map(progress).collect()
+    }
+
+    /// Returns the report that belongs to a commit of these positions.
+    pub(super) fn report(&self, progress: &[Progress]) -> Report {
+        let skipped = progress.iter().map(|progress| progress.cursor.partition).flat_map(|partition| {
+            self.partitions[usize::from(partition)].skipped.iter().map(move |offsets| (partition, offsets.clone()))
+        });
+        Report { skipped: skipped.collect(), failure: self.failure }
     }
 
     /// Begins the commits that are due, and returns their positions: a list for each range.
@@ -226,9 +256,15 @@ impl Reader {
                 self.forget(Cursor::new(cursor.partition), now);
             } else if is_stored && cursor.continues(&partition.cursor) {
                 partition.committed = cursor.offset;
+                partition.skipped.retain(|offsets| Some(offsets.end) > cursor.offset);
             }
         }
         self.tidy(now);
+    }
+
+    /// Returns the partition and the offset of the oldest unacknowledged message.
+    pub(super) fn oldest_sent(&self) -> Option<(u8, u64)> {
+        self.sent.front().copied().flatten()
     }
 
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
@@ -238,6 +274,10 @@ impl Reader {
     /// Ends the subscription: nothing more is sent. Acknowledgements still count for a while if the client
     /// `can_answer`.
     pub(super) fn stop(&mut self, can_answer: bool, now: Instant) {
+        if !can_answer && self.failure.is_none() {
+            let (oldest, has_stalled) = (self.oldest_sent(), self.is_stalled(now));
+            self.failure = oldest.map(|(partition, offset)| Failure { partition, offset, has_stalled });
+        }
         let at = if can_answer { now + HAND_OVER_WITHIN } else { now };
         self.acknowledged_at = self.acknowledged_at.filter(|_| can_answer);
         self.ends_at = Some(self.ends_at.map_or(at, |before| before.min(at)));
@@ -270,7 +310,7 @@ mod tests {
         reader
     }
 
-    fn answer(reader: &mut Reader, (epoch, is_ending): (u64, bool), offsets: std::ops::Range<u64>, now: Instant) {
+    fn answer(reader: &mut Reader, (epoch, is_ending): (u64, bool), offsets: Range<u64>, now: Instant) {
         let asked = reader.begin_reads(&[0], true, now).concat();
         let cursor = Cursor { offset: Some(offsets.end), hold: Some(Hold { epoch, is_ending }), ..asked[0] };
         let (topic, (payload, properties)) = (TopicName::new("t").unwrap(), Default::default());
@@ -341,5 +381,19 @@ mod tests {
         assert!(reader.is_stalled(later));
         reader.acknowledge(0, later);
         assert!(!reader.is_stalled(later));
+    }
+
+    #[test]
+    fn only_a_lost_connection_is_a_failure_at_its_oldest_unacknowledged_message() {
+        let now = Instant::now();
+        for (can_answer, at, expected) in
+            [(true, now, None), (false, now, Some(false)), (false, now + STALLED_AFTER, Some(true))]
+        {
+            let mut reader = worker(now);
+            reader.acknowledge(0, now);
+            reader.stop(can_answer, at);
+            let expected = expected.map(|has_stalled| Failure { partition: 0, offset: 11, has_stalled });
+            assert_eq!(reader.report(&reader.progress(at)).failure, expected);
+        }
     }
 }
