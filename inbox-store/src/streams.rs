@@ -2,7 +2,7 @@
 //!
 //! - `state` is the replicated state of a range: `log` has its partitions, `group` its groups, and `command` changes
 //!   it.
-//! - `read` and `describe` answer from a replica. `retention` finds the messages that the leader removes.
+//! - `read` and `describe` answer from a replica. `retention` removes old messages.
 //! - `calls` is the interface of a node, which hides the ranges. `transfer` reads streams for backups and archives.
 
 mod calls;

@@ -66,7 +66,9 @@ impl Nodes {
     /// Returns the streams of a tenant, as far as the ranges answer.
     async fn streams_of(&self, tenant: &TenantId) -> Result<Catalog, AskError> {
         let streams = self.node.inbox.streams();
-        let catalog = if streams.are_known() { streams.catalog(Some(tenant), true).await } else { Catalog::default() };
+        let mut catalog =
+            if streams.are_known() { streams.catalog(Some(tenant), true).await } else { Catalog::default() };
+        self.services.streams.apply_quotas(&mut catalog);
         let why = "no range of the sessions answers, so the streams are unknown; `hermod status` shows what to do";
         let is_unknown = catalog.silent.len() >= self.node.inbox.replicas().0.max(1);
         if is_unknown { Err(AskError::Failed(why.to_owned())) } else { Ok(catalog) }

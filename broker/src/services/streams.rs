@@ -91,6 +91,11 @@ impl StreamService {
         if silent.is_empty() { Ok(catalog) } else { Err(AskError::Failed(why)) }
     }
 
+    /// Limits the streams in a catalog to what the storage quotas of their tenants leave.
+    pub(crate) fn apply_quotas(&self, catalog: &mut Catalog) {
+        catalog.apply_quotas(|tenant| Quota::SessionBytes.limit(&self.node.tenants.settings(tenant)));
+    }
+
     /// Creates a stream. A repetition with the same settings has no further effect.
     pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
         check_name(name).map_err(refused)?;
@@ -183,7 +188,7 @@ impl StreamService {
         let trim = async {
             loop {
                 sleep(TRIM_EVERY).await;
-                if let Err(error) = self.node.inbox.streams().trim().await {
+                if let Err(error) = self.node.inbox.streams().trim(&self.node.streams.catalog.load_full()).await {
                     debug!(%error, "old messages of a stream can't be removed yet; tries again");
                 }
             }
@@ -226,7 +231,9 @@ impl StreamService {
     async fn tend(&self) -> Result<(), AskError> {
         let (node, streams, routes) = (&self.node, self.node.inbox.streams(), self.node.dist.stream_routes());
         let is_used = streams.exist_here() || !routes.is_empty();
-        let catalog = Arc::new(if is_used { streams.catalog(None, false).await } else { Catalog::default() });
+        let mut catalog = if is_used { streams.catalog(None, false).await } else { Catalog::default() };
+        self.apply_quotas(&mut catalog);
+        let catalog = Arc::new(catalog);
         node.streams.catalog.store(Arc::clone(&catalog));
         for StreamView { stream, groups, .. } in catalog.streams.values() {
             for (group, view) in groups {

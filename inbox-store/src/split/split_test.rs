@@ -479,7 +479,7 @@ async fn partitions_move_with_their_messages_and_groups() {
         for _ in 0..written {
             write(store, 0, &[0; 960]).await;
         }
-        cluster.stores[0].streams().trim().await.unwrap();
+        cluster.stores[0].streams().trim(&crate::Catalog::default()).await.unwrap();
         let view = streams.catalog(None, true).await.streams.into_values().next().unwrap();
         assert!(kept.contains(&view.bytes), "{view:?}");
     }

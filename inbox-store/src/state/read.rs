@@ -214,6 +214,10 @@ impl State {
         each.collect()
     }
 
+    pub(crate) fn queued_bytes_of(&self, tenant: &TenantId) -> u64 {
+        self.ledger.tenants.get(tenant).map_or(0, |usage| usage.bytes)
+    }
+
     /// Returns how many messages each session lost since the last call, see [`Ledger::take_losses`].
     pub(crate) fn take_losses(&mut self) -> Vec<(ClientKey, DropCause, u64)> {
         self.ledger.take_losses()

@@ -1,7 +1,6 @@
 //! Interface of a node to the streams of the cluster. Each change goes to all ranges, and can be repeated.
 
 use super::command::{STREAMS_FORMAT, StreamCommand};
-use super::retention::Excess;
 use crate::InboxStore;
 use crate::command;
 use crate::range::SessionRange;
@@ -23,7 +22,7 @@ use stream_api::{
 use tokio::time::{Instant, timeout};
 
 /// Time within which a range must describe its streams.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 /// Time for which the definition of a deleted stream stays. No command is under way for so long.
 const DELETED_MILLIS: u64 = 600_000;
 
@@ -62,7 +61,7 @@ impl InboxStore {
 
 impl SessionRange {
     /// Proposes a command until its outcome is known. Only imports are refused while the disk is full.
-    async fn change_stream(&self, change: &StreamCommand) -> Result<(), StreamError> {
+    pub(super) async fn change_stream(&self, change: &StreamCommand) -> Result<(), StreamError> {
         let (command, is_import) = (command::stream(change), matches!(change, StreamCommand::Import(_)));
         let attempt = || match is_import {
             true => self.range.mutate(command.clone()),
@@ -71,26 +70,10 @@ impl SessionRange {
         let (reply, _) = repeat(Instant::now() + self.deadline, true, attempt).await?;
         Ok(reply::read_stream(reply)??)
     }
-
-    /// Returns the streams that have too many or too old messages, if this node leads the range. `sizes` are those of
-    /// the streams in all ranges, as far as they are known.
-    fn excess(&self, sizes: &BTreeMap<StreamId, u64>) -> Vec<(StreamId, Excess)> {
-        let (state, now) = (self.shared().state.lock(), self.clock.wall());
-        let streams = state.streams.streams.iter().filter(|_| state.leads() && !state.is_closed());
-        streams.filter_map(|(id, stream)| Some((*id, Excess::of(stream, sizes.get(id).copied(), now)?))).collect()
-    }
-
-    async fn trim_streams(&self, sizes: &BTreeMap<StreamId, u64>) -> Result<(), StreamError> {
-        for (id, excess) in self.excess(sizes) {
-            let cuts = self.queues.with_keys(move |keys| excess.cuts(keys)).await?;
-            self.change_stream(&StreamCommand::Trim { id, cuts }).await?;
-        }
-        Ok(())
-    }
 }
 
 /// Returns a refusal if there is one, or else the first error. A move must be noticed before both.
-fn worst(results: Vec<Result<(), StreamError>>) -> Result<(), StreamError> {
+pub(super) fn worst(results: Vec<Result<(), StreamError>>) -> Result<(), StreamError> {
     let rank = |error: &StreamError| match error {
         StreamError::Store(InboxError::Moving) => 0,
         StreamError::Refused(_) => 1,
@@ -99,12 +82,12 @@ fn worst(results: Vec<Result<(), StreamError>>) -> Result<(), StreamError> {
     results.into_iter().filter_map(Result::err).min_by_key(rank).map_or(Ok(()), Err)
 }
 
-fn late() -> InboxError {
+pub(super) fn late() -> InboxError {
     InboxError::Unavailable { cause: "a range with partitions of the streams does not answer".to_owned() }
 }
 
 impl<'a> Streams<'a> {
-    fn ranges(self) -> &'a [Arc<SessionRange>] {
+    pub(super) fn ranges(self) -> &'a [Arc<SessionRange>] {
         self.0.ranges().all()
     }
 
@@ -132,7 +115,7 @@ impl<'a> Streams<'a> {
     }
 
     /// Sends a command to each range for which `command` returns one. It gets the range with its partitions.
-    async fn change(
+    pub(super) async fn change(
         self,
         stream: &Stream,
         command: impl Fn(&SessionRange, Vec<u8>) -> Option<StreamCommand>,
@@ -341,19 +324,6 @@ impl<'a> Streams<'a> {
     pub async fn import(self, piece: Piece) -> Result<(), StreamError> {
         let import = || StreamCommand::Import(Box::new(piece.clone()));
         self.change(&piece.stream, |_, partitions| partitions.contains(&piece.partition).then(import)).await
-    }
-
-    /// Removes the messages beyond the retention of the streams, in the ranges that this node leads.
-    ///
-    /// # Errors
-    /// Fails if a range can't be read or changed.
-    pub async fn trim(self) -> Result<(), StreamError> {
-        let mut sizes = BTreeMap::new();
-        // A range keeps more than its even part as long as the whole stream has room. Silent ranges count as empty.
-        if self.ranges().len() > 1 && self.ranges().iter().any(|range| !range.excess(&sizes).is_empty()) {
-            sizes.extend(self.catalog(None, false).await.streams.values().map(|view| (view.stream.id, view.bytes)));
-        }
-        worst(join_all(self.ranges().iter().map(|range| range.trim_streams(&sizes))).await)
     }
 
     /// Removes the workers of node processes that have ended, in the ranges that this node leads.

@@ -1,7 +1,7 @@
 //! Answers questions about the streams in one range: from the replica on this node or, without one, by the leader.
 
 use super::command::DETAILS_FORMAT;
-use super::describe::Outline;
+use super::describe::{Cut, Division, Outline};
 use super::log::Log;
 use crate::corrupt;
 use crate::range::SessionRange;
@@ -17,7 +17,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Cursor, Group, Page, Part, Read, Record, Stage, Stream, StreamView, decode, encode};
+use stream_api::{
+    Cursor, Group, Page, Part, Read, Record, Refusal, Stage, Stream, StreamId, StreamView, decode, encode,
+};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -35,6 +37,7 @@ pub(crate) enum StreamQuery {
     Describe(Option<TenantId>),
     /// Like [`Self::Describe`], with the details of each stream. This and the later ones need [`DETAILS_FORMAT`].
     Details(Option<TenantId>),
+    Divide(StreamId, Cut),
 }
 
 /// Outcome of a look at the state in memory.
@@ -63,6 +66,7 @@ impl SessionRange {
             StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
             StreamQuery::Definitions => encode(&self.definitions_here(), Vec::new()),
             StreamQuery::Describe(tenant) => encode(&self.describe_here(tenant).await?, Vec::new()),
+            StreamQuery::Divide(id, cut) => encode(&self.divide_here(id, cut).await?, Vec::new()),
             StreamQuery::Details(tenant) => {
                 let views = self.describe_here(tenant).await?;
                 encode(&Vec::from_iter(views.iter().map(|view| (view, &view.details))), Vec::new())
@@ -98,6 +102,22 @@ impl SessionRange {
         }
     }
 
+    pub(super) async fn divide(&self, id: StreamId, cut: Cut) -> Result<Division, InboxError> {
+        if !self.is_remote() {
+            self.divide_here(id, cut).await
+        } else if self.has_details() {
+            self.ask_leader(StreamQuery::Divide(id, cut)).await
+        } else {
+            Err(InboxError::Unavailable { cause: Refusal::NeedsUpgrade.to_string() })
+        }
+    }
+
+    async fn divide_here(&self, id: StreamId, cut: Cut) -> Result<Division, InboxError> {
+        let outline = self.shared().state.lock().streams.streams.get(&id).map(|state| Outline::of(state, 0));
+        let Some(outline) = outline else { return Ok(Division::default()) };
+        self.queues.with_keys(move |keys| outline.divide(cut, keys)).await
+    }
+
     /// Returns whether all nodes know the commands and queries of [`DETAILS_FORMAT`].
     pub(super) fn has_details(&self) -> bool {
         self.range.may_write(DETAILS_FORMAT)
@@ -116,7 +136,8 @@ impl SessionRange {
         let outlines: Vec<_> = {
             let state = self.shared().state.lock();
             let all = state.streams.streams.values();
-            all.filter(|it| tenant.as_ref().is_none_or(|tenant| it.stream.tenant == *tenant)).map(Outline::of).collect()
+            let wanted = all.filter(|it| tenant.as_ref().is_none_or(|tenant| it.stream.tenant == *tenant));
+            wanted.map(|it| Outline::of(it, state.queued_bytes_of(&it.stream.tenant))).collect()
         };
         let now = self.clock.wall();
         self.queues.with_keys(move |keys| outlines.into_iter().map(|outline| outline.view(now, keys)).collect()).await

@@ -1,12 +1,19 @@
-//! Finds the messages that a stream must no longer keep. The leader searches outside the state machine, and then
-//! proposes the offsets, so that no replica waits for the disk.
+//! Removes the messages that a stream must no longer keep: the oldest ones, in whichever range they are.
+//!
+//! A range leader searches outside the state machine, and then proposes offsets, so that no replica waits for the disk.
 
-use super::log::Log;
+use super::calls::{ANSWERS_WITHIN, Catalog, StreamError, Streams, late, worst};
+use super::command::StreamCommand;
+use super::describe::{Cut, Division};
 use super::state::StreamState;
+use crate::range::SessionRange;
 use crate::schema::stream::Partition;
-use base_kv_api::{KvError, KvRead};
-use base_types::WallMs;
-use stream_api::{Stage, Start};
+use base_types::{TenantId, WallMs};
+use futures_util::future::{join_all, try_join_all};
+use inbox_api::InboxError;
+use std::collections::BTreeMap;
+use stream_api::{Group, Stage, Start, Stream, StreamId, StreamView};
+use tokio::time::timeout;
 
 /// Each removal leaves a range tombstone in RocksDB. So a stream that is too large loses this part of its size more.
 const SPARE_PART: u64 = 32;
@@ -14,56 +21,140 @@ const SPARE_PART: u64 = 32;
 const LATE_PART: u64 = 100;
 const LATE_MILLIS_MAX: u64 = 60_000;
 
-/// Partitions of a stream in one range that have too many or too old messages.
-pub(super) struct Excess {
-    logs: Vec<(u8, Log)>,
-    oldest_kept: WallMs,
-    bytes_kept: u64,
-}
-
-impl Excess {
-    /// See [`StreamState::max_bytes`] for `whole`.
-    pub(super) fn of(state: &StreamState, whole: Option<u64>, now: WallMs) -> Option<Self> {
-        let (keep, max_bytes) = (state.stream.settings.keep_secs.saturating_mul(1000), state.max_bytes(whole));
-        let oldest = state.logs.values().filter_map(|log| log.bounds.oldest()).min()?;
-        let is_old = now.since(oldest) > keep.saturating_add((keep / LATE_PART).min(LATE_MILLIS_MAX));
-        let is_large = state.sum(Partition::bytes) > max_bytes;
-        (state.stream.stage == Stage::Open && (is_old || is_large)).then(|| Self {
-            logs: state.logs.iter().map(|(partition, log)| (*partition, *log)).collect(),
-            oldest_kept: WallMs(now.0.saturating_sub(keep)),
-            bytes_kept: if is_large { max_bytes - max_bytes / SPARE_PART } else { max_bytes },
-        })
-    }
-
-    /// Returns for each partition the offset of the first message that stays. The oldest messages go first, in
-    /// whichever partition they are.
-    pub(super) fn cuts(mut self, keys: &dyn KvRead) -> Result<Vec<(u8, u64)>, KvError> {
-        self.cut_before(self.oldest_kept, keys)?;
-        loop {
-            let bytes: u64 = self.logs.iter().map(|(_, log)| log.bounds.bytes()).sum();
-            let Some(excess @ 1..) = bytes.checked_sub(self.bytes_kept) else { break };
-            // Find the earliest time up to which one partition has its part of the excess. The others have less up to
-            // that time, so not much more than the excess goes.
-            let step = excess.max(self.bytes_kept / SPARE_PART).div_ceil(self.logs.len() as u64);
-            let mut ends = Vec::new();
-            for (index, (_, log)) in self.logs.iter().enumerate().filter(|(_, (_, log))| log.bounds.bytes() >= step) {
-                let end = log.find(keys, |mark| mark.total >= log.bounds.begin.total + step)?;
-                ends.push((log.mark(end - 1, keys)?.time, index, end));
+impl Catalog {
+    /// Limits the streams of each tenant for which `quota` returns a storage quota. Together they leave a tenth of it
+    /// free, so that the tenant can go on publishing. For queues, they give up at most half of it.
+    pub fn apply_quotas(&mut self, quota: impl Fn(&TenantId) -> Option<u64>) {
+        let mut all: Vec<_> = self.streams.values_mut().filter(|view| view.stream.stage != Stage::Deleted).collect();
+        for own in all.chunk_by_mut(|a, b| a.stream.tenant == b.stream.tenant) {
+            let Some(quota) = quota(&own[0].stream.tenant) else { continue };
+            let mut left = (quota - quota / 10).saturating_sub(own[0].details.queued_bytes).max(quota / 2);
+            // Each stream gets room in proportion to its size limit. The fuller ones get what the others don't use.
+            let weight = |view: &StreamView| u128::from(view.stream.settings.max_bytes.max(1));
+            let mut weights: u128 = own.iter().map(|view| weight(view)).sum();
+            own.sort_by_key(|view| (u128::from(view.bytes) << 32) / weight(view));
+            for view in own {
+                let share = (u128::from(left) * weight(view) / weights) as u64;
+                (left, weights) = (left - share.min(view.bytes), weights - weight(view));
+                view.details.quota_bytes = Some(share);
             }
-            let Some((time, index, end)) = ends.into_iter().min() else { break };
-            cut(&mut self.logs[index].1, end, keys)?;
-            self.cut_before(time, keys)?;
         }
-        Ok(self.logs.iter().map(|(partition, log)| (*partition, log.bounds.first)).collect())
     }
 
-    fn cut_before(&mut self, time: WallMs, keys: &dyn KvRead) -> Result<(), KvError> {
-        self.logs.iter_mut().try_for_each(|(_, log)| cut(log, log.offset_of(Start::At(time), keys)?, keys))
+    /// Returns the size above which a stream loses messages. `stream` may be newer than the catalog.
+    fn max_bytes(&self, stream: &Stream) -> u64 {
+        let view = self.streams.get(&(stream.tenant.clone(), stream.name.clone()));
+        view.and_then(|view| view.details.quota_bytes).unwrap_or(u64::MAX).min(stream.settings.max_bytes)
     }
 }
 
-/// Changes the bounds of a copy as a removal would.
-fn cut(log: &mut Log, upto: u64, keys: &dyn KvRead) -> Result<(), KvError> {
-    (log.bounds.begin, log.bounds.first) = (log.mark(upto, keys)?, upto);
-    Ok(())
+impl StreamState {
+    /// Returns the cut before which messages are too old, once it is time to remove them.
+    fn outdated(&self, now: WallMs) -> Option<Cut> {
+        let keep = self.stream.settings.keep_secs.saturating_mul(1000);
+        let oldest = self.logs.values().filter_map(|log| log.bounds.oldest()).min()?;
+        let is_due = now.since(oldest) > keep.saturating_add((keep / LATE_PART).min(LATE_MILLIS_MAX));
+        is_due.then(|| Cut::before(WallMs(now.0.saturating_sub(keep))))
+    }
+
+    /// Returns whether this range has more than its even share of `max_bytes`. Some range of a too large stream has.
+    fn exceeds_share(&self, max_bytes: u64) -> bool {
+        let (bytes, partitions) = (self.sum(Partition::bytes), self.stream.settings.partitions);
+        u128::from(bytes) * u128::from(partitions) > u128::from(max_bytes) * self.logs.len() as u128
+    }
+}
+
+impl SessionRange {
+    /// Returns the results of `find` for the open streams, if this node leads the range.
+    fn find_in_led<T>(&self, find: impl Fn(&StreamState) -> Option<T>) -> Vec<T> {
+        let state = self.shared().state.lock();
+        let led = state.streams.streams.values().filter(|_| state.leads() && !state.is_closed());
+        led.filter(|it| it.stream.stage == Stage::Open).filter_map(find).collect()
+    }
+
+    async fn trim_by_age(&self) -> Result<(), StreamError> {
+        let now = self.clock.wall();
+        for (id, cut) in self.find_in_led(|state| Some((state.stream.id, state.outdated(now)?))) {
+            let cuts = self.divide(id, cut).await?.offsets;
+            self.change_stream(&StreamCommand::Trim { id, cuts }).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn divide(range: &SessionRange, id: StreamId, cut: Cut) -> Result<Division, InboxError> {
+    timeout(ANSWERS_WITHIN, range.divide(id, cut)).await.unwrap_or_else(|_| Err(late()))
+}
+
+async fn divide_all(ranges: &[&SessionRange], id: StreamId, cut: Cut) -> Result<Division, InboxError> {
+    Ok(try_join_all(ranges.iter().map(|range| divide(range, id, cut))).await?.into_iter().sum())
+}
+
+/// Finds the cut after which these ranges together have a little less than `max_bytes`, unless they fit already.
+/// `whole` is their division at [`Cut::FIRST`].
+async fn cut_for_size(
+    ranges: &[&SessionRange],
+    id: StreamId,
+    whole: &Division,
+    max_bytes: u64,
+) -> Result<Option<Cut>, InboxError> {
+    let Some((oldest, newest)) = whole.times.filter(|_| whole.bytes_after > max_bytes) else { return Ok(None) };
+    let (mut low, mut high, mut fits) = (Cut::before(oldest), Cut::before(WallMs(newest.0 + 1)), false);
+    let spare = max_bytes / SPARE_PART;
+    while let Some(middle) = low.halfway_to(high) {
+        match divide_all(ranges, id, middle).await?.bytes_after {
+            kept if kept > max_bytes - spare => (low, fits) = (middle, kept <= max_bytes),
+            kept if kept >= max_bytes - spare - spare / 2 => return Ok(Some(middle)),
+            _ => high = middle,
+        }
+    }
+    // A large message lies between the two cuts. It stays if there is room.
+    Ok(Some(if fits { low } else { high }))
+}
+
+impl Streams<'_> {
+    /// Applies the retention of the streams that are too old or too large in a range that this node leads. `catalog`
+    /// has the limits that follow from quotas.
+    ///
+    /// # Errors
+    /// Fails if a range can't be read or changed.
+    pub async fn trim(self, catalog: &Catalog) -> Result<(), StreamError> {
+        let mut results = join_all(self.ranges().iter().map(|range| range.trim_by_age())).await;
+        let large = |it: &StreamState| {
+            it.exceeds_share(catalog.max_bytes(&it.stream)).then(|| (it.stream.id, it.stream.clone()))
+        };
+        let large: BTreeMap<_, _> = self.ranges().iter().flat_map(|range| range.find_in_led(large)).collect();
+        results.extend(join_all(large.values().map(|stream| self.trim_by_size(stream, catalog))).await);
+        worst(results)
+    }
+
+    /// Cuts all ranges at the same time. Silent ones count as empty. Several leaders may do this at once, because each
+    /// keeps the newest messages up to the limit.
+    async fn trim_by_size(self, stream: &Stream, catalog: &Catalog) -> Result<(), StreamError> {
+        let (id, all) = (stream.id, self.ranges());
+        let answers = join_all(all.iter().map(|range| divide(range, id, Cut::FIRST))).await;
+        let answered = all.iter().zip(answers).filter_map(|(range, answer)| Some((&**range, answer.ok()?)));
+        let (ranges, parts): (Vec<_>, Vec<_>) = answered.unzip();
+        let whole = parts.into_iter().sum();
+        let Some(cut) = cut_for_size(&ranges, id, &whole, catalog.max_bytes(stream)).await? else { return Ok(()) };
+        let offsets = divide_all(&ranges, id, cut).await?.offsets;
+        let trim = |_: &SessionRange, partitions: Vec<u8>| {
+            let cuts: Vec<_> =
+                offsets.iter().filter(|(partition, _)| partitions.contains(partition)).copied().collect();
+            (!cuts.is_empty()).then_some(StreamCommand::Trim { id, cuts })
+        };
+        self.change(stream, trim).await
+    }
+
+    /// Returns for each group how many of its waiting messages lie `before` a place, or would be removed to fit the
+    /// stream into `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails if a range does not answer.
+    pub async fn unread(self, id: StreamId, before: Start, max_bytes: u64) -> Result<BTreeMap<Group, u64>, InboxError> {
+        let ranges: Vec<_> = self.ranges().iter().map(|range| &**range).collect();
+        let whole = divide_all(&ranges, id, Cut::FIRST).await?;
+        let for_size = cut_for_size(&ranges, id, &whole, max_bytes).await?.unwrap_or(Cut::FIRST);
+        Ok(divide_all(&ranges, id, for_size.max(before.into())).await?.unread)
+    }
 }

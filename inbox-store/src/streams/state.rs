@@ -245,15 +245,6 @@ impl StreamState {
         self.logs.values().map(|log| of(&log.bounds)).sum()
     }
 
-    /// Returns the part of the maximum size for this range, in proportion to its part of the stream. `whole` is the
-    /// size of the stream in all ranges. If it is not known, all partitions count as equally large.
-    pub(super) fn max_bytes(&self, whole: Option<u64>) -> u64 {
-        let (settings, own) = (&self.stream.settings, self.sum(Partition::bytes));
-        let (part, of) =
-            whole.map_or((self.logs.len() as u64, settings.partitions.into()), |whole| (own, whole.max(own)));
-        (u128::from(settings.max_bytes) * u128::from(part) / u128::from(of.max(1))) as u64
-    }
-
     fn trim(&mut self, cuts: &[(u8, u64)], ledger: &mut Ledger, space: &mut dyn KvSpace) -> Applied {
         for &(partition, upto) in cuts {
             let Some(log) = self.logs.get_mut(&partition) else { continue };

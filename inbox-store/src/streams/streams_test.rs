@@ -1,6 +1,6 @@
 //! Tests of streams on a single node, over a Raft group that is simulated in memory.
 
-use super::{StreamError, Streams};
+use super::{Catalog, StreamError, Streams};
 use crate::InboxStore;
 use crate::store::store_test::Node;
 use crate::testing::{RUN, START, client, insert, to};
@@ -128,7 +128,7 @@ async fn retention_removes_the_oldest_messages_and_counts_those_that_a_group_has
         write(&node.store, if number < 10 { 0 } else { 1 }, &[0; 960]).await;
         node.pass(Duration::from_secs(1));
     }
-    node.store.streams().trim().await.unwrap();
+    node.store.streams().trim(&Catalog::default()).await.unwrap();
     let StreamView { messages, bytes, oldest, groups, .. } = view(&node).await;
     assert!((58_000..=64_000).contains(&bytes), "{bytes}");
     assert_eq!(oldest, Some(START.plus_secs(80 - messages)), "the newest ones stay, in whichever partition");
@@ -136,7 +136,7 @@ async fn retention_removes_the_oldest_messages_and_counts_those_that_a_group_has
     assert!(view(&node).await.retention_percent(&groups[&group()]) > 90);
 
     node.pass(Duration::from_secs(90));
-    node.store.streams().trim().await.unwrap();
+    node.store.streams().trim(&Catalog::default()).await.unwrap();
     assert_eq!((view(&node).await.messages, node.store.stats().removed_unread), (10, 70));
 }
 

@@ -30,6 +30,10 @@ pub struct StreamView {
 pub struct Details {
     /// Blocked groups, each with the message at which its workers have failed most often.
     pub blockers: BTreeMap<Group, Blocker>,
+    /// Size of the messages in the queues of the tenant, which share its storage quota with its streams.
+    pub queued_bytes: u64,
+    /// Part of that quota which is left for this stream; `None` without a quota.
+    pub quota_bytes: Option<u64>,
 }
 
 /// Message at which the workers of a group have failed repeatedly, or stalled.
@@ -61,10 +65,16 @@ pub struct GroupView {
 }
 
 impl StreamView {
+    /// Returns the size above which the oldest messages are removed.
+    #[must_use]
+    pub fn max_bytes(&self) -> u64 {
+        self.details.quota_bytes.unwrap_or(u64::MAX).min(self.stream.settings.max_bytes)
+    }
+
     /// Returns the part of the retention that the oldest waiting message of a group has used up, by age or by size.
     #[must_use]
     pub fn retention_percent(&self, group: &GroupView) -> u64 {
-        group.age_percent.max(group.size_percent.saturating_mul(self.bytes) / self.stream.settings.max_bytes.max(1))
+        group.age_percent.max(group.size_percent.saturating_mul(self.bytes) / self.max_bytes().max(1))
     }
 
     /// Adds the figures of the same stream in another range. The definition with the later revision holds.
@@ -91,6 +101,7 @@ impl StreamView {
 
 impl Details {
     fn add(&mut self, other: Self) {
+        self.queued_bytes += other.queued_bytes;
         for (group, blocker) in other.blockers {
             self.blockers.entry(group).and_modify(|known| *known = blocker.max(*known)).or_insert(blocker);
         }
