@@ -219,6 +219,8 @@ impl Nodes {
             ChangeStream(settings) => self.change_stream(tenant, settings).await?,
             DeleteStream { name } => self.delete_stream(tenant, &name).await?,
             SeekGroup { group, to } => self.seek_group(tenant, group, &to).await?,
+            SkipMessage { group, partition, offset } => self.skip_message(tenant, group, partition, offset).await?,
+            Unread(search) => self.unread(tenant, search).await?,
             DeleteGroup(group) => self.delete_group(tenant, group).await?,
             StreamMessages(search) => self.stream_messages(tenant, search).await?,
 

@@ -296,6 +296,17 @@ questions! {
         /// New place, such as `first` or `-1h`.
         to: String,
     } -> model::Stream;
+    /// Moves a group past the message that blocks it.
+    SkipMessage {
+        /// Group to move.
+        group: GroupChoice,
+        /// Partition of the message.
+        partition: u8,
+        /// Offset of the message.
+        offset: u64,
+    } -> model::Stream;
+    /// Requests for each group how many unread messages a change would discard.
+    Unread(UnreadSearch) -> Vec<UnreadMessages>;
     /// Deletes a group without workers.
     DeleteGroup(GroupChoice) -> model::Stream;
     /// Requests messages of a stream.

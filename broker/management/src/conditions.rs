@@ -317,6 +317,9 @@ conditions! {
         row("streams", Warning, Clients, "retention is about to remove messages that a group has not read")
         .remedy(SEE_NAMES)
         .alert("HermodStreamGroupBehind");
+    StreamGroupBlocked "stream_group_blocked" =>
+        row("streams", Warning, Clients, "the workers of a group keep failing at the same message")
+        .remedy(SEE_NAMES);
     ChangesPending "changes_pending" =>
         row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
         .remedy("They are committed once there is a quorum. If their node is lost before that, repeat them");

@@ -52,7 +52,8 @@ pub use status::{
     ReplicaStatus, StoreBalancers, StoreLandscape, StoreStatus, Stores, ToEvict, Totals,
 };
 pub use stream::{
-    GroupChoice, Stream, StreamGroup, StreamMessage, StreamPage, StreamSearch, StreamSettings, StreamWorker,
+    BlockingMessage, GroupChoice, Stream, StreamGroup, StreamMessage, StreamPage, StreamSearch, StreamSettings,
+    StreamWorker, UnreadMessages, UnreadSearch,
 };
 pub use tenant::{DeletedTenant, QuotaUse, Tenant};
 pub use tenant_clients::{Banned, TenantClient, TopClients};

@@ -131,6 +131,8 @@ impl Question {
             | Self::ChangeStream(_)
             | Self::DeleteStream { .. }
             | Self::SeekGroup { .. }
+            | Self::SkipMessage { .. }
+            | Self::Unread(_)
             | Self::DeleteGroup(_)
             | Self::StreamMessages(_)
             | Self::EndRestore { .. }
@@ -176,6 +178,8 @@ impl Question {
                     | Self::ChangeStream(_)
                     | Self::DeleteStream { .. }
                     | Self::SeekGroup { .. }
+                    | Self::SkipMessage { .. }
+                    | Self::Unread(_)
                     | Self::DeleteGroup(_)
                     | Self::StreamMessages(_)
                     | Self::Trace(_)

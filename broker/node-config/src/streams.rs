@@ -4,7 +4,7 @@ use crate::leaf::{resolved, scalar_text};
 use crate::section::Leaf;
 use base_types::TenantId;
 use serde_yaml::{Mapping, Value};
-use stream_api::{Settings, Wanted, check_name};
+use stream_api::{Wanted, check_name};
 
 const FORM: &str = "names of streams with their settings, such as `telemetry: {topics: 'dev/#', keep: 7d}`";
 
@@ -44,7 +44,7 @@ impl DeclaredStream {
                 _ => return Err(format!("{key:?} is none of the keys topics, keep, maxSize, partitions and key")),
             }
         }
-        check_name(name).and_then(|()| wanted.apply(Settings::default())).map_err(|error| error.to_string())?;
+        check_name(name).and_then(|()| wanted.new_stream()).map_err(|error| error.to_string())?;
         Ok(Self { tenant, name: name.to_owned(), wanted })
     }
 

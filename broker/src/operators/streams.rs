@@ -5,13 +5,16 @@ mod messages;
 use super::Nodes;
 use crate::services::errors::{not_changed, refused};
 use crate::services::streams::existing;
-use base_types::{TenantId, WallMs};
+use base_types::{TenantId, TopicFilter, WallMs, filter_covers};
+use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
 use inbox_store::Catalog;
-use management::model::{self, Alarm, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker};
-use management::words::{list, shell, tenant_option};
+use management::model::{
+    self, Alarm, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker, UnreadMessages, UnreadSearch,
+};
+use management::words::{count, list, shell, tenant_option};
 use management::{AskError, Condition};
-use stream_api::{Group, GroupView, Stage, Start, Stream, StreamView, Wanted};
+use stream_api::{Blocker, Group, GroupView, Stage, Start, Stream, StreamView, Wanted};
 use telemetry::{Samples, table};
 
 fn wanted(settings: &StreamSettings) -> Wanted {
@@ -21,6 +24,16 @@ fn wanted(settings: &StreamSettings) -> Wanted {
 
 fn groups(stream: &StreamView, now: WallMs) -> impl Iterator<Item = StreamGroup> {
     stream.groups.iter().map(move |(group, view)| describe_group(stream, group, view, now))
+}
+
+/// Returns whether a stream may have messages that don't match the filter of a group.
+fn includes_other_topics(stream: &Stream, group: &Group) -> bool {
+    let is_covered = |filter: &TopicFilter| filter_covers(group.filter.as_str(), filter.as_str());
+    match &stream.settings.filters[..] {
+        // A restored copy does not know the filters of its messages.
+        [] => group.filter.as_str() != "#",
+        filters => !filters.iter().all(is_covered),
+    }
 }
 
 fn describe_group(stream: &StreamView, group: &Group, view: &GroupView, now: WallMs) -> StreamGroup {
@@ -34,6 +47,8 @@ fn describe_group(stream: &StreamView, group: &Group, view: &GroupView, now: Wal
         waiting: view.waiting,
         lag_millis: view.oldest_waiting.map(|oldest| now.since(oldest)),
         lost: view.lost,
+        includes_other_topics: includes_other_topics(&stream.stream, group),
+        blocked_by: None,
         retention_percent: stream.retention_percent(view),
     }
 }
@@ -46,6 +61,7 @@ fn describe(view: &StreamView, catalog: &Catalog, now: WallMs) -> model::Stream 
         topics: settings.filters.iter().map(|filter| filter.as_str().to_owned()).collect(),
         keep_seconds: settings.keep_secs,
         max_bytes: settings.max_bytes,
+        quota_bytes: Some(view.max_bytes()).filter(|bytes| *bytes < settings.max_bytes),
         partitions: settings.partitions,
         key: settings.key.to_string(),
         is_restoring: *stage == Stage::Restoring,
@@ -74,14 +90,25 @@ impl Nodes {
         if is_unknown { Err(AskError::Failed(why.to_owned())) } else { Ok(catalog) }
     }
 
+    /// Describes a stream together with the messages that block its groups.
+    async fn describe_stream(&self, view: &StreamView, catalog: &Catalog) -> model::Stream {
+        let mut described = describe(view, catalog, self.node.clock.wall());
+        for (group, name) in described.groups.iter_mut().zip(view.groups.keys()) {
+            if let Some(blocker) = view.details.blockers.get(name) {
+                group.blocked_by = self.blocking_message(&view.stream, name, *blocker).await;
+            }
+        }
+        described
+    }
+
     pub(super) async fn streams(&self, tenant: &TenantId) -> Result<Vec<model::Stream>, AskError> {
         let catalog = self.streams_of(tenant).await?;
-        Ok(all(&catalog).map(|view| describe(view, &catalog, self.node.clock.wall())).collect())
+        Ok(join_all(all(&catalog).map(|view| self.describe_stream(view, &catalog))).await)
     }
 
     pub(super) async fn stream(&self, tenant: &TenantId, name: &str) -> Result<model::Stream, AskError> {
         let catalog = self.streams_of(tenant).await?;
-        Ok(describe(existing(&catalog, tenant, name)?, &catalog, self.node.clock.wall()))
+        Ok(self.describe_stream(existing(&catalog, tenant, name)?, &catalog).await)
     }
 
     pub(super) async fn create_stream(
@@ -151,6 +178,47 @@ impl Nodes {
         self.stream(tenant, &choice.name).await
     }
 
+    pub(super) async fn skip_message(
+        &self,
+        tenant: &TenantId,
+        choice: GroupChoice,
+        partition: u8,
+        offset: u64,
+    ) -> Result<model::Stream, AskError> {
+        let (stream, group, _) = self.group(tenant, &choice).await?;
+        self.node.inbox.streams().skip(&stream, &group, partition, offset).await.map_err(not_changed)?;
+        self.stream(tenant, &choice.name).await
+    }
+
+    /// Returns for each group how many unread messages a change would discard.
+    pub(super) async fn unread(
+        &self,
+        tenant: &TenantId,
+        search: UnreadSearch,
+    ) -> Result<Vec<UnreadMessages>, AskError> {
+        let (UnreadSearch { name, before, keep, max_size }, now) = (search, self.node.clock.wall());
+        let catalog = self.services.streams.catalog().await?;
+        let StreamView { stream, groups, .. } = existing(&catalog, tenant, &name)?;
+        let (changes_age, changes_size) = (keep.is_some(), max_size.is_some());
+        let new = Wanted { keep, max_size, ..Wanted::default() }.apply(stream.settings.clone()).map_err(refused)?;
+        let before = match before {
+            Some(_) if changes_age => return Err(refused("`before` and `keep` exclude each other")),
+            Some(time) => Start::parse(&time, now).map_err(refused)?,
+            None if changes_age => Start::At(WallMs(now.0.saturating_sub(new.keep_secs.saturating_mul(1000)))),
+            None => Start::First,
+        };
+        let max_bytes = if changes_size { new.max_bytes } else { u64::MAX };
+        let unread = self.node.inbox.streams().unread(stream.id, before, max_bytes).await;
+        let unread = unread.map_err(|error| AskError::Failed(error.to_string()))?;
+        let describe = |group: &Group| UnreadMessages {
+            group: group.name.clone(),
+            filter: group.filter.as_str().to_owned(),
+            messages: unread.get(group).copied().unwrap_or(0),
+            includes_other_topics: includes_other_topics(stream, group),
+        };
+        Ok(groups.keys().map(describe).collect())
+    }
+
     pub(super) async fn delete_group(&self, tenant: &TenantId, choice: GroupChoice) -> Result<model::Stream, AskError> {
         let (stream, group, workers) = self.group(tenant, &choice).await?;
         if workers > 0 {
@@ -161,30 +229,49 @@ impl Nodes {
     }
 }
 
-/// Returns an alarm for each stream whose retention will soon remove messages that a group has not read.
+/// Returns the subject of an alarm about a stream, and the arguments that name the stream in a command.
+fn names(Stream { tenant, name, .. }: &Stream) -> (String, String) {
+    let tenant = Some(tenant.as_str()).filter(|_| *tenant != TenantId::default());
+    let subject = tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}"));
+    (subject, format!("{}{}", shell(name.as_str()), tenant_option(tenant)))
+}
+
+/// Returns an alarm if retention will soon remove messages that a group has not read.
+fn behind(view: &StreamView, now: WallMs) -> Option<Alarm> {
+    let at_risk: Vec<_> = groups(view, now).filter(StreamGroup::is_at_risk).map(|group| group.name).collect();
+    let (first, (subject, stream)) = (shell(at_risk.first()?), names(&view.stream));
+    let cause = match &at_risk[..] {
+        [one] => format!("retention is about to remove messages that the group {one} has not read"),
+        _ => format!("retention is about to remove messages that the groups {} have not read", list(&at_risk)),
+    };
+    let keep_more = match view.max_bytes() < view.stream.settings.max_bytes {
+        true => "Or raise the tenant's quota TotalPersistentSessionSpaceBytes, which limits the stream".to_owned(),
+        false => format!("Or keep more, with `hermod stream change {stream}` and `--keep` or `--max-size`"),
+    };
+    let to_do = vec![
+        format!("Start its workers, or more of them; `hermod stream show {stream}` shows the lag"),
+        keep_more,
+        format!("If nobody needs the group, run `hermod stream delete {stream} --group {first}`"),
+    ];
+    Some(Condition::StreamGroupBehind.because(cause).of(subject).remedies(to_do))
+}
+
+/// Returns an alarm if a message blocks a group.
+fn blocked(view: &StreamView) -> Option<Alarm> {
+    let (Group { name, .. }, Blocker { failures, partition, offset }) = view.details.blockers.first_key_value()?;
+    let ((subject, stream), times) = (names(&view.stream), count(u64::from(*failures), "time"));
+    let cause = format!("workers of the group {name} have failed {times} at offset {offset} in partition {partition}");
+    let to_do = vec![
+        format!("Check the workers' logs; `hermod stream show {stream}` prints the message"),
+        format!("If they can't process this message, run `hermod stream skip {stream} {}`", shell(name)),
+    ];
+    Some(Condition::StreamGroupBlocked.because(cause).of(subject).remedies(to_do))
+}
+
+/// Returns the alarms of all streams.
 pub(super) fn alarms(node: &Node) -> Vec<Alarm> {
     let (catalog, now) = (node.streams.catalog.load(), node.clock.wall());
-    let finding = |view: &StreamView| {
-        let (stream, at_risk) = (&view.stream, groups(view, now).filter(StreamGroup::is_at_risk));
-        let (names, name): (Vec<_>, _) = (at_risk.map(|group| group.name).collect(), &stream.name);
-        let tenant = Some(stream.tenant.as_str()).filter(|_| stream.tenant != TenantId::default());
-        let (word, option) = (shell(name.as_str()), tenant_option(tenant));
-        let cause = match &names[..] {
-            [one] => format!("retention is about to remove messages that the group {one} has not read"),
-            _ => format!("retention is about to remove messages that the groups {} have not read", list(&names)),
-        };
-        let to_do = vec![
-            format!("Start its workers, or more of them; `hermod stream show {word}{option}` shows the lag"),
-            format!("Or keep more, with `hermod stream change {word}{option}` and `--keep` or `--max-size`"),
-            format!(
-                "If nobody needs the group, run `hermod stream delete {word} --group {}{option}`",
-                shell(names.first()?)
-            ),
-        ];
-        let what = tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}"));
-        Some(Condition::StreamGroupBehind.because(cause).of(what).remedies(to_do))
-    };
-    all(&catalog).filter_map(finding).collect()
+    all(&catalog).flat_map(|view| [blocked(view), behind(view, now)]).flatten().collect()
 }
 
 /// Returns the number of groups whose unread messages retention will soon remove.

@@ -99,7 +99,7 @@ impl StreamService {
     /// Creates a stream. A repetition with the same settings has no further effect.
     pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
         check_name(name).map_err(refused)?;
-        let (settings, catalog) = (wanted.apply(Settings::default()).map_err(refused)?, self.catalog().await?);
+        let (settings, catalog) = (wanted.new_stream().map_err(refused)?, self.catalog().await?);
         match existing(&catalog, tenant, name) {
             Ok(same) if same.stream.settings == settings => return self.define(&same.stream).await,
             Ok(_) => {

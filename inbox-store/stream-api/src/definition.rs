@@ -119,18 +119,26 @@ pub struct Wanted {
 }
 
 impl Wanted {
+    /// Returns the settings of a new stream.
+    ///
+    /// # Errors
+    /// Fails if a value is not allowed, or if there is no topic filter.
+    pub fn new_stream(&self) -> Result<Settings, Invalid> {
+        if self.topics.is_empty() { Err(wrong_filter_count(0)) } else { self.apply(Settings::default()) }
+    }
+
     /// Returns `settings` with these changes.
     ///
     /// # Errors
-    /// Fails if a value is not allowed, or if the result has no topic filter.
+    /// Fails if a value is not allowed.
     pub fn apply(&self, mut settings: Settings) -> Result<Settings, Invalid> {
         if !self.topics.is_empty() {
             settings.filters = self.topics.iter().map(|text| filter(text)).collect::<Result<_, _>>()?;
             settings.filters.sort();
             settings.filters.dedup();
         }
-        if !(1..=FILTERS_MAX).contains(&settings.filters.len()) {
-            return Err(Invalid::new("the number of topic filters", settings.filters.len(), "1 to 32"));
+        if settings.filters.len() > FILTERS_MAX {
+            return Err(wrong_filter_count(settings.filters.len()));
         }
         if let Some(text) = &self.partitions {
             let number = text.parse().ok().filter(|number| [8, 16, 32, PARTITIONS_MAX].contains(number));
@@ -155,6 +163,10 @@ impl Wanted {
         }
         Ok(settings)
     }
+}
+
+fn wrong_filter_count(count: usize) -> Invalid {
+    Invalid::new("the number of topic filters", count, "1 to 32")
 }
 
 fn filter(text: &str) -> Result<TopicFilter, Invalid> {
@@ -292,7 +304,7 @@ mod tests {
             (Wanted { partitions: Some("10".into()), ..wanted() }, "8, 16, 32 or 64"),
             (Wanted { key: Some("topic:0".into()), ..wanted() }, "topic:N"),
         ] {
-            let error = wrong.apply(Settings::default()).unwrap_err().to_string();
+            let error = wrong.new_stream().unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
     }

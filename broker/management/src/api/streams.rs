@@ -8,12 +8,14 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use telemetry::audit;
 
-pub(super) fn routes() -> [Route; 8] {
+pub(super) fn routes() -> [Route; 10] {
     use Role::{Administer, Operate, View};
     [
         Route::new(GET, "/streams", View, "Lists the streams with their groups").ask(ask::Streams),
         Route::new(GET, "/streams/{name}", View, "Shows a stream").ask_with(|OneStream { name }| ask::Stream { name }),
         Route::new(GET, "/streams/{name}/messages", View, "Lists messages of a stream").ask_with(ask::StreamMessages),
+        Route::new(GET, "/streams/{name}/unread", View, "Counts the unread messages that a change would discard")
+            .ask_with(ask::Unread),
         Route::new(POST, "/streams", Administer, "Creates a stream").take(
             async |management, caller, settings: StreamSettings| {
                 let stream = management.ask_here(ask::CreateStream(settings)).await?;
@@ -51,6 +53,20 @@ pub(super) fn routes() -> [Route; 8] {
             audit!(management.gate, &caller, {}, "moved the group {group:?} of the stream {:?} to {to:?}", stream.name);
             Ok(stream)
         }),
+        Route::new(POST, "/streams/{name}/groups/{group}/skip", Operate, "Skips the message that blocks a group").act(
+            async |management, caller, Skip { name, group, filter, partition, offset }| {
+                let choice = GroupChoice { name, group: group.clone(), filter };
+                let stream = management.ask_here(ask::SkipMessage { group: choice, partition, offset }).await?;
+                audit!(
+                    management.gate,
+                    &caller,
+                    {},
+                    "skipped offset {offset} in partition {partition} for the group {group:?} of the stream {:?}",
+                    stream.name
+                );
+                Ok(stream)
+            },
+        ),
         Route::new(DELETE, "/streams/{name}/groups/{group}", Operate, "Deletes a group that has no workers").act(
             async |management, caller, choice: GroupChoice| {
                 let group = choice.group.clone();
@@ -81,4 +97,20 @@ struct Seek {
     filter: Option<String>,
     /// New place: `first`, `now`, a time ago such as `-1h`, or a time such as `2026-12-01T08:00Z`.
     to: String,
+}
+
+/// Message to skip. It must be the group's next one in its partition, like the one in `blockedBy`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Skip {
+    /// Name of the stream.
+    name: String,
+    /// Name of the group.
+    group: String,
+    /// Topic filter of the group. It is needed only if several groups have the name.
+    filter: Option<String>,
+    /// Partition of the message.
+    partition: u8,
+    /// Offset of the message.
+    offset: u64,
 }

@@ -1,7 +1,7 @@
 //! Data types for streams, their groups and their messages.
 
 use super::{Missing, Payload};
-use crate::words::{duration, size};
+use crate::words::{count, duration, size};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,8 @@ pub struct Stream {
     pub keep_seconds: u64,
     /// Size above which the oldest messages are removed.
     pub max_bytes: u64,
+    /// Smaller size that applies instead, because the tenant's storage quota leaves no more; otherwise `null`.
+    pub quota_bytes: Option<u64>,
     /// Number of partitions.
     pub partitions: u8,
     /// Part of a message that chooses its partition.
@@ -69,10 +71,64 @@ pub struct StreamGroup {
     pub waiting: u64,
     /// Age of the oldest waiting message in milliseconds; `null` if none waits.
     pub lag_millis: Option<u64>,
-    /// Number of messages that retention has removed while they waited.
+    /// Number of messages that the group has missed. Retention removed them, an operator skipped them, they expired or
+    /// were too large for a worker, or a worker answered with an error.
     pub lost: u64,
+    /// Whether `waiting`, `lagMillis` and `lost` may include messages that don't match the group's filter.
+    #[serde(default)]
+    pub includes_other_topics: bool,
+    /// Message that blocks the group; `null` if there is none.
+    pub blocked_by: Option<BlockingMessage>,
     /// Part of the retention that the oldest waiting message has used up, by age or by size. At 100, it is removed.
     pub retention_percent: u64,
+}
+
+/// A message at which the workers of a group have failed repeatedly, or stalled.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BlockingMessage {
+    /// Number of connections that have ended while it was their oldest unacknowledged message.
+    pub failures: u32,
+    /// The message, with the first 200 bytes of its payload.
+    pub message: StreamMessage,
+}
+
+/// A change that may discard unread messages. Missing values stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct UnreadSearch {
+    /// Name of the stream.
+    pub name: String,
+    /// Target of a seek: `now`, a time ago such as `-1h`, or a time such as `2026-12-01T08:00Z`. Deleting a stream or
+    /// a group discards as many as `now`.
+    pub before: Option<String>,
+    /// New age at which messages are removed, such as `36h`.
+    pub keep: Option<String>,
+    /// New size above which the oldest messages are removed, such as `500MB`.
+    pub max_size: Option<String>,
+}
+
+/// Messages that a group has not read, and that a change would discard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct UnreadMessages {
+    /// Name of the group.
+    pub group: String,
+    /// Topic filter of the group.
+    pub filter: String,
+    /// Number of the messages.
+    pub messages: u64,
+    /// Whether the number may include messages that don't match the group's filter.
+    pub includes_other_topics: bool,
+}
+
+impl UnreadMessages {
+    /// Describes the messages: `up to 12 messages that the group billing has not read`.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let bound = if self.includes_other_topics { "up to " } else { "" };
+        format!("{bound}{} that the group {} has not read", count(self.messages, "message"), self.group)
+    }
 }
 
 /// A worker of a group.
@@ -91,7 +147,8 @@ impl Stream {
     pub fn fill(&self) -> String {
         let oldest = self.oldest_age_millis.map(|age| format!(", back to {} ago", duration(age / 1000)));
         let restoring = if self.is_restoring { ", being restored" } else { "" };
-        format!("{} of {}{}{restoring}", size(self.bytes), size(self.max_bytes), oldest.unwrap_or_default())
+        let quota = self.quota_bytes.map(|bytes| format!(" (the quota leaves {})", size(bytes))).unwrap_or_default();
+        format!("{} of {}{quota}{}{restoring}", size(self.bytes), size(self.max_bytes), oldest.unwrap_or_default())
     }
 }
 

@@ -5,9 +5,9 @@ use crate::services::errors::refused;
 use base_types::{TenantId, TopicFilter, WallMs};
 use futures_util::future::try_join_all;
 use management::AskError;
-use management::model::{Payload, StreamMessage, StreamPage, StreamSearch};
+use management::model::{BlockingMessage, Payload, StreamMessage, StreamPage, StreamSearch};
 use std::time::Duration;
-use stream_api::{Cursor, Page, Part, Read, Record, Start, Stream};
+use stream_api::{Blocker, Cursor, Group, Page, Part, Read, Record, Start, Stream};
 use tokio::time::Instant;
 
 /// Time after which a request returns what it has found so far.
@@ -15,6 +15,14 @@ const SEARCH_WITHIN: Duration = Duration::from_secs(1);
 /// Size of the messages that are read from a partition at once, and of the payloads on a page.
 const PART_BYTES: usize = 64 << 10;
 const PAGE_BYTES: usize = 4 << 20;
+/// Size of the payload that is shown of a message that blocks a group.
+const BLOCKER_BYTES: usize = 200;
+
+fn describe(partition: u8, Record { offset, time, message }: Record, payload_bytes: usize) -> StreamMessage {
+    let (topic, payload) = (message.topic.as_str().to_owned(), Payload::new(&message.payload, payload_bytes));
+    let publisher = message.publisher.map(|publisher| publisher.as_str().to_owned());
+    StreamMessage { partition, offset, time_millis: time.0, topic, publisher, payload }
+}
 
 /// Progress of a search. As text, it is the end of the search and the offsets, with dots between them.
 struct Search {
@@ -92,16 +100,36 @@ impl Nodes {
             };
             let parts = try_join_all(search.cursors.iter().map(|cursor| self.read_part(stream, read(cursor)))).await?;
             let (taken, is_complete) = search.merge(parts, limit - page.messages.len());
-            for (partition, Record { offset, time, message }) in taken {
-                let (topic, payload) = (message.topic.as_str().to_owned(), Payload::new(&message.payload, shown));
-                let publisher = message.publisher.map(|publisher| publisher.as_str().to_owned());
-                bytes += message.payload.len().min(shown);
-                page.messages.push(StreamMessage { partition, offset, time_millis: time.0, topic, publisher, payload });
+            for (partition, record) in taken {
+                bytes += record.message.payload.len().min(shown);
+                page.messages.push(describe(partition, record, shown));
             }
             if is_complete || page.messages.len() >= limit || bytes >= PAGE_BYTES || began.elapsed() >= SEARCH_WITHIN {
                 return Ok(StreamPage { next: (!is_complete).then(|| search.text()), ..page });
             }
         }
+    }
+
+    /// Reads the message that blocks a group. Returns `None` if it is gone, or its range does not answer.
+    pub(super) async fn blocking_message(
+        &self,
+        stream: &Stream,
+        group: &Group,
+        blocker: Blocker,
+    ) -> Option<BlockingMessage> {
+        let Blocker { failures, partition, offset } = blocker;
+        let read = Read {
+            stream: stream.id,
+            filter: group.filter.clone(),
+            worker: None,
+            start: Start::First,
+            cursors: vec![Cursor { offset: Some(offset), ..Cursor::new(partition) }],
+            max_messages: 1,
+            max_bytes: PART_BYTES,
+            waits: false,
+        };
+        let record = self.read_part(stream, read).await.ok()?.records.pop().filter(|it| it.offset == offset)?;
+        Some(BlockingMessage { failures, message: describe(partition, record, BLOCKER_BYTES) })
     }
 
     async fn read_part(&self, stream: &Stream, read: Read) -> Result<Part, AskError> {
