@@ -3,6 +3,7 @@
 //! Each subscription has a [`Reader`] with its state, and a task (`follow`) that reads the stream for it.
 
 mod follow;
+mod metadata;
 mod reader;
 
 use super::connection::Conn;
@@ -10,19 +11,19 @@ use super::deliver::Frames;
 use super::{Moment, Shard};
 use crate::records::counters;
 use crate::records::events::EventClient;
-use base_types::{Message, QoS, SubscriptionFilter, TopicFilter};
+use base_types::{QoS, SubscriptionFilter, TopicFilter};
 use follow::Follower;
 use management::model::EventKind;
+use metadata::with_place;
 use mqtt_auth::{Permissions, Subscribing};
-use mqtt_codec::{ForwardedBuilder, ForwardedProperty, ReasonCode, Version};
+use mqtt_codec::{ReasonCode, Version};
 use mqtt_session::{Delivery, SubscribeEntry, SubscribeOutcome};
 use reader::Reader;
 use std::cell::{RefCell, RefMut};
-use std::fmt::Write;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
-use stream_api::{Record, Subscription};
+use stream_api::Subscription;
 use tokio::sync::{Notify, oneshot};
 use tracing::info;
 
@@ -128,20 +129,6 @@ fn denial(permissions: &Permissions, subscription: &Subscription, entry: &Subscr
         Subscribing::Allowed { check_each } if !check_each || subscription.group.is_none() => None,
         _ => Some("the access rules deny topics that match the filter, and a worker must get all of them".to_owned()),
     }
-}
-
-/// Adds the place of a message in its stream to its user properties. `text` is a buffer.
-fn with_place(partition: u8, Record { offset, time, message }: Record, text: &mut String) -> Message {
-    let publisher = message.publisher.as_ref().map(|publisher| publisher.as_str());
-    let mut properties = ForwardedBuilder::after(&message.properties, 80 + publisher.map_or(0, str::len));
-    // Neither writing to a string nor a property with at most 65,535 bytes can fail.
-    for (name, number) in [("partition", partition.into()), ("offset", offset), ("time", time.0)] {
-        text.clear();
-        let _ = write!(text, "{number}");
-        let _ = properties.push(ForwardedProperty::UserProperty(name, text));
-    }
-    let _ = properties.push(ForwardedProperty::UserProperty("publisher", publisher.unwrap_or_default()));
-    Message { properties: properties.build(), ..message }
 }
 
 impl Shard {
