@@ -388,7 +388,10 @@ fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Res
     insist(&cluster, 0, "recover --yes")?;
     wait_until("the node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))?;
     publish(cluster.mqtt(0), 5..8)?;
-    received.until(&mut [&mut survivor], 0..8)
+    // The node disconnects its workers if the recovery takes longer than 5 s.
+    received
+        .until(&mut [&mut survivor], 0..8)
+        .or_else(|_| received.until(&mut [&mut subscriber(cluster.mqtt(0), &clean("survivor"), GROUP)?], 0..8))
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Task of one subscription to a stream. It reads pages for the [`Reader`], commits its positions, and leaves the group
 //! in the end, even if the connection is gone by then.
 
-use super::reader::{COMMIT_EVERY, PAGE_BYTES, PAGE_MESSAGES, Reader, STALLED_AFTER};
+use super::reader::{COMMIT_EVERY, Committed, PAGE_BYTES, PAGE_MESSAGES, Reader, STALLED_AFTER};
 use super::{Refused, Shared};
 use crate::delivery::live::SessionRef;
 use crate::delivery::streams::LocalWorker;
@@ -11,14 +11,15 @@ use base_types::{ClientKey, WallMs};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use inbox_api::WillFate;
+use inbox_api::{DEFERRED_SECS, WillFate};
 use inbox_store::{StreamError, Streams};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeOutcome};
 use std::cell::RefMut;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use stream_api::{Cursor, Group, Page, Part, Read, Refusal, Start, Stream, Worker, WorkerId};
+use stream_api::{Cursor, Group, Page, Part, Progress, Read, Refusal, Start, Stream, Worker, WorkerId};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -27,6 +28,8 @@ use tracing::{debug, warn};
 const OPENS_WITHIN: Duration = Duration::from_secs(3);
 /// Time between two searches for a stream that does not exist.
 const FIND_EVERY: Duration = Duration::from_secs(2);
+/// Time between two checks that the node of a worker reaches the cluster.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// Pause after a read that has failed.
 const READ_AGAIN: Duration = Duration::from_millis(200);
 
@@ -135,6 +138,7 @@ impl Follower {
     async fn follow(&self, opened: &Opened) {
         let (mut reads, mut commits) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (is_worker, mut ranges, mut is_spread) = (opened.worker.is_some(), Vec::new(), None);
+        let mut cut_off = pin!(self.until_cut_off(&opened.stream));
         loop {
             if is_spread != Some(self.shard.node.inbox.is_spread()) {
                 is_spread = Some(self.shard.node.inbox.is_spread());
@@ -142,31 +146,41 @@ impl Follower {
             }
             let now = self.now();
             if is_worker && self.reader().is_stalled(now) {
-                self.disconnect();
+                self.disconnect_stalled();
             }
-            let needs_timer = {
+            let (needs_timer, is_working) = {
                 let mut reader = self.reader();
                 if reader.is_finished(now) {
                     return;
                 }
-                if let Some((group, worker)) = &opened.worker {
-                    commits.extend(reader.begin_commits(&ranges, now).into_iter().map(async |progress| {
-                        let (worker, report) = ((group, *worker), self.reader().report(&progress));
-                        let stored = self.streams().report(&opened.stream, worker, (&progress, &report), false).await;
-                        self.reader().end_commit(&progress, stored.is_ok(), self.now());
-                    }));
+                if is_worker {
+                    reader.pause_unconfirmed(self.shard.node.confirmation.timeout(), now);
+                    commits.extend(reader.begin_commits(&ranges, now).into_iter().map(|it| self.commit(opened, it)));
                 }
                 let (has_room, due) = (reader.has_room(), reader.begin_reads(&ranges, is_worker, now));
                 reads.extend(due.into_iter().map(|cursors| self.read(opened, cursors, has_room)));
-                reader.needs_timer(is_worker)
+                (reader.needs_timer(is_worker), is_worker && !reader.is_stopped())
             };
             tokio::select! {
                 Some(exists) = reads.next() => if !exists { return },
                 Some(()) = commits.next() => {}
                 () = self.shared.wake.notified() => {}
                 () = sleep(COMMIT_EVERY), if needs_timer => {}
+                () = &mut cut_off, if is_working => self.disconnect_cut_off(),
             }
         }
+    }
+
+    /// Stores a worker's positions in one range.
+    async fn commit(&self, Opened { stream, worker }: &Opened, progress: Vec<Progress>) {
+        let Some((group, worker)) = worker else { return };
+        let report = self.reader().report(&progress);
+        let outcome = match self.streams().report(stream, (group, *worker), (&progress, &report), false).await {
+            Ok(()) => Committed::Stored,
+            Err(StreamError::Refused(_)) => Committed::Refused,
+            Err(StreamError::Store(_)) => Committed::Unanswered,
+        };
+        self.reader().end_commit(&progress, outcome, self.now());
     }
 
     /// Reads partitions of one range, and lets the connection send the messages. Returns whether the stream exists.
@@ -203,9 +217,22 @@ impl Follower {
         true
     }
 
+    /// Waits until this node reaches the leader of no range.
+    async fn until_cut_off(&self, stream: &Stream) {
+        sleep(PROBE_EVERY).await;
+        while self.streams().find(&stream.tenant, &stream.name).await.is_ok() {
+            sleep(PROBE_EVERY).await;
+        }
+    }
+
+    /// Disconnects a worker that would get no new messages here, so that it tries another node.
+    fn disconnect_cut_off(&self) {
+        let why = "this node reaches no leader of the session store; `hermod status` shows the cause";
+        self.disconnect(why, ReasonCode::ServerBusy, WillFate::Defer { secs: DEFERRED_SECS });
+    }
+
     /// Disconnects a worker that does not acknowledge, so that others get its partitions.
-    fn disconnect(&self) {
-        let (client, stream) = (&self.client.client, &self.shared.subscription.stream);
+    fn disconnect_stalled(&self) {
         let seconds = STALLED_AFTER.as_secs();
         let why = match self.reader().oldest_sent() {
             Some((partition, offset)) => format!(
@@ -217,10 +244,14 @@ impl Follower {
                  acknowledges the messages of its other subscriptions"
             ),
         };
+        self.disconnect(&why, ReasonCode::ImplementationSpecificError, WillFate::Publish);
+    }
+
+    fn disconnect(&self, why: &str, reason: ReasonCode, will: WillFate) {
+        let (client, stream) = (&self.client.client, &self.shared.subscription.stream);
         warn!(%client, stream, "disconnected the worker {:?} of the stream {stream}, because {why}", client.as_str());
         self.reader().stop(false, self.now());
-        let reason = ReasonCode::ImplementationSpecificError;
-        self.shard.dispatch(self.me, Event::Disconnect { reason, will: WillFate::Publish });
+        self.shard.dispatch(self.me, Event::Disconnect { reason, will });
     }
 
     /// Commits the last positions of a worker, and removes it from its group.

@@ -57,6 +57,25 @@ struct Partition {
     is_released: bool,
     /// Offsets of the skipped messages that the stored position has not passed.
     skipped: Vec<Range<u64>>,
+    /// Time since which commits have had no answer.
+    unconfirmed_since: Option<Instant>,
+    /// Whether that has lasted so long that another worker may have the partition.
+    is_paused: bool,
+}
+
+impl Partition {
+    fn may_read(&self) -> bool {
+        !self.is_released && !self.is_paused
+    }
+}
+
+/// Outcome of a commit of positions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Committed {
+    Stored,
+    /// The range does not have the stream.
+    Refused,
+    Unanswered,
 }
 
 impl Reader {
@@ -72,6 +91,8 @@ impl Reader {
             ends_at: None,
             is_released: false,
             skipped: Vec::new(),
+            unconfirmed_since: None,
+            is_paused: false,
         };
         let (first, ends_at) = (self.first + self.sent.len() as u64, self.ends_at);
         *self = Self { partitions: (0..partitions).map(new).collect(), first, ends_at, ..Self::default() };
@@ -85,7 +106,8 @@ impl Reader {
     pub(super) fn needs_timer(&self, is_worker: bool) -> bool {
         let is_behind =
             |it: &Partition| it.cursor.hold.is_some_and(|hold| hold.is_ending || it.committed != it.cursor.offset);
-        self.ends_at.is_some() || is_worker && (self.oldest_since.is_some() || self.partitions.iter().any(is_behind))
+        let has_work = |it: &Partition| is_behind(it) || it.unconfirmed_since.is_some();
+        self.ends_at.is_some() || is_worker && (self.oldest_since.is_some() || self.partitions.iter().any(has_work))
     }
 
     /// Begins the reads that are due, and returns their cursors: a list for each range, with the oldest messages first.
@@ -94,7 +116,7 @@ impl Reader {
         let (has_room, mut reads) = (self.has_room(), BTreeMap::<_, Vec<_>>::new());
         for (partition, range) in self.partitions.iter_mut().zip(ranges).filter(|_| self.ends_at.is_none()) {
             let is_due = has_room || is_worker && now >= partition.read_at + LOOK_EVERY;
-            if is_due && partition.reading.is_none() && !partition.is_released {
+            if is_due && partition.reading.is_none() && partition.may_read() {
                 (partition.reading, partition.read_at) = (Some(partition.cursor), now);
                 reads.entry(range).or_default().push(partition.cursor);
             }
@@ -108,8 +130,8 @@ impl Reader {
         for Part { records, cursor, .. } in parts {
             let number = cursor.partition;
             let Some(partition) = self.partitions.get_mut(usize::from(number)) else { continue };
-            // The partition was given up, or the subscription has ended, while the read was under way.
-            if partition.reading != Some(partition.cursor) || partition.is_released || self.ends_at.is_some() {
+            // The partition was given up or paused, or the subscription has ended, while the read was under way.
+            if partition.reading != Some(partition.cursor) || !partition.may_read() || self.ends_at.is_some() {
                 continue;
             }
             let is_ending = cursor.hold.is_some_and(|hold| hold.is_ending);
@@ -138,6 +160,7 @@ impl Reader {
         let partition = &mut self.partitions[usize::from(cursor.partition)];
         (partition.cursor, partition.committed, partition.skipped) = (cursor, cursor.offset, Vec::new());
         partition.ends_at = cursor.hold.is_some_and(|hold| hold.is_ending).then_some(now);
+        partition.unconfirmed_since = None;
     }
 
     /// Removes the waiting messages of a partition, and moves its cursor back to the first of them.
@@ -240,7 +263,11 @@ impl Reader {
                 continue;
             }
             partition.committed_at = now;
-            if progress.releases || progress.cursor.offset != partition.committed {
+            if progress.releases
+                || progress.cursor.offset != partition.committed
+                || partition.unconfirmed_since.is_some()
+            {
+                partition.unconfirmed_since.get_or_insert(now);
                 (partition.is_committing, partition.is_released) = (true, progress.releases);
                 commits.entry(ranges.get(index)).or_default().push(progress);
             }
@@ -248,10 +275,27 @@ impl Reader {
         commits.into_values().collect()
     }
 
-    pub(super) fn end_commit(&mut self, sent: &[Progress], is_stored: bool, now: Instant) {
+    /// Stops sending from the partitions whose commits have had no answer for `limit`, until they get one. This node
+    /// may be cut off, and its replica would not show that another worker has taken over.
+    pub(super) fn pause_unconfirmed(&mut self, limit: Duration, now: Instant) {
+        for index in 0..self.partitions.len() {
+            let partition = &mut self.partitions[index];
+            if !partition.is_paused && partition.unconfirmed_since.is_some_and(|since| now >= since + limit) {
+                partition.is_paused = true;
+                self.put_back(index as u8);
+                self.tidy(now);
+            }
+        }
+    }
+
+    pub(super) fn end_commit(&mut self, sent: &[Progress], outcome: Committed, now: Instant) {
+        let is_stored = outcome == Committed::Stored;
         for Progress { cursor, releases } in sent {
             let partition = &mut self.partitions[usize::from(cursor.partition)];
             (partition.is_committing, partition.is_released) = (false, false);
+            if outcome != Committed::Unanswered {
+                (partition.unconfirmed_since, partition.is_paused) = (None, false);
+            }
             if is_stored && *releases {
                 self.forget(Cursor::new(cursor.partition), now);
             } else if is_stored && cursor.continues(&partition.cursor) {
@@ -381,6 +425,25 @@ mod tests {
         assert!(reader.is_stalled(later));
         reader.acknowledge(0, later);
         assert!(!reader.is_stalled(later));
+    }
+
+    #[test]
+    fn nothing_is_sent_or_read_from_a_partition_while_its_commits_get_no_answer() {
+        let (now, limit) = (Instant::now(), Duration::from_secs(1));
+        let (mut reader, began) = (worker(now), now + COMMIT_EVERY);
+        reader.acknowledge(0, now);
+        let commit = reader.begin_commits(&[0], began).concat();
+        reader.pause_unconfirmed(limit, began + limit / 2);
+        assert!(reader.can_send());
+
+        let later = began + limit;
+        reader.pause_unconfirmed(limit, later);
+        reader.end_commit(&commit, Committed::Unanswered, later);
+        assert!(!reader.can_send() && reader.begin_reads(&[0], true, later).is_empty());
+
+        let commit = reader.begin_commits(&[0], later).concat();
+        reader.end_commit(&commit, Committed::Stored, later);
+        assert_eq!(reader.begin_reads(&[0], true, later)[0][0].offset, Some(13));
     }
 
     #[test]
