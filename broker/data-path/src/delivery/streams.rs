@@ -3,15 +3,19 @@
 use crate::delivery::node::Node;
 use crate::records::counters;
 use arc_swap::ArcSwap;
-use base_types::{Message, QoS, TenantId};
+use base_types::{ClientKey, Message, QoS, TenantId};
 use dist_worker::api::StreamMatch;
 use inbox_api::InboxReceiver;
 use inbox_store::Catalog;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use stream_api::WorkerId;
+
+/// Maximum number of counters in [`KnownStreams::connections`].
+const COUNTERS: u64 = 4096;
 
 /// Knowledge of a node about streams.
 #[derive(Debug, Default)]
@@ -21,11 +25,19 @@ pub struct KnownStreams {
     /// Numbers of the workers on this node.
     workers: Mutex<BTreeSet<u64>>,
     next_worker: AtomicU64,
+    /// Number of the connections that have read streams, by a hash of their client.
+    connections: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl KnownStreams {
     pub fn has_worker(&self, number: u64) -> bool {
         self.workers.lock().contains(&number)
+    }
+
+    /// Returns a number that grows with each connection of a client to this node. Other clients rarely change it.
+    pub(crate) fn count_connection(&self, client: &ClientKey) -> u64 {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(client);
+        *self.connections.lock().entry(hash % COUNTERS).and_modify(|count| *count += 1).or_default()
     }
 }
 

@@ -143,7 +143,12 @@ impl Shard {
                 return opening;
             }
         };
-        conn.session.begin_streams(conn.attachment.order.number);
+        if !conn.reads_streams() {
+            // Only a persistent session counts its connections.
+            let stored = conn.session.has_inbox().then_some(conn.attachment.order.number);
+            let count = stored.unwrap_or_else(|| self.node.streams.count_connection(&client));
+            conn.session.begin_streams((wall.0 << 3) | (count & 7));
+        }
         let shared = Rc::new(Shared { subscription, reader: RefCell::default(), wake: Notify::new() });
         let readings = &mut conn.rare().streams;
         readings.denied.retain(|denied| denied.filter != entry.filter);
@@ -158,7 +163,10 @@ impl Shard {
         self.spawn_for(me, async move {
             Follower { shard: Rc::clone(&shard), me, client, shared, since: wall }.run(outcome).await;
             if let Some(conn) = shard.find(me) {
-                conn.borrow_mut().rare().streams.all.retain(|reading| reading.number != number);
+                let mut conn_ref = conn.borrow_mut();
+                conn_ref.rare().streams.all.retain(|reading| reading.number != number);
+                shard.reserve_room(&mut conn_ref, shard.moment());
+                shard.mark_dirty(&conn, &mut conn_ref);
             }
         });
         opening
@@ -269,6 +277,18 @@ impl Shard {
             .filter(|it| !it.is_paused)
             .for_each(|reading| self.send_stream(conn, at, reading, &permissions));
         conn.rare().streams.all = readings;
+        self.reserve_room(conn, at);
+    }
+
+    /// Keeps other subscriptions from taking all room within the Receive Maximum while messages from streams wait.
+    fn reserve_room(self: &Rc<Self>, conn: &mut Conn, at: Moment) {
+        let are_waiting =
+            conn.rare().streams.all.iter().any(|it| !it.is_paused && it.shared.reader.borrow().can_send());
+        let mut actions = Vec::new();
+        conn.session.reserve_for_streams(are_waiting, at.wall, &mut actions);
+        if !actions.is_empty() {
+            self.perform(conn, at, &mut actions, &mut Vec::new(), &mut Frames::new(1));
+        }
     }
 
     fn send_stream(self: &Rc<Self>, conn: &mut Conn, at: Moment, reading: &Reading, permissions: &Permissions) {

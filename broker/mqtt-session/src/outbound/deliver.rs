@@ -80,7 +80,7 @@ impl Session {
     }
 
     /// Sends waiting messages until too many are unacknowledged.
-    fn pump(&mut self, wall: WallMs, out: &mut Vec<Action>) {
+    pub(super) fn pump(&mut self, wall: WallMs, out: &mut Vec<Action>) {
         match self.inbox.take() {
             None => self.pump_queue(wall, out),
             Some(mut inbox) => {

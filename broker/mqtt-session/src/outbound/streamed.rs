@@ -17,6 +17,8 @@ const SPAN: u16 = 32_768;
 /// Consecutive connections of a client take identifiers with different remainders of this number. So a PUBACK that the
 /// client owes to an earlier connection acknowledges no message of this one.
 const LANES: u16 = 8;
+/// Odd multiplier that puts close numbers far apart: [`SPAN`] divided by the golden ratio.
+const SCATTER: u16 = 20_251;
 const IN_FLIGHT_MAX: usize = (SPAN / LANES / 2) as usize;
 
 /// Messages from streams that are not acknowledged.
@@ -27,21 +29,23 @@ pub(crate) struct Streamed {
     last: u16,
     /// Ticket of the broker for each message.
     tickets: HashMap<PacketId, u64>,
+    /// Whether the next free place within the Receive Maximum belongs to a stream.
+    has_reservation: bool,
 }
 
 impl Streamed {
     /// Returns whether the window may send the message with this sequence number.
     pub(super) fn admits(&self, window: &Window, seq: u64) -> bool {
-        self.has_room(window) && !self.tickets.contains_key(&packet_id_of(seq))
+        self.room(window) > usize::from(self.has_reservation) && !self.tickets.contains_key(&packet_id_of(seq))
     }
 
-    fn has_room(&self, window: &Window) -> bool {
-        self.tickets.len() + usize::from(window.in_flight()) < usize::from(window.limit())
+    fn room(&self, window: &Window) -> usize {
+        usize::from(window.limit()).saturating_sub(self.tickets.len() + usize::from(window.in_flight()))
     }
 
     /// Moves `last` to a free identifier, and returns it.
     fn free_id(&mut self, window: &Window) -> Option<PacketId> {
-        if !self.has_room(window) || self.tickets.len() >= IN_FLIGHT_MAX {
+        if self.room(window) == 0 || self.tickets.len() >= IN_FLIGHT_MAX {
             return None;
         }
         (0..SPAN).find_map(|_| {
@@ -60,10 +64,23 @@ impl Streamed {
 }
 
 impl Session {
-    /// Prepares the session for messages from streams. `connection` counts the connections to a stored session.
+    /// Prepares the session for messages from streams. The lowest three bits of `connection` count the connections of
+    /// the client. The others choose the first identifier, which tells connections apart if that count fails.
     pub fn begin_streams(&mut self, connection: u64) {
         let lane = (connection % u64::from(LANES)) as u16;
-        self.streamed.get_or_insert_with(|| Box::new(Streamed { lane, last: 0, tickets: HashMap::new() }));
+        let last = ((connection / u64::from(LANES)) as u16).wrapping_mul(SCATTER) % SPAN;
+        let new = || Box::new(Streamed { lane, last, tickets: HashMap::new(), has_reservation: false });
+        self.streamed.get_or_insert_with(new);
+    }
+
+    /// Records whether messages from streams wait for room. If so, they get up to half of the Receive Maximum, so that
+    /// busy subscriptions can't starve them. Call it again after each acknowledgement.
+    pub fn reserve_for_streams(&mut self, are_waiting: bool, wall: WallMs, out: &mut Vec<Action>) {
+        let Some(streamed) = &mut self.streamed else { return };
+        let is_due = are_waiting && streamed.tickets.len() < usize::from(self.window.in_flight());
+        if std::mem::replace(&mut streamed.has_reservation, is_due) && !is_due && self.is_connected() {
+            self.pump(wall, out);
+        }
     }
 
     /// Returns whether [`Session::stream`] can send a message with this QoS now.

@@ -2,7 +2,7 @@
 
 use crate::rig::*;
 use base_types::QoS;
-use mqtt_codec::{Packet, Version};
+use mqtt_codec::{Ack, Packet, ReasonCode, Version};
 use mqtt_session::{Action, Event, Settings};
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -54,4 +54,29 @@ fn they_share_the_receive_maximum_with_the_other_messages() {
     let id = stream(&mut rig, 1).unwrap();
     assert_eq!((stream(&mut rig, 2), live(&mut rig)), (None, 0));
     assert_eq!(delivered(&rig.packet(Packet::PubAck(ack(id)))).len(), 1, "the waiting message gets the free place");
+}
+
+#[test]
+fn a_busy_subscription_leaves_them_half_of_the_receive_maximum() {
+    let four = |connect: &mut mqtt_codec::Connect| connect.properties.receive_maximum = NonZeroU16::new(4);
+    let mut rig = Rig::transient_with(Version::V5, Settings::default(), four);
+    rig.session.begin_streams(0);
+    let mut out: Vec<_> = (0..20).flat_map(|_| rig.event(Event::Deliver(delivery(QoS::AtLeastOnce, "live")))).collect();
+    let mut streamed = 0;
+    for oldest in 0..10 {
+        rig.session.reserve_for_streams(true, rig.wall, &mut out);
+        let id = delivered(&out)[oldest].1.unwrap();
+        out.extend(rig.packet(Packet::PubAck(ack(id))));
+        streamed += u64::from(stream(&mut rig, streamed).is_some());
+    }
+    assert_eq!((streamed, delivered(&out).len()), (2, 12));
+}
+
+#[test]
+fn a_puback_with_an_error_is_told_apart() {
+    let mut rig = Rig::persistent(Version::V5, fresh_inbox());
+    rig.session.begin_streams(1);
+    let id = stream(&mut rig, 7).unwrap();
+    let out = rig.packet(Packet::PubAck(Ack { reason_code: ReasonCode::UnspecifiedError, ..ack(id) }));
+    assert!(matches!(out[..], [Action::Rejected(7), ..]), "{out:?}");
 }
