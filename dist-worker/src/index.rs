@@ -25,6 +25,8 @@ pub struct RouteIndex {
     state: ShardedLock<State>,
     /// Number of topic filters in `state`, readable without its lock.
     filters: AtomicUsize,
+    /// Size up to which each stream takes a message, readable without the lock.
+    least_room: AtomicU64,
     /// Number of all replicated routes, including those that `state` leaves out.
     routes: AtomicUsize,
     /// Number of routes to each process of a node.
@@ -71,6 +73,7 @@ impl RouteIndex {
             own,
             state: ShardedLock::default(),
             filters: AtomicUsize::new(0),
+            least_room: AtomicU64::new(u64::MAX),
             routes: AtomicUsize::new(0),
             runs: Mutex::default(),
             leads: AtomicBool::new(false),
@@ -116,6 +119,11 @@ impl RouteIndex {
         self.state.read().unwrap_or_else(PoisonError::into_inner).streams.values().cloned().collect()
     }
 
+    #[inline]
+    pub(crate) fn least_room(&self) -> u64 {
+        self.least_room.load(Ordering::Acquire)
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.leads.load(Ordering::Acquire)
     }
@@ -157,6 +165,9 @@ impl RouteIndex {
                 }
             }
             self.filters.store(state.filters, Ordering::Release);
+            if std::mem::take(&mut state.streams_changed) {
+                self.least_room.store(state.least_room(), Ordering::Release);
+            }
         }
         self.set_counts(routes, runs);
     }
@@ -173,6 +184,7 @@ impl RouteIndex {
         let old = {
             let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
             self.filters.store(new.filters, Ordering::Release);
+            self.least_room.store(new.least_room(), Ordering::Release);
             std::mem::replace(&mut *state, new)
         };
         // Free the old index only after the lock is released, so that readers don't wait for it.
@@ -195,6 +207,8 @@ pub(crate) struct State {
     filters: usize,
     /// Routes to streams, by tenant, filter and name.
     streams: BTreeMap<(TenantId, TopicFilter, String), Route>,
+    /// Whether `streams` has changed since [`RouteIndex::least_room`] was computed.
+    streams_changed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -204,6 +218,11 @@ struct Tenant {
 }
 
 impl State {
+    fn least_room(&self) -> u64 {
+        let room = |route: &Route| if let Receiver::Stream(stream) = &route.receiver { stream.room } else { None };
+        self.streams.values().filter_map(room).min().unwrap_or(u64::MAX)
+    }
+
     /// Adds a route to the index. If the client already has a route from this filter, replaces its subscription options
     /// and the number of its session.
     pub(crate) fn add(&mut self, route: &Route, own: NodeRun) {
@@ -213,6 +232,7 @@ impl State {
         if let Some(key) = stream_key(route) {
             let (tenant, filter, receiver) = (key.0.clone(), route.filter.detached(), route.receiver.clone());
             self.streams.insert(key, Route { tenant, filter, receiver });
+            self.streams_changed = true;
         }
         let tenant = match self.tenants.get_mut(&route.tenant) {
             Some(tenant) => tenant,
@@ -231,6 +251,7 @@ impl State {
         }
         if let Some(key) = stream_key(route) {
             self.streams.remove(&key);
+            self.streams_changed = true;
         }
         let Some(tenant) = self.tenants.get_mut(&route.tenant) else { return };
         let filter = route.filter.topic_filter();

@@ -32,7 +32,7 @@ const PLAIN: u8 = 1;
 /// Value format of a route to a persistent session. Its fields are the number of the session (8 bytes), the number of
 /// the connection that set the route (8 bytes), and the subscription options.
 const OWNED: u8 = 2;
-/// Value format of a route to a stream: a [`StreamRoute`](stream_api::StreamRoute).
+/// Value format of a route to a stream: a [`StreamRoute`](stream_api::StreamRoute), extended by its `room`.
 const TO_STREAM: u8 = 3;
 
 /// Appends the key of a route, which identifies it.
@@ -74,7 +74,7 @@ pub(crate) fn encode_value(route: &Route, out: &mut impl BufMut) {
             out.put_u64(*attach);
             options.encode_to(out);
         }
-        Receiver::Stream(stream) => out.put_slice(&stream_api::encode(stream, vec![TO_STREAM])),
+        Receiver::Stream(stream) => out.put_slice(&stream_api::encode_with(stream, &stream.room, vec![TO_STREAM])),
     }
 }
 
@@ -112,7 +112,9 @@ pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<Route, WireError> {
             options: SubscriptionOptions::decode(&mut value)?,
         },
         STREAM => {
-            return Ok(Route { tenant, filter, receiver: Receiver::Stream(stream_api::decode(&value.rest())?) });
+            let (stream, room) = stream_api::decode_with(&value.rest())?;
+            let receiver = Receiver::Stream(Box::new(stream_api::StreamRoute { room, ..stream }));
+            return Ok(Route { tenant, filter, receiver });
         }
         other => return Err(WireError::Invalid { what: "the kind of a route's receiver", value: u64::from(other) }),
     };

@@ -1,16 +1,17 @@
 //! Access of a node to the replicated subscription routes: proposes changes to their Raft group, and finds the
 //! receivers of a topic in the node's index.
 
-use crate::api::{DistError, DistListener, InboxLives, Matches, Receiver, Route};
+use crate::api::{DistError, DistListener, InboxLives, Matches, Receiver, Route, StreamMatch};
 use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
-use base_types::{Incarnation, NodeId, NodeRun, TenantId, TopicName};
+use base_types::{Incarnation, Message, NodeId, NodeRun, TenantId, TopicName};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
+use stream_api::{Stream, stored_size};
 use tokio::time::{Instant, sleep_until};
 
 /// Subscription routes as the broker on a node uses them: changes go through a Raft group, and the receivers of a topic
@@ -30,6 +31,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(200);
 const COMMANDS_AT_ONCE: usize = 16;
 /// Maximum number of stored routes that one read visits while it looks for routes to remove.
 const PAGE: usize = 1024;
+/// First format version of the Raft log in which the route to a stream says which messages the stream can store.
+const ROOM_FORMAT: u32 = 5;
 
 impl DistWorker {
     /// Creates the access to the Raft group `range`, whose state machine updates `index` on this node.
@@ -276,6 +279,25 @@ impl DistWorker {
     /// microsecond when little matches.
     pub fn matches(&self, tenant: &TenantId, topic: &TopicName, into: &mut Matches) {
         self.index.matches(tenant, topic, into);
+    }
+
+    /// Returns the routes that a stream needs, in the newest form that all nodes can read.
+    pub fn routes_of(&self, stream: &Stream) -> Vec<Route> {
+        match self.range.may_write(ROOM_FORMAT) {
+            true => Route::with_room(stream).collect(),
+            false => Route::of_stream(stream).collect(),
+        }
+    }
+
+    /// Returns a stream that matches a message, but can't store it. Usually needs no lookup.
+    #[inline]
+    pub fn refusing_stream(&self, tenant: &TenantId, message: &Message) -> Option<Arc<StreamMatch>> {
+        if stored_size(message) <= self.index.least_room() {
+            return None;
+        }
+        let mut matches = Matches::default();
+        self.matches(tenant, &message.topic, &mut matches);
+        matches.streams.into_iter().find(|stream| !stream.takes(message))
     }
 
     /// Returns all routes to streams. Reads only local memory.

@@ -17,6 +17,7 @@ const NOT_OWNER: u8 = 2;
 const NOT_UNDERSTOOD: u8 = 3;
 const SUPERSEDED: u8 = 4;
 const MOVING: u8 = 5;
+const NO_PARTITION: u8 = 6;
 
 pub(crate) const fn done() -> Bytes {
     Bytes::from_static(&[OK])
@@ -41,6 +42,11 @@ pub(crate) const fn moving() -> Bytes {
 
 pub(crate) fn is_moving(reply: &Bytes) -> bool {
     reply[..] == [MOVING]
+}
+
+/// Encodes the refusal of a message, because the range lacks a stream that must store it.
+pub(crate) const fn no_partition() -> Bytes {
+    Bytes::from_static(&[NO_PARTITION])
 }
 
 pub(crate) const fn not_understood() -> Bytes {
@@ -194,6 +200,9 @@ fn body(reply: Bytes) -> Result<Reader, AttachError> {
         Ok(NOT_OWNER) => Err(AttachError::NotOwner),
         Ok(SUPERSEDED) => Err(AttachError::Superseded),
         Ok(MOVING) => Err(InboxError::Moving.into()),
+        Ok(NO_PARTITION) => {
+            Err(InboxError::Unavailable { cause: "a stream for this topic is being created or repaired".into() }.into())
+        }
         Ok(NOT_UNDERSTOOD) => {
             Err(InboxError::Unavailable { cause: "the replicas can't decode the command".into() }.into())
         }

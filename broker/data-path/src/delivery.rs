@@ -27,7 +27,7 @@ pub(crate) mod routing;
 #[cfg(test)]
 mod spread_test;
 pub mod store_events;
-pub(crate) mod streams;
+pub mod streams;
 mod sys;
 pub mod tasks;
 pub(crate) mod wills;

@@ -320,6 +320,9 @@ conditions! {
     StreamGroupBlocked "stream_group_blocked" =>
         row("streams", Warning, Clients, "the workers of a group keep failing at the same message")
         .remedy(SEE_NAMES);
+    StreamRestoring "stream_restoring" =>
+        row("streams", Warning, Clients, "a stream is being restored, so messages on its topics are refused")
+        .remedy(SEE_NAMES);
     ChangesPending "changes_pending" =>
         row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
         .remedy("They are committed once there is a quorum. If their node is lost before that, repeat them");

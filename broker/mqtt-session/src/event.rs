@@ -1,6 +1,6 @@
 //! Events that the broker passes to an MQTT session.
 
-use crate::OpId;
+use crate::{OpId, Retry};
 use base_types::{ClientId, Message, QoS};
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -132,6 +132,10 @@ pub enum PublishOutcome {
     DiskIsFull,
     /// The tenant has no room for the message now. Like [`Self::DiskIsFull`], with another reason string.
     TenantIsFull,
+    /// A stream for the topic can't store the message, and nobody gets it. With [`Retry::Later`], the stream is being
+    /// restored, which acts like [`Self::DiskIsFull`]. With [`Retry::Never`], the message is larger than the stream. A
+    /// 5.0 client then gets an error, and an older one is disconnected.
+    RefusedByStream(Retry),
     /// The authorization service has not decided whether the client may publish the message. Like [`Self::Refused`]
     /// with [`ReasonCode::NotAuthorized`], but a 5.0 client is advised to retry. An older bridge is disconnected, so
     /// that it keeps the message.

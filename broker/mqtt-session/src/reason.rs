@@ -140,6 +140,13 @@ pub const DISK_IS_FULL: &str = "a disk of the broker is full: send the message a
 pub(crate) const TENANT_IS_FULL: &str =
     "the tenant has used up its storage, or a disk of the broker is full: send the message again later";
 
+/// Reason string for a message whose stream is being restored. It ends with [`DISK_IS_FULL`] too.
+pub(crate) const STREAM_IS_RESTORING: &str =
+    "a stream for this topic is being restored, or a disk of the broker is full: send the message again later";
+
+/// Reason string for a message that no retention can make room for.
+pub(crate) const LARGER_THAN_STREAM: &str = "the message is larger than the size limit of a stream for its topic";
+
 /// State of the acknowledgement for a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckState {
@@ -151,6 +158,8 @@ pub(crate) enum AckState {
     NobodyGetsIt(Retry),
     /// The same with the reason [`TENANT_IS_FULL`].
     TenantIsFull,
+    /// The same with the reason [`STREAM_IS_RESTORING`] or [`LARGER_THAN_STREAM`].
+    RefusedByStream(Retry),
     /// The client gets a PUBACK or PUBREC with the code Not authorized and the reason [`UNDECIDED`].
     Undecided,
     /// The client gets no acknowledgement for the PUBLISH.
@@ -169,7 +178,8 @@ pub(crate) fn published(is_v5: bool, outcome: PublishOutcome) -> AckState {
         (PublishOutcome::Undecided, true) => AckState::Undecided,
         (PublishOutcome::Refused(reason) | PublishOutcome::Failed(reason), true) => AckState::Ack(in_pub_ack(reason)),
         (PublishOutcome::Refused(_), false) => AckState::Ack(ReasonCode::Success),
-        (PublishOutcome::Undecided, false) => AckState::Silent,
+        (PublishOutcome::RefusedByStream(retry), true) => AckState::RefusedByStream(retry),
+        (PublishOutcome::Undecided | PublishOutcome::RefusedByStream(_), false) => AckState::Silent,
         (PublishOutcome::TenantIsFull, true) => AckState::TenantIsFull,
         (PublishOutcome::DiskIsFull, true) => AckState::Ack(ReasonCode::QuotaExceeded),
         (PublishOutcome::Failed(_) | PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull, false) => {

@@ -115,6 +115,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
         (counters::SESSION_ENDED, inboxes.discarded),
         (counters::STREAM_RETENTION, inboxes.removed_unread),
         (counters::STREAM_SKIPPED, inboxes.skipped_unread),
+        (counters::STREAM_REFUSED, inboxes.missed_streams),
     ] {
         out.add(&table::DROPPED, &[cause], count as f64);
     }

@@ -267,6 +267,7 @@ pub(crate) async fn publish_message(
     let account = node.tenants.find(tenant);
     let permit = node.permit(entrance, &account, &message).await.map_err(|why| match why {
         NotAdmitted::Closed(closed) => AskError::Failed(closed.to_string()),
+        NotAdmitted::Stream(refusal) => AskError::conflict(refusal),
         NotAdmitted::Shortage(shortage) => over_quota(node, &account, shortage, &message),
     })?;
     check_disk(node, &message)?;

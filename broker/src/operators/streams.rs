@@ -268,10 +268,21 @@ fn blocked(view: &StreamView) -> Option<Alarm> {
     Some(Condition::StreamGroupBlocked.because(cause).of(subject).remedies(to_do))
 }
 
+/// Returns an alarm if messages are refused, because a restore of their stream has not ended.
+fn restoring(stream: &Stream) -> Option<Alarm> {
+    let (subject, name) =
+        (stream.stage == Stage::Restoring && !stream.settings.filters.is_empty()).then(|| names(stream))?;
+    let to_do = vec![
+        "Wait for `hermod restore`, or repeat it if it was interrupted".to_owned(),
+        format!("Or give up its old messages: run `hermod stream delete {name}`, and create it again"),
+    ];
+    Some(Condition::StreamRestoring.alarm().of(subject).remedies(to_do))
+}
+
 /// Returns the alarms of all streams.
 pub(super) fn alarms(node: &Node) -> Vec<Alarm> {
     let (catalog, now) = (node.streams.catalog.load(), node.clock.wall());
-    all(&catalog).flat_map(|view| [blocked(view), behind(view, now)]).flatten().collect()
+    all(&catalog).flat_map(|view| [restoring(&view.stream), blocked(view), behind(view, now)]).flatten().collect()
 }
 
 /// Returns the number of groups whose unread messages retention will soon remove.

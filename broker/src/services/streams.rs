@@ -10,7 +10,7 @@ use dist_worker::api::{Receiver, Route};
 use hermod_data_path::delivery::confirmation::BOUND;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::quotas::Quota;
-use inbox_store::{Catalog, StreamError};
+use inbox_store::Catalog;
 use management::AskError;
 use management::words::{list, size};
 use node_config::DeclaredStream;
@@ -45,6 +45,12 @@ pub(crate) fn existing<'a>(catalog: &'a Catalog, tenant: &TenantId, name: &str) 
     let found = catalog.streams.get(&(tenant.clone(), name.to_owned()));
     let why = || format!("there is no stream {name:?}; `hermod stream list` shows the streams");
     found.filter(|view| view.stream.stage != Stage::Deleted).ok_or_else(|| AskError::absent(why()))
+}
+
+fn being_restored(name: &str) -> AskError {
+    AskError::conflict(format!(
+        "the stream {name:?} is being restored; repeat `hermod restore` if it was interrupted, or delete the stream first"
+    ))
 }
 
 /// Returns the definition of a new stream, which follows all earlier ones with its name.
@@ -88,7 +94,12 @@ impl StreamService {
         let silent: Vec<_> = catalog.silent.iter().map(u64::to_string).collect();
         let why =
             format!("these ranges of the sessions don't answer: {}; `hermod status` shows what to do", list(&silent));
-        if silent.is_empty() { Ok(catalog) } else { Err(AskError::Failed(why)) }
+        if !silent.is_empty() {
+            return Err(AskError::Failed(why));
+        }
+        // Otherwise the next change would give an emptied range the stream without its groups.
+        self.node.inbox.streams().complete(&catalog).await.map_err(|error| not_changed(error.into()))?;
+        Ok(catalog)
     }
 
     /// Limits the streams in a catalog to what the storage quotas of their tenants leave.
@@ -101,6 +112,7 @@ impl StreamService {
         check_name(name).map_err(refused)?;
         let (settings, catalog) = (wanted.new_stream().map_err(refused)?, self.catalog().await?);
         match existing(&catalog, tenant, name) {
+            Ok(view) if view.stream.stage == Stage::Restoring => return Err(being_restored(name)),
             Ok(same) if same.stream.settings == settings => return self.define(&same.stream).await,
             Ok(_) => {
                 let why =
@@ -147,12 +159,13 @@ impl StreamService {
     /// streams.
     async fn route(&self, stream: &Stream, routes: &[Route]) -> Result<(), AskError> {
         let failed = |error| AskError::Failed(format!("the routes of the stream can't be changed yet: {error}"));
-        let missing = Route::of_stream(stream).filter(|route| !routes.contains(route)).collect();
+        let wanted = self.node.dist.routes_of(stream);
+        let missing = wanted.iter().filter(|route| !routes.contains(route)).cloned().collect();
         self.node.dist.add(missing).await.map_err(failed)?;
         let is_outdated = |route: &&Route| {
             matches!(&route.receiver, Receiver::Stream(to) if to.name == stream.name && to.revision < stream.revision)
                 && route.tenant == stream.tenant
-                && !stream.routed_filters().contains(route.filter.topic_filter())
+                && wanted.iter().all(|wanted| wanted.filter != route.filter)
         };
         self.node.dist.remove(routes.iter().filter(is_outdated).cloned().collect()).await.map_err(failed)
     }
@@ -246,37 +259,48 @@ impl StreamService {
         if !is_used || !node.inbox.leads() {
             return Ok(());
         }
+        if let Err(error) = streams.complete(&catalog).await {
+            debug!(%error, "a range lacks the definition of a stream");
+        }
         for StreamView { stream, .. } in catalog.streams.values() {
-            if catalog.unfinished.contains(stream) {
-                match streams.complete(stream).await {
-                    Ok(()) | Err(StreamError::Refused(_)) => {}
-                    Err(error) => debug!(stream = stream.name, %error, "a range lacks the definition of this stream"),
-                }
-            } else if stream.stage == Stage::Deleted && catalog.silent.is_empty() {
+            if stream.stage == Stage::Deleted && catalog.silent.is_empty() && !catalog.unfinished.contains(stream) {
                 streams.forget(stream.id).await.map_err(not_changed)?;
             }
             self.route(stream, &routes).await?;
         }
-        self.remove_stray_routes(&catalog, routes).await
+        self.correct_stray_routes(&catalog, routes).await
     }
 
-    /// Removes the routes to streams that no range knows, for example after all replicas of the sessions were lost.
-    async fn remove_stray_routes(&self, catalog: &Catalog, mut routes: Vec<Route>) -> Result<(), AskError> {
-        let is_stray = |catalog: &Catalog, route: &Route| match &route.receiver {
-            Receiver::Stream(to) => !catalog.streams.contains_key(&(route.tenant.clone(), to.name.clone())),
-            Receiver::Node(_) | Receiver::Inbox { .. } => false,
-        };
-        if routes.iter().any(|route| is_stray(catalog, route)) {
-            // A stream is defined before it gets routes, so a fresh catalog has it if it exists.
-            let fresh = self.catalog().await?;
-            routes.retain(|route| is_stray(&fresh, route));
-            routes
-                .iter()
-                .for_each(|route| info!(filter = %route.filter, "removes a route to a stream that no longer exists"));
-            self.node.dist.remove(routes).await.map_err(|error| AskError::Failed(error.to_string()))?;
+    /// Corrects the routes that are ahead of the definitions, because a recovery of the sessions has lost changes.
+    async fn correct_stray_routes(&self, catalog: &Catalog, mut routes: Vec<Route>) -> Result<(), AskError> {
+        routes.retain(|route| stray(catalog, route).is_some());
+        if routes.is_empty() {
+            return Ok(());
+        }
+        // A stream is defined before it gets routes, so a fresh catalog has it if it exists.
+        let fresh = self.catalog().await?;
+        for route in routes {
+            match stray(&fresh, &route) {
+                // Only a later revision can replace the route without a gap.
+                Some((revision, Some(stream))) => {
+                    return self.define(&Stream { revision: revision + 1, ..stream.clone() }).await;
+                }
+                Some((_, None)) => {
+                    info!(filter = %route.filter, "removes a route to a stream that no longer exists");
+                    self.node.dist.remove(vec![route]).await.map_err(|error| AskError::Failed(error.to_string()))?;
+                }
+                None => {}
+            }
         }
         Ok(())
     }
+}
+
+/// Returns the revision of a route that is newer than its stream, with that stream if a range knows it.
+fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Stream>)> {
+    let Receiver::Stream(to) = &route.receiver else { return None };
+    let stream = catalog.streams.get(&(route.tenant.clone(), to.name.clone())).map(|view| &view.stream);
+    stream.is_none_or(|stream| stream.revision < to.revision).then_some((to.revision, stream))
 }
 
 #[cfg(test)]

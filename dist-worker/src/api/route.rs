@@ -2,11 +2,11 @@
 
 use base_types::{
     ClientId, ClientKey, ConnectionOrder, Message, NodeRun, SharedFilter, SubscriptionFilter, SubscriptionOptions,
-    TenantId,
+    TenantId, TopicFilter,
 };
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use stream_api::{Stream, StreamRoute, partition_id};
+use stream_api::{Stage, Stream, StreamRoute, partition_id, stored_size};
 
 /// Destination of a subscription route.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,13 +66,22 @@ impl Route {
         Self { tenant, filter, receiver }
     }
 
-    /// Returns the routes that a stream needs.
+    /// Returns the routes of a stream that release 0.3.0 can read, see
+    /// [`DistWorker::routes_of`](crate::DistWorker::routes_of).
     pub fn of_stream(stream: &Stream) -> impl Iterator<Item = Self> {
-        stream.routed_filters().iter().map(|filter| Self {
-            tenant: stream.tenant.clone(),
-            filter: SubscriptionFilter::Normal(filter.clone()),
-            receiver: Receiver::Stream(Box::new(stream.route())),
-        })
+        stream.routed_filters().iter().map(|filter| Self::to_stream(stream, filter, None))
+    }
+
+    /// Returns the routes of a stream, with the size of the messages that it can store.
+    pub(crate) fn with_room(stream: &Stream) -> impl Iterator<Item = Self> {
+        let room = if stream.stage == Stage::Open { stream.settings.max_bytes } else { 0 };
+        let filters = stream.settings.filters.iter().filter(|_| stream.stage != Stage::Deleted);
+        filters.map(move |filter| Self::to_stream(stream, filter, Some(room)))
+    }
+
+    fn to_stream(stream: &Stream, filter: &TopicFilter, room: Option<u64>) -> Self {
+        let receiver = Receiver::Stream(Box::new(StreamRoute { room, ..stream.route() }));
+        Self { tenant: stream.tenant.clone(), filter: SubscriptionFilter::Normal(filter.clone()), receiver }
     }
 
     /// Returns whether this stored route is newer than `change`, which adds or removes the same route. If so, the
@@ -140,8 +149,23 @@ impl StreamMatch {
         Self { route, partitions }
     }
 
-    pub(crate) fn name(&self) -> &str {
+    /// Returns the name of the stream.
+    #[must_use]
+    pub fn name(&self) -> &str {
         &self.route.name
+    }
+
+    /// Returns whether the stream can store a message.
+    #[must_use]
+    #[inline]
+    pub fn takes(&self, message: &Message) -> bool {
+        self.route.room.is_none_or(|room| stored_size(message) <= room)
+    }
+
+    /// Returns whether the stream stores no messages now, because a restore is filling it.
+    #[must_use]
+    pub fn is_restoring(&self) -> bool {
+        self.route.room == Some(0)
     }
 
     /// Returns the client id and the number by which the partition for a message is named as its receiver.

@@ -452,6 +452,8 @@ pub struct InboxStats {
     pub removed_unread: u64,
     /// Number of unread messages that operators have moved groups past.
     pub skipped_unread: u64,
+    /// Number of messages that could not be refused, although their range lacked a stream for them.
+    pub missed_streams: u64,
 }
 
 impl InboxStats {
@@ -459,8 +461,8 @@ impl InboxStats {
     #[must_use]
     pub fn counts(self) -> Self {
         let Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, .. } = self;
-        let Self { expired_sessions, removed_unread, skipped_unread, .. } = self;
-        let counts = Self { expired_sessions, removed_unread, skipped_unread, ..Self::default() };
+        let Self { expired_sessions, removed_unread, skipped_unread, missed_streams, .. } = self;
+        let counts = Self { expired_sessions, removed_unread, skipped_unread, missed_streams, ..Self::default() };
         Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, ..counts }
     }
 }
@@ -493,6 +495,7 @@ impl AddAssign for InboxStats {
         self.stream_bytes += other.stream_bytes;
         self.removed_unread += other.removed_unread;
         self.skipped_unread += other.skipped_unread;
+        self.missed_streams += other.missed_streams;
     }
 }
 

@@ -10,6 +10,7 @@ use crate::schema::body::{self, BodyId};
 use crate::schema::entry::{EntryBody, EntryHead};
 use crate::schema::inbound::Progress;
 use crate::schema::inbox::Holder;
+use crate::schema::source::SourceKind;
 use crate::tail::Recent;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{Message, WallMs};
@@ -28,6 +29,9 @@ impl State {
         insert: &InsertCommand,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
+        if self.lacks_partition(insert) {
+            return Ok(reply::no_partition());
+        }
         match insert.origin {
             CommandOrigin::Nothing => {}
             CommandOrigin::Inbound(from) => return self.insert_inbound(cx, insert, &from, space),
@@ -51,6 +55,18 @@ impl State {
         Ok(reply::outcomes(&self.queue(cx, insert, None, space)?))
     }
 
+    /// Returns whether a command must be refused as a whole, so that its publisher repeats it: a recovery has emptied
+    /// this range, or a stream was replaced. Commands without limits are older than this rule. A will is exempt,
+    /// because it would be repeated for ever with the same receivers.
+    fn lacks_partition(&self, insert: &InsertCommand) -> bool {
+        let is_will = || match insert.origin {
+            CommandOrigin::Elsewhere(source, _) => source.kind == SourceKind::Will,
+            origin => matches!(origin, CommandOrigin::Will(_)),
+        };
+        let mut partitions = insert.receivers.iter().filter_map(|receiver| StreamId::split(receiver.incarnation));
+        partitions.any(|(id, _)| self.streams.lacks(id)) && insert.limits.is_some() && !is_will()
+    }
+
     /// Queues a message for the receivers of a command. Leaves out those that have it already according to `progress`.
     pub(super) fn queue(
         &mut self,
@@ -72,6 +88,9 @@ impl State {
             }
             if let Some(partition) = StreamId::split(receiver.incarnation) {
                 let exists = self.streams.append(partition, &insert.tenant, cx.stamped, &insert.body, space);
+                if !exists && self.streams.lacks(partition.0) {
+                    self.ledger.count(|stats| stats.missed_streams += 1);
+                }
                 outcomes.push(if exists { InsertOutcome::Stored } else { InsertOutcome::NoInbox });
                 continue;
             }

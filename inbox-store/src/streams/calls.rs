@@ -175,16 +175,21 @@ impl<'a> Streams<'a> {
         if !self.are_known() {
             return Ok(None);
         }
-        let ask = async |range: &Arc<SessionRange>| range.fresh().await.and(Ok(range))?.definitions().await;
+        let ask = async |range: &Arc<SessionRange>| {
+            range.fresh().await?;
+            range.definitions().await.map(|all| (all, range.recovered_at() != 0))
+        };
         let mut answers: FuturesUnordered<_> = self.ranges().iter().map(|it| timeout(it.deadline, ask(it))).collect();
+        let mut found = Err(late());
         while let Some(answer) = answers.next().await {
-            if let Ok(Ok(all)) = answer {
-                return Ok(all
-                    .into_iter()
-                    .find(|it| it.tenant == *tenant && it.name == name && it.stage == Stage::Open));
+            let Ok(Ok((all, is_recovered))) = answer else { continue };
+            match all.into_iter().find(|it| it.tenant == *tenant && it.name == name) {
+                // The recovery may have emptied the range.
+                None if is_recovered => found = Ok(None),
+                stream => return Ok(stream.filter(|it| it.stage == Stage::Open)),
             }
         }
-        Err(late())
+        found
     }
 
     /// Returns the definitions of the streams in the range with this number, or in all ranges.
@@ -205,15 +210,29 @@ impl<'a> Streams<'a> {
     pub async fn define(self, stream: &Stream) -> Result<(), StreamError> {
         let define = |partitions| StreamCommand::Define { stream: stream.clone(), partitions };
         self.change(stream, |_, partitions| partitions.contains(&0).then(|| define(partitions))).await?;
-        self.complete(stream).await
+        self.change(stream, |_, partitions| Some(define(partitions))).await
     }
 
-    /// Brings a definition that one range has accepted to all ranges.
+    /// Brings the unfinished definitions of a catalog to all ranges, with their groups.
     ///
     /// # Errors
-    /// Fails if a range has a later definition, or does not answer.
-    pub async fn complete(self, stream: &Stream) -> Result<(), StreamError> {
-        self.change(stream, |_, partitions| Some(StreamCommand::Define { stream: stream.clone(), partitions })).await
+    /// Fails if a range does not answer.
+    pub async fn complete(self, catalog: &Catalog) -> Result<(), InboxError> {
+        let complete = async |StreamView { stream, groups, .. }: &StreamView| {
+            let command = |range: &SessionRange, partitions| match (range.has_details(), stream.clone()) {
+                (true, stream) => {
+                    Some(StreamCommand::Complete { stream, partitions, groups: groups.keys().cloned().collect() })
+                }
+                (false, stream) => Some(StreamCommand::Define { stream, partitions }),
+            };
+            match self.change(stream, command).await {
+                // A range has a later definition.
+                Ok(()) | Err(StreamError::Refused(_)) => Ok(()),
+                Err(StreamError::Store(error)) => Err(error),
+            }
+        };
+        let unfinished = catalog.streams.values().filter(|view| catalog.unfinished.contains(&view.stream));
+        join_all(unfinished.map(complete)).await.into_iter().collect()
     }
 
     /// Reads partitions of a stream. All cursors must be in the range of the first one.

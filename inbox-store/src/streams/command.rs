@@ -81,4 +81,11 @@ pub(crate) enum StreamCommand {
         partition: u8,
         offset: u64,
     },
+    /// Like [`Self::Define`]. If the range lacks the stream, it also gets these groups of the other ranges. They begin
+    /// with its first message, whatever start their workers ask for.
+    Complete {
+        stream: Stream,
+        partitions: Vec<u8>,
+        groups: Vec<Group>,
+    },
 }

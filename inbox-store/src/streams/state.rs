@@ -109,6 +109,11 @@ impl StreamsState {
         }
     }
 
+    /// Returns whether the range can't store the messages of a stream, although it does not know it to be deleted.
+    pub(crate) fn lacks(&self, id: StreamId) -> bool {
+        self.streams.get(&id).is_none_or(|state| state.stream.stage == Stage::Restoring)
+    }
+
     /// Appends an encoded message to a partition. Returns whether the partition exists.
     pub(crate) fn append(
         &mut self,
@@ -136,6 +141,14 @@ impl StreamsState {
         use StreamCommand as C;
         match command {
             C::Define { stream, partitions } => Ok(self.define(stream, &partitions, cx.stamped, space)),
+            C::Complete { stream, partitions, groups } => {
+                let (id, is_new) = (stream.id, !self.streams.contains_key(&stream.id));
+                let defined = self.define(stream, &partitions, cx.stamped, space);
+                if let Some(state) = self.streams.get_mut(&id).filter(|it| is_new && it.stream.stage == Stage::Open) {
+                    groups.into_iter().take(GROUPS_MAX).for_each(|group| state.add_empty_group(group, space));
+                }
+                Ok(defined)
+            }
             C::Forget { id } => {
                 if self.streams.get(&id).is_some_and(|state| state.stream.stage == Stage::Deleted) {
                     self.remove(id, space);
@@ -258,6 +271,14 @@ impl StreamState {
             }
         }
         Ok(Ok(()))
+    }
+
+    /// Adds a group without workers to a stream without messages.
+    fn add_empty_group(&mut self, name: Group, space: &mut dyn KvSpace) {
+        let mut group = GroupState::new(self.stream.id, name.clone());
+        self.logs.keys().for_each(|partition| group.change(*partition, space, |_| {}));
+        group.save_workers(space);
+        self.groups.insert(name, group);
     }
 
     fn join(&mut self, group: Group, worker: (WorkerId, ClientId), start: Start, space: &mut dyn KvSpace) -> Applied {

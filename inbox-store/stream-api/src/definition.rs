@@ -11,6 +11,8 @@ const FILTERS_MAX: usize = 32;
 const FILTER_BYTES_MAX: usize = 1024;
 const KEEP_SECS_MAX: u64 = 100 * 365 * 86_400;
 const BYTES_MIN: u64 = 1_000_000;
+/// Most bytes that a stream needs for a message besides its topic, payload, properties and publisher.
+const MESSAGE_OVERHEAD: u64 = 64;
 
 /// Checks the name of a stream or a group.
 ///
@@ -205,14 +207,21 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Returns the receiver in the routes of the stream.
+    /// Returns the receiver in the routes of the stream, as release 0.3.0 stores it.
     #[must_use]
     pub fn route(&self) -> StreamRoute {
         let (Self { id, revision, .. }, Settings { partitions, key, .. }) = (self, &self.settings);
-        StreamRoute { name: self.name.clone(), id: *id, revision: *revision, partitions: *partitions, key: *key }
+        StreamRoute {
+            name: self.name.clone(),
+            id: *id,
+            revision: *revision,
+            partitions: *partitions,
+            key: *key,
+            room: None,
+        }
     }
 
-    /// Returns the topic filters that must have a route to the stream.
+    /// Returns the topic filters whose messages the stream stores now.
     #[must_use]
     pub fn routed_filters(&self) -> &[TopicFilter] {
         if self.stage == Stage::Open { &self.settings.filters } else { &[] }
@@ -228,6 +237,16 @@ pub struct StreamRoute {
     pub revision: u64,
     pub partitions: u8,
     pub key: Key,
+    /// Size of the largest message that the stream can store; 0 during a restore. Release 0.3.0 sets no limit.
+    #[serde(skip)]
+    pub room: Option<u64>,
+}
+
+/// Returns an upper bound for the part of a stream's size that a message takes.
+#[must_use]
+#[inline]
+pub fn stored_size(message: &Message) -> u64 {
+    (message.cost() + message.publisher.as_ref().map_or(0, |client| client.as_str().len())) as u64 + MESSAGE_OVERHEAD
 }
 
 impl StreamRoute {

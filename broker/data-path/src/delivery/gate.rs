@@ -1,10 +1,11 @@
 //! The gate through which every message enters. [`Node::publish`] requires a [`Permit`], and only this file issues one.
 //!
 //! A publisher first takes a [`Pass`], which checks the node's conditions and that its routes are up to date. One pass
-//! serves a batch of messages. [`Pass::admit`] then checks the quotas for each message.
+//! serves a batch of messages. [`Pass::admit`] then checks the quotas and streams for each message.
 
 use super::confirmation::FRESH_WAIT;
 use super::node::Node;
+use super::streams::StreamRefusal;
 use crate::tenants::Tenant;
 use crate::tenants::quotas::Shortage;
 use base_types::{Message, QoS};
@@ -27,7 +28,8 @@ impl Entrance {
         if self == Self::Will { Activity::Will } else { Activity::Publish }
     }
 
-    /// Wills and imported messages are exempt, because a broker has accepted them before.
+    /// Returns whether quotas and streams can refuse a message. Wills and imported messages are exempt, because a
+    /// broker has accepted them before.
     fn has_quotas(self) -> bool {
         matches!(self, Self::Mqtt | Self::Http)
     }
@@ -49,6 +51,8 @@ pub enum NotAdmitted {
     Closed(Closed),
     #[error("{}", .0.text())]
     Shortage(Shortage),
+    #[error("{0}")]
+    Stream(StreamRefusal),
 }
 
 /// Proof that a message has passed the gate.
@@ -83,10 +87,18 @@ impl Pass {
         if let Some(closed) = self.closed.filter(|_| message.qos > QoS::AtMostOnce) {
             return Err(NotAdmitted::Closed(closed));
         }
-        match self.entrance.has_quotas().then(|| node.shortage(tenant, self.queue_shortage, message)).flatten() {
-            Some(shortage) => Err(NotAdmitted::Shortage(shortage)),
-            None => Ok(Permit(())),
+        if !self.entrance.has_quotas() {
+            return Ok(Permit(()));
         }
+        if let Some(shortage) = node.shortage(tenant, self.queue_shortage, message) {
+            return Err(NotAdmitted::Shortage(shortage));
+        }
+        if message.qos > QoS::AtMostOnce
+            && let Some(stream) = node.dist.refusing_stream(&tenant.id, message)
+        {
+            return Err(NotAdmitted::Stream(node.refuse_for_stream(&tenant.id, message, &stream)));
+        }
+        Ok(Permit(()))
     }
 }
 

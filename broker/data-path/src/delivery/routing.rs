@@ -11,7 +11,6 @@ pub(crate) use redistribute::{Filters, Member, leave, pass_on};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Matching, SessionRef, Target, merge_overlapping};
 use crate::delivery::node::Node;
-use crate::delivery::streams::partitions;
 use crate::records::counters;
 use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
@@ -299,7 +298,7 @@ impl Node {
         if !streams.is_empty() {
             match (message.qos == QoS::AtMostOnce).then(|| self.streams_lack_room(tenant)).flatten() {
                 Some(cause) => self.metrics.node().dropped.add(cause, streams.len() as u64),
-                None => into.inboxes.extend(partitions(streams, message)),
+                None => self.add_partitions(streams, message, &mut into.inboxes),
             }
             streams.clear();
         }

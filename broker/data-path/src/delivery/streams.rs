@@ -2,20 +2,38 @@
 
 use crate::delivery::node::Node;
 use crate::records::counters;
+use crate::records::events::EventClient;
 use arc_swap::ArcSwap;
-use base_types::{ClientKey, Message, QoS, TenantId};
+use base_types::{ClientId, ClientKey, Message, QoS, TenantId};
 use dist_worker::api::StreamMatch;
 use inbox_api::InboxReceiver;
 use inbox_store::Catalog;
+use management::model::EventKind;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 use stream_api::WorkerId;
+use tokio::time::timeout;
+use tracing::{debug, warn};
 
 /// Maximum number of counters in [`KnownStreams::connections`].
 const COUNTERS: u64 = 4096;
+/// Time between two reports that streams refuse messages.
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Time for which messages wait after a recovery until the emptied ranges have the streams again.
+const COMPLETES_WITHIN: Duration = Duration::from_secs(3);
+
+/// Reason why a stream can't store a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StreamRefusal {
+    #[error("a stream for this topic is being restored; `hermod status` shows what to do")]
+    Restoring,
+    #[error("the message is larger than a stream for its topic; `hermod stream change --max-size` raises the limit")]
+    TooLarge,
+}
 
 /// Knowledge of a node about streams.
 #[derive(Debug, Default)]
@@ -27,6 +45,8 @@ pub struct KnownStreams {
     next_worker: AtomicU64,
     /// Number of the connections that have read streams, by a hash of their client.
     connections: Mutex<BTreeMap<u64, u64>>,
+    /// Time of the last report that a stream has refused a message.
+    reported_at: Mutex<Option<Instant>>,
 }
 
 impl KnownStreams {
@@ -61,18 +81,56 @@ impl Drop for LocalWorker {
     }
 }
 
-/// Returns the partition of each stream that gets a message. No limit of the fan-out and no access rule applies.
-pub(super) fn partitions(streams: &[Arc<StreamMatch>], message: &Message) -> impl Iterator<Item = InboxReceiver> {
-    streams.iter().filter_map(|stream| stream.partition_for(message)).map(|(client, incarnation)| InboxReceiver {
-        client,
-        incarnation,
-        qos: QoS::AtLeastOnce,
-        retain: false,
-        subscription_identifiers: Vec::new(),
-    })
-}
-
 impl Node {
+    /// Adds the partition of each stream that gets a message. No limit of the fan-out and no access rule applies.
+    pub(super) fn add_partitions(&self, streams: &[Arc<StreamMatch>], message: &Message, to: &mut Vec<InboxReceiver>) {
+        for stream in streams {
+            // The gate has refused such a message, if it could.
+            let Some((client, incarnation)) = stream.partition_for(message).filter(|_| stream.takes(message)) else {
+                self.metrics.node().dropped.inc(counters::STREAM_REFUSED);
+                continue;
+            };
+            let (qos, subscription_identifiers) = (QoS::AtLeastOnce, Vec::new());
+            to.push(InboxReceiver { client, incarnation, qos, retain: false, subscription_identifiers });
+        }
+    }
+
+    /// Counts and reports that a stream refuses a message, and returns the reason.
+    #[cold]
+    pub(super) fn refuse_for_stream(
+        &self,
+        tenant: &TenantId,
+        message: &Message,
+        stream: &StreamMatch,
+    ) -> StreamRefusal {
+        let refusal = if stream.is_restoring() { StreamRefusal::Restoring } else { StreamRefusal::TooLarge };
+        self.metrics.node().denied.inc(counters::STREAM_REFUSED);
+        let (now, mut reported_at) = (self.clock.now(), self.streams.reported_at.lock());
+        if reported_at.is_none_or(|at| now >= at + REPORT_EVERY) {
+            *reported_at = Some(now);
+            let (client, topic, stream) = (message.publisher.as_ref(), message.topic.as_str(), stream.name());
+            let text = format!("the stream {stream} refused a message on {topic:?}: {refusal}");
+            warn!(tenant = tenant.as_str(), client = client.map(ClientId::as_str), stream, "{text}");
+            let who = EventClient { tenant: Some(tenant), client, topic, ..EventClient::default() };
+            self.events.record_client(self.calendar.wall(), EventKind::Denied, who, counters::STREAM_REFUSED, 1, text);
+        }
+        refusal
+    }
+
+    /// Gives the streams back to the ranges that a recovery has emptied, which refuse messages for them until then.
+    /// `range` is the number of the recovered range, if there is only one.
+    pub(super) async fn complete_streams(&self, range: Option<u64>) {
+        let streams = self.inbox.streams();
+        let complete = async {
+            let may_be_empty = range.is_none() || streams.definitions(range).await?.is_empty();
+            if may_be_empty { streams.complete(&streams.catalog(None, false).await).await } else { Ok(()) }
+        };
+        if self.inbox.is_spread() && !self.dist.stream_routes().is_empty() {
+            let completed = timeout(COMPLETES_WITHIN, complete).await;
+            debug!(?completed, "checked that the recovered ranges have all streams");
+        }
+    }
+
     /// Returns the cause for which streams don't get a message with QoS 0 now, if there is one. Such a message can't be
     /// refused, and must reach connected subscribers even while no majority stores anything.
     pub(super) fn streams_lack_room(&self, tenant: &TenantId) -> Option<&'static str> {

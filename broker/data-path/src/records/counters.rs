@@ -34,6 +34,8 @@ pub(crate) const DISK_ALARM: &str = "disk_alarm";
 pub const STREAM_RETENTION: &str = "stream_retention";
 /// Dropped message: an operator has moved a group past it, or the reader of a stream has answered it with an error.
 pub const STREAM_SKIPPED: &str = "stream_skipped";
+/// Message that a stream could not store. It counts as dropped if it has QoS 0 or is a will, and otherwise as denied.
+pub const STREAM_REFUSED: &str = "stream_refused";
 /// Message that was delivered, but not retained or stored in a stream: it has QoS 0, and its tenant has no room for it.
 pub(crate) const TENANT_QUOTA: &str = "tenant_quota";
 /// Dropped will: it fell due while its tenant is disabled. Each will counts once, however many subscribers it has.
@@ -108,8 +110,7 @@ pub fn expect(node: &NodeMetrics) {
     node.dropped.expect(drops.map(drop_cause));
     node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE, BRIDGE_LEFT_OUT]);
     node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM, TENANT_QUOTA, TENANT_DISABLED]);
-    node.dropped.expect([STREAM_SKIPPED]);
-    node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN, STREAM]);
+    node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN, STREAM, STREAM_REFUSED]);
     node.handshakes_failed.expect([
         "proxy_header",
         "tls_handshake",

@@ -13,6 +13,7 @@ use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::publish::{Courier, DiskFull, Publication, Reach};
 use crate::delivery::routing::{DeliveryPath, Receivers};
+use crate::delivery::streams::StreamRefusal;
 use crate::records::counters;
 use crate::tenants::backlog::weight;
 use crate::tenants::quotas::{Quota, Shortage};
@@ -20,7 +21,7 @@ use base_types::{Chain, ClientKey, Message, NodeId, PacketId, TenantId};
 use inbox_api::SessionVersion;
 use mqtt_auth::Ruling;
 use mqtt_codec::{ReasonCode, Version};
-use mqtt_session::{OpId, PublishOutcome};
+use mqtt_session::{OpId, PublishOutcome, Retry};
 use std::cell::{RefCell, RefMut};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -296,7 +297,15 @@ impl Shard {
         why: NotAdmitted,
     ) -> Option<Permit> {
         let NotAdmitted::Shortage(shortage) = why else {
-            batch.done.extend(op.map(|op| (op, PublishOutcome::Failed(ReasonCode::ServerBusy))));
+            let outcome = match why {
+                NotAdmitted::Stream(StreamRefusal::TooLarge) => PublishOutcome::RefusedByStream(Retry::Never),
+                NotAdmitted::Stream(StreamRefusal::Restoring) => {
+                    self.lacks_space_for(batch.conn, Some(Arc::clone(message)));
+                    PublishOutcome::RefusedByStream(Retry::Later)
+                }
+                _ => PublishOutcome::Failed(ReasonCode::ServerBusy),
+            };
+            batch.done.extend(op.map(|op| (op, outcome)));
             return None;
         };
         let action = if op.is_some() { "refused a message of" } else { "did not retain a message of" };

@@ -35,6 +35,7 @@ impl Shard {
         self.spawn_for(me, async move {
             let tenant_lacks_space = |message: &Message| {
                 tenant.queue_shortage().is_some()
+                    || shard.node.dist.refusing_stream(&tenant.id, message).is_some_and(|it| it.is_restoring())
                     || message.retain && tenant.retain_shortage(&shard.node.retain, message).is_some()
             };
             let lacks_space = || shard.node.disk.refuses() || message.as_ref().is_some_and(tenant_lacks_space);

@@ -2,7 +2,8 @@
 
 use super::{AliasesIn, EarlierUse, PendingAck, Rate, Waiting};
 use crate::reason::{
-    self, AckState, DISK_IS_FULL, Fault, NOBODY_GETS_IT, Restriction, Retry, TENANT_IS_FULL, UNDECIDED,
+    self, AckState, DISK_IS_FULL, Fault, LARGER_THAN_STREAM, NOBODY_GETS_IT, Restriction, Retry, STREAM_IS_RESTORING,
+    TENANT_IS_FULL, UNDECIDED,
 };
 use crate::session::{Phase, Session};
 use crate::{Action, OpId, PublishOutcome};
@@ -173,7 +174,9 @@ impl Session {
         let settled = match outcome {
             // The message was accepted the first time, when the client was allowed to publish it. The client must get a
             // success code, or it would use the packet identifier for another message.
-            PublishOutcome::Refused(ReasonCode::NotAuthorized) | PublishOutcome::Undecided
+            PublishOutcome::Refused(ReasonCode::NotAuthorized)
+            | PublishOutcome::Undecided
+            | PublishOutcome::RefusedByStream(Retry::Never)
                 if answer.earlier == EarlierUse::Stored =>
             {
                 AckState::Ack(ReasonCode::Success)
@@ -183,11 +186,16 @@ impl Session {
         let failure = match outcome {
             PublishOutcome::Failed(reason) => Some(reason),
             // An earlier connection may have stored this message.
-            PublishOutcome::DiskIsFull | PublishOutcome::TenantIsFull => {
+            PublishOutcome::DiskIsFull
+            | PublishOutcome::TenantIsFull
+            | PublishOutcome::RefusedByStream(Retry::Later) => {
                 (answer.earlier == EarlierUse::Stored).then_some(ReasonCode::QuotaExceeded)
             }
             PublishOutcome::Undecided => (!is_v5).then_some(ReasonCode::ServerBusy),
-            PublishOutcome::Accepted { .. } | PublishOutcome::Refused(_) => None,
+            PublishOutcome::RefusedByStream(Retry::Never) if settled == AckState::Silent => {
+                return Err(Fault::new(ReasonCode::PacketTooLarge, LARGER_THAN_STREAM));
+            }
+            PublishOutcome::Accepted { .. } | PublishOutcome::Refused(_) | PublishOutcome::RefusedByStream(_) => None,
         };
         if let Some(reason) = failure {
             // A client repeats an unacknowledged message only on its next connection, and takes an error in PUBACK as
@@ -231,6 +239,8 @@ impl Session {
                 AckState::NobodyGetsIt(retry) => Some(self.over_quota(id, NOBODY_GETS_IT, retry)),
                 AckState::Undecided => Some(self.advised(id, ReasonCode::NotAuthorized, UNDECIDED, Retry::Later)),
                 AckState::TenantIsFull => Some(self.over_quota(id, TENANT_IS_FULL, Retry::Later)),
+                AckState::RefusedByStream(Retry::Later) => Some(self.over_quota(id, STREAM_IS_RESTORING, Retry::Later)),
+                AckState::RefusedByStream(Retry::Never) => Some(self.over_quota(id, LARGER_THAN_STREAM, Retry::Never)),
             };
             if let Some(ack) = ack {
                 if exactly_once && ack.reason_code.is_error() {

@@ -1,6 +1,6 @@
 //! Restores the streams of a backup, with the offsets of their messages and the positions of their groups.
 //!
-//! A restore fills only streams that it has created itself, and they get no new messages until it ends. Their ids
+//! A restore fills only streams that it has created itself, and they refuse new messages until it ends. Their ids
 //! follow from the number of the backup, so a repeated request or restore finds them again.
 
 use super::Backups;
@@ -96,7 +96,13 @@ impl Backups {
                 "the stream {} exists, so that of the backup is restored as {}", saved.name, free.name
             );
         }
-        let new = successor(&catalog, (&free.tenant, &free.name), free.id, free.settings.clone());
+        let mut settings = free.settings.clone();
+        // A longer retention in the configuration must hold, or the messages of an old backup would be removed at once.
+        if let Some(replaced) = found(free).map(|view| &view.stream.settings) {
+            settings.keep_secs = settings.keep_secs.max(replaced.keep_secs);
+            settings.max_bytes = settings.max_bytes.max(replaced.max_bytes);
+        }
+        let new = successor(&catalog, (&free.tenant, &free.name), free.id, settings);
         let new = Stream { stage: Stage::Restoring, ..new };
         self.streams.define(&new).await.map(|()| new)
     }

@@ -124,7 +124,7 @@ impl RouteSearch {
 /// `range`.
 async fn add_missing(node: &Node, range: Option<u64>) -> Result<u64, String> {
     let streams = node.inbox.streams().definitions(range).await.map_err(|error| error.to_string())?;
-    let routes = streams.iter().flat_map(Route::of_stream).collect();
+    let routes = streams.iter().flat_map(|stream| node.dist.routes_of(stream)).collect();
     let (mut after, mut added) = (None, node.dist.ensure(routes).await.map_err(|error| error.to_string())?);
     loop {
         let page = match range {
@@ -152,6 +152,7 @@ async fn add_missing(node: &Node, range: Option<u64>) -> Result<u64, String> {
 /// route takes the place of the route to the older one. So such routes are removed first.
 pub async fn repair_routes(node: &Node, range: Option<u64>) -> Result<u64, String> {
     let key = |tenant: &TenantId, client: &ClientId| ClientKey { tenant: tenant.clone(), client: client.clone() };
+    node.complete_streams(range).await;
     let lost = Mutex::new(BTreeSet::new());
     let find = |tenant: &TenantId, client: &ClientId, incarnation: u64| {
         let client = key(tenant, client);
