@@ -23,6 +23,8 @@ use crate::cluster::{self, Membership};
 use crate::metadata::{self, Metadata};
 use crate::operators::readiness::{Failure, FailureKind, Ready};
 use crate::operators::{capacity, gauges};
+use crate::services::streams::StreamService;
+use crate::services::streams::declared::Declared;
 pub(crate) use access::{access_config, tls_files};
 use base_cluster::Identity;
 use base_task::Supervisor;
@@ -171,6 +173,7 @@ pub(crate) async fn start(
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
     base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {
+        declared: Some(Declared::new(StreamService::new(&node, membership.as_ref()), config)),
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,
         node,
@@ -210,6 +213,7 @@ impl Running {
         let started = async {
             self.wait_for_stores().await;
             ready.metadata.wait_until_current().await;
+            self.create_streams().await;
             self.resume_sessions().await;
         };
         select(pin!(started), pin!(listeners.refuse_while_starting(&ready))).await;

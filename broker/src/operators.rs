@@ -221,6 +221,7 @@ impl Nodes {
             SeekGroup { group, to } => self.seek_group(tenant, group, &to).await?,
             SkipMessage { group, partition, offset } => self.skip_message(tenant, group, partition, offset).await?,
             Unread(search) => self.unread(tenant, search).await?,
+            ConfirmRoutes => node.confirm_routes().await.is_ok(),
             DeleteGroup(group) => self.delete_group(tenant, group).await?,
             StreamMessages(search) => self.stream_messages(tenant, search).await?,
 

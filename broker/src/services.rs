@@ -85,8 +85,8 @@ impl Services {
         let tenants = TenantSettings::new(parts);
         service("tenant settings", stop, Arc::clone(&tenants).run(stopped()));
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
-        let streams = StreamService::new(parts);
-        service("streams", stop, streams.clone().run(config.streams.0.clone(), stopped()));
+        let streams = StreamService::new(node, membership);
+        service("streams", stop, streams.clone().run(stopped()));
         let bridges = Bridges::new(parts);
         service("bridges", stop, Arc::clone(&bridges).run(stopped()));
         let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX));

@@ -307,6 +307,8 @@ questions! {
     } -> model::Stream;
     /// Requests for each group how many unread messages a change would discard.
     Unread(UnreadSearch) -> Vec<UnreadMessages>;
+    /// Waits until the node knows the routes of a new stream. The answer is whether it does.
+    ConfirmRoutes -> bool;
     /// Deletes a group without workers.
     DeleteGroup(GroupChoice) -> model::Stream;
     /// Requests messages of a stream.

@@ -323,6 +323,9 @@ conditions! {
     StreamRestoring "stream_restoring" =>
         row("streams", Warning, Clients, "a stream is being restored, so messages on its topics are refused")
         .remedy(SEE_NAMES);
+    StreamMissing "stream_missing" =>
+        row("streams", Warning, Clients, "a stream in the configuration can't be created, so its messages are not stored")
+        .remedy("Remove the cause, or correct `streams` in the configuration and restart the node");
     ChangesPending "changes_pending" =>
         row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
         .remedy("They are committed once there is a quorum. If their node is lost before that, repeat them");

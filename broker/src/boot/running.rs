@@ -3,9 +3,11 @@
 use super::sockets::MqttSocket;
 use crate::cluster::Membership;
 use crate::operators::readiness::Ready;
+use crate::services::streams::declared::Declared;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
 use base_task::{critical, service};
+use futures_util::FutureExt;
 use hermod_data_path::delivery::arrival::ConnectionLimit;
 use hermod_data_path::delivery::cleanup;
 use hermod_data_path::delivery::mailbox::ShardCommand;
@@ -75,6 +77,8 @@ pub(crate) struct Running {
     /// Store of the persistent sessions and its listener, until [`Running::resume_sessions`] connects them. `None` in a
     /// cluster.
     pub(super) resuming: Option<(Arc<InboxStore>, Arc<StoreEvents>)>,
+    /// Streams of the configuration, until [`Running::create_streams`] takes them.
+    pub(super) declared: Option<Declared>,
     /// Handle of each store's Raft group (range), with the name of the store.
     pub(super) ranges: Vec<(&'static str, Range)>,
     /// Threads that serve the clients (shards).
@@ -121,6 +125,15 @@ impl Running {
                 );
             }
         }
+    }
+
+    /// Creates the streams of the configuration, so that they get the first message. A service goes on with those that
+    /// can't be created now.
+    pub(super) async fn create_streams(&mut self) {
+        let Some(mut declared) = self.declared.take() else { return };
+        declared.create_before_serving().await;
+        let stop = self.stop_services.clone();
+        service("declared streams", &self.stop_services, stop.run_until_cancelled_owned(declared.run()).map(drop));
     }
 
     /// Gives the clients of a node without a cluster time to connect again, before their wills are published.

@@ -3,6 +3,7 @@
 use crate::boot::{access_config, tls_files};
 use crate::cli::{CliError, ConfigSource, output};
 use crate::cluster::check_certificates;
+use crate::services::streams::declared;
 use clap::{Args, Subcommand};
 use hermod_data_path::machine::certificates::revocation_warnings;
 use management::words::count;
@@ -48,6 +49,7 @@ pub fn run_config(args: &ConfigArgs) -> Result<(), CliError> {
     }
     let stores = &loaded.config.state_store;
     route_store_risks(&stores.dist_worker, &stores.inbox_store).for_each(output::warn);
+    declared::warnings(&loaded.config).into_iter().for_each(output::warn);
     check_files(&loaded)?;
     lenient_defaults(&loaded.config).into_iter().for_each(output::warn);
     let set = count(loaded.sources.iter().count() as u64, "value");

@@ -101,7 +101,7 @@ impl Backups {
             notes,
             turn: Arc::default(),
             exports: Arc::default(),
-            streams: StreamService::new(parts),
+            streams: StreamService::new(parts.node, parts.membership),
         }
     }
 

@@ -1,26 +1,28 @@
 //! Creates, changes and deletes streams, and keeps them in order: applies their retention, completes changes that a
 //! crash has interrupted, and removes workers that could not leave their groups.
 
-use super::Parts;
+pub(crate) mod declared;
+
 use super::errors::{not_changed, refused};
+use super::peers;
+use crate::cluster::Membership;
 use crate::cluster::room::left_on_others;
-use base_cluster::Cluster;
 use base_types::TenantId;
 use dist_worker::api::{Receiver, Route};
+use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::confirmation::BOUND;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::Catalog;
-use management::AskError;
 use management::words::{list, size};
-use node_config::DeclaredStream;
+use management::{AskError, ask};
 use ring::rand::{SystemRandom, generate};
 use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const TRIM_EVERY: Duration = Duration::from_millis(500);
@@ -37,7 +39,7 @@ const REPLICAS: u64 = 3;
 #[derive(Clone)]
 pub(crate) struct StreamService {
     node: Arc<Node>,
-    cluster: Option<Cluster>,
+    membership: Option<Arc<Membership>>,
 }
 
 /// Returns the stream with this name, unless it is deleted.
@@ -79,8 +81,8 @@ fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
 }
 
 impl StreamService {
-    pub(super) fn new(parts: Parts<'_>) -> Self {
-        Self { node: Arc::clone(parts.node), cluster: parts.membership.map(|membership| membership.cluster.clone()) }
+    pub(crate) fn new(node: &Arc<Node>, membership: Option<&Arc<Membership>>) -> Self {
+        Self { node: Arc::clone(node), membership: membership.cloned() }
     }
 
     /// Returns all streams as they are now. A change needs the answer of every range.
@@ -150,8 +152,22 @@ impl StreamService {
     /// Stores a definition in all ranges. Returns when all nodes route by it.
     pub(super) async fn define(&self, stream: &Stream) -> Result<(), AskError> {
         self.node.inbox.streams().define(stream).await.map_err(not_changed)?;
+        self.announce(stream).await
+    }
+
+    /// Changes the routes of a stream, and waits until all nodes route by them.
+    async fn announce(&self, stream: &Stream) -> Result<(), AskError> {
         self.route(stream, &self.node.dist.stream_routes()).await?;
+        // After this time, each node has the routes before it acknowledges a message. With QoS 0, it does not check.
         sleep(BOUND).await;
+        let others = async {
+            let Some(membership) = &self.membership else { return };
+            let members = membership.cluster.members().borrow().clone();
+            let ask = |node| peers::ask(&*membership.rpc, node, ask::ConfirmRoutes);
+            join_all(members.live_peers().map(|member| ask(member.run.node))).await;
+        };
+        // A node that does not answer can't store messages either.
+        drop(join(timeout(LOOK_EVERY, self.node.confirm_routes()), others).await);
         Ok(())
     }
 
@@ -183,7 +199,8 @@ impl StreamService {
         if let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&new.tenant)) {
             too_large(quota.saturating_sub(taken), "the quota TotalPersistentSessionSpaceBytes leaves")?;
         }
-        let mut left = self.cluster.as_ref().map(left_on_others).unwrap_or_default();
+        let mut left =
+            self.membership.as_ref().map(|membership| left_on_others(&membership.cluster)).unwrap_or_default();
         left.extend(self.node.disk.bytes_left());
         let Some(least) = left.iter().min() else { return Ok(()) };
         // With eight ranges, each node has only a part of each stream.
@@ -196,8 +213,8 @@ impl StreamService {
         too_large(room, "a stream needs twice its size for snapshots and compaction, so the fullest disk leaves")
     }
 
-    /// Creates the streams of the configuration file, and then keeps all streams in order, until `stop`.
-    pub(super) async fn run(self, declared: Vec<DeclaredStream>, stop: CancellationToken) {
+    /// Keeps all streams in order, until `stop`.
+    pub(super) async fn run(self, stop: CancellationToken) {
         let trim = async {
             loop {
                 sleep(TRIM_EVERY).await;
@@ -214,31 +231,7 @@ impl StreamService {
                 }
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(self.declare(declared), trim, tend) }).await;
-    }
-
-    /// Creates the missing streams of the configuration file. It changes none, because the files of the nodes may
-    /// differ. Those of a disabled tenant wait until it is enabled, because the tenant may have been deleted.
-    async fn declare(&self, mut declared: Vec<DeclaredStream>) {
-        while !declared.is_empty() {
-            match declared.iter().position(|stream| self.node.tenants.settings(&stream.tenant).enabled) {
-                Some(index) => self.create_declared(declared.remove(index)).await,
-                None => sleep(LOOK_EVERY).await,
-            }
-        }
-    }
-
-    async fn create_declared(&self, DeclaredStream { tenant, name, wanted }: DeclaredStream) {
-        // Another node may create the stream at the same time, so only a lasting refusal counts.
-        let mut refusals = 0;
-        while let Err(error) = self.create(&tenant, &name, &wanted).await {
-            refusals += usize::from(self.node.inbox.streams().are_known() && !matches!(error, AskError::Failed(_)));
-            if refusals > 2 {
-                let tenant = tenant.as_str();
-                return warn!(tenant, stream = name, "the stream {name} of the configuration is not applied: {error}");
-            }
-            sleep(BOUND).await;
-        }
+        stop.run_until_cancelled(async { tokio::join!(trim, tend) }).await;
     }
 
     async fn tend(&self) -> Result<(), AskError> {

@@ -149,7 +149,7 @@ metrics! {
             "Client connections that ended after a successful CONNACK, by cause.";
         denied: Causes = DENIED, Counter, "hermod_denied_total", "requests",
             "Requests denied by the ACL, by kind: publish, subscribe, retain. The kind `stream` counts stream \
-            subscriptions rejected for any reason.";
+            subscriptions rejected for any reason, and `stream_refused` messages that a stream can't store.";
         dropped: Causes = DROPPED, Counter, "hermod_messages_dropped_total", "messages",
             "Messages that were not delivered to a subscriber, by cause.";
         log_fsync: Histogram = LOG_FSYNC, Histogram, "hermod_log_fsync_seconds", "seconds",
@@ -267,7 +267,7 @@ metrics! {
             "How close a consumer group's oldest unread message is to the stream's age or size limit. At 1, it is \
             deleted.";
         GROUP_LOST ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_lost_messages", "messages",
-            "Messages deleted by retention before a consumer group read them, since the group was created.";
+            "Messages that a consumer group has missed through retention or skipping, since it was created.";
         TENANT_CLIENTS ["tenant"], Gauge, "hermod_tenant_clients", "clients",
             "A tenant's clients on this node. Tenant metrics require the `view` role and cover up to 100 tenants, \
             starting with those that have their own settings.";

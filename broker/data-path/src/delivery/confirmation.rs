@@ -278,7 +278,7 @@ async fn request(
 
 impl Node {
     /// Waits until this node knows all subscription routes that were committed [`BOUND`] before the call.
-    pub(crate) async fn confirm_routes(&self) -> Result<(), InboxError> {
+    pub async fn confirm_routes(&self) -> Result<(), InboxError> {
         let confirmed = tokio::time::timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, self.clock.now())).await;
         let cause = || "no leader confirmed that this node knows all subscription routes".to_owned();
         confirmed.map_err(|_| InboxError::Unavailable { cause: cause() })
