@@ -148,6 +148,12 @@ impl Nodes {
         Ok(deleted)
     }
 
+    /// Parses a place in a stream, such as `first`, `-1h` or a date.
+    fn place(&self, text: &str) -> Result<Start, AskError> {
+        let today = self.node.today();
+        Start::parse(text, today.date()).map(|start| today.start_at(start)).map_err(refused)
+    }
+
     /// Returns the one group that an operator means, with its stream and its number of workers.
     async fn group(&self, tenant: &TenantId, choice: &GroupChoice) -> Result<(Stream, Group, usize), AskError> {
         let (catalog, GroupChoice { name, group, filter }) = (self.services.streams.catalog().await?, choice);
@@ -172,7 +178,7 @@ impl Nodes {
         choice: GroupChoice,
         to: &str,
     ) -> Result<model::Stream, AskError> {
-        let to = Start::parse(to, self.node.clock.wall()).map_err(refused)?;
+        let to = self.place(to)?;
         let (stream, group, _) = self.group(tenant, &choice).await?;
         self.node.inbox.streams().seek(&stream, &group, to).await.map_err(not_changed)?;
         self.stream(tenant, &choice.name).await
@@ -203,7 +209,7 @@ impl Nodes {
         let new = Wanted { keep, max_size, ..Wanted::default() }.apply(stream.settings.clone()).map_err(refused)?;
         let before = match before {
             Some(_) if changes_age => return Err(refused("`before` and `keep` exclude each other")),
-            Some(time) => Start::parse(&time, now).map_err(refused)?,
+            Some(date) => self.place(&date)?,
             None if changes_age => Start::At(WallMs(now.0.saturating_sub(new.keep_secs.saturating_mul(1000)))),
             None => Start::First,
         };

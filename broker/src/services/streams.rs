@@ -151,7 +151,11 @@ impl StreamService {
 
     /// Stores a definition in all ranges. Returns when all nodes route by it.
     pub(super) async fn define(&self, stream: &Stream) -> Result<(), AskError> {
-        self.node.inbox.streams().define(stream).await.map_err(not_changed)?;
+        let (streams, ahead) = (self.node.inbox.streams(), self.node.today().ahead);
+        streams.define(stream).await.map_err(not_changed)?;
+        if ahead != 0 && stream.stage != Stage::Deleted {
+            streams.correct_dates(stream, ahead).await.map_err(not_changed)?;
+        }
         self.announce(stream).await
     }
 
@@ -249,6 +253,10 @@ impl StreamService {
                 }
             }
         }
+        // One node decides, so that all ranges get the same dates.
+        if node.dist.leads() {
+            self.correct_dates(&catalog).await;
+        }
         if !is_used || !node.inbox.leads() {
             return Ok(());
         }
@@ -262,6 +270,18 @@ impl StreamService {
             self.route(stream, &routes).await?;
         }
         self.correct_stray_routes(&catalog, routes).await
+    }
+
+    /// Lets the streams follow a correction of the machines' date.
+    async fn correct_dates(&self, catalog: &Catalog) {
+        let ahead = self.node.today().ahead;
+        let is_wrong = |view: &&StreamView| view.details.dates_ahead.iter().any(|used| *used != ahead);
+        let wrong = catalog.streams.values().filter(|view| view.stream.stage == Stage::Open).filter(is_wrong);
+        for result in join_all(wrong.map(|view| self.node.inbox.streams().correct_dates(&view.stream, ahead))).await {
+            if let Err(error) = result {
+                debug!(%error, "the dates of a stream can't be corrected yet; tries again");
+            }
+        }
     }
 
     /// Corrects the routes that are ahead of the definitions, because a recovery of the sessions has lost changes.

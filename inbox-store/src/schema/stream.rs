@@ -2,7 +2,7 @@
 //!
 //! | kind | rest of the key | value |
 //! | --- | --- | --- |
-//! | `Stream` | number of partition 0 | the definition, and the time of its last change |
+//! | `Stream` | number of partition 0 | the definition and the time of its last change, extended by its dates |
 //! | `Group` | number of partition 0, group | the workers |
 //! | `Partition` | number of the partition | [`Partition`] |
 //! | `Position` | number of the partition, group | [`Position`], extended by its [`Failures`] |

@@ -235,6 +235,16 @@ impl<'a> Streams<'a> {
         join_all(unfinished.map(complete)).await.into_iter().collect()
     }
 
+    /// Sets by how many milliseconds the dates of a stream's new messages are ahead of the cluster's clock. Has no
+    /// effect during an upgrade from release 0.3.0.
+    ///
+    /// # Errors
+    /// Fails if the stream is gone, or if a range does not answer.
+    pub async fn correct_dates(self, stream: &Stream, ahead: i64) -> Result<(), StreamError> {
+        self.change(stream, |range, _| range.has_details().then_some(StreamCommand::Date { id: stream.id, ahead }))
+            .await
+    }
+
     /// Reads partitions of a stream. All cursors must be in the range of the first one.
     ///
     /// # Errors

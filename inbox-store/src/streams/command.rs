@@ -88,4 +88,9 @@ pub(crate) enum StreamCommand {
         partitions: Vec<u8>,
         groups: Vec<Group>,
     },
+    /// Sets by how many milliseconds the dates of new messages are ahead of the cluster's clock.
+    Date {
+        id: StreamId,
+        ahead: i64,
+    },
 }

@@ -90,9 +90,14 @@ impl Outline {
             partitions: state.logs.len() as u8,
             messages: state.sum(Partition::messages),
             bytes: state.sum(Partition::bytes),
-            oldest: state.logs.values().filter_map(|log| log.bounds.oldest()).min(),
+            oldest: state.oldest(),
             groups: BTreeMap::new(),
-            details: Details { blockers: blocked.collect(), queued_bytes, quota_bytes: None },
+            details: Details {
+                blockers: blocked.collect(),
+                queued_bytes,
+                quota_bytes: None,
+                dates_ahead: [state.dates.ahead()].into(),
+            },
         };
         let (logs, groups) = (state.logs.clone(), state.groups.values().cloned().collect());
         Self { view, logs, groups }

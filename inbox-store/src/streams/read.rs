@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{
-    Cursor, Group, Page, Part, Read, Record, Refusal, Stage, Stream, StreamId, StreamView, decode, encode,
+    Cursor, Dates, Group, Page, Part, Read, Record, Refusal, Stage, Stream, StreamId, StreamView, decode, encode,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -38,13 +38,15 @@ pub(crate) enum StreamQuery {
     /// Like [`Self::Describe`], with the details of each stream. This and the later ones need [`DETAILS_FORMAT`].
     Details(Option<TenantId>),
     Divide(StreamId, Cut),
+    /// Like [`Self::Read`], with the dates of the stream.
+    ReadDated(Read),
 }
 
 /// Outcome of a look at the state in memory.
 enum Plan {
     Answer(Page),
-    /// Partitions to read, with their current holds, and the notification of news.
-    Read(Vec<(Log, Cursor)>, Arc<Notify>),
+    /// Partitions to read, with their current holds, the dates of their messages, and the notification of news.
+    Read(Vec<(Log, Cursor)>, Dates, Arc<Notify>),
 }
 
 /// Room that is left in a page.
@@ -63,7 +65,8 @@ impl Room {
 impl SessionRange {
     pub(crate) async fn answer_stream_query(&self, query: StreamQuery) -> Result<Bytes, InboxError> {
         Ok(Bytes::from(match query {
-            StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
+            StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?.0, Vec::new()),
+            StreamQuery::ReadDated(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
             StreamQuery::Definitions => encode(&self.definitions_here(), Vec::new()),
             StreamQuery::Describe(tenant) => encode(&self.describe_here(tenant).await?, Vec::new()),
             StreamQuery::Divide(id, cut) => encode(&self.divide_here(id, cut).await?, Vec::new()),
@@ -79,11 +82,17 @@ impl SessionRange {
     }
 
     pub(super) async fn read_stream(&self, read: Read) -> Result<Page, InboxError> {
-        if self.is_remote() {
-            self.ask_leader(StreamQuery::Read(read)).await
+        let (mut page, dates) = if !self.is_remote() {
+            self.read_stream_here(read).await?
+        } else if self.has_details() {
+            self.ask_leader(StreamQuery::ReadDated(read)).await?
         } else {
-            self.read_stream_here(read).await
+            (self.ask_leader(StreamQuery::Read(read)).await?, Dates::default())
+        };
+        if let Page::Parts(parts) = &mut page {
+            parts.iter_mut().for_each(|part| part.dates.clone_from(&dates));
         }
+        Ok(page)
     }
 
     /// Returns the definitions of all streams, also of deleted ones.
@@ -170,18 +179,18 @@ impl SessionRange {
             }
             Some((log, cursor))
         };
-        Plan::Read(read.cursors.iter().filter_map(current).collect(), Arc::clone(&stream.news))
+        Plan::Read(read.cursors.iter().filter_map(current).collect(), stream.dates.clone(), Arc::clone(&stream.news))
     }
 
-    async fn read_stream_here(&self, read: Read) -> Result<Page, InboxError> {
+    async fn read_stream_here(&self, read: Read) -> Result<(Page, Dates), InboxError> {
         let (until, read) = (Instant::now() + NEWS_WAIT, Arc::new(read));
         let is_new = |cursor: &Cursor| !read.cursors.contains(cursor);
         loop {
             // The notification is enabled before the second look, so that no change falls between them.
-            let Plan::Read(_, news) = self.plan(&read) else { break };
+            let Plan::Read(.., news) = self.plan(&read) else { break };
             let mut news = std::pin::pin!(news.notified());
             news.as_mut().enable();
-            let Plan::Read(logs, _) = self.plan(&read) else { break };
+            let Plan::Read(logs, dates, _) = self.plan(&read) else { break };
             // A worker learns a new hold first, and with it the position of its group.
             let only_looks = read.worker.is_some() && logs.iter().any(|(_, cursor)| is_new(cursor));
             let parts = if only_looks || !logs.iter().any(|(log, cursor)| needs_disk(&read, log, cursor)) {
@@ -191,13 +200,14 @@ impl SessionRange {
                 self.queues.with_keys(move |keys| read_parts(&read, logs, keys)).await?
             };
             if !read.waits || parts.iter().any(|part| is_new(&part.cursor)) || timeout_at(until, news).await.is_err() {
-                return Ok(Page::Parts(parts));
+                return Ok((Page::Parts(parts), dates));
             }
         }
-        Ok(match self.plan(&read) {
+        let page = match self.plan(&read) {
             Plan::Answer(page) => page,
             Plan::Read(..) => Page::Parts(Vec::new()),
-        })
+        };
+        Ok((page, Dates::default()))
     }
 }
 
@@ -207,7 +217,7 @@ fn needs_disk(read: &Read, log: &Log, cursor: &Cursor) -> bool {
 }
 
 fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
-    Part { records, cursor, is_end: cursor.offset >= Some(log.bounds.next), removed: 0 }
+    Part { records, is_end: cursor.offset >= Some(log.bounds.next), ..Part::empty(cursor) }
 }
 
 fn read_parts(read: &Read, logs: Vec<(Log, Cursor)>, keys: &dyn KvRead) -> Result<Vec<Part>, KvError> {

@@ -52,8 +52,7 @@ impl StreamState {
     /// Returns the cut before which messages are too old, once it is time to remove them.
     fn outdated(&self, now: WallMs) -> Option<Cut> {
         let keep = self.stream.settings.keep_secs.saturating_mul(1000);
-        let oldest = self.logs.values().filter_map(|log| log.bounds.oldest()).min()?;
-        let is_due = now.since(oldest) > keep.saturating_add((keep / LATE_PART).min(LATE_MILLIS_MAX));
+        let is_due = now.since(self.oldest()?) > keep.saturating_add((keep / LATE_PART).min(LATE_MILLIS_MAX));
         is_due.then(|| Cut::before(WallMs(now.0.saturating_sub(keep))))
     }
 

@@ -13,8 +13,8 @@ use base_types::{ClientId, NodeRun, TenantId, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use stream_api::{
-    GROUPS_MAX, Group, Piece, Progress, Refusal, Report, Stage, Start, Stream, StreamId, WORKERS_MAX, WorkerId, decode,
-    encode, partition_id,
+    Dates, GROUPS_MAX, Group, Piece, Progress, Refusal, Report, Stage, Start, Stream, StreamId, WORKERS_MAX, WorkerId,
+    decode, decode_with, encode_with, partition_id,
 };
 use tokio::sync::Notify;
 
@@ -34,6 +34,7 @@ pub(super) struct StreamState {
     pub(super) stream: Stream,
     /// Time at which the range got this definition.
     pub(super) defined_at: WallMs,
+    pub(super) dates: Dates,
     pub(super) logs: BTreeMap<u8, Log>,
     pub(super) groups: BTreeMap<Group, GroupState>,
     /// Wakes the reads that wait for messages or holds.
@@ -51,8 +52,8 @@ impl StreamsState {
         let mut streams = BTreeMap::new();
         let all = |kind: KeyKind| kind.all().start.to_vec()..kind.all().end.to_vec();
         each(keys, all(KeyKind::Stream), |_, value| {
-            let (stream, defined_at): (Stream, _) = decode(value)?;
-            streams.insert(stream.id, StreamState::new(stream, defined_at));
+            let ((stream, defined_at), dates): ((Stream, _), _) = decode_with(value)?;
+            streams.entry(stream.id).or_insert(StreamState::new(stream, defined_at)).dates = dates;
             Ok(())
         })?;
         for kind in [KeyKind::Partition, KeyKind::Group, KeyKind::Position] {
@@ -149,6 +150,10 @@ impl StreamsState {
                 }
                 Ok(defined)
             }
+            C::Date { id, ahead } => {
+                let state = self.streams.get_mut(&id).ok_or(Refusal::NoStream);
+                Ok(state.map(|state| state.correct_dates(cx.stamped, ahead, space)))
+            }
             C::Forget { id } => {
                 if self.streams.get(&id).is_some_and(|state| state.stream.stage == Stage::Deleted) {
                     self.remove(id, space);
@@ -217,13 +222,13 @@ impl StreamsState {
             }
         }
         let id = new.id;
-        space.put(&below(KeyKind::Stream, id.number(0)), &encode(&(&new, now), Vec::new()));
         let state = self.streams.entry(id).or_insert_with(|| StreamState::new(new.clone(), now));
         for &partition in partitions.iter().filter(|_| new.stage != Stage::Deleted) {
             let empty = Log { number: id.number(partition), bounds: Partition::default() };
             state.logs.entry(partition).or_insert(empty).save(&mut self.scratch, space);
         }
         (state.stream, state.defined_at) = (new, now);
+        state.save(space);
         Ok(())
     }
 
@@ -251,7 +256,27 @@ fn remove_workers(group: &mut GroupState, is_gone: impl Fn(&WorkerId) -> bool, s
 
 impl StreamState {
     fn new(stream: Stream, defined_at: WallMs) -> Self {
-        Self { stream, defined_at, logs: BTreeMap::new(), groups: BTreeMap::new(), news: Arc::default() }
+        let (dates, logs, groups, news) = Default::default();
+        Self { stream, defined_at, dates, logs, groups, news }
+    }
+
+    fn save(&self, space: &mut dyn KvSpace) {
+        let value = encode_with(&(&self.stream, self.defined_at), &self.dates, Vec::new());
+        space.put(&below(KeyKind::Stream, self.stream.id.number(0)), &value);
+    }
+
+    /// Returns the time of the oldest message.
+    pub(super) fn oldest(&self) -> Option<WallMs> {
+        self.logs.values().filter_map(|log| log.bounds.oldest()).min()
+    }
+
+    fn correct_dates(&mut self, now: WallMs, ahead: i64, space: &mut dyn KvSpace) {
+        // All messages of a restore must be converted alike.
+        if self.stream.stage == Stage::Open || self.oldest().is_none() {
+            let newest = self.logs.values().map(|log| log.bounds.end.time).fold(now, WallMs::max);
+            self.dates.correct(WallMs(newest.0 + 1), ahead, self.oldest());
+            self.save(space);
+        }
     }
 
     pub(super) fn sum(&self, of: impl Fn(&Partition) -> u64) -> u64 {
@@ -369,7 +394,8 @@ impl StreamState {
         for record in piece.records.iter().filter(|record| record.offset >= next) {
             message.clear();
             record.message.encode_to(&mut message);
-            log.append(record.time, &message, &mut scratch, space);
+            let time = WallMs(record.time.0.saturating_add_signed(self.dates.ahead().saturating_neg()));
+            log.append(time, &message, &mut scratch, space);
         }
         for imported in piece.positions.into_iter().take(GROUPS_MAX) {
             let new = || GroupState::new(self.stream.id, imported.group.clone());
@@ -386,7 +412,7 @@ impl StreamState {
 impl StreamsState {
     /// Returns all state that is derived from the stored keys, as text.
     pub(crate) fn digest(&self) -> String {
-        let each = self.streams.values().map(|it| (&it.stream, it.defined_at, &it.logs, &it.groups));
+        let each = self.streams.values().map(|it| (&it.stream, it.defined_at, &it.dates, &it.logs, &it.groups));
         format!("{:#?}", each.collect::<Vec<_>>())
     }
 }

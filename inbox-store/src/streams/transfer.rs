@@ -25,7 +25,11 @@ pub(crate) fn pieces(
             while from <= log.bounds.next {
                 let mut cursor = Cursor { offset: Some(from), ..Cursor::new(partition) };
                 let mut room = Room { messages: PIECE_MESSAGES, bytes: PIECE_BYTES, scanned: usize::MAX };
-                let records = scan(log, &mut cursor, None, &mut room, keys)?;
+                let mut records = scan(log, &mut cursor, None, &mut room, keys)?;
+                // A date that a wrong clock has given would make retention remove the message after a restore.
+                for record in &mut records {
+                    record.time.0 = record.time.0.saturating_add_signed(state.dates.ahead());
+                }
                 let groups = state.groups.values().filter(|_| records.is_empty());
                 let positions = groups.filter_map(|group| {
                     let position = group.positions.get(&partition)?;

@@ -7,11 +7,13 @@
 //! Many of these types are stored with [`encode`], which writes neither names nor lengths of fields. Never change the
 //! fields of a type, and add variants only at the end. Later fields skip serde, and [`encode_with`] appends them.
 
+mod dates;
 mod definition;
 mod read;
 mod subscription;
 mod view;
 
+pub use dates::{Dates, Today};
 pub use definition::{
     Key, Settings, Stage, Stream, StreamId, StreamRoute, Wanted, check_name, partition_id, stored_size,
 };

@@ -1,6 +1,6 @@
 //! The one call that reads a stream: these partitions from these offsets, with this filter.
 
-use crate::{Start, StreamId};
+use crate::{Dates, Start, StreamId};
 use base_types::{Message, NodeRun, TopicFilter, WallMs};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -88,7 +88,7 @@ pub struct Read {
 pub struct Record {
     /// Number of the message within its partition.
     pub offset: u64,
-    /// Time at which the message was stored. It never goes back within a partition.
+    /// Time at which the message was stored, which never goes back within a partition. In a backup, this is a date.
     pub time: WallMs,
     /// Message as it was published.
     pub message: Message,
@@ -105,13 +105,16 @@ pub struct Part {
     pub is_end: bool,
     /// Number of messages before these that retention has removed while a reader without a group had not read them.
     pub removed: u64,
+    /// Dates for the times of the records.
+    #[serde(skip)]
+    pub dates: Dates,
 }
 
 impl Part {
     /// Returns a part at the end of a partition, without messages.
     #[must_use]
     pub fn empty(cursor: Cursor) -> Self {
-        Self { records: Vec::new(), cursor, is_end: true, removed: 0 }
+        Self { records: Vec::new(), cursor, is_end: true, removed: 0, dates: Dates::default() }
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::{Group, Record, Stream, WorkerId};
 use base_types::{ClientId, WallMs};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Figures of a stream in one range, or in several.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +34,8 @@ pub struct Details {
     pub queued_bytes: u64,
     /// Part of that quota which is left for this stream; `None` without a quota.
     pub quota_bytes: Option<u64>,
+    /// Values of [`Dates::ahead`](crate::Dates::ahead) in the ranges.
+    pub dates_ahead: BTreeSet<i64>,
 }
 
 /// Message at which the workers of a group have failed repeatedly, or stalled.
@@ -102,6 +104,7 @@ impl StreamView {
 impl Details {
     fn add(&mut self, other: Self) {
         self.queued_bytes += other.queued_bytes;
+        self.dates_ahead.extend(other.dates_ahead);
         for (group, blocker) in other.blockers {
             self.blockers.entry(group).and_modify(|known| *known = blocker.max(*known)).or_insert(blocker);
         }

@@ -15,7 +15,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use stream_api::WorkerId;
+use stream_api::{Today, WorkerId};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
@@ -25,6 +25,9 @@ const COUNTERS: u64 = 4096;
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// Time for which messages wait after a recovery until the emptied ranges have the streams again.
 const COMPLETES_WITHIN: Duration = Duration::from_secs(3);
+
+/// Smallest change of the date, in milliseconds, that streams follow. The nodes' clocks differ by less.
+const DATE_STEP: u64 = 1000;
 
 /// Reason why a stream can't store a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,6 +85,14 @@ impl Drop for LocalWorker {
 }
 
 impl Node {
+    /// Returns the present moment, with the dates that the streams use, unless the date was corrected since.
+    pub fn today(&self) -> Today {
+        let (time, catalog) = (self.clock.wall(), self.streams.catalog.load());
+        let measured = self.calendar.wall().0.wrapping_sub(time.0).cast_signed();
+        let mut used = catalog.streams.values().flat_map(|view| &view.details.dates_ahead).chain([&0]);
+        Today { time, ahead: used.find(|ahead| ahead.abs_diff(measured) < DATE_STEP).copied().unwrap_or(measured) }
+    }
+
     /// Adds the partition of each stream that gets a message. No limit of the fan-out and no access rule applies.
     pub(super) fn add_partitions(&self, streams: &[Arc<StreamMatch>], message: &Message, to: &mut Vec<InboxReceiver>) {
         for stream in streams {

@@ -220,7 +220,7 @@ impl Shard {
 
     /// Returns whether the access rules deny a subscription that the client has. If so, keeps it for their next change.
     fn pause_if_denied(&self, conn: &mut Conn, entry: &SubscribeEntry) -> bool {
-        let Some(Ok(subscription)) = Subscription::parse(&entry.filter, self.node.clock.wall()) else { return false };
+        let Some(Ok(subscription)) = Subscription::parse(&entry.filter, self.node.today().date()) else { return false };
         let Some(why) = denial(conn.identity.permissions(&self.node.access), &subscription, entry) else {
             return false;
         };
@@ -231,9 +231,10 @@ impl Shard {
 
     fn check_stream(&self, conn: &mut Conn, entry: &SubscribeEntry) -> Result<Subscription, Refused> {
         let invalid = |why: String| Refused::new(ReasonCode::TopicFilterInvalid, why);
-        let parsed =
-            Subscription::parse(&entry.filter, self.node.clock.wall()).ok_or_else(|| invalid(String::new()))?;
-        let subscription = parsed.map_err(|error| invalid(error.to_string()))?;
+        let today = self.node.today();
+        let parsed = Subscription::parse(&entry.filter, today.date()).ok_or_else(|| invalid(String::new()))?;
+        let mut subscription = parsed.map_err(|error| invalid(error.to_string()))?;
+        subscription.start = today.start_at(subscription.start);
         if let Some(why) = denial(conn.identity.permissions(&self.node.access), &subscription, entry) {
             return Err(Refused::new(self.node.subscribe_denied, why));
         }

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use management::AskError;
 use management::model::{BlockingMessage, Payload, StreamMessage, StreamPage, StreamSearch};
 use std::time::Duration;
-use stream_api::{Blocker, Cursor, Group, Page, Part, Read, Record, Start, Stream};
+use stream_api::{Blocker, Cursor, Dates, Group, Page, Part, Read, Record, Start, Stream};
 use tokio::time::Instant;
 
 /// Time after which a request returns what it has found so far.
@@ -18,10 +18,11 @@ const PAGE_BYTES: usize = 4 << 20;
 /// Size of the payload that is shown of a message that blocks a group.
 const BLOCKER_BYTES: usize = 200;
 
-fn describe(partition: u8, Record { offset, time, message }: Record, payload_bytes: usize) -> StreamMessage {
+fn describe(partition: u8, record: Record, dates: &Dates, payload_bytes: usize) -> StreamMessage {
+    let Record { offset, time, message } = record;
     let (topic, payload) = (message.topic.as_str().to_owned(), Payload::new(&message.payload, payload_bytes));
     let publisher = message.publisher.map(|publisher| publisher.as_str().to_owned());
-    StreamMessage { partition, offset, time_millis: time.0, topic, publisher, payload }
+    StreamMessage { partition, offset, time_millis: dates.of(time).0, topic, publisher, payload }
 }
 
 /// Progress of a search. As text, it is the end of the search and the offsets, with dots between them.
@@ -67,11 +68,13 @@ impl Nodes {
         tenant: &TenantId,
         wanted: StreamSearch,
     ) -> Result<StreamPage, AskError> {
-        let (began, now) = (Instant::now(), self.node.clock.wall());
+        let (began, today) = (Instant::now(), self.node.today());
+        let now = today.date();
         let filter = TopicFilter::new(wanted.filter.unwrap_or_else(|| "#".to_owned()));
         let filter = filter.map_err(|error| refused(format_args!("this is no topic filter: {error}")))?;
         let start = Start::parse(wanted.from.as_deref().unwrap_or("first"), now).map_err(refused)?;
         let until = Start::parse_end(wanted.to.as_deref().unwrap_or("now"), now).map_err(refused)?;
+        let (start, until) = (today.start_at(start), today.time_at(until));
         if matches!(start, Start::At(from) if from > until) {
             return Err(refused("the search ends before it begins: `from` must be earlier than `to`"));
         }
@@ -99,10 +102,11 @@ impl Nodes {
                 waits: false,
             };
             let parts = try_join_all(search.cursors.iter().map(|cursor| self.read_part(stream, read(cursor)))).await?;
+            let dates: Vec<_> = parts.iter().map(|part| part.dates.clone()).collect();
             let (taken, is_complete) = search.merge(parts, limit - page.messages.len());
             for (partition, record) in taken {
                 bytes += record.message.payload.len().min(shown);
-                page.messages.push(describe(partition, record, shown));
+                page.messages.push(describe(partition, record, &dates[usize::from(partition)], shown));
             }
             if is_complete || page.messages.len() >= limit || bytes >= PAGE_BYTES || began.elapsed() >= SEARCH_WITHIN {
                 return Ok(StreamPage { next: (!is_complete).then(|| search.text()), ..page });
@@ -128,8 +132,9 @@ impl Nodes {
             max_bytes: PART_BYTES,
             waits: false,
         };
-        let record = self.read_part(stream, read).await.ok()?.records.pop().filter(|it| it.offset == offset)?;
-        Some(BlockingMessage { failures, message: describe(partition, record, BLOCKER_BYTES) })
+        let Part { mut records, dates, .. } = self.read_part(stream, read).await.ok()?;
+        let record = records.pop().filter(|record| record.offset == offset)?;
+        Some(BlockingMessage { failures, message: describe(partition, record, &dates, BLOCKER_BYTES) })
     }
 
     async fn read_part(&self, stream: &Stream, read: Read) -> Result<Part, AskError> {

@@ -54,7 +54,10 @@ impl Backups {
             ..Restored::default()
         };
         let import = async |pieces: Vec<Piece>| {
-            for piece in pieces {
+            for mut piece in pieces {
+                // Times never go back, so all new messages would get the date of one from the future.
+                let today = self.node.today().date();
+                piece.records.iter_mut().for_each(|record| record.time = record.time.min(today));
                 self.node.inbox.streams().import(piece).await.map_err(not_changed)?;
             }
             Ok(())

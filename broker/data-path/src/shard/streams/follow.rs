@@ -186,7 +186,7 @@ impl Follower {
     /// Reads partitions of one range, and lets the connection send the messages. Returns whether the stream exists.
     async fn read(&self, opened: &Opened, cursors: Vec<Cursor>, has_room: bool) -> bool {
         let (Opened { stream, worker }, streams) = (opened, self.streams());
-        let parts = match (streams.read(stream, self.request(opened, &cursors, has_room)).await, worker) {
+        let mut parts = match (streams.read(stream, self.request(opened, &cursors, has_room)).await, worker) {
             (Ok(Page::Parts(parts)), _) if !parts.is_empty() => parts,
             (Ok(Page::NoWorker), Some((group, worker))) => {
                 let (worker, only) = ((*worker, &self.client.client), cursors.first().map(|cursor| cursor.partition));
@@ -205,6 +205,9 @@ impl Follower {
                 Vec::new()
             }
         };
+        for Part { records, dates, .. } in &mut parts {
+            records.iter_mut().for_each(|record| record.time = dates.of(record.time));
+        }
         let removed = parts.iter().map(|part| part.removed).sum();
         self.reader().end_read(&cursors, parts, self.now());
         let Some(conn) = self.shard.find(self.me) else { return true };
