@@ -450,3 +450,53 @@ fn the_configuration_creates_the_stream_of_a_deleted_tenant_only_when_it_is_enab
     run(&node, "tenant unset acme Enabled")?;
     wait_until("the stream exists again", LIMIT, || Ok(node.run(&["stream", "show", "t", "--tenant", "acme"])?.0))
 }
+
+#[test]
+fn one_bad_message_costs_one_message_and_commands_say_what_they_discard() -> io::Result<()> {
+    let node = node()?;
+    let mut device = Client::connect(node.mqtt(), &clean("meter"))?;
+    device.publish("dev/meter", "bad", 1, false)?;
+    assert!(!node.run(&["stream", "skip", "t", "g"])?.0);
+    for _ in 0..2 {
+        let mut worker = connected(node.mqtt(), &clean("worker"))?;
+        worker.be_silent();
+        worker.subscribe(GROUP, 1)?;
+        assert_eq!(worker.message()?.payload, "bad");
+    }
+    publish(node.mqtt(), 0..2)?;
+    wait_until("the status warns", LIMIT, || Ok(node.run(&["status"])?.1.contains("hermod stream skip t g")))?;
+    let shown = run(&node, "stream show t")?;
+    assert!(shown.contains("failed 2 times at offset 0") && shown.contains("dev/meter  bad"), "{shown}");
+    assert!(run(&node, "stream skip t g")?.contains("from client \"meter\""));
+    let mut worker = subscriber(node.mqtt(), &clean("worker"), GROUP)?;
+    Received::default().until(&mut [&mut worker], 0..2)?;
+    wait_until("the position is stored", LIMIT, || Ok(show(&node)?["groups"][0]["waiting"] == 0))?;
+    worker.disconnect()?;
+
+    publish(node.mqtt(), 2..3)?;
+    assert!(run(&node, "stream seek t g --to now")?.contains("discarded 20 messages that the group g has not read"));
+    assert_eq!(show(&node)?["groups"][0]["lost"], 21);
+    assert_eq!(node.metric("hermod_messages_dropped_total{cause=\"stream_skipped\"}")?, 21.0);
+    assert!(!run(&node, "stream seek t g --to first")?.contains("discarded"));
+    let changed = run(&node, "stream change t dev/# other/# --keep 1h")?;
+    assert!(changed.contains("include messages outside its filter") && !changed.contains("discarded"), "{changed}");
+    for _ in 0..6 {
+        device.publish("dev/meter", &"x".repeat(200_000), 1, false)?;
+    }
+    assert!(run(&node, "stream change t --max-size 1MB")?.contains("discarded up to 63 messages"));
+    wait_until("retention has removed them", LIMIT, || Ok(show(&node)?["groups"][0]["lost"] == 21 + 63))?;
+    assert!(run(&node, "stream delete t --yes")?.contains("including up to 4 messages that the group g has not read"));
+    Ok(())
+}
+
+#[test]
+fn a_declared_stream_gets_the_first_message_and_one_that_does_not_fit_raises_an_alarm() -> io::Result<()> {
+    let top = "streams: {big: {topics: a, maxSize: 900TB}, t: {topics: 'dev/#'}}\n".to_owned();
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    assert_eq!(Client::connect(node.mqtt(), &clean("a"))?.publish("dev/a", "first", 1, false)?, 0);
+    assert_eq!(show(&node)?["messages"], 1);
+    let (is_well, status) = node.run(&["status"])?;
+    assert!(!is_well && status.contains("the declared stream big can't be created"), "{status}");
+    run(&node, "stream create big a --max-size 1MB")?;
+    wait_until("the alarm ends", LIMIT, || Ok(node.run(&["status"])?.0))
+}

@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// Returns a node, and the access of its store to the Raft group, which a test can restrict.
-    pub(super) fn restricted(log_format: u32) -> (Self, Arc<Restricted>) {
+    pub(crate) fn restricted(log_format: u32) -> (Self, Arc<Restricted>) {
         let mut node = Self::new();
         let (coproc, handle) = InboxCoproc::new(InboxConfig::new(NODE));
         let range = MemRange::new(coproc, node.clock.clone()).unwrap();
@@ -359,7 +359,7 @@ async fn an_attach_that_expects_a_session_does_not_create_one() {
 }
 
 /// Access to a Raft group that has nodes of an older release, or loses commands.
-pub(super) struct Restricted {
+pub(crate) struct Restricted {
     range: MemRange,
     log_format: u32,
     /// Next commands that don't reach the Raft group. Each command takes one bit, the lowest one first.

@@ -8,8 +8,8 @@ use base_types::{TenantId, TopicFilter};
 use inbox_api::{InboxReceiver, InsertOutcome};
 use std::time::Duration;
 use stream_api::{
-    Cursor, Group, Key, Page, Part, Progress, Read, Refusal, Settings, Stage, Start, Stream, StreamId, StreamView,
-    Worker, WorkerId, partition_id,
+    Blocker, Cursor, Failure, Group, Key, Page, Part, Progress, Read, Refusal, Report, Settings, Stage, Start, Stream,
+    StreamId, StreamView, Worker, WorkerId, partition_id,
 };
 
 pub(crate) fn stream() -> Stream {
@@ -149,4 +149,127 @@ async fn a_deleted_stream_gets_no_message_and_a_late_definition_does_not_bring_i
     assert_eq!(streams.define(&stream()).await, Err(StreamError::Refused(Refusal::Outdated)));
     assert_eq!(node.store.insert(insert(b"b", vec![partition(0)])).await, Ok(vec![InsertOutcome::NoInbox]));
     assert_eq!(node.store.stats().stream_bytes, 0);
+}
+
+#[tokio::test]
+async fn a_forward_seek_counts_the_messages_that_it_skips_as_announced() {
+    let node = node().await;
+    let streams = node.store.streams();
+    join(streams, 1).await;
+    for number in 0..10 {
+        write(&node.store, number % 3, b"a").await;
+        node.pass(Duration::from_secs(1));
+    }
+    let to = Start::At(START.plus_secs(7));
+    assert_eq!(streams.unread(stream().id, to, u64::MAX).await.unwrap()[&group()], 7);
+    for to in [to, to, Start::First] {
+        streams.seek(&stream(), &group(), to).await.unwrap();
+        assert_eq!((view(&node).await.groups[&group()].lost, node.store.stats().skipped_unread), (7, 7));
+    }
+}
+
+#[tokio::test]
+async fn a_message_at_which_two_workers_fail_blocks_its_group_until_it_alone_is_skipped() {
+    let node = node().await;
+    for (partition, payload) in [(1, "bad"), (1, "next"), (2, "other")] {
+        write(&node.store, partition, payload.as_bytes()).await;
+    }
+    let report = Report { failure: Some(Failure { partition: 1, offset: 0, has_stalled: false }), ..Report::default() };
+    for number in [1, 2] {
+        let streams = node.store.streams();
+        assert!(view(&node).await.details.blockers.is_empty());
+        join(streams, number).await;
+        let cursor = Cursor { offset: Some(0), ..take(streams, number, 1).await.1 };
+        let progress = [Progress { cursor, releases: false }];
+        // The second attempt stands for a command that is repeated.
+        for _ in 0..2 {
+            streams.report(&stream(), (&group(), worker(number)), (&progress, &report), true).await.unwrap();
+        }
+    }
+    let node = node.restarted();
+    let streams = node.store.streams();
+    assert_eq!(view(&node).await.details.blockers[&group()], Blocker { failures: 2, partition: 1, offset: 0 });
+
+    let not_next = Err(StreamError::Refused(Refusal::NotNext));
+    for (partition, offset, expected) in [(1, 1, &not_next), (3, 0, &not_next), (1, 0, &Ok(())), (1, 0, &Ok(()))] {
+        assert_eq!(&streams.skip(&stream(), &group(), partition, offset).await, expected);
+    }
+    let StreamView { groups, details, .. } = view(&node).await;
+    assert_eq!((groups[&group()].lost, groups[&group()].waiting, details.blockers.len()), (1, 2, 0));
+}
+
+#[tokio::test]
+async fn a_message_that_a_worker_skips_counts_once_when_the_position_passes_it() {
+    let node = node().await;
+    let streams = node.store.streams();
+    join(streams, 1).await;
+    for _ in 0..5 {
+        write(&node.store, 1, b"a").await;
+    }
+    let (held, report) = (take(streams, 1, 1).await.1, Report { skipped: vec![(1, 1..4)], failure: None });
+    for (offset, lost) in [(1, 0), (3, 2), (3, 2), (5, 3)] {
+        let progress = [Progress { cursor: Cursor { offset: Some(offset), ..held }, releases: false }];
+        streams.report(&stream(), (&group(), worker(1)), (&progress, &report), false).await.unwrap();
+        assert_eq!(view(&node).await.groups[&group()].lost, lost);
+    }
+}
+
+#[tokio::test]
+async fn during_an_upgrade_a_group_changes_only_as_release_0_3_0_would_change_it() {
+    let (node, _) = Node::restricted(4);
+    let streams = node.store.streams();
+    streams.define(&stream()).await.unwrap();
+    streams.correct_dates(&stream(), 5000).await.unwrap();
+    join(streams, 1).await;
+    write(&node.store, 1, b"a").await;
+    assert_eq!(streams.skip(&stream(), &group(), 1, 0).await, Err(StreamError::Refused(Refusal::NeedsUpgrade)));
+    streams.seek(&stream(), &group(), Start::Now).await.unwrap();
+    let StreamView { groups, details, .. } = view(&node).await;
+    assert_eq!((groups[&group()].lost, node.store.stats().skipped_unread, details.dates_ahead), (0, 1, [0].into()));
+}
+
+#[tokio::test]
+async fn retention_keeps_what_fits_of_messages_with_one_time() {
+    for (count, size, kept) in [(200, 960, 60..64), (3, 31_500, 2..3)] {
+        let node = node().await;
+        for number in 0..count {
+            write(&node.store, number % 8, &vec![0; size]).await;
+        }
+        node.store.streams().trim(&Catalog::default()).await.unwrap();
+        let view = view(&node).await;
+        assert!(kept.contains(&view.messages), "{view:?}");
+    }
+}
+
+#[tokio::test]
+async fn streams_leave_a_tenth_of_the_quota_and_yield_at_most_half_of_it_to_queues() {
+    let empty = view(&node().await).await;
+    for (queued_bytes, sizes, expected) in [
+        (0, [64_000, 64_000], [45_000, 45_000]),
+        (0, [64_000, 30_000], [60_000, 45_000]),
+        (20_000, [64_000, 0], [64_000, 35_000]),
+        (99_000, [64_000, 64_000], [25_000, 25_000]),
+    ] {
+        let mut catalog = Catalog::default();
+        for (name, bytes) in ["a", "b"].into_iter().zip(sizes) {
+            let mut view = StreamView { bytes, ..empty.clone() };
+            view.details.queued_bytes = queued_bytes;
+            catalog.streams.insert((TenantId::default(), name.to_owned()), view);
+        }
+        catalog.apply_quotas(|_| Some(100_000));
+        assert_eq!(Vec::from_iter(catalog.streams.values().map(StreamView::max_bytes)), expected);
+    }
+}
+
+#[tokio::test]
+async fn an_emptied_range_gets_the_groups_back_and_they_skip_nothing_there() {
+    let (other, emptied) = (node().await, Node::new());
+    join(other.store.streams(), 1).await;
+    let catalog = Catalog { unfinished: vec![stream()], ..other.store.streams().catalog(None, true).await };
+    let streams = emptied.store.streams();
+    streams.complete(&catalog).await.unwrap();
+    write(&emptied.store, 1, b"new").await;
+    assert_eq!(view(&emptied).await.groups[&group()].waiting, 1);
+    streams.join(&stream(), &group(), (worker(2), &client("w")), Start::Now, None).await.unwrap();
+    assert_eq!(take(streams, 2, 1).await.0, [b"new"]);
 }

@@ -5,6 +5,8 @@
 mod follow;
 mod metadata;
 mod reader;
+#[cfg(test)]
+mod streams_test;
 
 use super::connection::Conn;
 use super::deliver::Frames;

@@ -184,6 +184,17 @@ impl Device {
         Some(message)
     }
 
+    /// Returns the next message without acknowledging it.
+    pub async fn unacknowledged(&mut self) -> Publish {
+        match self.messages.pop_front() {
+            Some(message) => message,
+            None => match self.read().await {
+                Some(Packet::Publish(message)) => message,
+                other => panic!("expected a message, got {other:?}"),
+            },
+        }
+    }
+
     /// Returns the payload of the next message.
     pub async fn payload(&mut self) -> String {
         let message = self.next_message().await.expect("a message");

@@ -176,3 +176,30 @@ pub(crate) fn warnings(config: &NodeConfig) -> Vec<String> {
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stream_api::Wanted;
+
+    #[test]
+    fn a_check_of_the_configuration_names_each_limit_that_its_streams_exceed() {
+        let found = |count: usize, size: &str, quota| {
+            let wanted = Wanted { topics: vec!["#".into()], max_size: Some(size.into()), ..Wanted::default() };
+            let stream =
+                |n: usize| DeclaredStream { tenant: TenantId::default(), name: n.to_string(), wanted: wanted.clone() };
+            let mut config = NodeConfig::default();
+            (config.streams.0, config.tenant.total_session_bytes) = ((0..count).map(stream).collect(), quota);
+            warnings(&config).join("\n")
+        };
+        assert_eq!(found(64, "1MB", 64_000_000), "");
+        for (found, expected) in [
+            (found(65, "1MB", 0), "a tenant can have 64"),
+            (found(1025, "1MB", 0), "a cluster can have 1024"),
+            (found(2, "1MB", 1_500_000), "TotalPersistentSessionSpaceBytes"),
+            (found(1, "900000TB", 0), "this disk has"),
+        ] {
+            assert!(found.contains(expected), "{found}");
+        }
+    }
+}
