@@ -174,7 +174,12 @@ impl Checker {
 
     /// Returns the time of the oldest acknowledgement whose message has not reached the consumer group.
     pub(super) fn group_waits_since(&self) -> Option<u64> {
-        self.streams.group_waits_since().filter(|_| self.rollback.is_none())
+        self.streams.owed_to_group().min().filter(|_| self.rollback.is_none())
+    }
+
+    /// Returns the number of messages that were acknowledged before a time, and have not reached the consumer group.
+    pub(super) fn owed_to_group(&self, before: u64) -> u64 {
+        self.streams.owed_to_group().filter(|acked| *acked < before && self.rollback.is_none()).count() as u64
     }
 
     /// Records a step of the test that did not complete in time, or a request that the broker refused without reason.

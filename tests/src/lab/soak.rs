@@ -84,6 +84,7 @@ impl SoakPlan {
             site.check_nodes()?;
             if !site.expects_fault() {
                 access::check(site)?;
+                streams::check(site)?;
             }
         }
         site.outlast_fault()?;

@@ -311,9 +311,10 @@ impl Streams {
         self.publishers.iter().filter(|publisher| publisher.source.qos > 0).map(|publisher| publisher.acked).collect()
     }
 
-    pub(super) fn group_waits_since(&self) -> Option<u64> {
-        let group = self.subscribers.iter().position(|subscriber| subscriber.sink.kind == SinkKind::Workers)?;
-        self.missing_at(group).filter_map(|message| self.fate_of(message).acked).min()
+    /// Returns the times at which the messages were acknowledged that the consumer group has not received.
+    pub(super) fn owed_to_group(&self) -> impl Iterator<Item = u64> {
+        let group = self.subscribers.iter().position(|subscriber| subscriber.sink.kind == SinkKind::Workers);
+        group.into_iter().flat_map(|group| self.missing_at(group)).filter_map(|message| self.fate_of(message).acked)
     }
 
     fn fate_of(&self, message: Message) -> &Fate {

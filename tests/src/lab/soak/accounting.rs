@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 /// Time within which messages must arrive, and counters and alarms must show a drop.
-const SETTLES: Duration = Duration::from_secs(15);
+pub(super) const SETTLES: Duration = Duration::from_secs(15);
 /// Number of messages that are published over one connection.
 const BATCH: usize = 20;
 

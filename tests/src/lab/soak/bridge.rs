@@ -1,7 +1,9 @@
 //! A bridge to Mosquitto in a run. Mosquitto hangs while messages are queued for it, and until later steps have
 //! moved the queue and the bridge around.
 
+use super::accounting::SETTLES;
 use super::site::{Site, TIMEOUT};
+use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
 use crate::{Client, Peer, free_port};
 use rustix::process::Signal;
@@ -65,21 +67,31 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
                 }
             }
             Ok(())
+        })?;
+        // Mosquitto has acknowledged nothing, so at least the messages with QoS 1 and 2 must wait.
+        site.require(Breach::Silent, SETTLES, |site| {
+            let (bridge, owed) = (state(site)?, MESSAGES as u64 * 2 / 3);
+            let is_explained = bridge["messages"].as_u64() >= Some(owed);
+            Ok((!is_explained).then(|| format!("{owed} messages wait for a bridge, but it shows {bridge}")))
         })
     })?;
     site.remote = Some(Remote { awaited: Some(topic), has_oversized: is_oversized, ..remote });
     Ok(())
 }
 
+fn state(site: &mut Site<'_>) -> io::Result<serde_json::Value> {
+    let (_, output) = site.run(&["bridges", "--json"])?;
+    Ok(serde_json::from_str::<serde_json::Value>(&output).map_or_else(|_| output.into(), |all| all[0].clone()))
+}
+
 /// Waits until the bridge is connected, and its queue is empty.
 fn until_connected(site: &mut Site<'_>) -> io::Result<()> {
     let start = Instant::now();
     site.until(TIMEOUT, |site| {
-        let (_, output) = site.run(&["bridges", "--json"])?;
-        let bridge = &serde_json::from_str::<serde_json::Value>(&output).unwrap_or_default()[0];
+        let bridge = state(site)?;
         let is_idle = bridge["node"].is_string() && bridge["fault"].is_null() && bridge["messages"] == 0;
         site.watch.trouble = (!is_idle && start.elapsed() > ALARM).then_some("a bridge is stuck");
-        Ok((!is_idle).then(|| format!("the bridge does not pass its messages on: {output}")))
+        Ok((!is_idle).then(|| format!("the bridge does not pass its messages on: {bridge}")))
     })
 }
 

@@ -1,6 +1,6 @@
 //! Streams in a run. The main one stores the messages of all publishers, and a consumer group reads it all the time.
 
-use super::accounting::Ledger;
+use super::accounting::{Ledger, SETTLES};
 use super::honesty::is_all_well;
 use super::site::{CLIENTS, RUN, Site};
 use crate::Daemon;
@@ -35,6 +35,45 @@ pub(super) fn begin(site: &mut Site<'_>) -> io::Result<()> {
     site.pass(Duration::from_secs(3))
 }
 
+/// Returns the numbers of waiting and of lost messages of a stream's first group, or the reason why they are unknown.
+fn figures(site: &mut Site<'_>, stream: &str, tenant: &str) -> io::Result<Result<(u64, u64), String>> {
+    let (_, output) = site.run(&["stream", "show", stream, "--json", "--tenant", tenant])?;
+    let group = &serde_json::from_str::<serde_json::Value>(&output).unwrap_or_default()["groups"][0];
+    Ok(group["waiting"].as_u64().zip(group["lost"].as_u64()).ok_or(output))
+}
+
+/// Checks that each acknowledged message has reached the main group, or that the group shows it as waiting or lost.
+pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
+    let before = site.load.now();
+    site.require(Breach::Silent, SETTLES, |site| {
+        if site.load.checker().owed_to_group(before) == 0 {
+            return Ok(None);
+        }
+        // A worker records a message before it acknowledges it, so the debt is read after the figures.
+        let (shown, owed) = (figures(site, NAME, "default")?, site.load.checker().owed_to_group(before));
+        let is_explained = shown.as_ref().is_ok_and(|(waiting, lost)| waiting + lost >= owed);
+        Ok((!is_explained).then(|| format!("the group lacks {owed} messages, but (waiting, lost) is {shown:?}")))
+    })
+}
+
+/// Checks that the group of a ledger shows each missing message as waiting or lost, before and after it has read the
+/// rest, and that the metrics count the lost ones.
+fn balance(site: &mut Site<'_>, ledger: &Ledger, after: &str) -> io::Result<()> {
+    for has_read in [false, true] {
+        site.require(Breach::Silent, SETTLES, |site| {
+            if has_read {
+                ledger.fetch(site, GROUP)?;
+            }
+            let (shown, owed) = (figures(site, "side", &ledger.tenant)?, ledger.owed().len() as u64);
+            let is_explained =
+                shown.as_ref().is_ok_and(|(waiting, lost)| u64::from(!has_read) * waiting + lost >= owed);
+            Ok((!is_explained)
+                .then(|| format!("after {after}, {owed} messages are missing, but (waiting, lost) is {shown:?}")))
+        })?;
+    }
+    ledger.balance(site, GROUP, after)
+}
+
 fn create<'a>(tenant: &'a str, size: &'a str) -> [&'a str; 8] {
     ["stream", "create", "side", "data", "--max-size", size, "--tenant", tenant]
 }
@@ -50,7 +89,7 @@ pub(super) fn seek(site: &mut Site<'_>) -> io::Result<()> {
         ledger.fetch(site, GROUP)?;
         ledger.publish(site, "data", 50, 16)?;
         site.attempt(&["stream", "seek", "side", "db", "--to", "now", "--tenant", &ledger.tenant])?;
-        ledger.balance(site, GROUP, "a forward seek")?;
+        balance(site, &ledger, "a forward seek")?;
         ledger.close(site)
     })
 }
@@ -65,20 +104,17 @@ pub(super) fn fill(site: &mut Site<'_>) -> io::Result<()> {
         site.insist(&["tenant", "set", &ledger.tenant, &quota])?;
         ledger.fetch(site, "commands")?;
         ledger.publish(site, "commands", 20, 20_000)?;
-        // The broker may refuse a stream that leaves no margin.
-        if !site.run(&create(&ledger.tenant, "1MB"))?.0 {
-            site.insist(&create(&ledger.tenant, if is_tight { "500kB" } else { "1MB" }))?;
-        }
+        site.insist(&create(&ledger.tenant, "1MB"))?;
         ledger.fetch(site, GROUP)?;
         for count in [40, 70] {
             ledger.publish(site, "data", count, 20_000)?;
             // Nodes exchange their usage once a second.
             site.pass(Duration::from_secs(3))?;
-            ledger.balance(site, GROUP, "a stream overflowed")?;
+            balance(site, &ledger, "a stream overflowed")?;
         }
         site.require(Breach::Dishonest, Duration::from_secs(10), |site| {
-            let is_hidden = ledger.publish(site, "data", 1, 20_000)? == 0 && is_all_well(&site.run(&["status"])?.1);
-            Ok(is_hidden.then(|| "\"All well\" while a fully read stream blocks its tenant".to_owned()))
+            let is_refused = ledger.publish(site, "data", 1, 20_000)? == 0;
+            Ok(is_refused.then(|| "a fully read stream blocks its tenant".to_owned()))
         })?;
         ledger.close(site)
     })
