@@ -173,6 +173,20 @@ tests:
               summary: Node a recovered the store inbox without its majority
               description: "`hermod recover --report` lists the losses that are possible."
 
+  - name: messages expire before a group has read them
+    interval: 15s
+    input_series:
+      - { series: 'hermod_stream_group_lost_messages{instance="a", stream="t", group="g"}', values: "5x20 6x40" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: HermodAcknowledgedMessagesDropped, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: HermodAcknowledgedMessagesDropped
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: Full queues, streams or bridges drop messages that their publishers take for delivered
+              description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
+
   - name: a queue fills up and drops messages, and a new node has the address of a lost one
     interval: 15s
     input_series:
