@@ -220,7 +220,7 @@ impl Coproc for InboxCoproc {
         if last == Visit::Enough {
             return Ok(());
         }
-        // Streams are not imported, but they are data that nobody may discard. A command without effect shows this.
+        // The broker imports streams by itself, but nobody may discard them here. A command without effect shows this.
         transfer::pieces(keys, &[], &mut |place, _| {
             each(place, command::settle_ended(&[]));
             Visit::Enough

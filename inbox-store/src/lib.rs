@@ -62,6 +62,7 @@ pub use ledger::TenantUsage;
 pub use limits::TenantLimits;
 pub use range::{DueWill, ImportedSession, ImportedState};
 pub use store::{Division, InboxStore, MovePhase, RANGES, RangeParts, SessionSnapshot};
+pub use streams::transfer::pieces as stream_pieces;
 pub use streams::{Catalog, StreamError, Streams};
 
 use base_kv_api::KvError;

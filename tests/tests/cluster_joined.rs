@@ -107,6 +107,8 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
             }
             session.disconnect()?;
         }
+        let create = ["stream", "create", "t", "queued/#", "--max-size", "1MB"];
+        wait_until("the stream exists", LIMIT, || Ok(cluster.run(node, &create)?.0 == Some(0)))?;
         publish(at, &format!("queued/{half}"), "before", false)?;
         publish(at, &format!("state/{half}"), "kept", true)?;
     }
@@ -143,6 +145,8 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     for _ in 0..2 {
         let told = archive(&cluster, asked, &["import"])?;
         assert!(told.contains("was imported"), "{told}");
+        let archived = cluster.run(asked, &["stream", "read", "t-archived"])?.1;
+        assert!(archived.lines().count() == 1 && archived.contains(&format!("queued/{goes}  before")), "{archived}");
     }
 
     for half in 0..2 {

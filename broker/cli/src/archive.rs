@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use management::model::{Archive, ArchivePage, Archives, CreatedArchives, ImportedMetadata, ImportedPart};
 use management::words::grouped;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// List, create, import, export or delete archives of replaced data
@@ -156,10 +157,14 @@ const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 fn import(node: &Node, archive: &str) -> Result<(), CliError> {
     let (mut after, mut parts, mut reported) = (String::new(), 0, Instant::now());
+    let mut streams = BTreeSet::new();
     loop {
         let path = format!("/recovery/archive/import?replica={}&after={}", escape(archive), escape(&after));
         let part: ImportedPart = read(node.post(&path, &Value::Null)?)?;
         parts += part.parts;
+        for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {
+            output::note(format_args!("archived stream messages go to the stream {stream}"));
+        }
         match part.next {
             Some(next) => after = next,
             None => return Ok(()),

@@ -7,7 +7,7 @@ use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message};
 use hermod_data_path::delivery::routes;
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::{archived_parts, export_queues};
+use inbox_store::{archived_parts, export_queues, stream_pieces};
 use management::AskError;
 use management::model::{
     self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
@@ -20,6 +20,10 @@ use std::sync::Arc;
 const PAGE_BYTES: usize = 4 << 20;
 /// Number of parts of archived sessions that one request imports. Each has up to 128 KiB of messages.
 const IMPORTED_AT_ONCE: usize = 32;
+/// Number of pieces of archived streams that one request imports. Each has about 64 KiB of messages.
+const PIECES_AT_ONCE: usize = 128;
+/// First byte of a position among the streams of an archive, which follow its sessions. No stored key begins with it.
+const IN_STREAMS: u8 = 0xff;
 /// Maximum number of messages in a page of exported messages.
 const PAGE_MESSAGES: usize = 10_000;
 
@@ -96,6 +100,9 @@ impl Nodes {
     pub(super) async fn import_archive(&self, part: ArchivePart) -> Result<ImportedPart, AskError> {
         let ArchivePart { replica: archive, after } = part;
         let (found, after) = (self.archive(&archive).await?, position(&after)?);
+        if let (SESSIONS, [IN_STREAMS, after @ ..]) = (found.store.as_str(), &after[..]) {
+            return self.import_streams(&found, after.to_vec(), 0).await;
+        }
         let is_spread = found.store == SESSIONS && (self.node.inbox.is_spread() || found.range.id != 0);
         let (parts, next) = match is_spread {
             true => self.import_sessions(&found, after).await?,
@@ -110,7 +117,28 @@ impl Nodes {
             );
             return Err(AskError::Failed(why));
         }
-        Ok(ImportedPart { archive, parts, next: next.map(|next| hex(&next)) })
+        if next.is_none() && found.store == SESSIONS {
+            return self.import_streams(&found, Vec::new(), parts).await;
+        }
+        Ok(ImportedPart { archive, parts, streams: Vec::new(), next: next.map(|next| hex(&next)) })
+    }
+
+    /// Adds a part of the archived streams to copies of them. `parts` is the number of items that the request has added.
+    async fn import_streams(&self, archive: &Archive, after: Vec<u8>, parts: usize) -> Result<ImportedPart, AskError> {
+        let found = Arc::new(Mutex::new((Vec::new(), None)));
+        let filled = Arc::clone(&found);
+        let read = self.host.read_archive(archive.replica, move |keys| {
+            let (pieces, next) = &mut *filled.lock();
+            stream_pieces(keys, &after, &mut |place, piece| {
+                pieces.push(piece);
+                *next = (pieces.len() >= PIECES_AT_ONCE).then(|| hex(&[&[IN_STREAMS], place].concat()));
+                if next.is_some() { Visit::Enough } else { Visit::More }
+            })
+        });
+        read.await.map_err(AskError::conflict)?;
+        let (pieces, next) = std::mem::take(&mut *found.lock());
+        let streams = self.services.streams.import_archived(&pieces).await?;
+        Ok(ImportedPart { archive: archive.replica.to_string(), parts, streams, next })
     }
 
     /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, and the

@@ -1,6 +1,7 @@
 //! Creates, changes and deletes streams, and keeps them in order: applies their retention, completes changes that a
 //! crash has interrupted, and removes workers that could not leave their groups.
 
+mod archived;
 pub(crate) mod declared;
 
 use super::errors::{not_changed, refused};
@@ -15,11 +16,11 @@ use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::Catalog;
 use management::words::{list, size};
-use management::{AskError, ask};
+use management::{AskError, Condition, ask};
 use ring::rand::{SystemRandom, generate};
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
+use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -109,6 +110,23 @@ impl StreamService {
         catalog.apply_quotas(|tenant| Quota::SessionBytes.limit(&self.node.tenants.settings(tenant)));
     }
 
+    /// Refuses a lower storage quota if it would make retention remove messages at once. 0 stands for no quota.
+    pub(crate) fn check_quota(&self, tenant: &TenantId, quota: u64) -> Result<(), AskError> {
+        let mut catalog = Catalog::clone(&self.node.streams.catalog.load());
+        catalog.streams.retain(|(owner, _), _| owner == tenant);
+        let before: Vec<_> = catalog.streams.values().map(StreamView::max_bytes).collect();
+        catalog.apply_quotas(|_| (quota > 0).then_some(quota));
+        match catalog.streams.values().zip(before).find(|(view, before)| view.max_bytes() < view.bytes.min(*before)) {
+            Some((view, _)) => Err(AskError::conflict(format!(
+                "this quota would remove messages from the stream {:?}, because it leaves only {} for it; shrink the \
+                 stream first with `hermod stream change --max-size`, or delete it",
+                view.stream.name,
+                size(view.max_bytes())
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Creates a stream. A repetition with the same settings has no further effect.
     pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
         check_name(name).map_err(refused)?;
@@ -147,6 +165,14 @@ impl StreamService {
 
     pub(crate) async fn delete(&self, stream: &Stream) -> Result<(), AskError> {
         self.define(&Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() }).await
+    }
+
+    /// Adds a piece of a backup or an archive to a stream that is being restored.
+    pub(super) async fn import(&self, mut piece: Piece) -> Result<(), AskError> {
+        // Times never go back, so all new messages would get the date of one from the future.
+        let today = self.node.today().date();
+        piece.records.iter_mut().for_each(|record| record.time = record.time.min(today));
+        self.node.inbox.streams().import(piece).await.map_err(not_changed)
     }
 
     /// Stores a definition in all ranges. Returns when all nodes route by it.
@@ -242,7 +268,10 @@ impl StreamService {
         let (node, streams, routes) = (&self.node, self.node.inbox.streams(), self.node.dist.stream_routes());
         let is_used = streams.exist_here() || !routes.is_empty();
         let mut catalog = if is_used { streams.catalog(None, false).await } else { Catalog::default() };
-        self.apply_quotas(&mut catalog);
+        // A quota that an operator has raised meanwhile must not remove messages.
+        if !node.conditions.has(Condition::Starting) && !node.conditions.has(Condition::AccessUnknown) {
+            self.apply_quotas(&mut catalog);
+        }
         let catalog = Arc::new(catalog);
         node.streams.catalog.store(Arc::clone(&catalog));
         for StreamView { stream, groups, .. } in catalog.streams.values() {

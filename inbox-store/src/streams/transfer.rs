@@ -12,11 +12,10 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// Passes the partitions of all streams to `each` in pieces, each with the place behind it. Begins at the place
 /// `after`, unless that is none in a stream.
-pub(crate) fn pieces(
-    keys: &dyn KvRead,
-    after: &[u8],
-    each: &mut dyn FnMut(&[u8], Piece) -> Visit,
-) -> Result<(), KvError> {
+///
+/// # Errors
+/// Fails if the stored keys can't be read.
+pub fn pieces(keys: &dyn KvRead, after: &[u8], each: &mut dyn FnMut(&[u8], Piece) -> Visit) -> Result<(), KvError> {
     let (number, offset) = read_numbered(KeyKind::Record, after).unwrap_or_default();
     for state in StreamsState::load(keys)?.streams.values().filter(|state| state.stream.stage == Stage::Open) {
         for (&partition, log) in state.logs.iter().filter(|(_, log)| log.number >= number) {

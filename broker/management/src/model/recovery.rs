@@ -271,6 +271,9 @@ pub struct ImportedPart {
     pub archive: String,
     /// Number of sessions, parts of queues and retained messages that were added.
     pub parts: usize,
+    /// Names of the streams that got archived messages.
+    #[serde(default)]
+    pub streams: Vec<String>,
     /// Value of the parameter `after` for the next part; `null` if the import is complete.
     pub next: Option<String>,
 }

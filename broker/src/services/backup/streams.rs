@@ -4,7 +4,6 @@
 //! follow from the number of the backup, so a repeated request or restore finds them again.
 
 use super::Backups;
-use crate::services::errors::not_changed;
 use crate::services::streams::{existing, successor};
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
@@ -54,11 +53,8 @@ impl Backups {
             ..Restored::default()
         };
         let import = async |pieces: Vec<Piece>| {
-            for mut piece in pieces {
-                // Times never go back, so all new messages would get the date of one from the future.
-                let today = self.node.today().date();
-                piece.records.iter_mut().for_each(|record| record.time = record.time.min(today));
-                self.node.inbox.streams().import(piece).await.map_err(not_changed)?;
+            for piece in pieces {
+                self.streams.import(piece).await?;
             }
             Ok(())
         };
