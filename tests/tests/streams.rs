@@ -296,6 +296,13 @@ fn a_stream_belongs_to_its_tenant_and_counts_for_its_storage() -> io::Result<()>
         )
     };
     wait_until("the stream is counted", LIMIT, || Ok(stored()? > Some(0)))?;
+    wait_until("the node knows its size", LIMIT, || {
+        Ok(node.get("/metrics")?.1.contains("hermod_stream_messages{tenant=\"acme\",stream=\"t\"} 1"))
+    })?;
+    let (is_done, why) = node.run(&["tenant", "set", "acme", "TotalPersistentSessionSpaceBytes=5"])?;
+    assert!(!is_done && why.contains("would remove messages from the stream \"t\""), "{why}");
+    run(&node, "tenant set acme TotalPersistentSessionSpaceBytes=1MB")?;
+    assert!(run(&node, "stream show t --tenant acme")?.contains("the quota leaves 900 KB"));
     let (_, why) = node.run(&["stream", "create", "big", "#", "--max-size", "900TB", "--tenant", "other"])?;
     assert!(why.contains("does not fit the disks") && !why.contains("leaves"), "a tenant learns no free space: {why}");
     run(&node, "tenant delete acme --yes")?;
