@@ -33,7 +33,7 @@ use bridges::Bridges;
 use drain::Drain;
 use hermod_data_path::delivery::node::Node;
 use history::History;
-use node_config::Loaded;
+use node_config::{DeclaredStreams, Loaded};
 use rebalance::Rebalance;
 use std::sync::Arc;
 use streams::StreamService;
@@ -50,6 +50,8 @@ pub(crate) struct Services {
     pub(crate) history: Arc<History>,
     pub(crate) rebalance: Arc<Rebalance>,
     pub(crate) streams: StreamService,
+    /// Streams in the configuration of this node.
+    pub(crate) declared: DeclaredStreams,
     pub(crate) tenants: Arc<TenantSettings>,
     pub(crate) tokens: Tokens,
 }
@@ -117,6 +119,17 @@ impl Services {
         if let Some(url) = config.events.webhook.as_ref().and_then(|url| base_http::parse_url(url).ok()) {
             service("webhook", stop, outlets::to_webhook(own(), url, loaded.webhook_token.clone(), stopped()));
         }
-        Self { backups, bans, bridges, drain, history, rebalance, streams, tenants, tokens }
+        Self {
+            backups,
+            bans,
+            bridges,
+            drain,
+            history,
+            rebalance,
+            streams,
+            declared: config.streams.clone(),
+            tenants,
+            tokens,
+        }
     }
 }

@@ -449,7 +449,7 @@ fn the_configuration_creates_the_stream_of_a_deleted_tenant_only_when_it_is_enab
     until_created(&node)?;
     run(&node, "stream show t --tenant acme")?;
     assert!(run(&node, "tenant delete acme --yes")?.contains("with 0 sessions, 1 stream and 0 retained messages"));
-    run(&node, "stream delete last --yes")?;
+    assert!(run(&node, "stream delete last --yes")?.contains("a restart creates it again"));
     node.restart()?;
     until_created(&node)?;
     let (exists, text) = node.run(&["stream", "show", "t", "--tenant", "acme"])?;

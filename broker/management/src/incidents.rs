@@ -302,6 +302,8 @@ fn denials(events: &[Event]) -> Vec<Weighted> {
         // The cause of a refusal by a quota is the name of its setting.
         let (happens, to_do) = if request.starts_with("Total") || request == "diskAlarmPercent" {
             (format!("The node {}.", event.text), "Let the tenant use less, or give it more room (docs/tenants.md).")
+        } else if request.starts_with("stream") {
+            (format!("The node {}.", event.text), "Correct the client, or check the stream with `hermod stream show`.")
         } else {
             let to_do = "Correct the topics in the client, or the access rules in auth.aclFile.";
             (format!("Access rules denied the request to {request}{topic}."), to_do)
@@ -418,6 +420,8 @@ pub fn advice(cause: &str) -> &'static str {
         }
         "tenant_quota" => "Delete retained messages of the tenant, or raise its quota with `hermod tenant set`.",
         "stream_retention" => "Start more workers, or keep more with `hermod stream change`.",
+        "stream_skipped" => "If no operator has skipped the messages, find out why the worker answers with an error.",
+        "stream_refused" => "Finish the restore of the stream, or raise its size with `hermod stream change`.",
         "tenant_disabled" => "Do nothing if the tenant is disabled on purpose.",
         "bridge_left_out" => "Read the warnings in the log of the node that `hermod bridges` names.",
         "disk_alarm" => "Free space on the disk with the data directory.",

@@ -123,7 +123,7 @@ impl Nodes {
         Ok(ImportedPart { archive, parts, streams: Vec::new(), next: next.map(|next| hex(&next)) })
     }
 
-    /// Adds a part of the archived streams to copies of them. `parts` is the number of items that the request has added.
+    /// Adds a part of the archived streams to copies of them. `parts` counts the items that the request has added.
     async fn import_streams(&self, archive: &Archive, after: Vec<u8>, parts: usize) -> Result<ImportedPart, AskError> {
         let found = Arc::new(Mutex::new((Vec::new(), None)));
         let filled = Arc::clone(&found);

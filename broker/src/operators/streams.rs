@@ -65,6 +65,7 @@ fn describe(view: &StreamView, catalog: &Catalog, now: WallMs) -> model::Stream 
         partitions: settings.partitions,
         key: settings.key.to_string(),
         is_restoring: *stage == Stage::Restoring,
+        is_declared: false,
         messages: view.messages,
         bytes: view.bytes,
         oldest_age_millis: view.oldest.map(|oldest| now.since(oldest)),
@@ -93,6 +94,8 @@ impl Nodes {
     /// Describes a stream together with the messages that block its groups.
     async fn describe_stream(&self, view: &StreamView, catalog: &Catalog) -> model::Stream {
         let mut described = describe(view, catalog, self.node.clock.wall());
+        let Stream { tenant, name, .. } = &view.stream;
+        described.is_declared = self.services.declared.0.iter().any(|it| it.tenant == *tenant && it.name == *name);
         for (group, name) in described.groups.iter_mut().zip(view.groups.keys()) {
             if let Some(blocker) = view.details.blockers.get(name) {
                 group.blocked_by = self.blocking_message(&view.stream, name, *blocker).await;
@@ -132,8 +135,8 @@ impl Nodes {
     pub(super) async fn delete_stream(&self, tenant: &TenantId, name: &str) -> Result<model::Stream, AskError> {
         let catalog = self.services.streams.catalog().await?;
         let view = existing(&catalog, tenant, name)?;
-        self.services.streams.delete(&view.stream).await?;
-        Ok(describe(view, &catalog, self.node.clock.wall()))
+        let described = self.describe_stream(view, &catalog).await;
+        self.services.streams.delete(&view.stream).await.map(|()| described)
     }
 
     /// Deletes all streams of a tenant, and returns their number.

@@ -363,7 +363,12 @@ impl StreamArgs {
                 return output::line("nothing was deleted");
             }
         }
-        let deleted = |Stream { name, messages, groups, .. }| {
+        let deleted = |Stream { name, messages, groups, is_declared, .. }| {
+            if is_declared {
+                output::warn(
+                    "remove the stream from `streams` in the nodes' configuration, or a restart creates it again",
+                );
+            }
             let unread = waiting(groups).map(|unread| format!(", including {unread}")).unwrap_or_default();
             format!("deleted the stream {name} with {}{unread}\n", count(messages, "message"))
         };

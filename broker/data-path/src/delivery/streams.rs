@@ -120,7 +120,7 @@ impl Node {
         if reported_at.is_none_or(|at| now >= at + REPORT_EVERY) {
             *reported_at = Some(now);
             let (client, topic, stream) = (message.publisher.as_ref(), message.topic.as_str(), stream.name());
-            let text = format!("the stream {stream} refused a message on {topic:?}: {refusal}");
+            let text = format!("refused a message on {topic:?} for the stream {stream}: {refusal}");
             warn!(tenant = tenant.as_str(), client = client.map(ClientId::as_str), stream, "{text}");
             let who = EventClient { tenant: Some(tenant), client, topic, ..EventClient::default() };
             self.events.record_client(self.calendar.wall(), EventKind::Denied, who, counters::STREAM_REFUSED, 1, text);

@@ -43,8 +43,11 @@ pub struct Stream {
     pub partitions: u8,
     /// Part of a message that chooses its partition.
     pub key: String,
-    /// Whether a restore is filling the stream. Until it ends, the stream gets no messages and can't be read.
+    /// Whether a restore is filling the stream. Until it ends, the stream refuses messages and can't be read.
     pub is_restoring: bool,
+    /// Whether the configuration of this node declares the stream, so that its next start would create it again.
+    #[serde(default)]
+    pub is_declared: bool,
     /// Number of stored messages.
     pub messages: u64,
     /// Size of the stored messages.
