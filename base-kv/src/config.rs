@@ -17,6 +17,9 @@ pub struct KvConfig {
     /// hitting a full disk, so the node stores new data again automatically once there is space. Commands that delete
     /// data (`RangeClient::mutate_from_reserve`) may use half of the reserve. Default 64 MiB.
     pub min_free_bytes: u64,
+    /// Disk usage in percent from which on the node refuses messages. A snapshot from a leader stops before it is
+    /// reached. Default 100: only [`KvConfig::min_free_bytes`] counts.
+    pub refuse_percent: u8,
     /// Maximum number of commands that wait to be proposed, per range. Default 65,536.
     pub queue_commands: usize,
     /// Maximum total size of the commands that wait to be proposed, in bytes. The ranges of a store share this limit:
@@ -73,9 +76,11 @@ pub struct KvConfig {
     pub archive_age: Duration,
     /// Size of a RocksDB memtable for the data, in bytes; up to three exist at a time. Default 8 MiB.
     pub memtable_bytes: usize,
-    /// Size of the RocksDB block cache for the data, in bytes. The operating system caches the files as well. Default 8
-    /// MiB.
+    /// Size to which the RocksDB block cache for the data may grow, in bytes (`engine/cache.rs`). The operating system
+    /// caches the files as well. Default 8 MiB.
     pub cache_bytes: usize,
+    /// Maximum number of flushes and compactions of the data that run at the same time. Default 2.
+    pub background_jobs: u8,
 }
 
 /// The default of [`KvConfig::heartbeat`].
@@ -88,6 +93,19 @@ impl KvConfig {
     pub fn stretched(self, factor: u32) -> Self {
         let (least, most) = self.election;
         Self { heartbeat: self.heartbeat * factor, election: (least * factor, most * factor), ..self }
+    }
+
+    /// Returns the settings for a machine with this many CPU cores, on which the memtables and the cache for the data
+    /// may take `memory` bytes together. They get at least 32 MiB.
+    #[must_use]
+    pub fn sized(self, memory: u64, cores: usize) -> Self {
+        let memory = usize::try_from(memory).unwrap_or(usize::MAX).max(32 << 20);
+        // Any load fills the memtables, so they stay small. `log_bytes` would cause a flush before larger ones are
+        // full.
+        let memtable_bytes = (memory / 256).clamp(8 << 20, 32 << 20);
+        // RocksDB runs more than one compaction only if it falls behind.
+        let background_jobs = (cores / 2).clamp(2, 8) as u8;
+        Self { memtable_bytes, cache_bytes: memory - 3 * memtable_bytes, background_jobs, ..self }
     }
 
     /// Returns the lease of a leader: for this time after its last message, a voter votes for no other candidate.
@@ -109,6 +127,7 @@ impl Default for KvConfig {
             durability: Durability::Fsync,
             ack_policy: AckPolicy::Majority,
             min_free_bytes: 64 << 20,
+            refuse_percent: 100,
             queue_commands: 65_536,
             queue_bytes: 8 << 20,
             command_bytes: 4 << 20,
@@ -128,6 +147,23 @@ impl Default for KvConfig {
             archive_age: Duration::from_secs(30 * 24 * 3600),
             memtable_bytes: 8 << 20,
             cache_bytes: 8 << 20,
+            background_jobs: 2,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_engine_is_sized_from_its_memory_and_the_cores() {
+        let sized = |mib: u64, cores| {
+            let config = KvConfig::default().sized(mib << 20, cores);
+            (config.memtable_bytes >> 20, config.cache_bytes >> 20, config.background_jobs)
+        };
+        assert_eq!(sized(0, 1), (8, 8, 2));
+        assert_eq!(sized(1024, 8), (8, 1000, 4));
+        assert_eq!(sized(16_384, 64), (32, 16_288, 8));
     }
 }

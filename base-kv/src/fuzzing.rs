@@ -32,5 +32,5 @@ pub fn log_entry(key: &[u8], value: &[u8]) {
 
 /// Reads a snapshot file.
 pub fn snapshot(file: &Path) {
-    let _ = raft::read_image(file, &mut |_, _| Ok(()));
+    let _ = raft::Image::checked(file, &|_| {});
 }

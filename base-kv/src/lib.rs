@@ -31,6 +31,7 @@ mod budget;
 #[cfg(test)]
 mod cluster_test;
 mod config;
+mod copying;
 mod data_dir;
 mod engine;
 #[cfg(fuzzing)]
@@ -50,6 +51,7 @@ mod stats;
 
 pub use base_kv_api::{RangeId, ReplicaId};
 pub use config::{AckPolicy, Durability, KvConfig};
+pub use copying::{CopyProgress, CopyStep};
 pub use data_dir::OpenError;
 pub use host::{ExecuteError, Host};
 pub use log_format::LogFormat;

@@ -41,6 +41,8 @@ pub struct HostStats {
     pub slow_disk: bool,
     /// Approximate memory that the storage engines use, in bytes.
     pub memory_bytes: u64,
+    /// Approximate size of the data that is not in table files yet, in bytes.
+    pub unflushed_bytes: u64,
     /// Error that has stopped the Raft log writer, if there is one.
     pub failure: Option<String>,
     /// Statistics of the replicas on this node.
@@ -75,6 +77,8 @@ pub struct RangeStats {
     pub applied_index: u64,
     /// Index of the last entry that was purged from the replica's Raft log, or 0 if there is none.
     pub purged_index: u64,
+    /// Total time that the replica has spent applying log entries since it was started.
+    pub busy: Duration,
     /// Number of commands on this node that wait to be proposed to the range.
     pub waiting_commands: usize,
     /// Total size of the commands that wait to be proposed, in bytes.

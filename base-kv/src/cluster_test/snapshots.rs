@@ -1,6 +1,7 @@
 //! Tests which snapshots a leader creates for other replicas, and how they are installed when the disk is full.
 
 use super::harness::{Cluster, command, soon, until};
+use crate::CopyStep;
 use base_kv_api::RangeClient;
 use base_kv_api::balance::Command;
 use base_types::NodeId;
@@ -18,31 +19,26 @@ async fn outgrow_the_log(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_makes_no_snapshot_for_a_node_that_is_away_and_keeps_one_that_did_not_arrive() {
+async fn a_snapshot_needs_room_only_on_the_receiver_which_reports_that_it_waits() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
     cluster.kill(away).await;
     outgrow_the_log(&cluster, leader).await;
-    // Wait many times longer than openraft waits before its next attempt.
-    for _ in 0..40 {
-        assert_eq!(cluster.staged(leader), [""; 0]);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
     // The node is running, but has no disk space for a snapshot.
     cluster.isolate(away);
     cluster.start(away).await;
     cluster.leave_free(away, 99);
     cluster.hub.heal();
-    for _ in 0..20 {
-        assert_eq!(cluster.staged(leader), [""; 0]);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let waits = || cluster.node(away).copies().iter().any(|copy| copy.step == CopyStep::WaitsForRoom);
+    until("the node reports that it lacks room", waits).await;
+    assert_eq!(cluster.staged(away), [""; 0]);
+    cluster.leave_free(leader, 100);
     cluster.leave_free(away, 1 << 30);
     soon(cluster.range(away).ready()).await;
     cluster.assert_alike().await;
-    until("the leader has deleted its snapshot file", || cluster.staged(leader).is_empty()).await;
+    until("no copy is under way", || cluster.node(away).copies().is_empty()).await;
     cluster.shutdown().await;
 }
 

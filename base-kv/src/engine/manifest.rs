@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn open(path: &Path, tuning: LogTuning) -> Result<RocksEngine, EngineError> {
-        RocksEngine::open(path, &RocksOptions { memtable: 64 << 10, cache: 1 << 20, tuning })
+        RocksEngine::open(path, &RocksOptions { memtable: 64 << 10, cache: 1 << 20, jobs: 2, tuning })
     }
 
     /// Copies the files of a database. Begins again if RocksDB has removed an obsolete file meanwhile.

@@ -1,6 +1,6 @@
 //! A storage engine in memory, for tests and simulations. They can make it fail, or lose unsynced writes.
 
-use super::{Batch, Engine, Feed, Sync};
+use super::{Batch, Engine, Feed, Frozen, Sync};
 use base_kv_api::testing::MemSpace;
 use base_kv_api::{KvError, KvRead, KvSpace, Visit};
 use bytes::Bytes;
@@ -191,9 +191,8 @@ impl Engine for MemEngine {
         now.scan(keys, visit)
     }
 
-    fn view(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {
-        let now = Arc::clone(&self.state.lock().now);
-        with(&*now)
+    fn freeze(&self) -> Frozen {
+        Arc::<MemSpace>::clone(&self.state.lock().now)
     }
 
     fn flush(&self) -> Result<(), KvError> {
@@ -205,7 +204,7 @@ impl Engine for MemEngine {
         Ok(())
     }
 
-    fn replace(&self, keys: Range<&[u8]>, _staging: &Path, feed: Feed<'_>) -> Result<(), KvError> {
+    fn replace(&self, keys: Range<&[u8]>, _staging: &Path, _bytes: u64, feed: Feed<'_>) -> Result<(), KvError> {
         let mut pairs = Vec::new();
         feed(&mut |key, value| {
             pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));

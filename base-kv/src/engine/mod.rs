@@ -1,5 +1,6 @@
 //! Storage engines: one trait, with an implementation on RocksDB and one in memory, and a test suite for both.
 
+mod cache;
 #[cfg(test)]
 pub(crate) mod crash;
 mod deleted;
@@ -10,6 +11,7 @@ mod mem;
 mod rocks;
 #[cfg(test)]
 mod suite;
+mod tables;
 mod wal;
 
 #[cfg(any(test, feature = "sim"))]
@@ -20,6 +22,7 @@ use base_kv_api::{KvError, KvRead, Visit};
 use bytes::Bytes;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Reason why a RocksDB database can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -55,19 +58,34 @@ pub(crate) trait Engine: Send + core::marker::Sync + 'static {
 
     fn scan(&self, keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError>;
 
+    /// Returns a snapshot, which shows no later writes. It must be dropped before the engine.
+    fn freeze(&self) -> Frozen;
+
     /// Lets `with` read a snapshot: it sees no later writes, however long it takes.
-    fn view(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError>;
+    fn view(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {
+        with(&*self.freeze())
+    }
 
     /// Makes all earlier writes durable. Also starts to free the disk space of deleted data if there is a lot of it.
     fn flush(&self) -> Result<(), KvError>;
 
     /// Replaces all keys of `[start, end)` by the pairs that `feed` supplies in key order. `staging` is an empty
     /// directory for temporary files. Readers see either all old pairs or all new ones, and so does the next start
-    /// after a crash. The new pairs are durable when the call returns.
-    fn replace(&self, keys: Range<&[u8]>, staging: &Path, feed: Feed<'_>) -> Result<(), KvError>;
+    /// after a crash. The new pairs take about `bytes` on disk, and are durable when the call returns.
+    fn replace(&self, keys: Range<&[u8]>, staging: &Path, bytes: u64, feed: Feed<'_>) -> Result<(), KvError>;
 
     /// Returns the approximate size of these keys on disk, in bytes. Data that is still in memory does not count.
     fn size(&self, keys: Range<&[u8]>) -> u64;
+
+    /// Returns the factor by which all data on disk would be larger without compression. Blocks.
+    fn compression_ratio(&self) -> f64 {
+        1.0
+    }
+
+    /// Returns the approximate size of the data that [`Engine::size`] leaves out, in bytes.
+    fn unflushed(&self) -> u64 {
+        0
+    }
 
     /// Returns the approximate memory use of the engine, in bytes.
     fn memory(&self) -> u64;
@@ -78,6 +96,9 @@ pub(crate) trait Engine: Send + core::marker::Sync + 'static {
         None
     }
 }
+
+/// Content of an engine at one moment.
+pub(crate) type Frozen = Arc<dyn KvRead + Send + core::marker::Sync>;
 
 /// Checks whether a write failed because the disk was full. Such a write changed nothing and can be repeated. After a
 /// failed fsync, in contrast, it is unknown what is on disk.

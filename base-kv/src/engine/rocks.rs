@@ -3,30 +3,39 @@
 //!
 //! Queues have keys all over the database, so each new table file overlaps all older ones, and each merge writes the
 //! first level again. So that level is small: eight new files are merged into at most 16 MiB, and each further level is
-//! four times as large. RocksDB's defaults suit memtables of 64 MiB, but these have 8 MiB. Universal compaction could
-//! not free deleted data in proportion, and blob files would need one read for each message.
+//! four times as large. RocksDB's defaults suit memtables of 64 MiB, but these have 8 MiB. On large machines, these
+//! sizes grow with the memtables. Universal compaction could not free deleted data in proportion, and blob files would
+//! need one read for each message.
 
+use super::cache::GrowingCache;
 use super::deleted::{Compactor, Deleted};
-use super::{Batch, Engine, EngineError, Feed, Sync, manifest, wal};
+use super::tables::write_tables;
+use super::{Batch, Engine, EngineError, Feed, Frozen, Sync, manifest, wal};
 use crate::data_dir::DataDir;
 use base_kv_api::{KvError, KvRead, Visit};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIteratorWithThreadMode, DBRecoveryMode, ErrorKind,
-    IngestExternalFileOptions, LogLevel, Options, ReadOptions, Snapshot, SstFileWriter, WriteBatch, WriteOptions,
+    IngestExternalFileOptions, LogLevel, Options, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 use std::fs::{File, OpenOptions};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Storage engine on RocksDB.
 pub(crate) struct RocksEngine {
     /// Dropped before `db`, which its thread uses.
     compactor: Compactor,
     db: Arc<DB>,
+    /// Settings of the database, with which [`Engine::replace`] writes its tables too.
+    settings: Options,
+    cache: GrowingCache,
+    /// Held while tables are added to the database.
+    ingesting: Mutex<()>,
     /// Default options for reading a key, which RocksDB would otherwise allocate for each one.
     reading: ReadOptions,
     /// Mark that shows how far the write-ahead log (WAL) is on disk. `None` for the database with the data of the
@@ -117,8 +126,10 @@ fn encode(upto: u64) -> [u8; NUMBER] {
 pub(crate) struct RocksOptions {
     /// Size of a memtable in bytes.
     pub(crate) memtable: usize,
-    /// Size of the block cache in bytes.
+    /// Maximum size of the block cache in bytes.
     pub(crate) cache: usize,
+    /// Maximum number of flushes and compactions that run at the same time.
+    pub(crate) jobs: u8,
     pub(crate) tuning: LogTuning,
 }
 
@@ -145,9 +156,9 @@ const LOG_BLOCK: usize = 128 << 10;
 const DATA_BLOCK: usize = 8 << 10;
 /// Number of new table files with data at which RocksDB merges them with older ones.
 const DATA_FILES: i32 = 8;
-/// Largest size of the level with which new table files are merged, in bytes. Each new file has keys of all queues, so
-/// each merge writes this whole level again. RocksDB's default, 256 MiB, is for memtables of 64 MiB.
-const FIRST_LEVEL: u64 = 16 << 20;
+/// Largest size of the level with which new table files are merged, in memtables. Each new file has keys of all queues,
+/// so each merge writes this whole level again. RocksDB's default is 256 MiB.
+const FIRST_LEVEL: u64 = 2;
 /// Factor by which each level of table files is larger than the one before. A smaller factor lets RocksDB write each
 /// key less often, but outdated data stays on disk for longer.
 const LEVEL_FACTOR: f64 = 4.0;
@@ -219,12 +230,12 @@ fn unopened(path: &Path, error: rocksdb::Error) -> EngineError {
 }
 
 /// Returns the settings of RocksDB for the database with the Raft logs, or for the one with the data.
-fn settings(options: &RocksOptions) -> Options {
+fn settings(options: &RocksOptions, cache: &Cache) -> Options {
     let mut db = Options::default();
     db.create_if_missing(true);
     db.set_write_buffer_size(options.memtable);
     db.set_max_write_buffer_number(3);
-    db.set_max_background_jobs(2);
+    db.set_max_background_jobs(options.jobs.into());
     db.set_level_compaction_dynamic_level_bytes(true);
     db.set_keep_log_file_num(3);
     db.set_max_log_file_size(4 << 20);
@@ -235,7 +246,7 @@ fn settings(options: &RocksOptions) -> Options {
     db.set_max_open_files(512);
     db.set_bytes_per_sync(1 << 20);
     let mut table = BlockBasedOptions::default();
-    table.set_block_cache(&Cache::new_lru_cache(options.cache));
+    table.set_block_cache(cache);
     match options.tuning {
         LogTuning::Log { .. } => {
             db.set_compression_type(DBCompressionType::None);
@@ -257,7 +268,7 @@ fn settings(options: &RocksOptions) -> Options {
             // A write that waits for a merge also delays the heartbeats of its thread.
             db.set_level_zero_slowdown_writes_trigger(5 * DATA_FILES);
             db.set_level_zero_stop_writes_trigger(8 * DATA_FILES);
-            db.set_max_bytes_for_level_base(FIRST_LEVEL);
+            db.set_max_bytes_for_level_base(FIRST_LEVEL * FIRST_FILES.max(options.memtable as u64));
             db.set_max_bytes_for_level_multiplier(LEVEL_FACTOR);
             db.set_target_file_size_base(FIRST_FILES);
             db.set_target_file_size_multiplier(2);
@@ -292,16 +303,17 @@ impl RocksEngine {
         }
         // All that is missing at the end of this log was written after its copy had begun.
         let may_end_early = is_copied(&path.join(MARK)) && manifest::has_log(path)?;
-        let db = settings(options);
-        let mut opened = DB::open(&db, path);
+        let cache = GrowingCache::new(options.cache);
+        let settings = settings(options, &cache.blocks);
+        let mut opened = DB::open(&settings, path);
         if opened.as_ref().is_err_and(is_damage) && manifest::mend(path)? {
-            opened = DB::open(&db, path);
+            opened = DB::open(&settings, path);
         }
         let LogTuning::Log { synced } = options.tuning else {
-            return Ok(Self::new(opened.map_err(|error| unopened(path, error))?, None));
+            return Ok(Self::new(opened.map_err(|error| unopened(path, error))?, settings, cache, None));
         };
         let db = match opened {
-            Err(error) if error.kind() == ErrorKind::Corruption => open_torn(db, path, synced, error)?,
+            Err(error) if error.kind() == ErrorKind::Corruption => open_torn(settings.clone(), path, synced, error)?,
             opened => opened.map_err(|error| unopened(path, error))?,
         };
         let at = path.join(MARK);
@@ -318,12 +330,13 @@ impl RocksEngine {
             tracing::warn!(log = %path.display(), missing, "this data directory is a copy that was made while the node ran: it has everything that was stored before the copy began, but not the last writes that came meanwhile");
         }
         mark.claim(last);
-        Ok(Self::new(db, Some(mark)))
+        Ok(Self::new(db, settings, cache, Some(mark)))
     }
 
-    fn new(db: DB, mark: Option<Mark>) -> Self {
+    fn new(db: DB, settings: Options, cache: GrowingCache, mark: Option<Mark>) -> Self {
         let db = Arc::new(db);
-        Self { compactor: Compactor::new(Arc::clone(&db)), db, reading: ReadOptions::default(), mark, _data_dir: None }
+        let (compactor, reading) = (Compactor::new(Arc::clone(&db)), ReadOptions::default());
+        Self { compactor, db, settings, cache, ingesting: Mutex::default(), reading, mark, _data_dir: None }
     }
 
     /// Keeps the data directory locked as long as this engine exists.
@@ -335,6 +348,34 @@ impl RocksEngine {
     #[cfg(test)]
     pub(super) fn wait_until_freed(&self) {
         self.compactor.wait();
+    }
+
+    /// Adds table files to the database, either all or none.
+    fn ingest(&self, tables: Vec<PathBuf>) -> Result<(), KvError> {
+        let _alone = self.ingesting.lock();
+        // The tables may all go to level 0. Together with those of another replica, they would stall all writes.
+        let is_crowded = || self.int("rocksdb.num-files-at-level0") + tables.len() as u64 > 4 * DATA_FILES as u64;
+        while is_crowded() && self.int("rocksdb.num-running-compactions") > 0 {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        self.db.ingest_external_file_opts(&options, tables).map_err(failed("add table files to the database"))
+    }
+
+    /// Returns figures of all table files together, such as `raw key size`.
+    pub(super) fn of_all_tables<const N: usize>(&self, figures: [&str; N]) -> [u64; N] {
+        let all = self.db.property_value("rocksdb.aggregated-table-properties").ok().flatten().unwrap_or_default();
+        let find = |name| all.split("; ").find_map(|it| it.strip_prefix(name)?.strip_prefix('=')?.parse().ok());
+        figures.map(|name| find(name).unwrap_or(0))
+    }
+
+    /// Merges the table files that have these keys. Returns the size of the files that this has written.
+    #[cfg(test)]
+    pub(super) fn compact(&self, keys: Range<&[u8]>) -> usize {
+        let before: Vec<_> = self.db.live_files().unwrap().into_iter().map(|file| file.name).collect();
+        self.db.compact_range(Some(keys.start), Some(keys.end));
+        self.db.live_files().unwrap().iter().filter(|file| !before.contains(&file.name)).map(|file| file.size).sum()
     }
 
     fn int(&self, property: &str) -> u64 {
@@ -406,18 +447,24 @@ fn bounded(keys: &Range<&[u8]>) -> ReadOptions {
     options
 }
 
-struct View<'a>(Snapshot<'a>);
+self_cell::self_cell!(
+    struct View {
+        owner: Arc<DB>,
+        #[covariant]
+        dependent: Snapshot,
+    }
+);
 
-impl KvRead for View<'_> {
+impl KvRead for View {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        Ok(self.0.get(key).map_err(failed("read a key"))?.map(Bytes::from))
+        Ok(self.borrow_dependent().get(key).map_err(failed("read a key"))?.map(Bytes::from))
     }
 
     fn scan(&self, keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError> {
         if keys.start >= keys.end {
             return Ok(());
         }
-        scan(self.0.raw_iterator_opt(bounded(&keys)), keys.start, visit)
+        scan(self.borrow_dependent().raw_iterator_opt(bounded(&keys)), keys.start, visit)
     }
 }
 
@@ -459,7 +506,8 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        Ok(self.db.get_opt(key, &self.reading).map_err(failed("read a key"))?.map(Bytes::from))
+        let value = self.db.get_opt(key, &self.reading).map_err(failed("read a key"))?;
+        Ok(value.inspect(|_| self.cache.looked_up()).map(Bytes::from))
     }
 
     fn scan(&self, keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError> {
@@ -469,8 +517,8 @@ impl Engine for RocksEngine {
         scan(self.db.raw_iterator_opt(bounded(&keys)), keys.start, visit)
     }
 
-    fn view(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {
-        with(&View(self.db.snapshot()))
+    fn freeze(&self) -> Frozen {
+        Arc::new(View::new(Arc::clone(&self.db), |db| db.snapshot()))
     }
 
     fn flush(&self) -> Result<(), KvError> {
@@ -485,26 +533,14 @@ impl Engine for RocksEngine {
         }
     }
 
-    fn replace(&self, keys: Range<&[u8]>, staging: &Path, feed: Feed<'_>) -> Result<(), KvError> {
-        let file = staging.join("pairs.sst");
-        let mut options = Options::default();
-        options.set_compression_type(DBCompressionType::Lz4);
-        let mut writer = SstFileWriter::create(&options);
-        writer.open(&file).map_err(failed("write a table file"))?;
-        // This deletes the old pairs that are in the engine, but none of the new pairs in this file.
-        writer.delete_range(keys.start, keys.end).map_err(failed("write a table file"))?;
-        feed(&mut |key, value| writer.put(key, value).map_err(failed("write a table file")))?;
-        #[cfg(test)]
-        super::crash::point();
-        writer.finish().map_err(failed("write a table file"))?;
+    fn replace(&self, keys: Range<&[u8]>, staging: &Path, bytes: u64, feed: Feed<'_>) -> Result<(), KvError> {
+        let tables = write_tables(&self.settings, &keys, staging, bytes, feed)?;
         let mut deleted = Deleted::default();
         deleted.bytes = self.size(keys.clone());
         deleted.add(keys.start, keys.end);
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
         #[cfg(test)]
         super::crash::point();
-        self.db.ingest_external_file_opts(&options, vec![&file]).map_err(failed("add a table file to the database"))?;
+        self.ingest(tables)?;
         #[cfg(test)]
         super::crash::point();
         self.compactor.record(&deleted);
@@ -513,6 +549,15 @@ impl Engine for RocksEngine {
 
     fn size(&self, keys: Range<&[u8]>) -> u64 {
         self.db.get_approximate_sizes(&[rocksdb::Range::new(keys.start, keys.end)]).iter().sum()
+    }
+
+    fn compression_ratio(&self) -> f64 {
+        let [keys, values, stored] = self.of_all_tables(["raw key size", "raw value size", "data block size"]);
+        ((keys + values) as f64 / stored.max(1) as f64).max(1.0)
+    }
+
+    fn unflushed(&self) -> u64 {
+        self.int("rocksdb.cur-size-all-mem-tables")
     }
 
     fn memory(&self) -> u64 {

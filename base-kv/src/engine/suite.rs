@@ -8,7 +8,7 @@ use std::path::Path;
 const LOG: LogTuning = LogTuning::Log { synced: true };
 
 fn rocks(path: &Path, tuning: LogTuning) -> RocksEngine {
-    RocksEngine::open(path, &RocksOptions { memtable: 1 << 20, cache: 1 << 20, tuning }).unwrap()
+    RocksEngine::open(path, &RocksOptions { memtable: 1 << 20, cache: 1 << 20, jobs: 2, tuning }).unwrap()
 }
 
 /// Runs a test three times: in memory, on RocksDB with the settings for Raft logs, and on RocksDB with those for data.
@@ -100,21 +100,73 @@ fn replacing_leaves_the_new_pairs_and_the_neighbours() {
         for round in ["1", "2"] {
             std::fs::create_dir_all(&staging).unwrap();
             put(engine, Sync::Never, &[("a", "kept"), ("ba", "old"), ("bz", "old"), ("c", "kept")]);
-            engine.replace(b"b".as_slice()..b"c", &staging, &mut |sink| sink(b"bb", round.as_bytes())).unwrap();
+            engine.replace(b"b".as_slice()..b"c", &staging, 0, &mut |sink| sink(b"bb", round.as_bytes())).unwrap();
             assert_eq!(all(engine), ["a=kept".to_owned(), format!("bb={round}"), "c=kept".to_owned()]);
             std::fs::remove_dir_all(&staging).unwrap();
         }
         std::fs::create_dir_all(&staging).unwrap();
-        engine.replace(b"b".as_slice()..b"c", &staging, &mut |_| Ok(())).unwrap();
+        engine.replace(b"b".as_slice()..b"c", &staging, 0, &mut |_| Ok(())).unwrap();
         assert_eq!(all(engine), ["a=kept", "c=kept"]);
         put(engine, Sync::Never, &[("b", "later")]);
         assert_eq!(all(engine), ["a=kept", "b=later", "c=kept"]);
         std::fs::remove_dir_all(&staging).unwrap();
         let failed = || KvError { doing: "test", cause: "planted".into() };
         std::fs::create_dir_all(&staging).unwrap();
-        assert!(engine.replace(b"b".as_slice()..b"c", &staging, &mut |_| Err(failed())).is_err());
+        assert!(engine.replace(b"b".as_slice()..b"c", &staging, 0, &mut |_| Err(failed())).is_err());
         assert_eq!(all(engine), ["a=kept", "b=later", "c=kept"]);
     });
+}
+
+/// Replaces the keys `k…` by `count` pairs with values of 1,000 bytes, which compress to about half of that.
+fn replace_by_many(engine: &RocksEngine, staging: &Path, count: u32, bytes: u64) {
+    std::fs::create_dir_all(staging).unwrap();
+    let noise = |n: u32| (0..125).flat_map(move |at| crc32fast::hash(&(n * 125 + at).to_be_bytes()).to_be_bytes());
+    let value = |n| noise(n).chain([0; 500]).collect::<Vec<u8>>();
+    let replaced = engine.replace(b"k".as_slice()..b"l", staging, bytes, &mut |sink| {
+        (0..count).try_for_each(|n| sink(format!("k{n:05}").as_bytes(), &value(n)))
+    });
+    replaced.unwrap();
+}
+
+#[test]
+fn several_tables_replace_all_old_pairs_and_have_filters() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = rocks(&dir.path().join("data"), LogTuning::Data);
+    (0..2_000).for_each(|n| put(&engine, Sync::Never, &[(&format!("k{n:05}+"), "old")]));
+    replace_by_many(&engine, &dir.path().join("staging"), 2_000, 0);
+    let found = all(&engine);
+    assert!(found.len() == 2_000 && !found.iter().any(|pair| pair.ends_with("+=old")), "{} pairs", found.len());
+    let [entries, filtered] = engine.of_all_tables(["# entries", "# entries for filter"]);
+    assert!(filtered >= 2_000 && filtered + 100 > entries, "{filtered} of {entries} keys are in filters");
+    assert!((1.7..2.1).contains(&engine.compression_ratio()), "{}", engine.compression_ratio());
+}
+
+#[test]
+fn a_write_after_a_replacement_makes_rocksdb_write_only_a_part_of_the_data_again() {
+    let written = |bytes| {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = rocks(&dir.path().join("data"), LogTuning::Data);
+        replace_by_many(&engine, &dir.path().join("staging"), 2_000, bytes);
+        put(&engine, Sync::Never, &[("k01000", "new")]);
+        engine.flush().unwrap();
+        engine.compact(b"k01000".as_slice()..b"k01001")
+    };
+    assert!(written(u64::MAX) > 1_000_000, "a single table is written again as a whole");
+    assert!(written(1_000_000) < 100_000);
+}
+
+#[test]
+fn the_cache_grows_to_its_limit_for_lookups_but_not_for_scans() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = RocksOptions { memtable: 1 << 20, cache: 16 << 20, jobs: 2, tuning: LogTuning::Data };
+    let engine = RocksEngine::open(dir.path(), &options).unwrap();
+    let value = "x".repeat(2_000);
+    (0..12_000).for_each(|n| put(&engine, Sync::Never, &[(&format!("k{n:05}"), &value)]));
+    engine.flush().unwrap();
+    engine.scan(b"k".as_slice()..b"l", &mut |_, _| Visit::More).unwrap();
+    assert!(engine.memory() < 10 << 20, "{}", engine.memory());
+    (0..12_000).for_each(|n| assert!(engine.get(format!("k{n:05}").as_bytes()).unwrap().is_some()));
+    assert!((15 << 20..18 << 20).contains(&engine.memory()), "{}", engine.memory());
 }
 
 #[test]
@@ -134,7 +186,7 @@ fn readers_see_all_old_pairs_or_all_new_ones() {
             for round in 1..=50 {
                 std::fs::create_dir_all(&staging).unwrap();
                 let value = round.to_string();
-                let replaced = engine.replace(b"a".as_slice()..b"c", &staging, &mut |sink| {
+                let replaced = engine.replace(b"a".as_slice()..b"c", &staging, 0, &mut |sink| {
                     sink(b"a", value.as_bytes())?;
                     sink(b"b", value.as_bytes())
                 });
@@ -254,7 +306,7 @@ fn a_torn_end_of_the_log_is_cut_off_and_one_that_was_whole_is_missed() {
             }
             std::fs::write(path.join(entry.file_name()), bytes).unwrap();
         }
-        let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, tuning: LOG };
+        let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, jobs: 2, tuning: LOG };
         let opened = RocksEngine::open(&path, &options).map(|engine| all(&engine).len()).map_err(|e| e.to_string());
         std::fs::remove_dir_all(&path).unwrap();
         opened
@@ -316,7 +368,7 @@ impl PowerCut {
             }
             std::fs::write(dead.join(entry.file_name()), bytes).unwrap();
         }
-        let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, tuning: LOG };
+        let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, jobs: 2, tuning: LOG };
         let opened = RocksEngine::open(&dead, &options).map(|engine| all(&engine).len()).map_err(|e| e.to_string());
         std::fs::remove_dir_all(&dead).unwrap();
         opened
@@ -389,7 +441,7 @@ fn a_copy_of_a_database_in_use_has_everything_from_before() {
         let file = std::fs::File::options().write(true).open(&path).unwrap();
         file.set_len(file.metadata().unwrap().len().saturating_sub(500)).unwrap();
     }
-    let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, tuning: LOG };
+    let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, jobs: 2, tuning: LOG };
     let refused = RocksEngine::open(&copy, &options).map(drop).unwrap_err().to_string();
     assert!(refused.contains("the last 1 writes of the write-ahead log are missing"), "{refused}");
 }
@@ -403,7 +455,7 @@ fn a_copy_that_lacks_older_writes_is_refused() {
     let engine = rocks(&live, LOG);
     (0..20).for_each(|n| put(&engine, Sync::Now, &[(&format!("k{n:02}"), "v")]));
     copy_files(&live, &copy, |path| !is_log(path));
-    let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, tuning: LOG };
+    let options = RocksOptions { memtable: 1 << 20, cache: 1 << 20, jobs: 2, tuning: LOG };
     let refused = RocksEngine::open(&copy, &options).map(drop).unwrap_err().to_string();
     assert!(refused.contains("is a copy") && refused.contains("docs/backups.md"), "{refused}");
 }

@@ -34,8 +34,9 @@ pub(super) fn open_databases(
 ) -> Result<(Arc<RocksEngine>, Arc<RocksEngine>), OpenError> {
     let path = &config.data_dir;
     let tuning = LogTuning::Log { synced: config.durability == Durability::Fsync };
-    let log = RocksOptions { memtable: 8 << 20, cache: 1 << 20, tuning };
-    let data = RocksOptions { memtable: config.memtable_bytes, cache: config.cache_bytes, tuning: LogTuning::Data };
+    let log = RocksOptions { memtable: 8 << 20, cache: 1 << 20, jobs: 2, tuning };
+    let (memtable, cache, jobs) = (config.memtable_bytes, config.cache_bytes, config.background_jobs);
+    let data = RocksOptions { memtable, cache, jobs, tuning: LogTuning::Data };
     refuse_without_log(path)?;
     let log = RocksEngine::open(&path.join(LOG), &log)?;
     let data = open_or_replace(path, &data)?;

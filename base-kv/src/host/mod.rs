@@ -23,6 +23,7 @@ mod without_replica;
 pub use execute::ExecuteError;
 
 use crate::config::{Durability, KvConfig};
+use crate::copying::CopyProgress;
 use crate::data_dir::{DataDir, Marks, OpenError};
 use crate::engine::{Engine, Sync};
 use crate::log_format::LogFormat;
@@ -155,7 +156,8 @@ impl Host {
     ) -> Result<Self, OpenError> {
         let data_dir = Arc::new(DataDir::open(&config.data_dir, mesh.me().node)?);
         let (log, data) = open_databases(&config, &data_dir)?;
-        let space = Space::new(Probe::Disk(config.data_dir.clone()), config.min_free_bytes);
+        let space = Space::new(Probe::Disk(config.data_dir.clone()), config.min_free_bytes)
+            .refusing_from(config.refuse_percent);
         data_dir.raise(Marks { sealed: log_format, writes: log_format })?;
         Self::over(config, HostParts { log, data, clock, observer, space, mesh, data_dir: Some(data_dir) })
     }
@@ -188,9 +190,8 @@ impl Host {
         let writer = Arc::new(started.map_err(|source| OpenError::Io { doing: "start a thread for", path, source })?);
         let append_deadline = config.election.1 * 2;
         let space = Arc::new(space);
-        let outgoing = Outgoing::new(Arc::clone(&space));
         let node = mesh.me().node;
-        let (heartbeats, catch_up) = (Heartbeats::default(), CatchUpRate::default());
+        let (heartbeats, outgoing, catch_up) = (Heartbeats::default(), Outgoing::default(), CatchUpRate::default());
         let network = SharedNetwork { mesh, heartbeats, outgoing, catch_up, append_deadline };
         let shared = Shared {
             config: Arc::new(config),
@@ -290,6 +291,12 @@ impl Host {
         replicas.into_iter().map(size).collect()
     }
 
+    /// Returns the progress of the copies to replicas on this node that have taken more than 2 s so far.
+    #[must_use]
+    pub fn copies(&self) -> Vec<CopyProgress> {
+        self.inner.replicas.read().values().filter_map(|it| it.machine.copying.progress(it.store, it.range)).collect()
+    }
+
     /// Returns the free disk space above the reserve. Without any, the host refuses new data.
     #[must_use]
     pub fn bytes_left(&self) -> u64 {
@@ -325,6 +332,7 @@ impl Host {
             slow_disk: self.inner.slow_disk.load(Ordering::Relaxed),
             free_bytes: shared.space.free(),
             memory_bytes: shared.log.memory() + shared.data.memory(),
+            unflushed_bytes: shared.data.unflushed(),
             failure: shared.writer.failure(),
             ranges: clients.into_iter().filter_map(|client| Range { client }.stats()).collect(),
         }
@@ -373,7 +381,7 @@ fn refused(spec: RangeSpec, why: &'static str) -> OpenError {
 }
 
 /// Deletes unfinished files of the node's previous process. If the installation of a snapshot was interrupted, keeps
-/// the snapshot file, because the installation is repeated from it.
+/// the snapshot file, because the installation is repeated from it. Only earlier releases wrote `outgoing` files.
 fn sweep(staging: &Path) -> Result<(), OpenError> {
     let io = |doing| move |source| OpenError::Io { doing, path: staging.to_owned(), source };
     std::fs::create_dir_all(staging).map_err(io("make"))?;

@@ -4,10 +4,11 @@ use super::notes::{Note, Origin};
 use super::record::State;
 use super::retire::{read_proof, removed};
 use super::{Inner, Slots};
+use crate::off_thread::off_thread;
 use crate::raft::wire::{self, Address, Refusal, addressed, kind, opened};
 use crate::raft::{
-    CHUNKS_AT_ONCE, Incoming, LogId, Membership, Proposal, Slot, Vote, done_with_replica, gather, heartbeats, put_vote,
-    read_lineages, read_vote, room,
+    CHUNKS_AT_ONCE, Incoming, LogId, Membership, Proposal, Slot, Vote, done_with_replica, gather, has_room, heartbeats,
+    put_vote, read_announced, read_lineages, read_vote,
 };
 use crate::range::{AppendReply, Replica};
 use base_kv_api::{KvError, ReplicaId};
@@ -19,7 +20,7 @@ use futures_util::future::OptionFuture;
 use openraft::raft::VoteResponse;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 
 /// Registers the handlers for requests of other nodes.
@@ -223,11 +224,13 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
             answer(reply, async move { inner.answer_sides(knows_ranks).await });
         }
         kind::ROOM => {
-            let bytes = r.u64()?;
+            let announced = read_announced(r)?;
             answer(reply, async move {
-                inner.find(&address)?;
-                room(&inner.shared.space, bytes)?;
-                Ok(wire::done(0))
+                let incoming = Arc::clone(&inner.find(&address)?.incoming).try_lock_owned();
+                let mut incoming =
+                    incoming.map_err(|_| failed("the replica is still busy with an earlier snapshot"))?;
+                off_thread(move || incoming.expect(announced)).await.map_err(failed)?.map_err(|it| failed(it.cause))?;
+                Ok(has_room())
             });
         }
         kind::ASK => answer(reply, async move {
@@ -270,6 +273,19 @@ impl Chunk {
     }
 }
 
+/// Checks and installs a snapshot whose last chunk has arrived. Returns the vote of the replica.
+async fn install(replica: &Arc<Replica>, mut incoming: OwnedMutexGuard<Incoming>, vote: Vote) -> Result<Vote, Refusal> {
+    let (whole, _incoming) = off_thread(move || (incoming.finish(), incoming)).await.map_err(failed)?;
+    let (snapshot, applied, _file) = whole.map_err(failed)?;
+    replica.record_contact();
+    let _pass = replica.fence.pass().ok_or(Refusal::Unknown)?;
+    if let Some(error) = replica.machine.contradicts(&applied) {
+        replica.refuse(&error);
+        return Err(failed(error));
+    }
+    Ok(replica.raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?.vote)
+}
+
 impl Inner {
     /// Deletes a replica if the membership that its leader sent proves that it was removed.
     async fn retire_removed(
@@ -290,37 +306,23 @@ impl Inner {
     /// whole.
     async fn take_chunk(&self, address: &Address, chunk: Chunk) -> Result<BytesMut, Refusal> {
         let replica = self.find(address)?;
-        if chunk.offset == 0 {
-            room(&self.shared.space, chunk.bytes.len() as u64)?;
-        }
-        let mut place = replica.incoming.lock().await;
-        let before = place.take();
+        let mut incoming = Arc::clone(&replica.incoming).lock_owned().await;
         let (slot, staging) = (replica.id.counter, self.shared.config.data_dir.join("staging"));
         let Chunk { vote, transfer, offset, last, bytes } = chunk;
-        let taken = crate::off_thread::off_thread(move || {
+        let written = off_thread(move || {
             let path = || staging.join(format!("{slot}-{transfer:016x}.incoming"));
-            let incoming = Incoming::chunk(before, path, transfer, offset, &bytes)?;
-            if last { incoming.finish().map(|whole| (None, Some(whole))) } else { Ok((Some(incoming), None)) }
+            incoming.chunk(path, transfer, offset, &bytes).map(|()| incoming)
         });
-        let taken: Result<_, KvError> = taken.await.map_err(failed)?;
-        let (incoming, whole) = taken.map_err(failed)?;
-        *place = incoming;
+        let incoming = written.await.map_err(failed)?.map_err(|error| failed(error.cause))?;
         replica.record_contact();
         let mut out = wire::done(32);
-        match whole {
-            None => {
-                put_vote(&mut out, &vote);
-                bytes::BufMut::put_u8(&mut out, CHUNKS_AT_ONCE);
-            }
-            Some((snapshot, applied, _file)) => {
-                let _pass = replica.fence.pass().ok_or(Refusal::Unknown)?;
-                if let Some(error) = replica.machine.contradicts(&applied) {
-                    replica.refuse(&error);
-                    return Err(failed(error));
-                }
-                let response = replica.raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?;
-                put_vote(&mut out, &response.vote);
-            }
+        if last {
+            let installed = install(&replica, incoming, vote).await;
+            replica.machine.copying.end();
+            put_vote(&mut out, &installed?);
+        } else {
+            put_vote(&mut out, &vote);
+            bytes::BufMut::put_u8(&mut out, CHUNKS_AT_ONCE);
         }
         Ok(out)
     }

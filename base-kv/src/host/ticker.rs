@@ -169,7 +169,6 @@ fn step_back(replica: &Arc<Replica>, why: &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Incoming;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_received_part_of_a_snapshot_is_deleted_when_its_sender_is_gone() {
@@ -178,8 +177,7 @@ mod tests {
         let replica = host.inner.replicas.read().values().next().map(Arc::clone).unwrap();
         let file = folder.path().join("part");
         let before = Instant::now();
-        let part = Incoming::chunk(None, || file.clone(), 1, 0, b"the first chunk").unwrap();
-        *replica.incoming.lock().await = Some(part);
+        replica.incoming.lock().await.chunk(|| file.clone(), 1, 0, b"the first chunk").unwrap();
         Arc::clone(&replica).delete_useless_snapshots(before + Duration::from_secs(59)).await;
         assert!(file.exists(), "the next chunk may still arrive");
         Arc::clone(&replica).delete_useless_snapshots(Instant::now() + Duration::from_secs(60)).await;

@@ -1,32 +1,30 @@
-//! Sends a snapshot file in chunks, several at a time, so that a long round trip does not limit the speed.
+//! Sends a snapshot in chunks, several at a time, so that a long round trip does not limit the speed.
 
 use super::Vote;
 use super::codec::{put_vote, read_vote};
+use super::image::Encoder;
 use super::network::{Failed, Peer, SharedNetwork};
-use super::outgoing::Unsent;
+use super::outgoing::{Unsent, read};
 use super::wire::{self, kind};
-use crate::off_thread::off_thread;
-use base_kv_api::KvError;
 use base_rpc::{CallFuture, Lane, Service};
 use bytes::BufMut;
 use std::collections::VecDeque;
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::Path;
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-/// Size of a chunk, in bytes. Each chunk is sent in a call of its own.
-const CHUNK_BYTES: usize = 512 << 10;
 /// Number of chunks that may be on their way to this node. It names the number in each reply. An older release names
 /// none, and gets one chunk at a time.
 pub(crate) const CHUNKS_AT_ONCE: u8 = 16;
 /// Time after which a reply shows that chunks wait for the link or the disk. Other calls would wait behind them.
 const LATE: Duration = Duration::from_millis(500);
 const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
-/// Time limit for the last chunk of a snapshot, which is answered only when the snapshot is installed.
-const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
+
+/// Returns the time limit for the last chunk of a snapshot with this uncompressed size. The chunk is answered only when
+/// the snapshot is installed. Installing usually runs at 40 MB/s or more.
+fn install_deadline(bytes: u64) -> Duration {
+    Duration::from_secs(600 + bytes / 5_000_000)
+}
 
 /// Returns the number of chunks that may be in flight after a reply that took this time.
 fn next_window(window: u8, took: Duration, allowed: u8) -> u8 {
@@ -34,33 +32,22 @@ fn next_window(window: u8, took: Duration, allowed: u8) -> u8 {
     wanted.min(allowed).max(1)
 }
 
-async fn read<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, KvError> {
-    let result = off_thread(work).await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    result.map_err(|error| KvError { doing: "read a snapshot", cause: error.to_string() })
-}
-
 impl Peer {
-    /// Sends a snapshot file. Returns the current Raft vote (term and leader) of the replica that receives the file.
-    /// `turn` is the permit to send snapshots, if this one needs it.
-    pub(super) async fn send_file(
+    /// Sends a snapshot, each chunk in a call of its own. Returns the current Raft vote (term and leader) of the
+    /// replica that receives it. `turn` is the permit to send snapshots.
+    pub(super) async fn send_chunks(
         &self,
         network: &SharedNetwork,
         vote: &Vote,
-        path: &Path,
+        mut encoder: Encoder,
         turn: Option<SemaphorePermit<'_>>,
     ) -> Result<Vote, Unsent> {
-        let (path, transfer) = (path.to_owned(), crate::random::random()?);
-        let (length, mut file) = read(move || File::open(path).and_then(|it| Ok((it.metadata()?.len(), it)))).await?;
+        let transfer = crate::random::random()?;
         let (mut offset, mut window, mut in_flight) = (0, 1, VecDeque::<(Instant, CallFuture)>::new());
         loop {
             let chunk;
-            (chunk, file) = read(move || {
-                let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-                Read::by_ref(&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
-                Ok((chunk, file))
-            })
-            .await?;
-            let is_last = offset + chunk.len() as u64 >= length;
+            (chunk, encoder) = read(move || Ok((encoder.next_chunk()?, encoder))).await?;
+            let is_last = encoder.is_done();
             let mut body = self.address.head(kind::SNAPSHOT, 64 + chunk.len());
             put_vote(&mut body, vote);
             body.put_u64(transfer);
@@ -77,10 +64,11 @@ impl Peer {
                 window = next_window(window, sent.elapsed(), r.u8().unwrap_or(1));
             }
             if is_last {
-                // The other node may take minutes to install the snapshot, for example if its disk is full. Meanwhile,
-                // other replicas can send theirs.
-                drop(turn);
-                let installed = network.ask(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), INSTALL_DEADLINE);
+                let deadline = install_deadline(encoder.bytes_read());
+                // The other node may take minutes to install the snapshot. Meanwhile, other replicas can send theirs,
+                // and the engine can free the data that was deleted since the snapshot began.
+                drop((turn, encoder));
+                let installed = network.ask(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), deadline);
                 return Ok(read_vote(&mut installed.await?).map_err(Failed::from)?);
             }
             let reply = network.mesh.call(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), CHUNK_DEADLINE);

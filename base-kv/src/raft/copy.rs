@@ -7,6 +7,7 @@
 use super::codec::{log_id_bytes, vote_bytes};
 use super::keys::{PURGED, Slot, VOTE, applied_key, data_key, slot_key, slot_span};
 use super::{Change, Entry, Host, LeaderId, LogId, LogStore, Machine, Membership, Vote};
+use crate::copying::CopyStep;
 use crate::engine::Engine;
 use base_kv_api::{KvError, ReplicaId, Visit};
 use openraft::EntryPayload;
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Number of bytes after which a copy checks again whether it should continue.
-const LOOK_EVERY: usize = 4 << 20;
+const LOOK_EVERY: u64 = 4 << 20;
 
 fn failed(cause: impl ToString) -> KvError {
     KvError { doing: "copy a replica", cause: cause.to_string() }
@@ -33,18 +34,19 @@ pub(crate) fn copy_data(
     let staging = staging.join(to.0.to_string());
     std::fs::create_dir_all(&staging).map_err(failed)?;
     let span = slot_span(to);
-    let mut upto = None;
+    let (mut upto, total) = (None, machine.uncompressed_size());
     let copied = machine.view(&mut |applied, keys| {
         upto = applied.log_id;
-        data.replace(&span.start..&span.end, &staging, &mut |sink| {
+        data.replace(&span.start..&span.end, &staging, machine.size(), &mut |sink| {
             sink(&applied_key(to), &applied.encode())?;
-            let (mut full, mut bytes, mut outcome) = (Vec::new(), 0, Ok(()));
+            let (mut full, mut done, mut looked, mut outcome) = (Vec::new(), 0, 0, Ok(()));
             keys.each(&mut |key, value| {
                 data_key(to, key, &mut full);
-                bytes += full.len() + value.len();
+                done += (full.len() + value.len()) as u64;
                 outcome = sink(&full, value);
-                if outcome.is_ok() && bytes >= LOOK_EVERY {
-                    bytes = 0;
+                if outcome.is_ok() && done - looked >= LOOK_EVERY {
+                    looked = done;
+                    machine.copying.report(CopyStep::Recovers, done, total);
                     outcome = go_on();
                 }
                 if outcome.is_ok() { Visit::More } else { Visit::Enough }
@@ -52,6 +54,7 @@ pub(crate) fn copy_data(
             outcome
         })
     });
+    machine.copying.end();
     std::fs::remove_dir_all(&staging).map_err(failed)?;
     copied.map(|()| upto)
 }

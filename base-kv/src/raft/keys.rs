@@ -126,8 +126,13 @@ impl<'a> Keys<'a> {
 
     /// Visits all key-value pairs of the replica's state machine, in key order.
     pub(crate) fn each(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError> {
+        self.each_from(&[], visit)
+    }
+
+    /// Visits the pairs as [`Keys::each`] does, beginning with the key `first`.
+    pub(crate) fn each_from(&self, first: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), KvError> {
         let span = data_span(self.slot);
-        self.all.scan(&span.start..&span.end, &mut |key, value| visit(&key[9..], value))
+        self.all.scan(&[&span.start[..], first].concat()..&span.end, &mut |key, value| visit(&key[9..], value))
     }
 }
 

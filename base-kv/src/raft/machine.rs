@@ -7,12 +7,12 @@ use super::kept_replies::KeptReplies;
 use super::keys::{EngineView, INSTALLING, Keys, Slot, applied_key, slot_key};
 use super::log_store::Progress;
 use super::log_writer::entry_cost;
-use super::outgoing::KeptSnapshot;
 use super::proposers::{Last, Verdict};
 use super::unwritten_state::UnwrittenState;
-use super::{Lineages, LogId, Origin, Proposal, SnapshotMeta, StoredMembership, Types, io_error};
+use super::{Lineages, LogId, Origin, Proposal, StoredMembership, Types, io_error};
 use crate::budget::Share;
-use crate::engine::{Engine, NO_SPACE_WAIT, Sync, is_no_space};
+use crate::copying::Copying;
+use crate::engine::{Engine, Frozen, NO_SPACE_WAIT, Sync, is_no_space};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, Layer, Overlay, RangeId, Visit, Writes};
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -22,7 +22,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 /// Coprocessor (state machine) of a range on this node. If another replica takes the place of the current one, it gets
 /// the same coprocessor.
@@ -73,8 +75,9 @@ pub(crate) struct Machine {
     successor: OnceLock<RangeId>,
     progress: Arc<Progress>,
     staging: PathBuf,
-    /// Snapshot file that is kept to be sent to followers.
-    pub(crate) kept: KeptSnapshot,
+    pub(crate) copying: Arc<Copying>,
+    /// Total time that applying log entries has taken.
+    busy: Mutex<Duration>,
     limits: MachineLimits,
     purge_due: Notify,
     /// Lock that is held while the data and the coprocessor change.
@@ -135,7 +138,8 @@ impl Machine {
             successor: OnceLock::new(),
             progress,
             staging,
-            kept: KeptSnapshot::default(),
+            copying: Arc::default(),
+            busy: Mutex::default(),
             limits,
             purge_due: Notify::new(),
             changing: tokio::sync::Mutex::default(),
@@ -147,6 +151,7 @@ impl Machine {
                 "a crash interrupted the installation of a snapshot from a Raft leader; installing it again"
             );
             machine.install()?;
+            machine.copying.end();
             machine.log.write(Sync::Now, &mut |batch| batch.delete(&slot_key(slot, INSTALLING)))?;
             if let Err(error) = std::fs::remove_file(machine.image_path()) {
                 tracing::warn!(file = %machine.image_path().display(), %error, "can't delete a snapshot file that is no longer needed");
@@ -289,10 +294,13 @@ impl Machine {
         self.applied.lock().clone()
     }
 
-    /// Returns the description of the snapshot file that is kept for followers, if the Raft log still has all entries
-    /// that the snapshot lacks.
-    pub(crate) fn kept_snapshot(&self) -> Option<SnapshotMeta> {
-        self.kept.meta(self.progress.purged.load(Ordering::Acquire))
+    pub(super) fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    /// Returns the total time that applying log entries has taken since the replica was started.
+    pub(crate) fn busy(&self) -> Duration {
+        *self.busy.lock()
     }
 
     /// Calls `with` with a snapshot of the replica's data.
@@ -309,19 +317,20 @@ impl Machine {
     /// Calls `with` with a snapshot of the replica's data, as [`Machine::read`] does, and with the state that belongs
     /// to the last log entry in that snapshot: the entry's id, the membership and more.
     pub(crate) fn view(&self, with: &mut dyn FnMut(&Applied, &Keys<'_>) -> Result<(), KvError>) -> Result<(), KvError> {
+        let (applied, all) = self.freeze()?;
+        with(&applied, &Keys::new(self.slot, &*all))
+    }
+
+    /// Returns the state of the last applied log entry, and a snapshot of the whole engine that belongs to it.
+    pub(super) fn freeze(&self) -> Result<(Applied, Frozen), KvError> {
         self.write_out()?;
-        self.data.view(&mut |all| {
-            let applied = all.get(&applied_key(self.slot))?;
-            let applied = applied.map(Applied::decode).transpose().map_err(damaged)?.unwrap_or_default();
-            with(&applied, &Keys::new(self.slot, all))
-        })
+        let all = self.data.freeze();
+        let applied = all.get(&applied_key(self.slot))?;
+        Ok((applied.map(Applied::decode).transpose().map_err(damaged)?.unwrap_or_default(), all))
     }
 
     /// Notifies the coprocessor whether this replica leads.
     pub(crate) fn on_leader(&self, leads: bool) {
-        if !leads {
-            self.kept.clear();
-        }
         self.coproc.lock().on_leader(leads);
     }
 
@@ -369,15 +378,18 @@ impl Machine {
     /// Applies entries, and makes their effects visible.
     pub(super) async fn apply(&self, entries: Vec<Pending>) -> Result<(), io::Error> {
         let _changing = self.change().await?;
+        let began = Instant::now();
         let batch = self.prepare(entries).map_err(io_error)?;
         self.publish(batch);
+        *self.busy.lock() += began.elapsed();
         loop {
             self.limits.unwritten.set(self.unwritten.lock().writes().weight() as u64);
             if !self.limits.unwritten.lacks(0) && !self.unwritten.lock().is_due_early() {
                 return Ok(());
             }
+            let began = Instant::now();
             match self.write_out() {
-                Ok(()) => {}
+                Ok(()) => *self.busy.lock() += began.elapsed(),
                 Err(error) if is_no_space(&error) && !self.closed.load(Ordering::Acquire) => {
                     tokio::time::sleep(NO_SPACE_WAIT).await;
                 }

@@ -38,7 +38,7 @@ pub(crate) use codec::{
 pub(crate) use copy::{copy_data, copy_log};
 pub(crate) use fence::{Fence, Promise};
 pub(crate) use heartbeats::{Heartbeats, gather, heartbeats};
-pub(crate) use image::{Image, read_image};
+pub(crate) use image::Image;
 pub(crate) use in_sync::InSync;
 pub(crate) use incoming::Incoming;
 pub(crate) use joint::{ChangeError, change_members};
@@ -54,7 +54,7 @@ pub(crate) use log_store::{LogStore, OLDER_COPY, Progress};
 pub(crate) use log_writer::{Change, LogWriter};
 pub(crate) use machine::{Machine, MachineLimits, Outcome, OutcomeReceiver, SharedCoproc};
 pub(crate) use network::{Failed, Peers, SharedNetwork};
-pub(crate) use outgoing::{Outgoing, room};
+pub(crate) use outgoing::{Outgoing, has_room, read_announced};
 pub(crate) use proposal::{Gathering, Origin, Proposal};
 pub(crate) use proposers::{Last, Proposers, Verdict};
 pub(crate) use state_machine::StateMachine;

@@ -20,7 +20,6 @@ use openraft::raft::{
 };
 use std::collections::VecDeque;
 use std::future::Future;
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,8 +32,6 @@ pub(crate) struct Peers {
     pub(crate) range: RangeId,
     pub(crate) from: ReplicaId,
     pub(crate) network: Arc<SharedNetwork>,
-    /// Directory in which a snapshot file is made before it is sent.
-    pub(crate) staging: PathBuf,
     /// Barrier that closes when the replica leaves its Raft group for a recovery. Then the replica sends nothing more
     /// to the group.
     pub(crate) fence: Arc<Fence>,
@@ -62,7 +59,7 @@ pub(crate) struct Peer {
     pub(super) node: NodeId,
     pub(super) peers: Peers,
     heartbeat: bool,
-    /// Reason why the last attempt to send a snapshot failed; `None` if it succeeded.
+    /// Reason why the last attempt to send a snapshot failed, without its numbers; `None` if it succeeded.
     unsent: Option<String>,
 }
 
@@ -235,10 +232,11 @@ impl RaftNetworkV2<Types> for Peer {
             }
             Err(error) => {
                 let why = error.to_string();
-                // openraft tries again several times a second, so the same error is logged only once.
-                if self.unsent.as_ref() != Some(&why) {
+                // openraft tries again several times a second, so the same error is logged only once. Its sizes vary.
+                let cause = why.replace(|c: char| c.is_ascii_digit(), "");
+                if self.unsent.as_ref() != Some(&cause) {
                     tracing::warn!(range = %self.address.range, node = %self.node, why, "can't send a snapshot to another replica; trying again");
-                    self.unsent = Some(why);
+                    self.unsent = Some(cause);
                 }
                 Err(match error {
                     Unsent::Peer(failed) => failed.rpc().into(),
@@ -412,7 +410,6 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
 mod tests {
     use super::*;
     use crate::raft::{Entry, Promise, Proposal};
-    use crate::space::{Probe, Space};
     use base_rpc::{MemHub, Reply};
     use base_types::{Incarnation, NodeRun};
     use futures_util::StreamExt;
@@ -427,11 +424,10 @@ mod tests {
 
     /// Returns the network of a leader on node 1.
     fn peers(hub: &MemHub, fence: Fence) -> Peers {
-        let space = Space::new(Probe::Said(Arc::new(AtomicU64::new(u64::MAX))), 0);
         let network = SharedNetwork {
             mesh: Arc::new(hub.enter(run(1))),
             heartbeats: Heartbeats::default(),
-            outgoing: Outgoing::new(Arc::new(space)),
+            outgoing: Outgoing::default(),
             catch_up: CatchUpRate::default(),
             append_deadline: Duration::from_secs(60),
         };
@@ -439,7 +435,6 @@ mod tests {
             range: RANGE,
             from: ReplicaId { store: 1, counter: 1 },
             network: Arc::new(network),
-            staging: PathBuf::new(),
             fence: Arc::new(fence),
             in_sync: None,
             has_next: Arc::default(),

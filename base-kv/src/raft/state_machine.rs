@@ -100,11 +100,6 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let mut snapshot = self.snapshot(self.machine.applied_state());
-        // A transfer that failed is repeated with the file that was made for it.
-        if let Some(meta) = self.machine.kept_snapshot() {
-            snapshot.meta = meta;
-        }
-        Ok(self.has_snapshot.then_some(snapshot))
+        Ok(self.has_snapshot.then(|| self.snapshot(self.machine.applied_state())))
     }
 }

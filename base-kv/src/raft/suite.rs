@@ -1,6 +1,7 @@
 //! Runs openraft's own test suite on the log store and the state machine, with both storage engines, and tests a crash
 //! at every write.
 
+use super::image::{Encoder, Format};
 use super::{
     Change, Gathering, Image, LogStore, LogWriter, Machine, MachineLimits, Progress, Slot, StateMachine, Types,
 };
@@ -95,7 +96,7 @@ impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for InMemory {
 struct OnRocks;
 
 fn rocks(path: &Path, tuning: LogTuning) -> Arc<RocksEngine> {
-    Arc::new(RocksEngine::open(path, &RocksOptions { memtable: 1 << 20, cache: 1 << 20, tuning }).unwrap())
+    Arc::new(RocksEngine::open(path, &RocksOptions { memtable: 1 << 20, cache: 1 << 20, jobs: 2, tuning }).unwrap())
 }
 
 impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for OnRocks {
@@ -353,7 +354,7 @@ async fn a_snapshot_is_installed_whole_or_not_at_all_wherever_a_crash_comes() {
         data.flush().unwrap();
         log.break_after(breaks);
         data.break_after(breaks);
-        let installed = to.install_snapshot(&snapshot.meta, Image::File(file.clone())).await.is_ok();
+        let installed = to.install_snapshot(&snapshot.meta, Image::checked(&file, &|_| {}).unwrap().0).await.is_ok();
         drop(to);
         log.crash();
         data.crash();
@@ -387,20 +388,44 @@ async fn a_damaged_snapshot_is_refused_before_anything_is_touched() {
     snapshot.snapshot.write_to(&file).unwrap();
     let whole = std::fs::read(&file).unwrap();
     for at in 0..whole.len() {
-        let staging = dir.path().join(format!("to-{at}"));
-        std::fs::create_dir(&staging).unwrap();
         let mut bytes = whole.clone();
-        // The snapshot file either has a flipped bit, or ends at this byte.
-        for cut in [false, true] {
-            bytes[at] ^= 0x10;
-            std::fs::write(&file, if cut { &whole[..at] } else { &bytes[..] }).unwrap();
-            let (log, data) = (mem(), mem());
-            let (_, mut to, machine) = open(log, data, staging.clone()).unwrap();
-            apply(&mut to, vec![entry(1, &["old"])]).await.unwrap();
-            assert!(to.install_snapshot(&snapshot.meta, Image::File(file.clone())).await.is_err(), "{at} {cut}");
-            assert_eq!(keys(&machine).into_keys().collect::<Vec<_>>(), ["old"]);
+        bytes[at] ^= 0x10;
+        for damaged in [&bytes[..], &whole[..at]] {
+            std::fs::write(&file, damaged).unwrap();
+            assert!(Image::checked(&file, &|_| {}).is_err(), "byte {at} of {}", damaged.len());
         }
     }
+}
+
+#[tokio::test]
+async fn a_snapshot_in_either_format_has_the_data_of_the_moment_at_which_it_began() {
+    let dir = tempfile::tempdir().unwrap();
+    let mem = || Arc::new(MemEngine::default());
+    let names: Vec<String> = (0..300).map(|n| format!("{n:03}{}", "value ".repeat(700))).collect();
+    let mut sizes = Vec::new();
+    for (format, magic) in [(Format::Plain, "hermod-1"), (Format::Lz4, "hermod-2")] {
+        let data = rocks(&dir.path().join(magic), LogTuning::Data);
+        let (_, mut from, machine) = open(mem(), data, dir.path().to_owned()).unwrap();
+        let commands: Vec<&str> = names.iter().map(String::as_str).collect();
+        apply(&mut from, vec![membership(0), entry(1, &commands)]).await.unwrap();
+        let (mut encoder, mut sent) = (Encoder::new(machine, format).unwrap(), Vec::new());
+        for index in 2.. {
+            apply(&mut from, vec![entry(index, &[&format!("later {index}")])]).await.unwrap();
+            sent.extend(encoder.next_chunk().unwrap());
+            if encoder.is_done() {
+                break;
+            }
+        }
+        assert!(sent.starts_with(magic.as_bytes()));
+        sizes.push(sent.len());
+        let file = dir.path().join("sent");
+        std::fs::write(&file, sent).unwrap();
+        let (_, mut to, machine) = open(mem(), mem(), dir.path().to_owned()).unwrap();
+        to.install_snapshot(&Default::default(), Image::checked(&file, &|_| {}).unwrap().0).await.unwrap();
+        assert!(keys(&machine).into_keys().eq(names.iter().cloned()), "{format:?}");
+        assert_eq!(to.applied_state().await.unwrap().0.map(|id| id.index), Some(1));
+    }
+    assert!(sizes[0] > 1_200_000 && sizes[1] < sizes[0] / 10, "{sizes:?}");
 }
 
 #[tokio::test]

@@ -2,10 +2,11 @@
 //!
 //! A replica that finds the entries which it has missed in the log of the leader needs no snapshot. For a large range,
 //! a snapshot takes minutes, in which the range lacks a copy. So the log is kept while another replica is away or
-//! behind, as long as it is smaller than a snapshot and the disk has room. Followers keep it too, because they may be
-//! elected meanwhile.
+//! behind, as long as it is smaller than the uncompressed data and the disk has room. Followers keep it too, because
+//! they may be elected meanwhile.
 
 use super::replica::{Phase, Replica};
+use crate::off_thread::off_thread;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -82,7 +83,15 @@ pub(super) async fn purge(replica: Arc<Replica>) {
         } else {
             let is_awaited = absent_at.is_some_and(|at: Instant| at.elapsed() < CATCHES_UP_WITHIN);
             let room = replica.shared.space.free().saturating_add(flushes.bytes()) / FREE_PART;
-            flushes.purge(matched.unwrap_or(if is_awaited { 0 } else { u64::MAX }), room.min(replica.machine.size()))
+            let (matched, machine) =
+                (matched.unwrap_or(if is_awaited { 0 } else { u64::MAX }), Arc::clone(&replica.machine));
+            let upto = flushes.purge(matched, room);
+            // The size takes some work, and matters only while the log is kept for another replica.
+            let size = match flushes.0.len() {
+                ..=1 => 0,
+                _ => off_thread(move || machine.uncompressed_size()).await.unwrap_or(0),
+            };
+            flushes.purge(matched, size).or(upto)
         };
         if let Some(upto) = upto
             && replica.raft.trigger().purge_log(upto).await.is_err()

@@ -43,8 +43,8 @@ pub(crate) struct Replica {
     pub(crate) raft: Raft,
     pub(super) log: LogStore,
     pub(crate) phase: watch::Sender<Phase>,
-    /// Snapshot that the replica is receiving, if any.
-    pub(crate) incoming: tokio::sync::Mutex<Option<Incoming>>,
+    /// Locked while a chunk of a snapshot is written, and while a snapshot is installed.
+    pub(crate) incoming: Arc<tokio::sync::Mutex<Incoming>>,
     /// Channel that closes when the latest chunk of a snapshot is handled.
     pub(crate) latest_chunk: Mutex<Option<tokio::sync::oneshot::Receiver<()>>>,
     pub(super) requests: RequestQueues,
@@ -230,7 +230,6 @@ impl Replica {
         let limits = MachineLimits { unflushed, unwritten: share(Limit::UnwrittenBytes) };
         let machine = {
             let (log, data, progress) = (Arc::clone(&log), Arc::clone(&data), Arc::clone(&progress));
-            let staging = staging.clone();
             off_thread(move || Machine::open(slot, log, data, coproc, outcomes, progress, staging, limits))
         };
         let machine = Arc::new(machine.await.map_err(failed("open a range"))??);
@@ -251,7 +250,6 @@ impl Replica {
             range,
             from: id,
             network,
-            staging,
             fence: fenced,
             in_sync: in_sync.clone(),
             has_next: Arc::clone(&has_next),
@@ -261,6 +259,7 @@ impl Replica {
         let raft = start_raft(shared, id, start, peers, log.clone(), state_machine).await?;
         let (requests, waiting) = RequestQueues::new();
         let seed = id.store ^ id.counter.rotate_left(32) ^ shared.series | 1;
+        let incoming = Incoming::new(Arc::clone(&shared.space), Arc::clone(&machine.copying));
         let replica = Arc::new(Self {
             store,
             range,
@@ -269,7 +268,7 @@ impl Replica {
             raft,
             log,
             phase: watch::Sender::new(Phase::Following(None)),
-            incoming: tokio::sync::Mutex::default(),
+            incoming: Arc::new(incoming.into()),
             latest_chunk: Mutex::default(),
             requests,
             election_timer: Mutex::new(ElectionTimer::new(&config, seed)),
@@ -298,21 +297,11 @@ impl Replica {
         base_task::critical(name).spawn(work.instrument(span));
     }
 
-    /// Deletes snapshot files that are of no more use: the part of a snapshot that this replica has received from a
-    /// node that is gone, and a snapshot for a node that never took it, which is too old by now.
+    /// Deletes the part of a snapshot that this replica has received from a node that is gone.
     pub(crate) async fn delete_useless_snapshots(self: Arc<Self>, now: Instant) {
-        // While the lock is held, a chunk arrives.
-        let mut incoming = self.incoming.try_lock().ok();
-        let abandoned = incoming.as_mut().and_then(|incoming| incoming.take_if(|it| it.is_abandoned(now)));
-        drop(incoming);
-        let machine = Arc::clone(&self.machine);
-        // The deletion of a large file can take long.
-        let deleted = off_thread(move || {
-            drop(abandoned);
-            machine.kept_snapshot();
-        });
-        // The task fails only if the runtime stops. The next start of the node deletes the files.
-        let _ = deleted.await;
+        let Ok(mut incoming) = Arc::clone(&self.incoming).try_lock_owned() else { return };
+        // The task fails only if the runtime stops. The next start of the node deletes the file.
+        let _ = off_thread(move || incoming.discard_abandoned(now)).await;
     }
 
     /// Stops the replica but keeps its data, because its leader lacks entries that were committed.
@@ -481,6 +470,7 @@ impl Replica {
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),
             purged_index: index(metrics.purged),
+            busy: self.machine.busy(),
             waiting_commands: 0,
             waiting_bytes: 0,
             stopped: match &phase {

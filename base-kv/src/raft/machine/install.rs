@@ -1,9 +1,10 @@
 //! Replaces the data of a replica by a snapshot that it has received.
 
 use super::Machine;
+use crate::copying::CopyStep;
 use crate::engine::{NO_SPACE_WAIT, is_no_space};
 use crate::raft::codec::Applied;
-use crate::raft::image::read_image;
+use crate::raft::image::Decoder;
 use crate::raft::keys::{INSTALLING, applied_key, data_key, slot_key, slot_span};
 use crate::raft::log_store::contradiction;
 use crate::raft::{Change, Image, LogWriter, io_error, large_file};
@@ -24,15 +25,20 @@ impl Machine {
         self.data.size(&span.start..&span.end)
     }
 
-    /// Replaces the data by a snapshot. If a crash interrupts this, a marker on disk makes the replica repeat it when
-    /// it is started again.
+    /// Returns the approximate size that the replica's data on disk has without compression, in bytes. Blocks.
+    pub(crate) fn uncompressed_size(&self) -> u64 {
+        (self.size() as f64 * self.data.compression_ratio()) as u64
+    }
+
+    /// Replaces the data by a snapshot. If a crash interrupts this, a marker on disk makes the replica repeat it from
+    /// the file of the snapshot when it is started again.
     pub(in crate::raft) async fn install_snapshot(
         self: &Arc<Self>,
         image: Image,
         writer: &LogWriter,
     ) -> Result<(), io::Error> {
         let marker = slot_key(self.slot, INSTALLING);
-        self.with_space(move |machine| machine.stage(&image)).await?;
+        self.with_space(move |machine| image.write_to(&machine.image_path())).await?;
         writer.write(vec![Change::Put(marker, Vec::new())]).await.map_err(io_error)?;
         let changing = self.change().await?;
         self.with_space(Self::install_and_load).await?;
@@ -74,14 +80,6 @@ impl Machine {
         lacks.then(|| contradiction(here.index, &format!("sent a snapshot up to {} without some of them", there.index)))
     }
 
-    /// Stores a snapshot in a file, and checks that the file is complete. The replica installs the snapshot from this
-    /// file, and can do so again after a crash.
-    fn stage(&self, image: &Image) -> Result<(), KvError> {
-        let path = self.image_path();
-        image.write_to(&path)?;
-        read_image(&path, &mut |_, _| Ok(())).map(|_| ())
-    }
-
     fn install_and_load(&self) -> Result<(), KvError> {
         self.install()?;
         self.load()?;
@@ -93,7 +91,6 @@ impl Machine {
     pub(super) fn install(&self) -> Result<(), KvError> {
         self.write_out()?;
         let path = self.image_path();
-        let applied = read_image(&path, &mut |_, _| Ok(()))?;
         let staging = self.staging.join(self.slot.0.to_string());
         let io = |error: io::Error| KvError { doing: "stage a snapshot", cause: error.to_string() };
         // After a crash, a file in this directory can be a hard link to a table that the engine uses. It must be
@@ -103,14 +100,15 @@ impl Machine {
             _ => std::fs::create_dir_all(&staging).map_err(io)?,
         }
         let span = slot_span(self.slot);
-        self.data.replace(&span.start..&span.end, &staging, &mut |sink| {
+        let length = std::fs::metadata(&path).map_err(io)?.len();
+        self.data.replace(&span.start..&span.end, &staging, length, &mut |sink| {
+            let (decoder, applied) = Decoder::open(&path)?;
             sink(&applied_key(self.slot), &applied.encode())?;
             let mut full = Vec::new();
-            read_image(&path, &mut |key, value| {
+            decoder.pairs(&|read| self.copying.report(CopyStep::Installs, read, length), &mut |key, value| {
                 data_key(self.slot, key, &mut full);
                 sink(&full, value)
-            })?;
-            Ok(())
+            })
         })?;
         std::fs::remove_dir_all(&staging).map_err(io)
     }
