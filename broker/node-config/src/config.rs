@@ -269,6 +269,9 @@ section! {
         /// older clients get no acknowledgment. QoS 0, existing connections and operations that free space keep
         /// working. Regardless of this value, Hermod keeps 64 MiB free. 100: never.
         disk_refuse_percent: u16 = 95, "diskRefusePercent" in 1..=100, "%";
+        /// Maximum memory for RocksDB's cache and write buffers, at least 32 MiB. The cache grows only while stored
+        /// keys are updated often, such as retained messages. 0: an eighth of the machine's or container's memory.
+        engine_memory_bytes: u64 = 0, "engineMemoryBytes" in 0..=u64::MAX, "B";
         /// The route store, which maps topic filters to subscribers, and holds users, tokens, bans and settings.
         dist_worker: StoreConfig = StoreConfig::default(), "distWorkerConfig";
         /// The session store, which holds persistent sessions and their queues.

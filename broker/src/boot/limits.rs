@@ -23,7 +23,8 @@ pub(crate) fn range_threads(wanted_shards: u32) -> usize {
     cores().saturating_sub(shard_count(wanted_shards)).max(1)
 }
 
-fn cores() -> usize {
+/// Returns the number of CPU cores, or the CPU quota of the container if that is less.
+pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
@@ -50,8 +51,17 @@ pub(crate) fn connections_max(wanted: u32) -> usize {
 /// Returns the maximum size of the output buffers of all clients together, in bytes. This is the configured size
 /// `wanted`. If 0 is configured, it is a quarter of the memory.
 pub(crate) fn output_bytes_max(wanted: u64) -> usize {
-    let quarter = || hermod_data_path::machine::memory::available().unwrap_or(4 << 30) / 4;
-    usize::try_from(if wanted == 0 { quarter() } else { wanted }).unwrap_or(usize::MAX)
+    usize::try_from(if wanted == 0 { memory() / 4 } else { wanted }).unwrap_or(usize::MAX)
+}
+
+/// Returns the memory that RocksDB may use for the data, in bytes. This is the configured size `wanted`. If 0 is
+/// configured, it is an eighth of the memory.
+pub(crate) fn engine_bytes_max(wanted: u64) -> u64 {
+    if wanted == 0 { memory() / 8 } else { wanted }
+}
+
+fn memory() -> u64 {
+    hermod_data_path::machine::memory::available().unwrap_or(4 << 30)
 }
 
 /// Raises the limit of file descriptors as far as permitted, and returns the number of file descriptors for clients.

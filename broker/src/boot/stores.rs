@@ -1,6 +1,7 @@
 //! Opens the replicated stores of a node.
 
 use super::data_dir::Unusable;
+use super::limits;
 use super::network::Network;
 use crate::cluster::STORES;
 use crate::operators::gauges::CommitTimes;
@@ -115,11 +116,13 @@ fn kv_config(config: &NodeConfig) -> KvConfig {
         command_bytes,
         queue_bytes: (8 << 20).max(4 * command_bytes),
         data_dir: config.data_dir.clone(),
+        refuse_percent: u8::try_from(config.state_store.disk_refuse_percent).unwrap_or(100),
         durability: config.state_store.durability,
         ack_policy: config.state_store.ack_policy,
         archive_bytes: config.state_store.archive_max_bytes,
         archive_age: Duration::from_secs(u64::from(config.state_store.archive_max_days) * 24 * 3600),
         ..KvConfig::default()
     }
+    .sized(limits::engine_bytes_max(config.state_store.engine_memory_bytes), limits::cores())
     .stretched(config.cluster.timing_factor)
 }
