@@ -3,7 +3,7 @@
 //! kinds of balancers for [`run`](crate::run). The manual is `docs/balancers.md`.
 
 pub use base_kv_api::balance::{
-    Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, RegionState, ReplicaView, Role,
+    Balancer, Command, Decision, Joined, Landscape, Liveness, Load, NodeView, RegionState, ReplicaView, Role,
 };
 pub use base_kv_api::{RangeId, ReplicaId};
 pub use base_kv_balance::{BalancerKind, BalancerSpec, Registry, StoreSetup, testing};

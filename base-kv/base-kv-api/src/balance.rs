@@ -129,6 +129,8 @@ pub struct NodeView {
     pub outdated: bool,
     /// Disk space of the node for replicas of this store. Only the store `inbox` reports it.
     pub room: Room,
+    /// Size and load of the node's replica of the single range. Only the store `inbox` reports it, until it is split.
+    pub load: Load,
     /// Whether the node is in the active region.
     pub region: RegionState,
     /// The node has reported its replicas, so `replicas` is valid. Until then its replicas are unknown.
@@ -159,12 +161,23 @@ impl NodeView {
             draining: false,
             outdated: false,
             room: Room::Enough,
+            load: Load::default(),
             region: RegionState::Active,
             known: false,
             replicas: Vec::new(),
             settings: BTreeMap::new(),
         }
     }
+}
+
+/// Size and load of a replica. Both are 0 if its node does not report them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// Approximate size on disk.
+    pub bytes: u64,
+    /// Share of the last minute that the replica has spent applying log entries as the leader, in percent. A range
+    /// uses one thread, so 100 is its limit.
+    pub busy_percent: u8,
 }
 
 /// Disk space of a node, compared with the size of a replica. The best comes first.
@@ -440,6 +453,11 @@ pub trait Balancer: Send + 'static {
     /// Returns the reason for the last decision, as text for people.
     fn why(&self) -> &str {
         ""
+    }
+
+    /// Returns a hint for operators, which `hermod status` shows as a note.
+    fn advice(&self) -> Option<&str> {
+        None
     }
 
     /// Returns the reason why the balancer can't decide, as text for operators; `None` while it works.

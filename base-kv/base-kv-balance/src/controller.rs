@@ -222,6 +222,11 @@ impl Controller {
         self.policies.iter().filter_map(|policy| Some((&*policy.name, policy.balancer.fault()?)))
     }
 
+    /// Returns the hints of the balancers for operators ([`Balancer::advice`]).
+    pub fn advice(&self) -> impl Iterator<Item = &str> {
+        self.policies.iter().filter_map(|policy| policy.balancer.advice())
+    }
+
     /// Returns the names of the balancers whose changes are undone again and again, each with its command.
     pub fn undone(&self) -> impl Iterator<Item = (&str, &str)> {
         self.policies.iter().filter_map(|policy| Some((&*policy.name, policy.held.as_deref()?)))

@@ -2,8 +2,8 @@
 
 use crate::lineages::other_lineage;
 use crate::recovery::{hope, is_lost};
-use crate::view::{is_alive, led, quorum, replicas};
-use base_kv_api::balance::{Command, Joined, Landscape, Liveness, ReplicaView, Role};
+use crate::view::{is_alive, led, quorum, replicas, takes};
+use base_kv_api::balance::{Command, Joined, Landscape, Liveness, ReplicaView, Role, Room};
 use base_kv_api::recovery::{Answer, Member, Recovery};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -43,20 +43,56 @@ fn bootstrap(landscape: &Landscape, id: u64) -> Result<(), String> {
     }
 }
 
-/// Allows several ranges only if the store has none yet, or a single one that this node leads. A missing range may have
-/// replicas on nodes that are down.
+/// Allows several ranges only if the store has none yet, or a single one that this node leads and that can be split. A
+/// missing range may have replicas on nodes that are down.
 fn create_ranges(landscape: &Landscape, ids: &BTreeSet<u64>) -> Result<(), String> {
     let mut known = replicas(landscape).filter(|(_, _, replica)| replica.range.id != 0);
     if let Some((node, _, replica)) = known.next() {
         return Err(format!("the store is not new: node {node} has a replica of range {}", replica.range.id));
     }
-    if replicas(landscape).next().is_some() && led(landscape).is_empty() {
-        return Err("this node does not lead the single range of the store".to_owned());
+    if replicas(landscape).next().is_some() {
+        let single = *led(landscape).first().ok_or("this node does not lead the single range of the store")?;
+        has_voters_for_split(landscape, single)?;
+        has_room_for_split(landscape, single)?;
     }
     if let Some(other) = other_lineage(landscape) {
         return Err(format!("another cluster has created the same range as {}", other.range));
     }
     ids.iter().try_for_each(|id| bootstrap(landscape, *id))
+}
+
+/// Number of voters that a single range needs before it is split. With fewer, its learners would lose their copies.
+pub(crate) const SPLIT_VOTERS: usize = 3;
+
+/// Checks that the single range has enough voters, and that the new ranges can get as many.
+pub(crate) fn has_voters_for_split(landscape: &Landscape, single: &ReplicaView) -> Result<(), String> {
+    let (voters, nodes) = (single.voters.len(), landscape.nodes.values().filter(|node| takes(node)).count());
+    if single.changing {
+        Err("a change of membership of the single range is under way".to_owned())
+    } else if voters < SPLIT_VOTERS {
+        Err(format!("a split needs {SPLIT_VOTERS} voters, and the single range has {voters}"))
+    } else if nodes < voters {
+        Err(format!("the new ranges need {voters} voters, and only {nodes} nodes can take one"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks that enough nodes for the voters of the new ranges have room for a second copy of the data.
+pub(crate) fn has_room_for_split(landscape: &Landscape, single: &ReplicaView) -> Result<(), String> {
+    let nodes = landscape.nodes.iter().filter(|(_, node)| takes(node));
+    let (roomy, full): (Vec<_>, Vec<_>) = nodes.partition(|(_, node)| node.room == Room::Enough);
+    let missing = single.voters.len().saturating_sub(roomy.len());
+    if missing == 0 {
+        return Ok(());
+    }
+    let full: Vec<String> = full.into_iter().map(|(id, _)| id.to_string()).collect();
+    Err(format!(
+        "the data stays in a single range, because these nodes lack free disk space for two to three times its size: \
+         {}. Free space there, or add {missing} more node{} with that much space",
+        full.join(", "),
+        if missing == 1 { "" } else { "s" }
+    ))
 }
 
 /// Returns the leader of the range if it is on this node. Commands are checked against the list of members that the

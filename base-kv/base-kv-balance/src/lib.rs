@@ -61,5 +61,5 @@ pub use redundant::{RedundantRangeRemoval, RedundantRangeRemovalOptions};
 pub use registry::{BalancerError, BalancerKind, BalancerSpec, ProgramSpec, Registry, StoreSetup};
 pub use remote::leader_elsewhere;
 pub use replica_cnt::{ReplicaCnt, ReplicaCntOptions, unlabelled};
-pub use split::{RangeSplit, RangeSplitOptions, lacks_room};
+pub use split::{RangeSplit, RangeSplitOptions};
 pub use unreachable::{UnreachableReplicaRemoval, UnreachableReplicaRemovalOptions};

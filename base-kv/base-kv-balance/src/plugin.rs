@@ -4,12 +4,13 @@
 use crate::recovery::known;
 use crate::view::{LAG_MAX, leaders};
 use base_kv_api::ReplicaId;
-use base_kv_api::balance::{Command, Decision, Joined, Landscape, Liveness, ReplicaView};
+use base_kv_api::balance::{Command, Decision, Joined, Landscape, Liveness, Load, ReplicaView};
 use base_kv_api::recovery::{Answer as RecoveryAnswer, Member, Recovery, Survey};
 use base_types::NodeId;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 /// Version of the protocol. Adding fields to questions does not change it.
@@ -22,6 +23,9 @@ pub const SCHEMA: &str = include_str!("schema.json");
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Maximum length of a balancer program's reason for its answer, in characters. The rest is cut off.
 const WHY_MAX: usize = 500;
+
+/// The only store that can be split, and the numbers of its ranges afterwards.
+const SPLIT: (&str, Range<u64>) = ("inbox", 8..16);
 
 /// Number of characters of an invalid answer that the error message shows.
 const GARBAGE_SHOWN: usize = 100;
@@ -76,6 +80,8 @@ pub(crate) fn question(now: Duration, landscape: &Landscape, last: Option<&Last>
             "draining": node.draining,
             "outdated": node.outdated,
             "room": node.room.name(),
+            "bytes": node.load.bytes,
+            "busyPercent": node.load.busy_percent,
             "region": node.region.name(),
             "known": node.known,
             "replicas": node.replicas.iter().map(replica_json).collect::<Vec<_>>(),
@@ -219,7 +225,7 @@ fn needed<'a, T: ?Sized>(value: Option<&'a T>, command: &str, field: &str) -> Re
 
 impl AnswerLine {
     fn command(&self, command: &str, landscape: &Landscape) -> Result<Command, String> {
-        let known = ["addLearner", "changeVoters", "removeLearners", "transferLeader", "recover"];
+        let known = ["addLearner", "changeVoters", "removeLearners", "transferLeader", "recover", "split"];
         if !known.contains(&command) {
             return Err(format!("there is no command {command:?}; the commands are {}", known.join(", ")));
         }
@@ -264,6 +270,8 @@ impl AnswerLine {
                 let learners = members(needed(self.learners.as_deref(), command, "learners")?)?;
                 Command::RemoveLearners { range, config, learners }
             }
+            "split" if landscape.store == SPLIT.0 => Command::CreateRanges { ids: SPLIT.1.collect() },
+            "split" => return Err(format!("only the store {} can be split", SPLIT.0)),
             _ => Command::TransferLeader { range, to: member(needed(self.to.as_ref(), command, "to")?)? },
         })
     }
@@ -285,9 +293,9 @@ impl AnswerLine {
     }
 }
 
-/// Returns the part of the cluster's state that matters to a balancer program: everything except log positions and
-/// times. When this part changes, the node asks the program again. Log positions and times change all the time, so a
-/// program that needs them has to set a time for the next question.
+/// Returns the part of the cluster's state that matters to a balancer program: everything except log positions,
+/// times and load. When this part changes, the node asks the program again. The rest changes all the time, so a program
+/// that needs it has to set a time for the next question.
 pub(crate) fn outline(landscape: &Landscape) -> Landscape {
     let mut outline = landscape.clone();
     for node in outline.nodes.values_mut() {
@@ -297,6 +305,7 @@ pub(crate) fn outline(landscape: &Landscape) -> Landscape {
             Liveness::Left(_) => Liveness::Left(Duration::ZERO),
             Liveness::Removed(_) => Liveness::Removed(Duration::ZERO),
         };
+        node.load = Load::default();
         for replica in &mut node.replicas {
             // Keep only whether a replica has caught up, because that matters to a balancer.
             let last = replica.last.1;
@@ -417,6 +426,9 @@ mod tests {
         let add = line(&format!(r#""command":"addLearner","node":"{}""#, NodeId(3)));
         let node = NodeId(3);
         assert_eq!(decided(&add), Ok(Decision::Now(Command::AddLearner { range: RANGE, config: 5, node })));
+        let split = line(r#""command":"split""#);
+        assert_eq!(decided(&split), Ok(Decision::Now(Command::CreateRanges { ids: (8..16).collect() })));
+        assert!(answer(&split, &Landscape { store: "retain".into(), ..landscape() }).is_err());
         let lost = RangeId { id: 1, ..RANGE };
         let recover = format!(r#"{{"command":"recover","range":"{lost}","config":9,"replica":"{follower}"}}"#);
         assert!(matches!(decided(&recover), Ok(Decision::Now(Command::Recover(order))) if order.survivor == follower));

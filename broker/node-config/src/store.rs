@@ -57,6 +57,8 @@ section! {
         ///                        node stores only some of them. The split cannot be undone
         ///   fromNodes: 4                  cluster size that triggers the split, 1 to 1000; unset: one more
         ///                                 than votersPerRange, but never with a single voter
+        ///   fromBytes: 1000000000         size on disk that triggers the split; unset: only a note, from 1 GB
+        ///   fromBusy: 50                  the same for the range's busy time, in percent of the last minute
         /// RecoveryBalancer       recovers from quorum loss; may lose acknowledged messages (docs/recovery.md)
         ///   mode: lossy                   or safe: acts only if no acknowledged message can be missing
         ///   timeoutMillis: 10000          overrides recoveryTimeoutMillis above

@@ -112,6 +112,7 @@ impl Picture<'_> {
                 draining,
                 outdated: !is_me && log_format::published(self.facts, *id).sealed < self.writes,
                 room: balance::Room::Enough,
+                load: balance::Load::default(),
                 region: balance::RegionState::Active,
                 known: replicas.is_some(),
                 replicas: replicas.unwrap_or_default(),

@@ -1,21 +1,26 @@
 //! Shares by gossip how much disk space each node has left for persistent sessions, and decides from that which nodes
-//! can take another replica of them.
+//! can take another replica of them. Also shares the size and load of the single range, which may lead to its split.
 
 use super::facts::{decode_pairs, encode_pairs};
 use base_cluster::{Cluster, Facts};
 use base_kv::Host;
-use base_kv_api::balance::{Landscape, Liveness, Room};
+use base_kv_api::balance::{Landscape, Liveness, Load, RegionState, Room};
 use base_types::NodeId;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::sessions::SESSIONS;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Gossip key of the [`Space`] of a node. Nodes of earlier releases don't share it.
 const KEY: &str = "room";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Time over which the load of the single range is averaged.
+const BUSY_OVER: Duration = Duration::from_secs(60);
 
 /// Disk space of a node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,33 +30,66 @@ struct Space {
     /// Size of the largest replica of the sessions on the node. A single range counts half, because the node keeps it
     /// and gets only some of the eight ranges.
     replica: u64,
+    /// Size and load of the single range, until it is split. Release 0.3.0 does not share them.
+    single: Load,
+}
+
+/// Measures how busy the single range has been while this node led it. A follower is also busy when it catches up.
+#[derive(Default)]
+struct BusyTimes {
+    total: Duration,
+    /// Recent measurements, each with the time spent since the previous one.
+    recent: VecDeque<(Instant, Duration)>,
+}
+
+impl BusyTimes {
+    /// Records the total time that the replica has spent so far, and returns its share of the last minute in percent.
+    fn observe(&mut self, now: Instant, total: Duration, leads: bool) -> u8 {
+        let spent = total.saturating_sub(std::mem::replace(&mut self.total, total));
+        self.recent.retain(|(at, _)| now.duration_since(*at) < BUSY_OVER);
+        self.recent.extend(leads.then_some((now, spent)));
+        let spent: Duration = self.recent.iter().map(|(_, spent)| *spent).sum();
+        (100.0 * spent.div_duration_f64(BUSY_OVER)).min(100.0) as u8
+    }
 }
 
 impl Space {
-    fn of(node: &Node, host: &Host) -> Option<Self> {
+    fn of(node: &Node, host: &Host, busy: &mut BusyTimes) -> Option<Self> {
         let left = node.disk.bytes_left()?.min(host.bytes_left());
         let (single, parts): (Vec<_>, Vec<_>) = host.sizes(SESSIONS).into_iter().partition(|(id, _)| *id == 0);
         let sizes = || parts.iter().map(|(_, bytes)| *bytes);
         if node.inbox.is_spread() {
-            return Some(Self { left, replica: sizes().max().unwrap_or(0) });
+            return Some(Self { left, replica: sizes().max().unwrap_or(0), single: Load::default() });
         }
         // The size on disk lacks the newest data, and the size of the queues counts a shared message for each receiver.
-        let stats = node.inbox.stats();
-        let stored = single.first().map_or(0, |(_, bytes)| bytes + host.stats().memory_bytes);
-        let replica = stored.min(stats.queued_bytes + stats.stream_bytes + 512 * stats.inboxes) / 2;
-        Some(Self { left: if left == 0 { 0 } else { left + sizes().sum::<u64>() }, replica })
+        let (stats, engine) = (node.inbox.stats(), host.stats());
+        let stored = single.first().map_or(0, |(_, bytes)| bytes + engine.unflushed_bytes);
+        let bytes = stored.min(stats.queued_bytes + stats.stream_bytes + 512 * stats.inboxes);
+        let range = engine.ranges.iter().find(|range| range.store == SESSIONS && range.range.id == 0);
+        let busy_percent = range.map_or(0, |range| busy.observe(Instant::now(), range.busy, range.leads));
+        let (replica, single) = (bytes / 2, Load { bytes, busy_percent });
+        Some(Self { left: if left == 0 { 0 } else { left + sizes().sum::<u64>() }, replica, single })
     }
 
     /// Keeps the first four bits of each number, so that few changes have to be shared.
     fn rounded(self) -> Self {
         let round = |bytes: u64| bytes & u64::MAX << bytes.checked_ilog2().unwrap_or(0).saturating_sub(3);
-        Self { left: round(self.left), replica: round(self.replica) }
+        let single = Load { bytes: round(self.single.bytes), ..self.single };
+        Self { left: round(self.left), replica: round(self.replica), single }
+    }
+
+    /// Returns the size of a replica that another node may have to take. If no node is left without a vote, each one
+    /// gets all eight ranges in a split, which is a third more than each of four nodes gets.
+    fn to_take(self, all_vote: bool) -> u64 {
+        if all_vote { self.replica.max(self.single.bytes / 3 * 2) } else { self.replica }
     }
 
     fn shared_by(node: NodeId, facts: &Facts) -> Option<Self> {
         let pairs = decode_pairs(facts.get(node, KEY)?.clone()).ok()?;
         let number = |name: &str| pairs.iter().find(|(key, _)| key == name)?.1.parse().ok();
-        Some(Self { left: number("left")?, replica: number("replica")? })
+        let busy_percent = number("busy").and_then(|percent: u64| u8::try_from(percent).ok()).unwrap_or(0);
+        let single = Load { bytes: number("bytes").unwrap_or(0), busy_percent };
+        Some(Self { left: number("left")?, replica: number("replica")?, single })
     }
 }
 
@@ -65,13 +103,16 @@ fn room(left: u64, replica: u64) -> Room {
     }
 }
 
-/// Sets the room of each node in the landscape of the sessions.
+/// Sets the room and the load of each node in the landscape of the sessions.
 pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
     let live = landscape.nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
-    let spaces: Vec<_> = live.filter_map(|(id, _)| Some((*id, Space::shared_by(*id, facts)?))).collect();
-    let replica = spaces.iter().map(|(_, space)| space.replica).max().unwrap_or(0);
+    let spaces: Vec<_> = live.clone().filter_map(|(id, _)| Some((*id, Space::shared_by(*id, facts)?))).collect();
+    let singles = live.clone().flat_map(|(_, node)| &node.replicas).filter(|it| it.range.id == 0 && !it.changing);
+    let voters = singles.map(|single| single.voters.len()).max();
+    let takers = live.filter(|(_, node)| node.region != RegionState::Standby && !node.draining).count();
+    let replica = spaces.iter().map(|(_, space)| space.to_take(takers <= voters.unwrap_or(0))).max().unwrap_or(0);
     for (id, space) in spaces {
-        landscape.nodes.entry(id).and_modify(|node| node.room = room(space.left, replica));
+        landscape.nodes.entry(id).and_modify(|node| (node.room, node.load) = (room(space.left, replica), space.single));
     }
 }
 
@@ -83,12 +124,15 @@ pub(crate) fn left_on_others(cluster: &Cluster) -> Vec<u64> {
 
 /// Shares the disk space of this node by gossip, until `stop` is cancelled.
 pub(crate) async fn share(cluster: Cluster, node: Arc<Node>, host: Arc<Host>, stop: CancellationToken) {
-    let mut shared = None;
+    let (mut shared, mut busy) = (None, BusyTimes::default());
     while tokio::time::timeout(LOOK_EVERY, stop.cancelled()).await.is_err() {
-        let Some(space) = Space::of(&node, &host).map(Space::rounded).filter(|it| shared != Some(*it)) else {
+        let Some(space) = Space::of(&node, &host, &mut busy).map(Space::rounded).filter(|it| shared != Some(*it))
+        else {
             continue;
         };
-        let pairs = [("left", space.left), ("replica", space.replica)];
+        let Space { left, replica, single } = space;
+        let pairs =
+            [("left", left), ("replica", replica), ("bytes", single.bytes), ("busy", single.busy_percent.into())];
         match cluster.publish(KEY, encode_pairs(pairs.map(|(key, bytes)| (key.to_owned(), bytes.to_string())))) {
             Ok(()) => shared = Some(space),
             Err(error) => warn!(%error, "this node can't report its free disk space to the other nodes: {error}"),
@@ -99,6 +143,30 @@ pub(crate) async fn share(cluster: Cluster, node: Arc<Node>, host: Arc<Host>, st
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_split_needs_more_room_on_three_nodes_than_on_four() {
+        let space = Space { left: 0, replica: 150, single: Load { bytes: 300, busy_percent: 0 } };
+        assert_eq!([false, true].map(|all_vote| room(700, space.to_take(all_vote))), [Room::Enough, Room::Little]);
+    }
+
+    #[test]
+    fn the_load_is_the_average_of_the_last_minute_as_the_leader() {
+        let (start, mut busy) = (Instant::now(), BusyTimes::default());
+        let (mut second, mut total) = (0, Duration::ZERO);
+        let mut pass = |seconds, millis, leads| {
+            let mut percent = 0;
+            for _ in 0..seconds {
+                (second, total) = (second + 1, total + Duration::from_millis(millis));
+                percent = busy.observe(start + Duration::from_secs(second), total, leads);
+            }
+            percent
+        };
+        assert_eq!(
+            [pass(100, 1_000, false), pass(30, 500, true), pass(100, 500, true), pass(60, 0, true)],
+            [0, 25, 50, 0]
+        );
+    }
 
     #[test]
     fn a_node_neither_gives_away_the_replica_that_it_has_just_taken_nor_takes_it_back() {

@@ -88,7 +88,7 @@ impl Status {
             let notes = diagnosis.problems.iter().filter_map(|problem| control.grows_later(&diagnosis, problem));
             notes
                 .chain(control.other_settings())
-                .chain(control.waits_for_room())
+                .chain(control.advice())
                 .map(|why| Condition::Placement.because(why).of_store(control.store()))
                 .collect::<Vec<_>>()
         };

@@ -1,14 +1,13 @@
 //! Tests the registry, the controller, the diagnosis, and single decisions of the balancers.
 
-use base_kv_api::balance::Room;
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
+use base_kv_api::balance::{Load, Room};
 use base_kv_api::recovery::{Answer, Member, Recovery, Survey};
 use base_kv_api::{OtherLineage, RangeId, ReplicaId};
 use base_kv_balance::{
     BalancerError, BalancerKind, BalancerSpec, Controller, OtherSetting, Outcome, ProblemKind, RangeBootstrap,
     RangeBootstrapOptions, RangeLeader, RangeSplit, RedundantRangeRemoval, Registry, ReplicaCnt, ReplicaCntOptions,
-    StoreSetup, UnreachableReplicaRemoval, diagnose, lacks_room, leader_elsewhere, objection, other_lineage,
-    other_settings,
+    StoreSetup, UnreachableReplicaRemoval, diagnose, leader_elsewhere, objection, other_lineage, other_settings,
 };
 use base_types::{Incarnation, NodeId, NodeRun};
 use serde_json::json;
@@ -38,6 +37,7 @@ pub(crate) fn nodes(count: u64) -> Landscape {
         draining: false,
         outdated: false,
         room: Room::Enough,
+        load: Load::default(),
         region: base_kv_api::balance::RegionState::Active,
         known: true,
         replicas: Vec::new(),
@@ -290,12 +290,55 @@ fn a_single_range_is_divided_only_if_four_nodes_run_and_three_have_room() {
     };
     let mut grown = range(6, &[1, 2, 3], &[4, 5, 6]);
     (1..=3).for_each(|full| node(&mut grown, full).room = Room::Short);
-    assert!(divides(&grown) && lacks_room(&grown).is_none());
+    assert!(divides(&grown));
     node(&mut grown, 4).room = Room::Little;
-    assert!(!divides(&grown) && lacks_room(&grown).is_some_and(|why| why.contains("add 1 more node ")));
+    assert!(!divides(&grown));
+    for me in [1, 2].map(NodeId) {
+        let mut split = RangeSplit::new((8..16).collect(), 4);
+        split.balance(MINUTE, &Landscape { me, ..grown.clone() });
+        assert!(split.advice().is_some_and(|why| why.contains("add 1 more node ")), "{:?}", split.advice());
+    }
     let mut one_is_dead = range(4, &[1, 2, 3], &[4]);
     node(&mut one_is_dead, 3).liveness = Liveness::Dead(seconds(1));
     assert!(!divides(&one_is_dead));
+}
+
+#[test]
+fn size_and_load_split_three_nodes_if_their_limits_are_set_and_otherwise_lead_to_advice() {
+    let setup = StoreSetup { parts: (8..16).collect(), ..StoreSetup::default() };
+    let outcome = |options, at: u64, bytes, busy_percent| {
+        let mut split = RangeSplit::build(serde_json::from_value(options).unwrap(), &setup).unwrap();
+        let mut three = range(3, &[1, 2, 3], &[]);
+        node(&mut three, at).load = Load { bytes, busy_percent };
+        let first = (0..100).find(|second| !is_quiet(&split.balance(seconds(*second), &three)));
+        (first, split.advice().is_some_and(|advice| advice.contains("fromNodes=3")))
+    };
+    let (splits, advises, nothing) = ((Some(10), false), (None, true), (None, false));
+    assert_eq!(outcome(json!({}), 1, 999_999_999, 49), nothing);
+    assert_eq!([outcome(json!({}), 1, 1_000_000_000, 0), outcome(json!({}), 1, 0, 50)], [advises; 2]);
+    assert_eq!(outcome(json!({ "fromBytes": 500 }), 1, 500, 0), splits);
+    assert_eq!(outcome(json!({ "fromBytes": 500 }), 1, 499, 100), advises);
+    assert_eq!(outcome(json!({ "fromBusy": 80 }), 1, 0, 80), splits);
+    assert_eq!(outcome(json!({ "fromBusy": 80 }), 1, 0, 79), nothing, "the operator has chosen a higher limit");
+    assert_eq!(outcome(json!({ "fromBusy": 80 }), 2, 0, 100), nothing, "only the leader counts");
+    for wrong in [json!({ "fromBusy": 0 }), json!({ "fromBusy": 101 }), json!({ "fromBytes": 0 })] {
+        assert!(RangeSplit::build(serde_json::from_value(wrong).unwrap(), &setup).is_err());
+    }
+}
+
+#[test]
+fn no_balancer_can_split_a_range_without_voters_and_room_for_the_new_ones() {
+    let refusal = |mut landscape: Landscape, change: fn(&mut NodeView)| {
+        change(node(&mut landscape, 2));
+        objection(&landscape, &Command::CreateRanges { ids: (8..16).collect() }).unwrap_or_default()
+    };
+    let (three, five) = (|| range(3, &[1, 2, 3], &[]), range(5, &[1, 2, 3, 4, 5], &[]));
+    assert_eq!(refusal(three(), |_| {}), "");
+    assert!(refusal(three(), |it| it.room = Room::Little).contains("lack free disk space"));
+    assert!(refusal(five, |it| it.room = Room::Short).contains("lack free disk space"));
+    assert!(refusal(three(), |it| it.liveness = Liveness::Dead(MINUTE)).contains("only 2 nodes"));
+    assert!(refusal(three(), |it| it.draining = true).contains("only 2 nodes"));
+    assert!(refusal(range(3, &[1], &[2, 3]), |_| {}).contains("needs 3 voters"));
 }
 
 #[test]

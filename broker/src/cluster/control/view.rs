@@ -7,8 +7,8 @@ use crate::cluster::names::names;
 use crate::cluster::{facts, room};
 use base_cluster::Member;
 use base_kv_api::balance::{Joined, Landscape, Liveness};
-use base_kv_balance::{BalancerKind, RangeSplit, diagnose, lacks_room, other_settings, unlabelled};
 use base_kv_balance::{Diagnosis, OtherSetting, Outcome, Problem, ProblemKind, Record};
+use base_kv_balance::{diagnose, other_settings, unlabelled};
 use base_types::{NodeId, shell};
 use hermod_data_path::sessions::SESSIONS;
 use management::model::{Balancer, Decision};
@@ -83,11 +83,10 @@ impl Control {
         diagnose(landscape, self.settings.voters())
     }
 
-    /// Returns a note if the sessions would move to eight ranges, but too few nodes have room for that.
-    pub(crate) fn waits_for_room(&self) -> Option<String> {
-        self.controller.lock().whys().find(|(name, _)| *name == RangeSplit::NAME && self.store() == SESSIONS)?;
-        let landscape = self.landscape();
-        Some(names(&landscape).fill(&lacks_room(&landscape)?))
+    /// Returns the hints of the balancers for operators, such as the advice to split the sessions.
+    pub(crate) fn advice(&self) -> Vec<String> {
+        let names = names(&self.landscape());
+        self.controller.lock().advice().map(|advice| names.fill(advice)).collect()
     }
 
     /// Returns a note if a Raft group (range) has too few voters only because its leader runs an earlier release and
