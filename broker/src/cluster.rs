@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | Which nodes are there, and what do they know about each other? | `network`, `certificates`, `membership`, `facts`, `names`, `known_nodes`, `clock` |
 //! | Which nodes have the replicas of a store? | `control`, `landscape`, `reports`, `balancer_settings`, `log_format`, `regions`, `other_cluster` |
-//! | What do operators see and change? | `findings`, `status`, `alarms`, `access_files`, `shared_settings`, `shared_users`, `lineage`, `balancer_changes`, `history_events` |
+//! | What do operators see and change? | `findings`, `status`, `alarms`, `copies`, `access_files`, `shared_settings`, `shared_users`, `lineage`, `balancer_changes`, `history_events` |
 
 mod access_files;
 mod alarms;
@@ -13,6 +13,7 @@ mod balancer_settings;
 mod certificates;
 mod clock;
 mod control;
+pub(crate) mod copies;
 mod dead_nodes;
 mod facts;
 mod findings;

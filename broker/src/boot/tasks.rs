@@ -41,6 +41,7 @@ fn start_in_cluster(membership: &Arc<Membership>, node: &Arc<Node>, network: &Ne
     service("cluster time", stop, cluster::follow_clocks(clock, mesh, members, stop.clone()));
     service("members", stop, Arc::clone(membership).follow_members(Arc::clone(node), stop.clone()));
     let (gossip, host) = (membership.cluster.clone(), Arc::clone(&membership.status.host));
+    service("copies", stop, cluster::copies::share(gossip.clone(), Arc::clone(&host), stop.clone()));
     service("disk space", stop, cluster::room::share(gossip, Arc::clone(node), host, stop.clone()));
     service("other clusters", stop, cluster::watch_other_clusters(Arc::clone(&membership.status), stop.clone()));
 }

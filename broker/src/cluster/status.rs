@@ -99,6 +99,7 @@ impl Status {
             .chain(self.recovery())
             .chain(access)
             .chain(self.pair())
+            .chain(self.copies())
             .chain(self.controls.iter().flat_map(of_store))
             .collect()
     }
