@@ -100,6 +100,16 @@ impl Follower {
         }
     }
 
+    async fn query_changes(
+        &self,
+        since: Position,
+        remote_node: Option<RemoteNode>,
+        is_fresh: bool,
+    ) -> Result<Changes, MutateError> {
+        let answer = self.range.ask(Query::Changes { since, remote_node }.encode(), is_fresh).await?;
+        Changes::decode(answer).map_err(|error| MutateError::Stopped { cause: error.to_string() })
+    }
+
     /// Asks for the sessions that have changed since a position, and updates the index.
     async fn ask_changes(
         &self,
@@ -107,8 +117,7 @@ impl Follower {
         remote_node: Option<RemoteNode>,
         is_fresh: bool,
     ) -> Result<Changes, MutateError> {
-        let answer = self.range.ask(Query::Changes { since, remote_node }.encode(), is_fresh).await?;
-        let mut changes = Changes::decode(answer).map_err(|error| MutateError::Stopped { cause: error.to_string() })?;
+        let mut changes = self.query_changes(since, remote_node, is_fresh).await?;
         let mut notices = Vec::new();
         {
             let mut position = self.position.lock();
@@ -149,17 +158,22 @@ impl Follower {
         loop {
             let answer = self.range.ask(Query::List { after }.encode(), position.is_none()).await?;
             let page = Page::decode(answer).map_err(|error| MutateError::Stopped { cause: error.to_string() })?;
-            // Changes of the clients on earlier pages come with the next query for changes.
-            let begin: Position = *position.get_or_insert(page.position);
-            if page.position.range != begin.range {
+            let known: &mut Position = position.get_or_insert(page.position);
+            if page.position.range != known.range {
                 return Err(MutateError::Joining);
             }
+            // A leader that was replaced a moment ago may describe an earlier state.
+            known.index = known.index.min(page.position.index);
             after = page.clients.last().map(|listed| listed.client.clone());
             for listed in page.clients {
                 index.update(listed);
             }
             if page.is_last || after.is_none() {
                 break;
+            }
+            // Otherwise the leader could forget the changes of the earlier pages before the list is complete.
+            if known.index < page.position.index {
+                self.apply_changes(&mut index, known).await?;
             }
         }
         // If this node had a replica until now, the sessions are known from there.
@@ -172,6 +186,20 @@ impl Follower {
         self.shared.will_gone.notify_waiters();
         self.shared.tell(lost);
         Ok(())
+    }
+
+    /// Brings an incomplete index from `position` up to date.
+    async fn apply_changes(&self, index: &mut SessionIndex, position: &mut Position) -> Result<(), MutateError> {
+        loop {
+            let changes = self.query_changes(*position, None, false).await?;
+            *position = changes.position.ok_or(MutateError::Joining)?;
+            for listed in changes.clients {
+                index.update(listed);
+            }
+            if changes.is_all {
+                return Ok(());
+            }
+        }
     }
 
     /// Uses the new replica on this node instead of the index.

@@ -4,8 +4,9 @@ use base_types::ClientKey;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Maximum number of recorded changes. A node that lacks more of them reads the list of all sessions anew.
-const CHANGES_MAX: usize = if cfg!(test) { 8 } else { 1 << 14 };
+/// Number of changes that are kept at least. A node that lacks more than are kept reads the list of all sessions anew.
+/// That takes longer with more sessions, so a large range keeps as many changes as a quarter of its sessions.
+const CHANGES_MIN: usize = if cfg!(test) { 8 } else { 1 << 14 };
 
 /// Latest changes, each with the index of its log entry. All replicas keep this record, so that a node without a
 /// replica can continue with any new leader.
@@ -17,6 +18,8 @@ pub(crate) struct Journal {
     upto: u64,
     /// Log entry after which the record is complete.
     complete_after: u64,
+    /// Maximum length of `changes`.
+    capacity: usize,
     changes: VecDeque<(u64, Arc<ClientKey>)>,
 }
 
@@ -31,8 +34,9 @@ pub(crate) struct Changed {
 }
 
 impl Journal {
-    /// Begins to apply a command of the log entry `index`.
-    pub(super) fn begin(&mut self, index: u64) {
+    /// Begins to apply a command of the log entry `index`, in a range with this number of sessions.
+    pub(super) fn begin(&mut self, index: u64, sessions: usize) {
+        self.capacity = CHANGES_MIN.max(sessions / 4);
         if self.index.is_none() {
             self.complete_after = index.saturating_sub(1);
             self.upto = self.complete_after;
@@ -52,7 +56,7 @@ impl Journal {
         if self.changes.back().is_some_and(|(at, last)| *at == index && Arc::ptr_eq(last, client)) {
             return;
         }
-        if self.changes.len() == CHANGES_MAX
+        while self.changes.len() >= self.capacity
             && let Some((oldest, _)) = self.changes.pop_front()
         {
             self.complete_after = oldest;
@@ -98,7 +102,7 @@ mod tests {
         journal.record(&clients[0]);
         assert_eq!((journal.after(0, 9), journal.upto()), (None, None));
         let change = |journal: &mut Journal, index: u64, changed: &[usize]| {
-            journal.begin(index);
+            journal.begin(index, if index > 10 { 80 } else { 20 });
             changed.iter().for_each(|client| journal.record(&clients[*client]));
             journal.settle();
         };
@@ -118,5 +122,7 @@ mod tests {
         change(&mut journal, 10, &[6, 7, 8, 9]);
         assert_eq!(listed(&journal, 4, 99), None, "the change of entry 5 is forgotten");
         assert_eq!(listed(&journal, 6, 99), Some((vec![5, 6, 7, 8, 9], 10, true)));
+        change(&mut journal, 11, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
+        assert!(listed(&journal, 6, 99).is_some(), "a range with more sessions keeps more changes");
     }
 }

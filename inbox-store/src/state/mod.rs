@@ -187,7 +187,7 @@ impl State {
     }
 
     pub(crate) fn mutate(&mut self, cx: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
-        self.journal.begin(cx.index);
+        self.journal.begin(cx.index, self.inboxes.len());
         let command = match Command::decode(command.clone()) {
             Ok(command) => command,
             Err(error) => {

@@ -1,11 +1,15 @@
 //! Tests a node that has no replica of the sessions, and still serves their clients.
 
 use super::{Cluster, filters, on};
+use crate::range::SessionRange;
 use crate::store::store_test::{TestAnswer, eventually, payloads, settle};
 use crate::testing::{attach, inbox, insert, will};
+use base_kv_api::{AnswerFuture, Answerer, RangeClient};
 use base_types::TenantId;
+use bytes::Bytes;
 use inbox_api::{Attach, AttachError, Commit, InboxError, SessionVersion};
 use proptest::prelude::*;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The node without a replica.
@@ -190,6 +194,41 @@ async fn a_node_that_gets_a_replica_continues_with_it_and_can_lose_it_again() {
     cluster.attach(0, attach("moved", 60)).await;
     eventually(|| cluster.told(REMOTE_NODE).contains(&TestAnswer::Fenced(inbox("moved"), moved)).then_some(())).await;
     cluster.check();
+}
+
+/// Leader whose answers take 10 ms.
+struct Distant(Arc<SessionRange>);
+
+impl Answerer for Distant {
+    fn answer(self: Arc<Self>, query: Bytes) -> AnswerFuture {
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            Arc::clone(&self.0).answer(query).await
+        })
+    }
+}
+
+/// More sessions change while the node lists them than the leader remembers.
+#[tokio::test(start_paused = true)]
+async fn a_node_without_a_replica_lists_the_sessions_while_they_keep_reconnecting() {
+    let cluster = Cluster::new();
+    let names: Vec<String> = (0..90).map(|number| format!("c{number}")).collect();
+    for name in &names {
+        cluster.attach(0, attach(name, 60)).await;
+    }
+    let leader: Arc<dyn Answerer> = Arc::new(Distant(Arc::clone(&cluster.store(0).ranges().all()[0])));
+    cluster.group.on(0).answer_with(Arc::downgrade(&leader));
+    cluster.group.set_remote(REMOTE_NODE, true);
+    let mut waves = names.iter().cycle().take(20 * names.len());
+    while cluster.store(REMOTE_NODE).serves_without_replica() != Ok(true)
+        || cluster.store(REMOTE_NODE).linearize().await.is_err()
+    {
+        cluster.attach(1, attach(waves.next().expect("the node never catches up"), 60)).await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    for client in names.iter().map(|name| inbox(name)) {
+        assert_eq!(cluster.store(REMOTE_NODE).holder(&client), cluster.store(0).holder(&client));
+    }
 }
 
 #[derive(Clone, Debug)]
