@@ -78,6 +78,8 @@ pub struct Page {
     /// Topic after which the next page begins, for the argument `after` of
     /// [`RetainStore::page`](crate::RetainStore::page). `None` on the last page.
     pub next: Option<TopicName>,
+    /// Number of topics that were examined for this page, but are not in it.
+    pub skipped: usize,
 }
 
 /// Future with the result of a change of retained messages. The change is queued as soon as the call returns, so

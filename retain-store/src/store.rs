@@ -270,7 +270,7 @@ impl RetainStore {
         after: Option<&TopicName>,
         max: usize,
     ) -> Result<Vec<Arc<Message>>, RetainError> {
-        let Page { mut messages, mut next } = self.page(tenant, filter, after, max, Position::LAST)?;
+        let Page { mut messages, mut next, .. } = self.page(tenant, filter, after, max, Position::LAST)?;
         while messages.len() < max
             && let Some(after) = next
         {
@@ -349,7 +349,7 @@ impl RetainStore {
             })?),
             (_, None) => None,
         };
-        let mut page = Page { messages, next };
+        let mut page = Page { skipped: looks.saturating_sub(messages.len()), messages, next };
         if !open.is_empty() {
             add_open(&mut page, tenant, max, now, open);
         }

@@ -246,17 +246,17 @@ async fn a_page_looks_at_so_much_and_no_more() {
     retain(&store, message("a/11500/c", "c", None)).await.unwrap();
     let filter = TopicFilter::new("a/+/c").unwrap();
     let (mut found, mut after) = (Vec::new(), None);
-    let mut pages = 0;
+    let (mut pages, mut skipped) = (0, 0);
     loop {
         let page = store.page(&tenant("t"), &filter, after.as_ref(), 10, Position::LAST).unwrap();
         found.extend(page.messages);
-        pages += 1;
+        (pages, skipped) = (pages + 1, skipped + page.skipped);
         after = page.next;
         if after.is_none() {
             break;
         }
     }
-    assert_eq!((found.len(), pages), (1, 3));
+    assert_eq!((found.len(), pages, skipped), (1, 3, 12_000));
     assert_eq!(payloads(&store, "a/+/c"), ["c"]);
 }
 

@@ -7,6 +7,7 @@ use crate::delivery::confirmation::BOUND;
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::publish::as_answer;
+use base_rpc::LogLimit;
 use base_types::ClientKey;
 use base_types::{
     Message, QoS, RetainHandling, SubscriptionFilter, SubscriptionOptions, TenantId, TopicFilter, TopicName,
@@ -17,7 +18,7 @@ use mqtt_session::Delivery;
 use retain_store::api::{PAGE_BYTES, Page, Position};
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
@@ -38,6 +39,12 @@ const QUEUE_AGAIN: Duration = Duration::from_millis(250);
 /// Size of the client's unsent output, in bytes, above which the next page of retained messages waits.
 const OUTBOX_LOW: usize = 64 * 1024;
 
+/// Number of retained topics that a filter examines in vain before a warning is logged.
+const SKIPPED_MAX: usize = 100_000;
+
+/// Limits that warning to one a minute for each tenant, because a whole fleet usually has such filters.
+static SLOW_FILTERS: LazyLock<LogLimit<TenantId>> = LazyLock::new(LogLimit::default);
+
 /// Progress of a new subscription in reading the retained messages that it gets.
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -52,6 +59,8 @@ pub(super) struct Cursor {
     /// Whether a page of retained messages is being stored in the queue of the persistent session.
     is_queueing: bool,
     sent: usize,
+    /// Number of topics that were examined in vain.
+    skipped: usize,
     /// Sequence number of the last message that passed through the store of the retained messages before the
     /// subscription began. Retained messages up to this number are read from the store. The subscription gets later
     /// messages when they are published.
@@ -75,6 +84,7 @@ impl Cursor {
             is_sys_read: false,
             is_queueing: false,
             sent: 0,
+            skipped: 0,
             upto: Position::LAST,
             first: None,
             is_stored: false,
@@ -303,6 +313,17 @@ impl Shard {
                 cursor.is_finished = page.next.is_none();
                 cursor.after = page.next;
                 cursor.sent += page.messages.len();
+                let was_slow = cursor.skipped >= SKIPPED_MAX;
+                cursor.skipped += page.skipped;
+                let is_due = || SLOW_FILTERS.is_due(conn.identity.tenant.id.clone(), tokio::time::Instant::now());
+                if !was_slow && cursor.skipped >= SKIPPED_MAX && is_due() {
+                    warn!(
+                        client = ?conn.session.client_id(), filter = %cursor.filter,
+                        "a new subscription has examined {SKIPPED_MAX} retained topics that don't match, which takes \
+                         CPU time; put the fixed levels of the filter before its first wildcard, or subscribe without \
+                         retained messages"
+                    );
+                }
                 Some(page.messages)
             }
             Err(error) => {
