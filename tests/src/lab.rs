@@ -38,6 +38,7 @@ mod checker;
 mod cluster;
 mod findings;
 mod growth;
+mod joining;
 mod load;
 mod net;
 mod payload;
@@ -57,6 +58,7 @@ pub use checker::{Checker, Delivery, Event, Holder, Loss, Message, Sink, SinkKin
 pub use cluster::{Cluster, ClusterSetup, Range, STORES};
 pub use findings::Findings;
 pub use growth::{Growth, grow};
+pub use joining::{snapshots, waves};
 pub use load::{ClientStates, Load};
 pub use net::Net;
 pub use regions::{Drill, RegionFate};

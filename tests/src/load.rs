@@ -40,6 +40,7 @@ pub use backup::{BackupFigures, back_up};
 pub(crate) use bystanders::store_meanwhile;
 pub use figures::{Figures, Target};
 pub use logins::{Accounts, LoginFigures, logins};
+pub use retained::retained_updates;
 pub use rules::{LOGIN, RuleKind};
 pub use scenario::{SCENARIOS, Scenario, scenario};
 pub use sleepers::sleepers;

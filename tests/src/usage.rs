@@ -1,5 +1,6 @@
 //! CPU time, memory and disk space of processes.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -47,8 +48,10 @@ fn time_of_threads(pid: u32) -> io::Result<Duration> {
     Ok(fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(time).sum())
 }
 
-/// Returns the size of a file, or of all files in a directory, in bytes.
+/// Returns the size of a file, or of all files in a directory, in bytes. Hard links share the size of their file.
 pub(crate) fn bytes_in(path: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(path) else { return fs::metadata(path).map_or(0, |file| file.len()) };
+    let Ok(entries) = fs::read_dir(path) else {
+        return fs::metadata(path).map_or(0, |file| file.len() / file.nlink().max(1));
+    };
     entries.flatten().map(|entry| bytes_in(&entry.path())).sum()
 }

@@ -10,7 +10,7 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use hermod_tests::lab::{
     Bridging, Flow, Growth, LeaderFate, Net, Plan, Queueing, Run, SCENARIOS, Sandbox, Scenario, ScenarioRunner,
-    bridging, grow, print_header, print_row, returning, scenario, spread, throughput, wills,
+    bridging, grow, print_header, print_row, returning, scenario, snapshots, spread, throughput, waves, wills,
 };
 use hermod_tests::{hermod, raise_file_limit};
 use std::io;
@@ -115,6 +115,25 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         runs: usize,
     },
+    /// Replaces a node of a cluster with much queued JSON, and measures the time and the disk space for its snapshot.
+    /// Then repeats that, and kills the new node in each phase. Fails if a message is refused or lost.
+    Snapshot {
+        /// Program under test. Default: $HERMOD, or else the program of the latest build.
+        #[arg(long)]
+        hermod: Option<PathBuf>,
+        /// Size of the queued messages before compression. A smaller size needs no snapshot.
+        #[arg(long, default_value_t = 10_000, value_parser = RangedU64ValueParser::<usize>::new().range(200..))]
+        megabytes: usize,
+    },
+    /// Measures how soon a node without a replica of the sessions serves clients, while all sessions keep reconnecting.
+    Waves {
+        /// Program under test. Default: $HERMOD, or else the program of the latest build.
+        #[arg(long)]
+        hermod: Option<PathBuf>,
+        /// Number of persistent sessions.
+        #[arg(long, default_value_t = 200_000)]
+        sessions: usize,
+    },
     /// Compares one node with three nodes: rate of QoS 1 messages to persistent sessions, CPU time of QoS 0 messages,
     /// and CPU use without load.
     Throughput {
@@ -175,9 +194,11 @@ fn main() -> ExitCode {
         }
         Command::Returning { hermod, clients } => return end(restart_under_wills(hermod, clients)),
         Command::Spread { hermod, nodes, messages, window } => {
-            return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window }));
+            return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window, is_json: false }));
         }
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
+        Command::Snapshot { hermod, megabytes } => return end(measure_snapshots(hermod, megabytes)),
+        Command::Waves { hermod, sessions } => return end(measure_waves(hermod, sessions)),
         Command::Soak(options) => return end(options.run()),
         Command::Regions(options) => return end(options.run()),
         Command::Bridge { hermod, messages, protocol } => return end(measure_bridge(hermod, messages, &protocol)),
@@ -290,6 +311,20 @@ fn measure_growth(hermod: Option<PathBuf>, messages: usize, runs: usize) -> io::
         }
     }
     Ok(code)
+}
+
+fn measure_snapshots(hermod: Option<PathBuf>, megabytes: usize) -> io::Result<ExitCode> {
+    let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
+    let lost = snapshots(&program(hermod.as_ref())?, directory.path(), megabytes, &|line| println!("{line}"))?;
+    println!("{lost} messages refused or lost");
+    Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn measure_waves(hermod: Option<PathBuf>, sessions: usize) -> io::Result<ExitCode> {
+    let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
+    let (took, reconnects) = waves(&program(hermod.as_ref())?, directory.path(), sessions)?;
+    println!("{sessions} sessions: the new node serves after {took:.1?} and {reconnects} reconnects");
+    Ok(ExitCode::SUCCESS)
 }
 
 fn measure_bridge(hermod: Option<PathBuf>, messages: usize, protocol: &str) -> io::Result<ExitCode> {

@@ -3,7 +3,7 @@
 use clap::Parser;
 use hermod_tests::load::{
     Accounts, BackupFigures, Figures, Flood, FloodFigures, LoginFigures, SCENARIOS, Stage, Target, back_up,
-    idle_tenants, logins, scenario, sleepers, streams_in_cluster, streams_on_one_node, users,
+    idle_tenants, logins, retained_updates, scenario, sleepers, streams_in_cluster, streams_on_one_node, users,
 };
 use hermod_tests::raise_file_limit;
 use hermod_tests::wire::Level;
@@ -20,11 +20,12 @@ struct Arguments {
     /// MQTT address of the broker.
     #[arg(long, default_value = "127.0.0.1:1883")]
     address: SocketAddr,
-    /// Process id of the broker. The scenarios `logins`, `users`, `sleepers`, `backup` and those about tenants and
-    /// streams don't need it, because they start nodes of their own.
+    /// Process id of the broker. The scenarios `logins`, `users`, `sleepers`, `updates`, `backup` and those about
+    /// tenants and streams don't need it, because they start nodes of their own.
     #[arg(long)]
     pid: Option<u32>,
-    /// Number of devices that log in at the same time (`logins`), or that are offline (`sleepers`).
+    /// Number of devices that log in at the same time (`logins`), that are offline (`sleepers`), or that have a
+    /// retained topic (`updates`).
     #[arg(long, default_value_t = 5000)]
     devices: usize,
     /// Number of users that are imported (`users`).
@@ -81,6 +82,9 @@ const USERS: &str = "users";
 /// Name of the scenario with many offline devices.
 const SLEEPERS: &str = "sleepers";
 
+/// Name of the scenario that updates retained messages.
+const UPDATES: &str = "updates";
+
 /// Name of the scenario that backs up a node.
 const BACKUP: &str = "backup";
 
@@ -101,6 +105,13 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     }
     if arguments.scenarios == [SLEEPERS] {
         return sleepers(arguments.devices, &mut |line| println!("{line}")).map(|()| false);
+    }
+    if arguments.scenarios == [UPDATES] {
+        for topics in [20_000, arguments.devices.max(1)] {
+            let Figures { cpu_per_million, rss_peak, .. } = retained_updates(topics, arguments.devices.max(20_000))?;
+            println!("an update among {topics} retained topics: {cpu_per_million:.1} us; {} MB", rss_peak / 1_000_000);
+        }
+        return Ok(false);
     }
     if arguments.scenarios == [BACKUP] {
         return backup(arguments.messages).map(|()| false);
@@ -132,6 +143,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
             );
             println!("{USERS:<16} import, memory and changes of many users (run it alone, without --pid)");
             println!("{SLEEPERS:<16} time, memory and disk for offline devices (run it alone, without --pid)");
+            println!("{UPDATES:<16} updates among few and many retained topics (run it alone, without --pid)");
             println!("{BACKUP:<16} backup and restore of queued messages (run it alone, without --pid)");
             println!("{STREAMS:<16} a stream is written and read, and workers fail (run it alone, without --pid)");
             println!("{TENANTS:<16} a quiet tenant beside floods of another one (run it alone, without --pid)");

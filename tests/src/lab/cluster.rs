@@ -472,7 +472,7 @@ impl<'a> Cluster<'a> {
         Ok(None)
     }
 
-    fn data(&self, node: usize) -> PathBuf {
+    pub(super) fn data(&self, node: usize) -> PathBuf {
         match &self.nodes[node].disk {
             Some(disk) => disk.path().join("data"),
             None => self.directory.join(format!("node{}", node + 1)),

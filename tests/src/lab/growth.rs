@@ -46,7 +46,7 @@ pub fn grow(program: &Path, directory: &Path, messages: usize, mut report: impl 
     let setup = ClusterSetup { moves_sessions: true, arguments, ..ClusterSetup::plain(program.to_owned(), 3) };
     let mut cluster = Cluster::start(&net, setup, directory, TIMEOUT)?;
     sleep(&cluster)?;
-    publish(&cluster, Queueing { messages, payload: 1024, window: 10 })?;
+    publish(&cluster, Queueing { messages, payload: 1024, window: 10, is_json: false })?;
     let status = |cluster: &Cluster<'_>| Ok::<_, io::Error>(cluster.run(0, &["status"])?.1);
 
     let mut meanwhile = 0;

@@ -111,7 +111,10 @@ impl Regions<'_> {
     fn add_standby(&mut self, megabytes: usize) -> io::Result<()> {
         if megabytes > 0 {
             spread::sleep(&self.cluster)?;
-            spread::publish(&self.cluster, Queueing { messages: megabytes * 1_000, payload: 1_000, window: 10 })?;
+            spread::publish(
+                &self.cluster,
+                Queueing { messages: megabytes * 1_000, payload: 1_000, window: 10, is_json: false },
+            )?;
         }
         let began = Instant::now();
         self.launch(&self.west.clone())?;

@@ -30,12 +30,14 @@ pub struct Queueing {
     pub payload: usize,
     /// Number of unacknowledged messages of each publisher.
     pub window: usize,
+    /// Whether the payloads are JSON, which compresses well. Otherwise they are random.
+    pub is_json: bool,
 }
 
 /// Number of disconnected sessions.
 const SESSIONS: usize = 10_000;
 /// Number of sessions that connect at the same time.
-const AT_ONCE: usize = 200;
+pub(super) const AT_ONCE: usize = 200;
 const PUBLISHERS: usize = 90;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time without a message after which a queue counts as empty.
@@ -73,7 +75,7 @@ pub(super) fn stored(cluster: &Cluster<'_>) -> io::Result<Vec<u64>> {
 /// Publishes messages to the disconnected sessions as fast as the cluster acknowledges them. Returns the time for that,
 /// and the processor time of all nodes in seconds.
 pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(Duration, f64)> {
-    let Queueing { messages, payload, window } = queueing;
+    let Queueing { messages, payload, window, is_json } = queueing;
     let mut publishers = Swarm::new(true)?;
     for index in 0..PUBLISHERS {
         let client_id = format!("publisher-{index}");
@@ -94,10 +96,7 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
         for (publisher, open) in open.iter_mut().enumerate() {
             while *open < window && sent < messages {
                 let (packet_id, topic) = (publishers.packet_id(publisher), format!("to/{}", sent % SESSIONS));
-                // Payloads that can be compressed would take hardly any disk space.
-                for word in payload.as_chunks_mut().0 {
-                    *word = random.below(u64::MAX).to_le_bytes();
-                }
+                fill(&mut payload, is_json, &mut random);
                 if let Some(number) = payload.first_chunk_mut() {
                     *number = sent.to_be_bytes();
                 }
@@ -124,24 +123,39 @@ pub(super) fn publish(cluster: &Cluster<'_>, queueing: Queueing) -> io::Result<(
     Ok((start.elapsed(), cpu(cluster) - before))
 }
 
+fn fill(payload: &mut [u8], is_json: bool, random: &mut Random) {
+    const RECORD: &[u8; 80] = br#"{"type":"telemetry","status":"running","network":"lte-m","sensor":7,"value":000}"#;
+    if is_json {
+        for record in payload.as_chunks_mut().0 {
+            *record = *RECORD;
+            record[76..79].fill_with(|| b'1' + random.below(9) as u8);
+        }
+    } else {
+        payload.as_chunks_mut().0.iter_mut().for_each(|word| *word = random.below(u64::MAX).to_le_bytes());
+    }
+}
+
 /// Creates sessions that subscribe to a topic each, and disconnects them.
 pub(super) fn sleep(cluster: &Cluster<'_>) -> io::Result<()> {
-    for first in (0..SESSIONS).step_by(AT_ONCE) {
-        let mut swarm = Swarm::new(true)?;
-        for session in first..first + AT_ONCE {
-            let client_id = format!("session-{session}");
-            let connect = Connect { clean: false, ..Connect::clean(Level::V4, &client_id) };
-            let client = swarm.connect(cluster.mqtt(session % cluster.len()), &connect)?;
-            wire::subscribe(swarm.out(client), Level::V4, 1, &[(format!("to/{session}"), 1)]);
-        }
-        let subscribed = Cell::new(0);
-        let count = |_: usize, event: Event<'_>, _: &mut Vec<u8>| {
-            let is_granted = matches!(event, Event::Packet(Incoming::SubAck(_, [..0x80])));
-            subscribed.set(subscribed.get() + usize::from(is_granted));
-        };
-        swarm.turn_until("the sessions are subscribed", TIMEOUT, count, || subscribed.get() == AT_ONCE)?;
+    (0..SESSIONS).step_by(AT_ONCE).try_for_each(|first| visit(cluster, first))
+}
+
+/// Connects [`AT_ONCE`] persistent sessions from the number `first` on, subscribes each to a topic, and disconnects
+/// them.
+pub(super) fn visit(cluster: &Cluster<'_>, first: usize) -> io::Result<()> {
+    let mut swarm = Swarm::new(true)?;
+    for session in first..first + AT_ONCE {
+        let client_id = format!("session-{session}");
+        let connect = Connect { clean: false, ..Connect::clean(Level::V4, &client_id) };
+        let client = swarm.connect(cluster.mqtt(session % cluster.len()), &connect)?;
+        wire::subscribe(swarm.out(client), Level::V4, 1, &[(format!("to/{session}"), 1)]);
     }
-    Ok(())
+    let subscribed = Cell::new(0);
+    let count = |_: usize, event: Event<'_>, _: &mut Vec<u8>| {
+        let is_granted = matches!(event, Event::Packet(Incoming::SubAck(_, [..0x80])));
+        subscribed.set(subscribed.get() + usize::from(is_granted));
+    };
+    swarm.turn_until("the sessions are subscribed", TIMEOUT, count, || subscribed.get() == AT_ONCE)
 }
 
 /// Connects the sessions, and returns how many of the messages that [`publish`] has sent don't reach their session.

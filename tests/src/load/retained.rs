@@ -3,8 +3,8 @@
 use super::figures::Span;
 use super::flow::PAYLOAD;
 use super::{Figures, TIMEOUT, Target, connect};
-use crate::wire::{self, AckKind, Incoming};
-use crate::{Event, Found, Swarm, Usage};
+use crate::wire::{self, AckKind, Incoming, Level};
+use crate::{Event, Found, Node, Random, Swarm, Usage};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ pub(super) fn run(target: &Target, topics: usize, readers: usize, set: bool) -> 
     let mut swarm = Swarm::new(true)?;
     let mut figures = Figures { rss_before: before.rss, ..Figures::default() };
     let span = Span::start(target)?;
-    publish(&mut swarm, target, topics)?;
+    publish(&mut swarm, target, topics, |sent| sent)?;
     if set {
         figures.unit = "retained";
         span.end(&mut figures, topics as u64)?;
@@ -39,23 +39,45 @@ pub(super) fn run(target: &Target, topics: usize, readers: usize, set: bool) -> 
     Ok(figures)
 }
 
+/// Starts a node with a number of retained topics, and measures updates of random ones after a warm-up.
+///
+/// # Errors
+/// The node does not start, or refuses a message.
+pub fn retained_updates(topics: usize, updates: usize) -> io::Result<Figures> {
+    let node = Node::start_default()?;
+    let (target, mut random) = (Target::new(node.mqtt(), node.pid(), Level::V5), Random::new(1));
+    publish(&mut Swarm::new(true)?, &target, topics, |sent| sent)?;
+    let mut update = || publish(&mut Swarm::new(true)?, &target, updates, |_| random.below(topics as u64) as usize);
+    update()?;
+    let (span, mut figures) = (Span::start(&target)?, Figures::default());
+    update()?;
+    span.end(&mut figures, updates as u64).map(|()| figures)
+}
+
 fn growth(target: &Target, before: Usage) -> io::Result<f64> {
     Ok(Usage::of(target.pid)?.rss as f64 - before.rss as f64)
 }
 
-fn publish(swarm: &mut Swarm, target: &Target, topics: usize) -> io::Result<()> {
+/// Sets a number of retained messages. `topic` returns the number of the topic for the number of a message.
+fn publish(
+    swarm: &mut Swarm,
+    target: &Target,
+    messages: usize,
+    mut topic: impl FnMut(usize) -> usize,
+) -> io::Result<()> {
     let (publishers, receive_maximum) = connect(swarm, target, "load-retainer", PUBLISHERS, true)?;
     let window = WINDOW.min(receive_maximum.into());
     let (mut sent, mut acked) = (0, 0);
     let mut room = [window; PUBLISHERS];
     let mut progress = Instant::now();
-    while acked < topics {
+    while acked < messages {
         for (publisher, room) in room.iter_mut().enumerate() {
             let client = publishers.start + publisher;
-            while *room > 0 && sent < topics {
-                let topic = format!("retained/{}/{sent}", sent % 100);
+            while *room > 0 && sent < messages {
+                let number = topic(sent);
+                let topic = format!("retained/{}/{number}", number % 100);
                 let mut payload = [b'r'; PAYLOAD];
-                payload[..8].copy_from_slice(&(sent as u64).to_be_bytes());
+                payload[..8].copy_from_slice(&(number as u64).to_be_bytes());
                 let packet_id = swarm.packet_id(client);
                 let publish = wire::Publish {
                     dup: false,
