@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -257,21 +257,34 @@ async fn advertised(options: &ClusterOptions, local: SocketAddr) -> Result<Socke
         let name = if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.clone() };
         let found = net::resolve(&format!("{name}:{port}")).await.map_err(|error| failed(error.to_string()))?;
         let fitting = found.iter().find(|address| address.is_ipv4() == local.is_ipv4()).or(found.first());
-        return fitting.copied().ok_or_else(|| failed("the name has no address".into()));
+        let found = fitting.copied().ok_or_else(|| failed("the name has no address".into()))?;
+        // Debian and Ubuntu resolve a machine's own name to 127.0.1.1, which no other machine can use.
+        if found.ip().is_loopback() && local.ip().is_unspecified() && host.parse::<IpAddr>().is_err() {
+            let is_usable = |own: IpAddr| !own.is_loopback() && own.is_ipv4() == local.is_ipv4();
+            return Ok(route_to_seeds(options, is_usable).await.map_or(found, |own| SocketAddr::new(own, port)));
+        }
+        return Ok(found);
     }
     if !local.ip().is_unspecified() {
         return Ok(local);
     }
+    let own = route_to_seeds(options, |_| true).await;
+    own.map(|own| SocketAddr::new(own, local.port())).ok_or(StartError::NoAddress { bound: local })
+}
+
+/// Returns the first usable address of this machine from which packets would go to a seed.
+async fn route_to_seeds(options: &ClusterOptions, is_usable: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
     for seed in &options.seeds {
         for address in net::resolve(seed).await.unwrap_or_default() {
             if let Ok(route) = net::route_to(address).await
                 && !route.is_unspecified()
+                && is_usable(route)
             {
-                return Ok(SocketAddr::new(route, local.port()));
+                return Some(route);
             }
         }
     }
-    Err(StartError::NoAddress { bound: local })
+    None
 }
 
 #[cfg(test)]

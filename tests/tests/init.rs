@@ -68,3 +68,28 @@ fn three_nodes_serve_a_tenant_over_tls_without_an_edited_file() -> io::Result<()
     }
     Ok(())
 }
+
+/// `localhost` stands for a name that `/etc/hosts` maps to a loopback address, as on Debian.
+#[test]
+fn a_node_whose_name_is_loopback_on_its_own_machine_advertises_a_reachable_address() -> io::Result<()> {
+    const SCRIPT: &str = r#"set -e; ip link set lo up; ip address add 192.0.2.1/32 dev lo; cd "$1"
+        "$0" init 192.0.2.1; cd cluster/node-1
+        "$0" start -c node.yml -D clusterConfig.host='*' -D clusterConfig.advertiseHost=localhost &
+        until "$0" health --ready; do kill -0 $!; sleep 0.1; done; "$0" status | grep ' alive '"#;
+    let unshare = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
+    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|status| status.success()) {
+        skipped::because("it needs a network namespace, and so root");
+        return Ok(());
+    }
+    let scratch = TempDir::new()?;
+    let mut shell = Command::new("unshare");
+    shell.args(unshare).args(["sh", "-c", SCRIPT]).arg(hermod()?).arg(scratch.path());
+    let mut shell = Daemon::spawn(&mut shell, &scratch.path().join("output"))?;
+    assert!(shell.wait(LIMIT)?.success(), "{}", shell.log());
+    assert!(
+        shell.log().lines().any(|line| line.contains(" alive ") && line.contains("192.0.2.1:8899")),
+        "{}",
+        shell.log()
+    );
+    Ok(())
+}
