@@ -141,6 +141,11 @@ impl InitArgs {
         if let Some((_, host)) = hosts.iter().enumerate().find(|(index, host)| hosts[..*index].contains(host)) {
             return refuse(&format!("{host} is listed twice, but each node needs its own address"));
         }
+        if hosts.iter().any(Host::is_ipv6) && !hosts.iter().all(Host::is_ipv6) {
+            return refuse(
+                "nodes with IPv6 addresses can't reach those with IPv4 addresses or DNS names, which use IPv4",
+            );
+        }
         match (hosts.iter().filter(|host| host.is_loopback()).count(), hosts.len(), self.system) {
             (0, _, true) | (1, 1, true) => Ok(Layout::System),
             (0, _, false) => Ok(Layout::Portable),
@@ -219,14 +224,14 @@ mod tests {
     fn nodes_on_other_hosts_share_seeds_and_a_private_secret() {
         let scratch = tempfile::tempdir().unwrap();
         let dir = scratch.path().join("a \"b\"");
-        assert_eq!(init(&dir, "192.0.2.1 B.example.org [2001:db8::3]", |_| Ok(())), Ok(true));
+        assert_eq!(init(&dir, "192.0.2.1 B.example.org 192.0.2.3", |_| Ok(())), Ok(true));
         for (node, bind, host) in [(1, "192.0.2.1", "192.0.2.1"), (2, "0.0.0.0", "b.example.org")] {
             let directory = dir.join(format!("node-{node}"));
             let inputs = Inputs { file: Some(directory.join(CONFIG)), directory, ..Inputs::default() };
             let loaded = node_config::load(&inputs).unwrap();
             let cluster = loaded.cluster.unwrap();
             assert_eq!((cluster.bind.ip().to_string().as_str(), cluster.advertise.host.as_str()), (bind, host));
-            assert_eq!(cluster.seeds[2].to_string(), "[2001:db8::3]:8899");
+            assert_eq!(cluster.seeds[2].to_string(), "192.0.2.3:8899");
             assert_eq!(cluster.protection.secret, Secret::read(&dir.join(SECRET)).ok());
             assert!(loaded.warnings.is_empty() && loaded.config.api_server.hosts.is_loopback());
         }
@@ -239,7 +244,7 @@ mod tests {
     fn nothing_is_overwritten_and_a_failure_leaves_nothing_behind() {
         let scratch = tempfile::tempdir().unwrap();
         let (first, second) = (scratch.path().join("first"), scratch.path().join("second"));
-        init(&first, "192.0.2.1 --system", |_| Ok(())).unwrap();
+        init(&first, "[2001:db8::1] 2001:db8::2 --system", |_| Ok(())).unwrap();
         let secret = read(&first.join(SECRET)).unwrap();
         assert!(init(&first, "192.0.2.1", |_| Ok(())).unwrap_err().contains("exists already"));
         assert_eq!(read(&first.join(SECRET)).unwrap(), secret);
@@ -247,6 +252,7 @@ mod tests {
             ("localhost 127.0.0.1", "listed twice"),
             ("127.0.0.1 192.0.2.1", "loopback"),
             ("127.0.0.1 127.0.0.2 --system", "one node on each machine"),
+            ("a 2001:db8::1", "IPv6"),
             ("a:1883", "without a port"),
             ("0.0.0.0", "other nodes reach"),
             ("a b c --cert 1 --cert 2 --key 1 --key 2", "once for each"),

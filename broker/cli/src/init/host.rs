@@ -41,6 +41,10 @@ impl Host {
         matches!(self, Self::Address(address) if address.is_loopback())
     }
 
+    pub(super) fn is_ipv6(&self) -> bool {
+        matches!(self, Self::Address(IpAddr::V6(_)))
+    }
+
     pub(super) fn with_port(&self, port: u16) -> Endpoint {
         Endpoint { host: self.to_string(), port }
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 const CLUSTER_PORT: u16 = 8899;
 const SYSTEM_CONFIG: &str = "/etc/hermod";
+const ON_A_NODE: &str = ", on any of the hosts";
 
 /// Place from which the nodes will read their files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,37 +82,38 @@ auth: {{providers: [clusterUsers]}}
     /// Returns the commands that start the nodes from `directory`, and connect the first client.
     pub(super) fn next_steps(&self, program: &str, directory: &Path, hosts: &[Host], has_ca: bool) -> String {
         let word = |path: PathBuf| shell(&path.to_string_lossy());
-        let start = |(index, host): (usize, &Host)| {
+        let (mut copies, mut starts) = (String::new(), String::new());
+        for (index, host) in hosts.iter().enumerate() {
             let (name, own) = (node_name(index), directory.join(node_name(index)));
-            let target = if host.to_string().contains(':') { format!("'[{host}]:'") } else { format!("{host}:") };
-            let copy = format!("  scp -rp {} {target}\n  # on {host}:\n", word(own.clone()));
-            match self {
+            let target = if host.is_ipv6() { format!("'[{host}]:'") } else { format!("{host}:") };
+            copies += &format!("  scp -rp {} {target}\n", word(own.clone()));
+            starts += &match self {
                 Self::Local(_) => {
                     format!("  {program} start -c {} 2> {} &\n", word(own.join(CONFIG)), word(own.join("log")))
                 }
-                Self::Portable => format!("{copy}  cd {name} && hermod start -c {CONFIG}\n"),
+                Self::Portable => format!("  cd {name} && hermod start -c {CONFIG}    # on {host}\n"),
                 Self::System => format!(
-                    "{copy}  sudo install -g hermod -m 0640 {name}/* {SYSTEM_CONFIG} && rm -r {name}\n  \
-                     sudo systemctl restart --no-block hermod\n"
+                    "  sudo install -g hermod -m 0640 {name}/* {SYSTEM_CONFIG} && rm -r {name} && \
+                     sudo systemctl restart --no-block hermod    # on {host}\n"
                 ),
-            }
-        };
-        let starts: String = hosts.iter().enumerate().map(start).collect();
+            };
+        }
+        let copies = format!(
+            "Open port {CLUSTER_PORT} (TCP and UDP) between the hosts, and port 8883 (TCP) for clients. Copy each \
+             directory to its host:\n{copies}\n"
+        );
         let first = hosts.first().map(Host::to_string).unwrap_or_default();
         let ca = if has_ca { word(directory.join(CA_CERTIFICATE)) } else { "YOUR_CA.pem".to_owned() };
-        let (ports, place, admin, node) = match self {
+        let (copies, place, admin, node) = match self {
             Self::Local(_) if first == "127.0.0.1" => ("", "", program, String::new()),
             Self::Local(_) => ("", "", program, format!(" -c {}", word(directory.join(node_name(0)).join(CONFIG)))),
-            Self::Portable => (PORTS, ON_A_NODE, "hermod", String::new()),
-            Self::System => (PORTS, ON_A_NODE, "sudo hermod", String::new()),
+            Self::Portable => (&*copies, ON_A_NODE, "hermod", String::new()),
+            Self::System => (&*copies, ON_A_NODE, "sudo hermod", String::new()),
         };
         format!(
-            "Start the nodes{ports}:\n{starts}\n\
+            "{copies}Start the nodes:\n{starts}\n\
              Check the cluster and add a user{place}:\n  {admin} status{node}\n  {admin} user add ann{node}\n\n\
              Publish over TLS:\n  {program} pub -h {first} -p 8883 --cafile {ca} -u ann -P PASSWORD -t hello -m world -q 1\n"
         )
     }
 }
-
-const PORTS: &str = " (open port 8899 for TCP and UDP between them, and TCP port 8883 for clients)";
-const ON_A_NODE: &str = ", on any of the hosts";
