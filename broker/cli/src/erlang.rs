@@ -40,6 +40,12 @@ impl<'a> Parser<'a> {
         Self { rest: text.chars().peekable(), line: 1 }
     }
 
+    /// Skips the first lines of the text.
+    pub(crate) fn after_lines(mut self, lines: usize) -> Self {
+        while self.line <= lines && self.next().is_some() {}
+        self
+    }
+
     /// Returns the line on which the next term begins.
     pub(crate) fn line(&mut self) -> usize {
         self.peek();

@@ -18,7 +18,6 @@ use crate::{CliError, ConfigSource, output};
 use clap::Args;
 use management::words::count;
 use mosquitto::{Machine, convert, fate};
-use mqtt_auth::Rules;
 use mqtt_bridge::BridgeFile;
 use node_config::Loaded;
 use settings::{Fate, Setting};
@@ -81,7 +80,7 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
     if is_database(&args.file) {
         return sessions::import(&args.file, &args.node.node()?.of_tenant(args.tenant.clone()));
     }
-    if let Some(text) = base_files::read(&args.file).ok().filter(|text| Rules::are_of_emqx(text)) {
+    if let Some(text) = base_files::read(&args.file).ok().filter(|text| emqx_acl::is_one(text)) {
         return import_acl(&args.file, &text, args.output.as_deref().unwrap_or(Path::new("acl.yml")));
     }
     let target = args.output.as_deref().unwrap_or(Path::new("node.yml"));

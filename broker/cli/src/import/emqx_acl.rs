@@ -27,6 +27,11 @@ struct Who {
     clients: Vec<String>,
 }
 
+/// Returns whether a text is meant as an `acl.conf`. No line in a file of Mosquitto begins with an Erlang comment.
+pub(super) fn is_one(text: &str) -> bool {
+    Rules::are_of_emqx(text) || text.lines().any(|line| line.starts_with("%%"))
+}
+
 /// Translates a file.
 ///
 /// # Errors
@@ -36,6 +41,9 @@ pub(super) fn translate(text: &str) -> Result<Translation, Vec<String>> {
     while !parser.is_at_end() {
         let (line, rule) = (parser.line(), parser.term());
         rules.push((line, rule.and_then(|rule| parser.expect('.').map(|()| rule)).map_err(|error| vec![error])?));
+    }
+    if rules.is_empty() {
+        return Err(vec!["the file has no rules".to_owned()]);
     }
     let all_topics = all_topics(rules.iter().map(|(_, rule)| rule));
     let (mut yaml, mut errors) = ("# Translated from the acl.conf of EMQX.\nrules:\n".to_owned(), Vec::new());
@@ -332,6 +340,7 @@ mod tests {
         for ((error, (_, why)), line) in errors.iter().zip(rules).zip(1..) {
             assert!(error.starts_with(&format!("line {line}: ")) && error.contains(why), "{error}");
         }
+        assert!(is_one("# a\n%% b") && translate("%% b").is_err());
         assert_eq!(translate("{allow, all}.\n{deny, all}").unwrap_err(), ["line 2: expected `.`"]);
     }
 }

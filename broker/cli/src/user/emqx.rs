@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 /// Command that prints the users of EMQX.
 pub(super) const EXPORT: &str = "emqx eval 'ets:tab2list(emqx_authn_mnesia)' > users.txt";
-/// Number of lines, such as a title, that may stand above the header of a CSV file.
+/// Number of lines, such as a title, that may stand above the users.
 const TITLE_LINES_MAX: usize = 20;
 
 /// EMQX's setting `password_hash_algorithm`.
@@ -45,13 +45,19 @@ type Fields = BTreeMap<String, String>;
 /// Returns whether a text is a file of EMQX, and no users file.
 pub(super) fn is_one(text: &str) -> bool {
     let first = text.trim_start().lines().next().unwrap_or_default();
-    first.starts_with('[') && !first.contains(":$") || header(text).is_some()
+    first.starts_with('[') && !first.contains(":$") || header(text).is_some() || table(text).is_some()
+}
+
+/// Finds the output of [`EXPORT`], and returns the number of lines above it. `emqx` prints its warnings there.
+fn table(text: &str) -> Option<usize> {
+    text.lines().take(TITLE_LINES_MAX + 1).position(|line| line.trim_start().starts_with("[{user_info,"))
 }
 
 /// Finds the header of a CSV file. Returns the number of lines above it, and the separator.
 fn header(text: &str) -> Option<(usize, char)> {
     let separator = |line: &str| {
-        let has_name = |sign: &char| line.split(*sign).any(|name| field_name(name) == "user_id");
+        let has_name =
+            |sign: &char| line.split(*sign).any(|name| ["user_id", "password_hash"].contains(&&*field_name(name)));
         [',', ';', '\t', '|'].into_iter().find(has_name)
     };
     text.lines().take(TITLE_LINES_MAX + 1).enumerate().find_map(|(above, line)| Some((above, separator(line)?)))
@@ -82,12 +88,10 @@ pub(super) fn read(
         progress(users.len());
         Ok(())
     };
-    let mut start = Parser::new(text);
-    let is_table = start.take('[') && start.take('{') && matches!(start.term(), Ok(Term::Atom(_)));
-    let read = match header(text).filter(|_| !text.trim_start().starts_with('[')) {
-        Some((above, separator)) => from_csv(text, above, separator, &mut add),
-        None if is_table => from_table(text, &mut add),
-        None => from_json(text, &mut add),
+    let read = match (table(text), header(text).filter(|_| !text.trim_start().starts_with('['))) {
+        (Some(above), _) => from_table(text, above, &mut add),
+        (None, Some((above, separator))) => from_csv(text, above, separator, &mut add),
+        (None, None) => from_json(text, &mut add),
     };
     read.map(|()| users)
 }
@@ -141,8 +145,8 @@ fn split(line: &str, separator: char) -> Result<Vec<String>, String> {
 }
 
 /// Reads the output of [`EXPORT`].
-fn from_table(text: &str, add: Add<'_>) -> Result<(), String> {
-    let (mut parser, mut first_group) = (Parser::new(text), None);
+fn from_table(text: &str, above: usize, add: Add<'_>) -> Result<(), String> {
+    let (mut parser, mut first_group) = (Parser::new(text).after_lines(above), None);
     let mut take = |record: Term| {
         let wrong = || format!("this is no user from `{EXPORT}`");
         let [kind, key, Term::Text(hash), Term::Text(salt), is_superuser] = record.tuple() else { return Err(wrong()) };
@@ -291,6 +295,7 @@ mod tests {
         assert_eq!(names(&table), Ok(vec![("ann".to_owned(), true), ("Я".to_owned(), false)]));
         let mixed = format!("[{ann},\n {}]\n", user("'stomp:global'", "<<\"bob\">>", false));
         assert!(names(&mixed).unwrap_err().starts_with("line 4: this user belongs to \"stomp:global\""));
+        assert_eq!(names(&format!("WARNING: Using libs from '/opt'\n{table}")), names(&table));
         assert!(names(&table[..table.len() - 2]).is_err(), "a truncated table is refused");
     }
 
@@ -307,6 +312,7 @@ mod tests {
                 format!("user_id,password_hash,salt,Salt\nann,{HASH},a,b\n"),
                 "line 1: the header has the field \"salt\" twice",
             ),
+            (format!("name,password_hash\nann,{HASH}\n"), "line 2: the field \"name\" is unknown"),
             ("user_id,password_hash\nann,secret\n".to_owned(), "line 2: the password hash"),
             (r#"[{"user_id": "ann"}]"#.to_owned(), "user 1: a user must have"),
         ] {
