@@ -150,7 +150,7 @@ impl TenantArgs {
             TenantCommand::Set { name, values } => {
                 let before = node.get("/api/v1/tenants").and_then(read::<Vec<Tenant>>);
                 change(name, values.iter().map(|(key, value)| (key.clone(), json!(value))).collect())?;
-                before.ok().and_then(|before| creation(name, &before)).iter().for_each(output::note);
+                before.ok().and_then(|before| creation(name, values, &before)).iter().for_each(output::note);
                 Ok(())
             }
             TenantCommand::Unset { name, keys } => {
@@ -199,10 +199,11 @@ impl TenantArgs {
 }
 
 /// Returns the note that a change has created a tenant, unless it was among the `existing` ones.
-fn creation(name: &str, existing: &[Tenant]) -> Option<String> {
+fn creation(name: &str, values: &[(String, String)], existing: &[Tenant]) -> Option<String> {
     let names = || existing.iter().map(|tenant| tenant.name.as_str());
     let hint = nearest(name, names()).map(|near| {
-        format!("; if you meant {near:?}, remove this one with `hermod tenant unset {} KEY...`", shell(name))
+        let keys: String = values.iter().map(|(key, _)| format!(" {key}")).collect();
+        format!("; if you meant {near:?}, undo this with `hermod tenant unset {}{keys}`", shell(name))
     });
     names().all(|known| known != name).then(|| format!("created the tenant {name:?}{}", hint.unwrap_or_default()))
 }
@@ -218,10 +219,16 @@ mod tests {
     #[test]
     fn a_new_tenant_is_reported_with_a_similar_name() {
         let existing = ["default", "acme"].map(|name| Tenant { name: name.to_owned(), ..Tenant::default() });
-        assert_eq!(creation("acme", &existing), None);
-        assert_eq!(creation("globex", &existing).unwrap(), "created the tenant \"globex\"");
+        let note = |name| creation(name, &[("MaxBans".to_owned(), "1".to_owned())], &existing);
+        assert_eq!(note("acme"), None);
+        assert_eq!(note("globex").unwrap(), "created the tenant \"globex\"");
         for slip in ["acem", "Acme"] {
-            assert!(creation(slip, &existing).unwrap().contains("if you meant \"acme\""), "{slip}");
+            assert!(
+                note(slip)
+                    .unwrap()
+                    .ends_with(&format!("\"acme\", undo this with `hermod tenant unset {slip} MaxBans`")),
+                "{slip}"
+            );
         }
     }
 }

@@ -5,6 +5,12 @@ use crate::words::{count, duration, size};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Reads a size, which may be a JSON number of bytes.
+fn text_or_number<'de, D: serde::Deserializer<'de>>(size: D) -> Result<Option<String>, D::Error> {
+    let size = Option::<serde_json::Value>::deserialize(size)?;
+    Ok(size.map(|size| size.as_str().map_or_else(|| size.to_string(), str::to_owned)))
+}
+
 /// Settings for a new or changed stream. A missing one has its default, or stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -17,6 +23,7 @@ pub struct StreamSettings {
     /// Age at which messages are removed, such as `36h`; `7d` by default.
     pub keep: Option<String>,
     /// Size above which the oldest messages are removed, such as `500MB`; `1GB` by default.
+    #[serde(default, deserialize_with = "text_or_number")]
     pub max_size: Option<String>,
     /// Number of partitions: 8, 16 (the default), 32 or 64. It never changes.
     pub partitions: Option<u8>,
