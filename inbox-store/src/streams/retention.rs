@@ -98,17 +98,18 @@ async fn cut_for_size(
     max_bytes: u64,
 ) -> Result<Option<Cut>, InboxError> {
     let Some((oldest, newest)) = whole.times.filter(|_| whole.bytes_after > max_bytes) else { return Ok(None) };
-    let (mut low, mut high, mut fits) = (Cut::before(oldest), Cut::before(WallMs(newest.0 + 1)), false);
+    let (mut low, mut high) = (Cut::before(oldest), Cut::before(WallMs(newest.0 + 1)));
+    let (mut low_fits, mut high_empties) = (false, true);
     let spare = max_bytes / SPARE_PART;
     while let Some(middle) = low.halfway_to(high) {
         match divide_all(ranges, id, middle).await?.bytes_after {
-            kept if kept > max_bytes - spare => (low, fits) = (middle, kept <= max_bytes),
+            kept if kept > max_bytes - spare => (low, low_fits) = (middle, kept <= max_bytes),
             kept if kept >= max_bytes - spare - spare / 2 => return Ok(Some(middle)),
-            _ => high = middle,
+            kept => (high, high_empties) = (middle, kept == 0),
         }
     }
-    // A large message lies between the two cuts. It stays if there is room.
-    Ok(Some(if fits { low } else { high }))
+    // A large message lies between the two cuts. It stays if there is room, or if it is the last one.
+    Ok(Some(if low_fits || high_empties { low } else { high }))
 }
 
 impl Streams<'_> {

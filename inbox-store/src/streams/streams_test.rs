@@ -230,7 +230,7 @@ async fn during_an_upgrade_a_group_changes_only_as_release_0_3_0_would_change_it
 
 #[tokio::test]
 async fn retention_keeps_what_fits_of_messages_with_one_time() {
-    for (count, size, kept) in [(200, 960, 60..64), (3, 31_500, 2..3)] {
+    for (count, size, kept) in [(200, 960, 60..64), (3, 31_500, 2..3), (2, 70_000, 1..2)] {
         let node = node().await;
         for number in 0..count {
             write(&node.store, number % 8, &vec![0; size]).await;
