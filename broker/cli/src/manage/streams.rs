@@ -256,12 +256,15 @@ fn unread(
     change: &[(&str, Option<&str>)],
     is_meant: impl Fn(&UnreadMessages) -> bool,
 ) -> Result<Option<String>, CliError> {
+    if change.iter().all(|(_, value)| value.is_none_or(|value| value == "first")) {
+        return Ok(None);
+    }
     match node.get(&path(&format!("/streams/{}/unread", escape(name)), change)) {
         Ok(answer) => Ok(summary(read::<Vec<UnreadMessages>>(answer)?.into_iter().filter(is_meant))),
         // Nodes of release 0.3.0 lack the route, and during their upgrade a range may be unable to count.
         Err(CliError::Answered { status: 404 | 503, .. }) => {
             let has_unread = fetch(node, name)?.groups.iter().any(|group| group.waiting > 0);
-            Ok(has_unread.then(|| "an unknown number of unread messages".to_owned()))
+            Ok(has_unread.then(|| "any unread messages that this affects".to_owned()))
         }
         Err(error) => Err(error),
     }
