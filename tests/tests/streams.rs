@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 use tempfile::TempDir;
 
@@ -506,4 +506,28 @@ fn a_declared_stream_gets_the_first_message_and_one_that_does_not_fit_raises_an_
     assert!(!is_well && status.contains("the declared stream big can't be created"), "{status}");
     run(&node, "stream create big a --max-size 1MB")?;
     wait_until("the alarm ends", LIMIT, || Ok(node.run(&["status"])?.0))
+}
+
+#[test]
+fn messages_have_the_right_date_when_the_clock_of_the_cluster_is_off_and_keep_it_in_a_restore() -> io::Result<()> {
+    let (mut node, new) = (node()?, Node::start_default()?);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_millis() as u64;
+    // The node has first started with a date that was 30 days ahead.
+    node.daemon().kill()?;
+    fs::write(node.data_dir().join("clock"), format!("hermod-clock 1\ntime {}\nwall {now}\n", now + 30 * 86_400_000))?;
+    node.restart()?;
+    let newest = |node: &Node| -> io::Result<Option<u64>> {
+        let printed = run(node, "stream read t --from -1h --limit 0 --json")?;
+        Ok(serde_json::from_str::<Value>(printed.lines().last().unwrap_or_default())?["timeMillis"].as_u64())
+    };
+    let mut device = connected(node.mqtt(), &clean("meter"))?;
+    wait_until("a message has today's date", LIMIT, || {
+        device.publish("dev/a", "x", 1, false)?;
+        Ok(newest(&node)?.is_some_and(|date| date.abs_diff(now) < 3_600_000))
+    })?;
+    let file = node.scratch().join("all.backup").display().to_string();
+    run(&node, &format!("backup create {file}"))?;
+    run(&new, &format!("restore {file}"))?;
+    assert_eq!(newest(&new)?, newest(&node)?);
+    Ok(())
 }
