@@ -11,8 +11,8 @@ mod spread;
 pub(crate) use self::attach::{AttachForm, after_recovery, attach};
 pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert_during, step};
 pub(crate) use self::insert::{
-    CommandOrigin, InboundOrigin, InsertCommand, LIMITS_FORMAT, Receiver, SPAN_FORMAT, Span, client_tag, insert,
-    insert_from,
+    CommandOrigin, InboundOrigin, InsertCommand, InsertContext, LIMITS_FORMAT, Receiver, SPAN_FORMAT, Span, client_tag,
+    insert, insert_from,
 };
 pub(crate) use self::spread::{KnownSource, NumberCommand, Source, assign, forget, number};
 
@@ -27,7 +27,7 @@ use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes, BytesMut};
-use inbox_api::{Attach, Commit, Detach, InboxReceiver, SessionVersion, WillFate};
+use inbox_api::{Attach, Commit, Detach, Freeing, InboxReceiver, SessionVersion, WillFate};
 
 const FORMAT: u8 = 1;
 
@@ -83,6 +83,8 @@ pub(crate) const HANDING_FORMAT: u32 = 3;
 pub(crate) const RESUMING_FORMAT: u32 = 4;
 /// First format version of the Raft log with [`ATTACH_STAMPED`].
 pub(crate) const STAMPED_FORMAT: u32 = 5;
+/// First format version of the Raft log with [`Commit::freeing`], and with the time of a recovery in [`INSERT`].
+pub(crate) const FREEING_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -345,6 +347,11 @@ pub(crate) fn commit(version: SessionVersion, mark: u64, commit: &Commit) -> Byt
     put_numbers(&mut out, commit.received.iter().copied());
     put_varint(&mut out, commit.sent_upto.unwrap_or(0));
     put_numbers(&mut out, commit.released_inbound.iter().map(|id| u64::from(id.get())));
+    match commit.freeing {
+        None => {}
+        Some(Freeing::Asked) => put_varint(&mut out, 0),
+        Some(Freeing::Upto(upto)) => put_varint(&mut out, upto),
+    }
     out.freeze()
 }
 
@@ -354,6 +361,10 @@ fn read_commit(r: &mut Reader) -> Result<Commit, WireError> {
         received: read_list(r, Reader::varint)?,
         sent_upto: Some(r.varint()?).filter(|&upto| upto > 0),
         released_inbound: read_list(r, read_packet_id)?,
+        freeing: (!r.is_empty()).then(|| r.varint()).transpose()?.map(|upto| match upto {
+            0 => Freeing::Asked,
+            upto => Freeing::Upto(upto),
+        }),
     })
 }
 
@@ -551,10 +562,11 @@ mod tests {
             received in prop::collection::vec(any::<u64>(), 0..5),
             sent_upto in prop::option::of(1u64..),
             released in prop::collection::vec(1u16.., 0..5),
+            freeing in prop::option::of(prop_oneof![Just(Freeing::Asked), (1u64..).prop_map(Freeing::Upto)]),
         ) {
             let version = SessionVersion { incarnation: version.0, attach: version.1 };
             let released_inbound = released.into_iter().filter_map(PacketId::new).collect();
-            let sent = Commit { done, received, sent_upto, released_inbound };
+            let sent = Commit { done, received, sent_upto, released_inbound, freeing };
             let Ok(Command::Commit { version: v, mark: 7, commit: read }) = Command::decode(commit(version, 7, &sent)) else {
                 panic!("expected a commit")
             };

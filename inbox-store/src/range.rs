@@ -26,7 +26,9 @@ pub(crate) use crate::split::copy::{Copied, Pass, RecordedChanges};
 use crate::timer::{Abandoned, ExpiredEntries, TimerTask};
 pub use crate::transfer::import::{DueWill, ImportedSession, ImportedState};
 use base_kv_api::{Answerer, MutateError, RangeClient};
-use base_types::{ClientId, ClientKey, Clock, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId};
+use base_types::{
+    ClientId, ClientKey, Clock, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs,
+};
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{
@@ -172,26 +174,35 @@ impl SessionRange {
                     first_seq: 1,
                     sent_upto: 0,
                     retained_due: Vec::new(),
-                    is_rolled_back: false,
+                    unfreed: 0..0,
                     ended_subscriptions: 0,
                 });
             }
         }
         let mut pending = PendingAttach::begin(self, &attach);
         let is_stamped = self.range.may_write(command::STAMPED_FORMAT);
-        let mut command = command::attach(&attach, pending.token, self.number, is_stamped);
-        if let Some(at) = self.lineage().and_then(|range| range.recovered_at())
-            && self.range.may_write(command::RESUMING_FORMAT)
-        {
-            command = command::after_recovery(command, at);
-        }
-        let reply = self.change(command).await;
+        let command = command::attach(&attach, pending.token, self.number, is_stamped);
+        let recovery = || self.last_recovery().filter(|_| self.range.may_write(command::RESUMING_FORMAT));
+        let mut named = None;
+        let attempt = || {
+            named = recovery();
+            let command = named.map_or_else(|| command.clone(), |at| command::after_recovery(&command, at));
+            self.range.mutate_from_reserve(command)
+        };
+        let reply = repeat(Instant::now() + self.deadline, false, attempt).await;
+        // A command from before a recovery does not learn which packet ids the client has to free.
+        let reply = reply.and_then(|(reply, _)| if recovery() > named { Err(InboxError::Unknown) } else { Ok(reply) });
         let result = reply.map_err(AttachError::from).and_then(reply::read_attached);
         // A node without a replica must know the session before its connection can own it.
         let is_known = result.is_err() || !self.is_remote() || self.fresh().await.is_ok();
         let result = if is_known { result } else { Err(InboxError::Unknown.into()) };
         pending.is_settled = result != Err(InboxError::Unknown.into());
         result
+    }
+
+    /// Returns when the range was last recovered without its majority, or promoted.
+    fn last_recovery(&self) -> Option<WallMs> {
+        self.lineage()?.recovered_at()
     }
 
     pub(crate) async fn detach(&self, detach: Detach) -> Result<(), InboxError> {
@@ -266,6 +277,9 @@ impl SessionRange {
 
     /// Stores the progress of a connection with the number `mark`, see [`Self::next_call`].
     pub(crate) fn commit_marked(&self, version: SessionVersion, mark: u64, commit: &Commit) -> InboxFuture<()> {
+        if commit.freeing.is_some() && !self.range.may_write(command::FREEING_FORMAT) {
+            return self.commit_marked(version, mark, &Commit { freeing: None, ..commit.clone() });
+        }
         if commit.is_empty() {
             return Box::pin(std::future::ready(Ok(())));
         }

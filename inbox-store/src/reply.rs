@@ -9,6 +9,7 @@ use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::{BufMut, Bytes};
 use inbox_api::{AttachError, Attached, DropCause, InboxError, InboxReceiver, InsertOutcome, SessionVersion};
+use std::ops::Range;
 use stream_api::Refusal;
 
 const OK: u8 = 0;
@@ -154,6 +155,13 @@ pub(crate) fn assigned(assigned: &Assigned) -> Bytes {
     out.into()
 }
 
+/// Returns the numbers of unsent messages that use each packet id once. Nodes of release 0.3.0 can read no other
+/// [`Attached::unfreed`].
+pub(crate) fn all_ids(first_seq: u64, sent_upto: u64) -> Range<u64> {
+    let start = first_seq.max(sent_upto);
+    start..start.saturating_add(inbox_api::PACKET_IDS)
+}
+
 pub(crate) fn attached(attached: &Attached) -> Bytes {
     let mut out = Vec::with_capacity(32 + 32 * attached.subscriptions.len());
     out.put_u8(OK);
@@ -177,8 +185,16 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
         options.encode_to(&mut out);
     }
     // Nodes of release 0.2.0 can't read the rest, and send no command that leads to it.
-    if attached.is_rolled_back || !attached.retained_due.is_empty() || attached.ended_subscriptions > 0 {
-        out.put_u8(u8::from(attached.is_rolled_back));
+    if !attached.unfreed.is_empty() || !attached.retained_due.is_empty() || attached.ended_subscriptions > 0 {
+        match &attached.unfreed {
+            none if none.is_empty() => out.put_u8(0),
+            all if *all == all_ids(attached.first_seq, attached.sent_upto) => out.put_u8(1),
+            some => {
+                out.put_u8(2);
+                put_varint(&mut out, some.start);
+                put_varint(&mut out, some.end);
+            }
+        }
         put_varint(&mut out, attached.retained_due.len() as u64);
         for (index, after) in &attached.retained_due {
             put_varint(&mut out, *index as u64);
@@ -308,9 +324,13 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
         let released = read_list(&mut r, Reader::varint)?;
         let subscriptions =
             read_list(&mut r, |r| Ok((SubscriptionFilter::decode(r)?.detached(), SubscriptionOptions::decode(r)?)))?;
-        let (mut is_rolled_back, mut retained_due) = (false, Vec::new());
+        let (mut unfreed, mut retained_due) = (0..0, Vec::new());
         if !r.is_empty() {
-            is_rolled_back = r.u8()? != 0;
+            unfreed = match r.u8()? {
+                0 => 0..0,
+                1 => all_ids(first_seq, sent_upto),
+                _ => r.varint()?..r.varint()?,
+            };
             let index = |r: &mut Reader| r.varint().map(|index| usize::try_from(index).unwrap_or(usize::MAX));
             retained_due = read_list(&mut r, |r| Ok((index(r)?, subscription::read_after(r)?)))?;
         }
@@ -326,7 +346,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             first_seq,
             sent_upto,
             retained_due,
-            is_rolled_back,
+            unfreed,
             ended_subscriptions,
         })
     }
@@ -363,11 +383,11 @@ mod tests {
             first_seq: 4,
             sent_upto: 6,
             retained_due: vec![(0, None), (0, Some(base_types::TopicName::new("a/b").unwrap()))],
-            is_rolled_back: true,
+            unfreed: all_ids(4, 6),
             ended_subscriptions: 2,
         };
         assert_eq!(read_attached(attached(&full)), Ok(full.clone()));
-        let none = Attached { version: None, session_present: false, ..full };
+        let none = Attached { version: None, session_present: false, unfreed: 9..12, ..full };
         assert_eq!(read_attached(attached(&none)), Ok(none));
         assert_eq!(read_attached(not_owner()), Err(AttachError::NotOwner));
     }

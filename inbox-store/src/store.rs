@@ -780,6 +780,8 @@ mod cluster_test;
 #[cfg(test)]
 mod insert_test;
 #[cfg(test)]
+mod rollback_test;
+#[cfg(test)]
 mod spread_test;
 #[cfg(test)]
 pub(crate) mod store_test;

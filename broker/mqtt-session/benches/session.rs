@@ -41,7 +41,7 @@ fn session(now: Instant) -> Session {
         first_seq: 1,
         sent_upto: 1,
         retained_due: Vec::new(),
-        is_rolled_back: false,
+        unfreed: 0..0,
         ended_subscriptions: 0,
     };
     session.handle(now, WALL, Event::Packet(Packet::Connect(Box::new(connect))), &mut out);

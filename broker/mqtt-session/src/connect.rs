@@ -2,7 +2,7 @@
 
 use crate::inbound::{Delayed, IdSet};
 use crate::keep_alive::KeepAlive;
-use crate::outbound::{AliasesOut, InboxReader, Window};
+use crate::outbound::{AliasesOut, InboxReader, Unfreed, Window};
 use crate::reason::{self, Fault, Restriction};
 use crate::session::{Auth, Expiry, InboxLink, Phase, Session};
 use crate::{Action, AttachRequest, AuthOutcome, AuthRequest, CloseReason, Settings, will};
@@ -356,11 +356,7 @@ impl Session {
                 ),
                 unanswered: attached.inbound.iter().copied().collect(),
                 delayed: Delayed::default(),
-                frees_ids_below: if attached.is_rolled_back {
-                    attached.first_seq.max(attached.sent_upto) + 65_535
-                } else {
-                    0
-                },
+                unfreed: Unfreed::new(attached.unfreed.clone()),
             }));
             for seq in &attached.released {
                 if !self.window.restore_released(*seq) {

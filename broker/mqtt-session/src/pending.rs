@@ -5,7 +5,7 @@
 
 use crate::OpId;
 use base_types::PacketId;
-use inbox_api::Commit;
+use inbox_api::{Commit, Freeing};
 use mqtt_codec::ReasonCode;
 
 /// Number of unanswered SUBSCRIBEs and UNSUBSCRIBEs at which the broker stops reading from the client.
@@ -58,6 +58,7 @@ pub(crate) struct PendingCommit {
     /// New limit for sending, if the commit changes it. Once the limit is saved, queued messages with lower sequence
     /// numbers can be sent to the client.
     pub(crate) sent_upto: Option<u64>,
+    pub(crate) freeing: Option<Freeing>,
     /// Whether the changes are saved. The packets still wait for those of earlier commits.
     is_saved: bool,
 }
@@ -79,8 +80,7 @@ impl Commits {
             return None;
         }
         let commit = std::mem::take(&mut self.gathered);
-        let awaited = !commit.received.is_empty() || !commit.released_inbound.is_empty() || commit.sent_upto.is_some();
-        let op = awaited.then(|| {
+        let op = commit.is_awaited().then(|| {
             let op = OpId(self.next);
             self.next += 1;
             self.open.push(PendingCommit {
@@ -88,6 +88,7 @@ impl Commits {
                 received: commit.received.clone(),
                 released_inbound: commit.released_inbound.clone(),
                 sent_upto: commit.sent_upto,
+                freeing: commit.freeing,
                 is_saved: false,
             });
             op

@@ -3,7 +3,7 @@
 use crate::connect::Connecting;
 use crate::inbound::{AckQueue, AliasesIn, Delayed, IdSet, Rate};
 use crate::keep_alive::KeepAlive;
-use crate::outbound::{InboxReader, LiveQueue, Sender, Streamed, Unacknowledged, Window};
+use crate::outbound::{InboxReader, LiveQueue, Sender, Streamed, Unacknowledged, Unfreed, Window};
 use crate::pending::{Commits, PendingSubscribes};
 use crate::reason::{self, Fault, Restriction};
 use crate::{Action, CloseReason, DropReason, Event, Settings, Unfinished};
@@ -113,9 +113,8 @@ pub(crate) struct InboxLink {
     pub(crate) unanswered: IdSet,
     /// Messages from the client that wait until their packet identifiers are free.
     pub(crate) delayed: Delayed,
-    /// Sequence number below which a new QoS 2 message follows a PUBREL with its packet identifier. After a restore or
-    /// a recovery, the client may still hold the identifier for a lost message, and would discard the new one.
-    pub(crate) frees_ids_below: u64,
+    /// Packet identifiers that the client may still hold for messages that a restore or a recovery has lost.
+    pub(crate) unfreed: Option<Box<Unfreed>>,
 }
 
 impl InboxLink {
@@ -203,7 +202,7 @@ impl Session {
                 self.fetched(wall, entries, out);
                 Ok(())
             }
-            Event::Committed(op, result) => self.committed(wall, op, result, out),
+            Event::Committed(op, result) => self.committed(now, wall, op, result, out),
             Event::SubscribeDone(op, outcomes) => self.subscribe_done(op, &outcomes, String::new(), out),
             Event::SubscribeExplained(op, outcomes, why) => self.subscribe_done(op, &outcomes, why, out),
             Event::UnsubscribeDone(op, outcomes) => self.unsubscribe_done(op, &outcomes, out),
@@ -262,7 +261,11 @@ impl Session {
             // There is no deadline while the authentication provider checks the client, because many clients may have
             // to wait for it.
             Phase::Connecting(connecting) if connecting.is_authenticating() => None,
-            Phase::Accepted { .. } | Phase::Connecting(_) | Phase::Connected => self.keep_alive.deadline(),
+            Phase::Accepted { .. } | Phase::Connecting(_) => self.keep_alive.deadline(),
+            Phase::Connected => match self.inbox.as_ref().and_then(|inbox| inbox.unfreed.as_ref()?.deadline()) {
+                None => self.keep_alive.deadline(),
+                Some(answer) => Some(self.keep_alive.deadline().map_or(answer, |silence| silence.min(answer))),
+            },
             Phase::Leaving { .. } => self.keep_alive.last_deadline(),
             Phase::Closed => None,
         }
@@ -423,6 +426,10 @@ impl Session {
     }
 
     fn timeout(&mut self, now: Instant, out: &mut Vec<Action>) -> Result<(), Fault> {
+        let unfreed = self.inbox.as_mut().and_then(|inbox| inbox.unfreed.as_mut());
+        if unfreed.is_some_and(|unfreed| unfreed.is_ignored(&self.window, now)) {
+            return Err(Fault::protocol("the client did not answer PUBREL with PUBCOMP"));
+        }
         if self.poll_timeout().is_none_or(|deadline| now < deadline) {
             return Ok(());
         }

@@ -17,9 +17,9 @@ mod will;
 
 pub use listener::{AttachError, InboxError, InboxFuture, InboxListener, SubscriptionPage};
 pub use state::{
-    Adopts, Attach, Attached, ChosenMembers, Commit, Detach, DropCause, Entry, FullPolicy, INCARNATION_EPOCH,
-    INCARNATIONS_PER_MS, InboxReceiver, InboxStats, InboxSummary, Insert, InsertOutcome, LeftBehind, Origin, QueueFill,
-    QueueLimits, SessionVersion, SubscriptionCount, packet_id_of,
+    Adopts, Attach, Attached, ChosenMembers, Commit, Detach, DropCause, Entry, Freeing, FullPolicy, INCARNATION_EPOCH,
+    INCARNATIONS_PER_MS, InboxReceiver, InboxStats, InboxSummary, Insert, InsertOutcome, LeftBehind, Origin,
+    PACKET_IDS, QueueFill, QueueLimits, SessionVersion, SubscriptionCount, packet_id_of,
 };
 pub use view::InboxView;
 pub use will::{DEFERRED_SECS, PendingWill, WillFate};

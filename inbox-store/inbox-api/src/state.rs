@@ -8,7 +8,7 @@ use base_types::{
 };
 use bytestring::ByteString;
 use std::num::NonZeroU16;
-use std::ops::{AddAssign, SubAssign};
+use std::ops::{AddAssign, Range, SubAssign};
 use std::sync::Arc;
 
 /// Version of a session's ownership, which changes when another connection takes over the session. Each operation names
@@ -159,9 +159,9 @@ pub struct Attached {
     /// Subscriptions whose retained messages are not all queued yet, because their connection ended too soon. Each has
     /// its index in `subscriptions`, and the last topic that is queued.
     pub retained_due: Vec<(usize, Option<TopicName>)>,
-    /// Whether this is the first connection after the session was restored, or recovered without its majority. The
-    /// client may then know messages that the session has lost.
-    pub is_rolled_back: bool,
+    /// Message numbers whose packet ids the client may hold for QoS 2 messages that a restore or a recovery has lost.
+    /// Unless the range is empty, a QoS 2 message from its start on must wait for [`Commit::freeing`].
+    pub unfreed: Range<u64>,
     /// Number of subscriptions of the client's previous session, if this connection has ended it. Always 0 while a node
     /// runs release 0.3.0.
     pub ended_subscriptions: u64,
@@ -352,13 +352,33 @@ pub struct Commit {
     /// Packet ids of the client's QoS 2 messages for which its PUBREL has come. PUBCOMP may be sent once this change is
     /// committed.
     pub released_inbound: Vec<PacketId>,
+    /// Progress in freeing the packet ids in [`Attached::unfreed`].
+    pub freeing: Option<Freeing>,
+}
+
+/// Step in making a client free packet ids that it may hold for lost messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freeing {
+    /// The connection has sent PUBRELs. The store gives up on a client that keeps leaving them unanswered.
+    Asked,
+    /// The client has freed the packet ids of all message numbers below this one.
+    Upto(u64),
 }
 
 impl Commit {
     /// Returns whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.done.is_empty() && self.received.is_empty() && self.sent_upto.is_none() && self.released_inbound.is_empty()
+        self.done.is_empty() && !self.is_awaited()
+    }
+
+    /// Returns whether the connection can send some packets only after this commit.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        !self.received.is_empty()
+            || self.sent_upto.is_some()
+            || !self.released_inbound.is_empty()
+            || self.freeing.is_some()
     }
 }
 
@@ -523,10 +543,13 @@ pub struct InboxSummary {
     pub bytes: u64,
 }
 
+/// Number of different packet ids.
+pub const PACKET_IDS: u64 = 65_535;
+
 /// Returns the packet id of the queued message with number `seq`.
 #[must_use]
 pub fn packet_id_of(seq: u64) -> PacketId {
-    let id = u16::try_from(seq.wrapping_sub(1) % 65_535 + 1).unwrap_or(1);
+    let id = u16::try_from(seq.wrapping_sub(1) % PACKET_IDS + 1).unwrap_or(1);
     NonZeroU16::new(id).unwrap_or(NonZeroU16::MIN)
 }
 

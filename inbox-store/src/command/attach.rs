@@ -56,8 +56,8 @@ pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>, is_stamped:
 }
 
 /// Adds the time of the range's last recovery to an encoded command that connects a client.
-pub(crate) fn after_recovery(attach: Bytes, at: WallMs) -> Bytes {
-    [&attach[..], &at.0.to_be_bytes()].concat().into()
+pub(crate) fn after_recovery(attach: &[u8], at: WallMs) -> Bytes {
+    [attach, &at.0.to_be_bytes()].concat().into()
 }
 
 /// Flag: the command contains the field `since`, a number that orders the connections of the client

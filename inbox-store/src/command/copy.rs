@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn an_insert_keeps_its_content_when_it_gets_the_number_of_an_attempt() {
         let request = request(b"1", vec![to("c", 300)]);
-        let plain = insert(&request, &request.receivers, &Origin::None, None, None);
+        let plain = insert(&request, &request.receivers, &Origin::None, None, Default::default());
         let Ok(Command::Insert(want)) = Command::decode(plain.clone()) else { panic!("expected an insert") };
         let Ok(Command::InsertDuring { attempt: 70_000, insert }) = Command::decode(insert_during(70_000, &plain))
         else {

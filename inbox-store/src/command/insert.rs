@@ -12,14 +12,22 @@ use inbox_api::{InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
 #[derive(Clone, Debug)]
 pub(crate) struct InsertCommand {
     pub(crate) tenant: TenantId,
-    /// Queue limits of the tenant on the proposing node. `None` before [`LIMITS_FORMAT`].
-    pub(crate) limits: Option<QueueLimits>,
+    pub(crate) context: InsertContext,
     pub(crate) origin: CommandOrigin,
     pub(crate) receivers: Vec<Receiver>,
     pub(crate) cost: u64,
     pub(crate) expires_at: Option<WallMs>,
     /// Message as it is stored on disk; a slice of the command.
     pub(crate) body: Bytes,
+}
+
+/// Knowledge of the proposing node that all replicas need to queue a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct InsertContext {
+    /// Queue limits of the tenant. `None` before [`LIMITS_FORMAT`].
+    pub(crate) limits: Option<QueueLimits>,
+    /// Time of the range's last recovery. Only QoS 2 messages have it, from [`super::FREEING_FORMAT`] on.
+    pub(crate) recovered_at: Option<WallMs>,
 }
 
 /// Source of a queued message ([`Origin`]), as a command contains it. A session number
@@ -101,6 +109,8 @@ pub(crate) const SPAN_FORMAT: u32 = 3;
 pub(crate) const LIMITS_FORMAT: u32 = 5;
 /// Marks queue limits, which precede the source of the message. No kind of source has this number.
 const LIMITS: u8 = 7;
+/// Marks the time of a recovery in the same way, after the limits.
+const RECOVERED: u8 = 8;
 
 const RECEIVER_QOS: u8 = 0b0011;
 const RECEIVER_RETAIN: u8 = 0b0100;
@@ -111,15 +121,15 @@ const RECEIVER_SPARES: u8 = 0b1_0000;
 
 /// Encodes a command that queues a message for some of its receivers, or for all of them. `origin` is the source that
 /// the command changes. `span` says for a QoS 2 message which receivers these are. It may be set only if all nodes can
-/// read [`SPAN_FORMAT`], and `limits` only if they can read [`LIMITS_FORMAT`].
+/// read [`SPAN_FORMAT`].
 pub(crate) fn insert(
     insert: &Insert,
     receivers: &[InboxReceiver],
     origin: &Origin,
     span: Option<Span>,
-    limits: Option<QueueLimits>,
+    context: InsertContext,
 ) -> Bytes {
-    let mut out = begin_insert(insert, receivers, limits);
+    let mut out = begin_insert(insert, receivers, context);
     match origin {
         Origin::None => out.put_u8(0),
         Origin::Inbound { version, packet_id, has_other_receivers, .. } => {
@@ -156,23 +166,27 @@ pub(crate) fn insert_from(
     receivers: &[InboxReceiver],
     source: &Source,
     span: Span,
-    limits: Option<QueueLimits>,
+    context: InsertContext,
 ) -> Bytes {
-    let mut out = begin_insert(insert, receivers, limits);
+    let mut out = begin_insert(insert, receivers, context);
     out.put_u8(6);
     put_source(&mut out, source);
     put_span(&mut out, span);
     finish_insert(out, insert, receivers, true)
 }
 
-fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], limits: Option<QueueLimits>) -> BytesMut {
+fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], context: InsertContext) -> BytesMut {
     let mut out = begin(INSERT, 300 + 24 * receivers.len() + insert.message.encoded_len_max());
     put_prefixed(&mut out, insert.tenant.as_str().as_bytes());
-    if let Some(limits) = limits {
+    if let Some(limits) = context.limits {
         out.put_u8(LIMITS);
         put_varint(&mut out, limits.messages);
         put_varint(&mut out, limits.bytes);
         out.put_u8(encode_policy(limits.when_full));
+    }
+    if let Some(at) = context.recovered_at {
+        out.put_u8(RECOVERED);
+        put_varint(&mut out, at.0);
     }
     out
 }
@@ -211,10 +225,14 @@ fn finish_insert(mut out: BytesMut, insert: &Insert, receivers: &[InboxReceiver]
 
 pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
     let tenant = tenant_id(r.prefixed()?)?;
-    let (mut kind, mut limits) = (r.u8()?, None);
+    let (mut kind, mut context) = (r.u8()?, InsertContext::default());
     if kind == LIMITS {
         let (messages, bytes) = (r.varint()?, r.varint()?);
-        limits = Some(QueueLimits { messages, bytes, when_full: r.u8().and_then(decode_policy)? });
+        context.limits = Some(QueueLimits { messages, bytes, when_full: r.u8().and_then(decode_policy)? });
+        kind = r.u8()?;
+    }
+    if kind == RECOVERED {
+        context.recovered_at = Some(WallMs(r.varint()?));
         kind = r.u8()?;
     }
     let origin = match kind {
@@ -252,7 +270,7 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
         0 => None,
         at => Some(WallMs(at)),
     };
-    Ok(InsertCommand { tenant, limits, origin, receivers, cost, expires_at, body: r.rest() })
+    Ok(InsertCommand { tenant, context, origin, receivers, cost, expires_at, body: r.rest() })
 }
 
 #[cfg(test)]
@@ -287,7 +305,8 @@ mod tests {
             origin: Origin::None,
             chain: None,
         };
-        let bytes = insert(&request, &request.receivers, &request.origin, None, Some(crate::testing::LIMITS));
+        let context = InsertContext { limits: Some(crate::testing::LIMITS), recovered_at: Some(WallMs(5)) };
+        let bytes = insert(&request, &request.receivers, &request.origin, None, context);
         let Ok(Command::Insert(read)) = Command::decode(bytes.clone()) else { panic!("expected an insert") };
         assert!(bytes.as_ptr_range().contains(&read.body.as_ptr()));
         assert_eq!(Message::decode(read.body), Ok(message));
@@ -301,6 +320,6 @@ mod tests {
             subscription_identifiers: vec![1, 70_000],
         };
         assert_eq!(read.receivers, [want]);
-        assert_eq!(read.limits, Some(crate::testing::LIMITS));
+        assert_eq!(read.context, context);
     }
 }

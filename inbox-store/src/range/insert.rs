@@ -2,9 +2,9 @@
 
 use super::SessionRange;
 use super::retry::refused;
-use crate::command::{self, KnownSource, Source, Span};
+use crate::command::{self, InsertContext, KnownSource, Source, Span};
 use crate::reply::{self, Assigned, Numbered};
-use base_types::{Chain, Message, PacketId, TenantId};
+use base_types::{Chain, Message, PacketId, QoS, TenantId};
 use bytes::Bytes;
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion};
 use std::sync::atomic::Ordering;
@@ -32,20 +32,26 @@ impl SessionRange {
             // them.
             Origin::Will { .. } | Origin::Left { .. } => usize::MAX,
         };
-        let limits = self.limits_of(&insert.tenant);
+        let context = self.context_of(&insert);
         self.in_parts(insert, receivers_max, |insert, part, span| {
             // Without the span, the first command stores the packet id. With this id, the others would look like
             // repetitions.
             let origin = if counts || span.after == 0 { &insert.origin } else { &Origin::None };
-            command::insert(insert, part, origin, counts.then_some(span), limits)
+            command::insert(insert, part, origin, counts.then_some(span), context)
         })
     }
 
     /// Queues a message that comes from a session in another range. `origin` of the insert is ignored.
     pub(crate) fn insert_from(&self, insert: Insert, source: Source) -> InboxFuture<Vec<InsertOutcome>> {
         let usual = (insert.message.cost() / 64).clamp(USUAL_RECEIVERS, RECEIVERS_MAX);
-        let limits = self.limits_of(&insert.tenant);
-        self.in_parts(insert, usual, |insert, part, span| command::insert_from(insert, part, &source, span, limits))
+        let context = self.context_of(&insert);
+        self.in_parts(insert, usual, |insert, part, span| command::insert_from(insert, part, &source, span, context))
+    }
+
+    fn context_of(&self, insert: &Insert) -> InsertContext {
+        let has_time = insert.message.qos == QoS::ExactlyOnce && self.range.may_write(command::FREEING_FORMAT);
+        let recovered_at = has_time.then(|| self.last_recovery()).flatten();
+        InsertContext { limits: self.limits_of(&insert.tenant), recovered_at }
     }
 
     /// Returns the current queue limits of a tenant, or `None` while some node can't read commands that carry them.

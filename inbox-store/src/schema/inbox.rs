@@ -4,7 +4,7 @@
 //! Key: kind (1 byte), tenant and client id, each after its length. Value: format version (1 byte), then the fields of
 //! [`InboxRecord`] in the order in which [`encode`] writes them.
 //!
-//! The record is written only when the client connects or disconnects. Data that changes with each message is in the
+//! The record is written mostly when the client connects or disconnects. Data that changes with each message is in the
 //! entries and the cursor.
 
 use super::KeyKind;
@@ -13,12 +13,14 @@ use base_types::{ClientId, ClientKey, Incarnation, NodeId, NodeRun, TenantId, Wa
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
 use inbox_api::{FullPolicy, QueueLimits, SessionVersion};
+use std::ops::Range;
 
 const FORMAT: u8 = 1;
 const ATTACHED: u8 = 0b01;
 const WILL: u8 = 0b10;
 const SINCE: u8 = 0b100;
 const HANDS_ON: u8 = 0b1000;
+const ROLLBACK: u8 = 0b1_0000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InboxRecord {
@@ -36,6 +38,18 @@ pub(crate) struct InboxRecord {
     pub(crate) since: u64,
     /// Whether messages of shared subscriptions are kept for other members of the groups when the session ends.
     pub(crate) hands_on: bool,
+    pub(crate) rollback: Option<Box<Rollback>>,
+}
+
+/// Latest restore, import or recovery of a session. The client may know QoS 2 messages that the session has lost.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Rollback {
+    /// Time of the range's last recovery that this record takes into account; 0 if there was none.
+    pub(crate) recovered_at: u64,
+    /// See [`inbox_api::Attached::unfreed`].
+    pub(crate) unfreed: Range<u64>,
+    /// Number of connections in a row on which the client was asked in vain to free packet ids.
+    pub(crate) unanswered: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +143,8 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     let attached = if record.is_attached() { ATTACHED } else { 0 };
     let since = if record.since > 0 { SINCE } else { 0 };
     let hands_on = if record.hands_on { HANDS_ON } else { 0 };
-    out.put_u8(attached | if record.will_delay.is_some() { WILL } else { 0 } | since | hands_on);
+    let rollback = if record.rollback.is_some() { ROLLBACK } else { 0 };
+    out.put_u8(attached | if record.will_delay.is_some() { WILL } else { 0 } | since | hands_on | rollback);
     match record.holder {
         Holder::Attached(run) => {
             out.put_u64(run.node.0);
@@ -142,6 +157,12 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     }
     if record.since > 0 {
         put_varint(&mut out, record.since);
+    }
+    if let Some(rollback) = &record.rollback {
+        for number in [rollback.recovered_at, rollback.unfreed.start, rollback.unfreed.end] {
+            put_varint(&mut out, number);
+        }
+        out.put_u8(rollback.unanswered);
     }
     out
 }
@@ -165,9 +186,17 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
     };
     let will_delay = if flags & WILL == 0 { None } else { Some(read_u32(&mut r, "a will delay")?) };
     let since = if flags & SINCE == 0 { 0 } else { r.varint()? };
+    let rollback = match flags & ROLLBACK {
+        0 => None,
+        _ => Some(Box::new(Rollback {
+            recovered_at: r.varint()?,
+            unfreed: r.varint()?..r.varint()?,
+            unanswered: r.u8()?,
+        })),
+    };
     r.finish()?;
     let hands_on = flags & HANDS_ON != 0;
-    Ok(InboxRecord { version, token, owner, expiry_secs, limits, holder, will_delay, since, hands_on })
+    Ok(InboxRecord { version, token, owner, expiry_secs, limits, holder, will_delay, since, hands_on, rollback })
 }
 
 #[cfg(test)]
@@ -187,6 +216,7 @@ mod tests {
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on) in any::<(Option<u32>, u64, bool)>(),
+            rollback in any::<Option<(u64, u64, u64, u8)>>(),
         ) -> InboxRecord {
             InboxRecord {
                 version: SessionVersion { incarnation, attach },
@@ -202,6 +232,9 @@ mod tests {
                 will_delay,
                 since,
                 hands_on,
+                rollback: rollback.map(|(recovered_at, start, end, unanswered)| {
+                    Box::new(Rollback { recovered_at, unfreed: start..end, unanswered })
+                }),
             }
         }
     }

@@ -136,6 +136,7 @@ impl State {
             will_delay: from.will.as_ref().map(|will| will.will.delay_secs),
             since: if from.is_restored { super::attach::RESTORED } else { 0 },
             hands_on,
+            rollback: None,
         };
         if let Some(at) = record.expires_at() {
             self.set_timer(at, Timer::Expire(version.incarnation));

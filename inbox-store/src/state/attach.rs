@@ -58,7 +58,7 @@ impl State {
                 first_seq: 1,
                 sent_upto: 0,
                 retained_due: Vec::new(),
-                is_rolled_back: false,
+                unfreed: 0..0,
                 ended_subscriptions: 0,
             }));
         }
@@ -73,6 +73,11 @@ impl State {
             (None, AttachForm::Timed | AttachForm::Stamped) => self.allot(cx, range, space),
             (None, AttachForm::Counted) => self.allot_from(0, range, space),
         };
+        let is_stamped = form == AttachForm::Stamped;
+        if is_stamped && let Some(inbox) = self.inboxes.get_mut(&version.incarnation) {
+            inbox.note_rollback(recovered_at);
+        }
+        let before = self.inboxes.get(&version.incarnation).map(|inbox| &inbox.record);
         let record = InboxRecord {
             version,
             token,
@@ -83,8 +88,8 @@ impl State {
             will_delay: attach.will.as_ref().map(|will| will.delay_secs),
             since: attach.since,
             hands_on,
+            rollback: before.and_then(|before| before.rollback.clone()),
         };
-        let before = self.inboxes.get(&version.incarnation).map(|inbox| &inbox.record);
         let is_rolled_back =
             before.is_some_and(|before| (RESTORED..=recovered_at.max(RESTORED)).contains(&before.since));
         let holder = before.map(|before| before.holder);
@@ -117,28 +122,33 @@ impl State {
         if attach.node.node == self.config.node || self.remote_nodes.contains(attach.node.node) {
             inbox.tail = Some(Box::new(Tail::new(inbox.seqs.next())));
         }
+        if is_stamped && inbox.begin_freeing(recovered_at) && self.ledger.leads {
+            let client = &inbox.id.client;
+            tracing::warn!(%client, "client {client} does not answer the PUBRELs that free its packet ids after a restore or recovery, so it may discard new QoS 2 messages as duplicates; reconnect it with Clean Start");
+        }
         inbox.save_record(space);
         let (subscriptions, retained_due) = if inbox.subscriptions.all == 0 {
             Default::default()
         } else {
             subscriptions_with_due(version.incarnation, space)?
         };
+        let first_seq = inbox.released.iter().map(|released| released.seq).fold(inbox.seqs.first(), u64::min);
+        let unfreed = match &inbox.record.rollback {
+            Some(rollback) if is_stamped => rollback.unfreed.clone(),
+            // Older forms store nothing, so only the first connection frees packet ids.
+            _ if is_rolled_back && !is_stamped => reply::all_ids(first_seq, inbox.queue.sent_upto),
+            _ => 0..0,
+        };
         let attached = Attached {
             version: Some(version),
             session_present: kept.is_some(),
             subscriptions,
             retained_due,
-            is_rolled_back,
+            unfreed,
             ended_subscriptions: if kept.is_none() { subscribed } else { 0 },
             inbound: inbox.inbound.keys().copied().collect(),
             released: inbox.released.iter().map(|released| released.seq).collect(),
-            first_seq: inbox
-                .released
-                .iter()
-                .map(|released| released.seq)
-                .chain([inbox.seqs.first()])
-                .min()
-                .unwrap_or(1),
+            first_seq,
             sent_upto: inbox.queue.sent_upto,
         };
         Ok(reply::attached(&attached))

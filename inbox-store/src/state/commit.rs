@@ -51,6 +51,9 @@ impl State {
                 space.delete(&inbound::key(version.incarnation, id));
             }
         }
+        if commit.freeing.is_some_and(|freeing| inbox.note_freeing(freeing)) {
+            inbox.save_record(space);
+        }
         if moved {
             inbox.save_cursor(space);
         }

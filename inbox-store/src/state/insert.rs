@@ -64,7 +64,7 @@ impl State {
             origin => matches!(origin, CommandOrigin::Will(_)),
         };
         let mut partitions = insert.receivers.iter().filter_map(|receiver| StreamId::split(receiver.incarnation));
-        partitions.any(|(id, _)| self.streams.lacks(id)) && insert.limits.is_some() && !is_will()
+        partitions.any(|(id, _)| self.streams.lacks(id)) && insert.context.limits.is_some() && !is_will()
     }
 
     /// Queues a message for the receivers of a command. Leaves out those that have it already according to `progress`.
@@ -99,6 +99,10 @@ impl State {
                 outcomes.push(InsertOutcome::NoInbox);
                 continue;
             };
+            // Do this before the new message gets a number that a lost message may have had.
+            if insert.context.recovered_at.is_some_and(|at| inbox.note_rollback(at.0)) {
+                inbox.save_record(space);
+            }
             let outcome = make_room(inbox, insert, receiver.spares, cx.stamped, &mut self.ledger, space)?;
             outcomes.push(outcome);
             if !matches!(outcome, InsertOutcome::Stored | InsertOutcome::Dropped(DropCause::QueueFullOldest)) {
@@ -227,7 +231,7 @@ fn make_room(
     if !full(inbox) {
         return Ok(InsertOutcome::Stored);
     }
-    let limits = limits::effective(&inbox.id, inbox.record.limits, insert.limits);
+    let limits = limits::effective(&inbox.id, inbox.record.limits, insert.context.limits);
     if std::mem::replace(&mut inbox.record.limits, limits) != limits {
         inbox.save_record(space);
     }

@@ -15,6 +15,7 @@ mod read;
 mod remote_nodes;
 mod reset;
 mod resume;
+mod rollback;
 mod sources;
 mod spreading;
 mod subscribe;

@@ -482,7 +482,13 @@ impl World {
                 (insert.message, insert.origin) = (Arc::new(message), origin);
                 let want = self.model.insert(&insert, now).map_err(|()| InboxError::Fenced);
                 let got = reply::read_outcomes(
-                    self.apply(command::insert(&insert, &insert.receivers, &insert.origin, None, None)),
+                    self.apply(command::insert(
+                        &insert,
+                        &insert.receivers,
+                        &insert.origin,
+                        None,
+                        command::InsertContext::default(),
+                    )),
                     insert.receivers.len(),
                 );
                 assert_eq!(got, want);
@@ -494,6 +500,7 @@ impl World {
                         inbox.queue.keys().chain(&inbox.released).copied().min().unwrap_or(inbox.next)
                     });
                 let commit = Commit {
+                    freeing: None,
                     done: done.iter().map(|n| base + n).collect(),
                     received: received.iter().map(|n| base + n).collect(),
                     sent_upto: Some(base + sent).filter(|_| *sent > 0),
@@ -825,7 +832,13 @@ fn a_run_of_acknowledged_messages_is_removed_together() {
     let version = reply::read_attached(attached).unwrap().version.unwrap();
     for n in 0..10 {
         let insert = crate::testing::insert(&[n], vec![to("a", version.incarnation)]);
-        world.apply(command::insert(&insert, &insert.receivers, &insert.origin, None, None));
+        world.apply(command::insert(
+            &insert,
+            &insert.receivers,
+            &insert.origin,
+            None,
+            command::InsertContext::default(),
+        ));
     }
     let bytes = world.state().stats().queued_bytes;
     let keys = Counted { keys: world.replicas.space(), gets: Cell::new(0) };

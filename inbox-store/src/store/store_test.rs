@@ -4,7 +4,7 @@ use crate::testing::{NODE, RUN, START, attach, inbox, insert, message, to, will}
 use crate::{InboxConfig, InboxCoproc, InboxStore};
 use async_trait::async_trait;
 use base_kv_api::testing::MemRange;
-use base_kv_api::{KvError, KvRead, MutateError, MutateFuture, RangeClient};
+use base_kv_api::{KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId};
 use base_types::{
     ClientKey, Clock, Incarnation, ManualClock, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, TenantId,
 };
@@ -81,7 +81,7 @@ impl Node {
         let mut node = Self::new();
         let (coproc, handle) = InboxCoproc::new(InboxConfig::new(NODE));
         let range = MemRange::new(coproc, node.clock.clone()).unwrap();
-        let range = Arc::new(Restricted { range, log_format, lost: AtomicU64::new(0) });
+        let range = Arc::new(Restricted { range, log_format, lost: AtomicU64::new(0), id: Mutex::default() });
         node.store = InboxStore::start(range.clone(), handle, node.clock.clone());
         (node, range)
     }
@@ -364,6 +364,7 @@ pub(crate) struct Restricted {
     log_format: u32,
     /// Next commands that don't reach the Raft group. Each command takes one bit, the lowest one first.
     pub(super) lost: AtomicU64,
+    pub(super) id: Mutex<Option<RangeId>>,
 }
 
 #[async_trait]
@@ -391,6 +392,10 @@ impl RangeClient for Restricted {
 
     fn may_write(&self, log_format: u32) -> bool {
         log_format <= self.log_format
+    }
+
+    fn lineage(&self) -> Option<RangeId> {
+        *self.id.lock()
     }
 }
 

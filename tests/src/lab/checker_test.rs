@@ -169,6 +169,17 @@ fn a_rollback_may_repeat_only_the_deliveries_of_its_period() {
 }
 
 #[test]
+fn a_rollback_must_release_a_packet_id_before_a_new_message_has_it() {
+    let (mut before, new) = (clean(), message(1, 4));
+    let Some(release @ Event::Released { sink, packet_id }) = before.pop() else { panic!("no PUBREL at the end") };
+    before.extend(rollback(0..SECOND, []));
+    before.extend([Event::Connected { sink, session_present: true }, Event::Sent(new)]);
+    let delivered = Event::Delivered(Delivery { packet_id, ..delivery(sink, 1, 4) });
+    assert_only("phantom", [before.clone(), vec![delivered.clone()]].concat());
+    assert_eq!(judge([before, vec![release, delivered]].concat()).violations(), 0);
+}
+
+#[test]
 fn a_rollback_may_take_a_retry_for_a_new_message() {
     let (before, again) = (clean(), Event::Delivered(Delivery { packet_id: 999, ..delivery(0, 1, 3) }));
     let period = || before.len() as u64..SECOND;

@@ -157,3 +157,46 @@ impl Shard {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Cluster, clean, persistent, publish};
+    use base_types::{ClientId, ClientKey, PacketId, QoS, TenantId};
+    use inbox_store::{ImportedSession, ImportedState};
+    use mqtt_codec::{Packet, Version};
+    use mqtt_session::Settings;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restored_session_frees_a_packet_id_before_its_use_on_a_later_connection() {
+        let cluster = Cluster::start(1).await;
+        let state = ImportedState {
+            is_restored: true,
+            owner: "".into(),
+            expiry_secs: 3600,
+            limits: Settings::default().queue_limits(),
+            detached_at: None,
+            next_seq: 7,
+            sent_upto: 7,
+            released: Vec::new(),
+            inbound: Vec::new(),
+            will: None,
+        };
+        let inbox = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+        let (state, subscriptions, messages) = (Some(state), Vec::new(), Vec::new());
+        let session = ImportedSession { inbox, source: 9, number: 1, state, subscriptions, messages };
+        cluster.members[0].node.inbox.import(session).await.unwrap();
+        cluster.connect(0, persistent(Version::V5, "device")).await.subscribe("t", QoS::ExactlyOnce).await;
+
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        cluster
+            .connect(0, clean(Version::V5, "publisher"))
+            .await
+            .publish(publish("t", "new", QoS::ExactlyOnce, 1))
+            .await;
+        let first = device.read().await;
+        let Some(Packet::PubRel(release)) = first else { panic!("expected PUBREL, got {first:?}") };
+        assert_eq!(release.packet_id.get(), 7);
+        device.send(Packet::PubComp(release)).await;
+        assert_eq!(device.next_message().await.unwrap().packet_id, PacketId::new(7));
+    }
+}

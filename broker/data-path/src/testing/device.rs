@@ -82,7 +82,7 @@ impl Device {
     }
 
     /// Returns the next packet, or `None` at the end of the connection.
-    async fn read(&mut self) -> Option<Packet> {
+    pub async fn read(&mut self) -> Option<Packet> {
         loop {
             if let Some(packet) = self.decoder.decode(&mut self.incoming).unwrap() {
                 return Some(packet);

@@ -9,6 +9,14 @@ use base_types::{Message, QoS, TopicName, WallMs};
 use inbox_api::{Entry, packet_id_of};
 use mqtt_codec::{Ack, Packet, ReasonCode};
 use std::sync::Arc;
+use std::time::Instant;
+
+impl InboxLink {
+    /// See [`InboxReader::keep_answer`](super::InboxReader::keep_answer).
+    fn keep_answer(&mut self, next: u64, pub_rec: &Ack) -> bool {
+        self.puller.keep_answer(next, self.unfreed.as_ref().map_or(u64::MAX, |unfreed| unfreed.start()), pub_rec)
+    }
+}
 
 impl Session {
     /// Handles a message that was not queued in a stored session. If the client's session is stored, the message is
@@ -104,9 +112,13 @@ impl Session {
     }
 
     fn pump_inbox(&mut self, inbox: &mut InboxLink, wall: WallMs, out: &mut Vec<Action>) {
-        let InboxLink { commits, puller, frees_ids_below, .. } = inbox;
+        let InboxLink { commits, puller, unfreed, .. } = inbox;
         while let Some(entry) = puller.ready.front() {
             let seq = entry.seq;
+            if let Some(unfreed) = unfreed.as_mut().filter(|it| entry.qos == QoS::ExactlyOnce && seq >= it.start()) {
+                unfreed.ask(seq, &self.window, &mut commits.gathered, out);
+                break;
+            }
             if seq >= puller.reserved || (entry.qos > QoS::AtMostOnce && !self.admits(seq)) {
                 break;
             }
@@ -150,9 +162,6 @@ impl Session {
                 continue;
             }
             let id = self.window.sent(seq, first_flight(qos));
-            if qos == QoS::ExactlyOnce && !dup && seq < *frees_ids_below {
-                out.push(Action::Send(Packet::PubRel(Ack::new(id, ReasonCode::Success))));
-            }
             self.sender.send(delivery, Some(id), dup, out);
         }
         for seq in puller.take_needless_answers(self.window.next()) {
@@ -196,7 +205,7 @@ impl Session {
                 return Err(Fault::protocol("the client sent PUBREC for a message with QoS 1"));
             }
             Some((_, DeliveryState::Releasing | DeliveryState::Absent | DeliveryState::Done)) => {}
-            None if self.inbox.as_mut().is_some_and(|inbox| inbox.puller.keep_answer(self.window.next(), ack)) => {}
+            None if self.inbox.as_mut().is_some_and(|inbox| inbox.keep_answer(self.window.next(), ack)) => {}
             None if ack.reason_code.is_error() => {}
             None => out.push(release(ReasonCode::PacketIdentifierNotFound)),
         }
@@ -204,10 +213,13 @@ impl Session {
     }
 
     pub(crate) fn pub_comp(&mut self, wall: WallMs, ack: &Ack, out: &mut Vec<Action>) -> Result<(), Fault> {
+        if let Some(InboxLink { unfreed: Some(unfreed), commits, .. }) = self.inbox.as_deref_mut()
+            && unfreed.answer(ack.packet_id, &mut commits.gathered)
+        {
+            return Ok(());
+        }
         match self.window.find(ack.packet_id) {
             Some((seq, DeliveryState::AwaitsPubComp)) => self.done(seq, wall, out),
-            // This answers the PUBREL that has freed the packet identifier before its use.
-            Some((seq, _)) if self.inbox.as_ref().is_some_and(|inbox| seq < inbox.frees_ids_below) => {}
             Some(_) => return Err(Fault::protocol("the client sent PUBCOMP for a message before it received PUBREL")),
             None => {}
         }
@@ -227,6 +239,7 @@ impl Session {
 
     pub(crate) fn committed(
         &mut self,
+        now: Instant,
         wall: WallMs,
         op: OpId,
         result: Result<(), ReasonCode>,
@@ -239,6 +252,9 @@ impl Session {
         let saved = inbox.commits.complete(op);
         if let Some(sent_upto) = saved.iter().filter_map(|commit| commit.sent_upto).max() {
             inbox.puller.reserved = inbox.puller.reserved.max(sent_upto);
+        }
+        for step in saved.iter().filter_map(|commit| commit.freeing) {
+            inbox.unfreed = inbox.unfreed.take().and_then(|unfreed| unfreed.saved(step, now));
         }
         for commit in saved {
             for seq in commit.received {

@@ -11,6 +11,7 @@ mod live_queue;
 mod puller;
 mod streamed;
 mod unacknowledged;
+mod unfreed;
 mod window;
 
 pub(crate) use alias::AliasesOut;
@@ -18,6 +19,7 @@ pub(crate) use live_queue::LiveQueue;
 pub(crate) use puller::InboxReader;
 pub(crate) use streamed::Streamed;
 pub(crate) use unacknowledged::Unacknowledged;
+pub(crate) use unfreed::Unfreed;
 pub(crate) use window::{DeliveryState, Window};
 
 use crate::{Action, Alias, Delivery, DropReason};

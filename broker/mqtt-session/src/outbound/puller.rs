@@ -76,10 +76,10 @@ impl InboxReader {
     }
 
     /// Keeps a PUBREC if it may answer a message that an earlier connection has sent, and returns whether it does.
-    /// `next` is the sequence number of the next message to send.
-    pub(crate) fn keep_answer(&mut self, next: u64, pub_rec: &Ack) -> bool {
+    /// `next` is the sequence number of the next message to send. No QoS 2 message from `unsent` on was ever sent.
+    pub(crate) fn keep_answer(&mut self, next: u64, unsent: u64, pub_rec: &Ack) -> bool {
         let distance = (u64::from(pub_rec.packet_id.get()) + 65_535 - u64::from(packet_id_of(next).get())) % 65_535;
-        let is_kept = next + distance < self.dup_below && !self.has_read_all();
+        let is_kept = next + distance < self.dup_below.min(unsent) && !self.has_read_all();
         if is_kept {
             let answer = if pub_rec.reason_code.is_error() { EarlyAnswer::Refused } else { EarlyAnswer::Received };
             self.answers.insert(next + distance, answer);

@@ -418,14 +418,3 @@ fn other_acknowledgements_behind_connect_lose_no_message_and_end_no_connection()
         assert_eq!(delivered(&rig.event(Event::Fetched(vec![entry(1, qos)]))), [text(1, true)]);
     }
 }
-
-#[test]
-fn after_a_restore_a_pubrel_frees_each_packet_id_before_its_first_use() {
-    let mut rig = Rig::persistent(Version::V5, Attached { is_rolled_back: true, ..fresh_inbox() });
-    let (op, _) = commit(&rig.event(Event::Fetched(vec![entry(1, QoS::ExactlyOnce)])));
-    let out = rig.event(Event::Committed(op.unwrap(), Ok(())));
-    assert!(matches!(out.first(), Some(Action::Send(Packet::PubRel(it))) if *it == ack(1)), "{out:?}");
-    assert_eq!(delivered(&out), [text(1, false)]);
-    assert!(rig.packet(Packet::PubComp(ack(1))).is_empty());
-    assert_eq!(commit(&rig.packet(Packet::PubRec(ack(1)))).1.received, [1]);
-}

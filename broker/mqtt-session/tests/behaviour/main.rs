@@ -11,6 +11,7 @@ mod laws;
 mod pair;
 mod publish;
 mod rig;
+mod rollback;
 mod streams;
 mod subscribe;
 mod transcripts;

@@ -55,7 +55,7 @@ impl Inbox {
             first_seq,
             sent_upto: self.sent_upto,
             retained_due: Vec::new(),
-            is_rolled_back: false,
+            unfreed: 0..0,
             ended_subscriptions: 0,
         }
     }

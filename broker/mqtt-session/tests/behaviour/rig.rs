@@ -145,7 +145,7 @@ pub fn nothing_attached() -> Attached {
         first_seq: 1,
         sent_upto: 1,
         retained_due: Vec::new(),
-        is_rolled_back: false,
+        unfreed: 0..0,
         ended_subscriptions: 0,
     }
 }

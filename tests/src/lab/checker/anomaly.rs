@@ -63,7 +63,9 @@ impl PastRollback {
         let is_mixed = is_older && self.is_forked;
         let is_excused = match anomaly.kind {
             AnomalyKind::Reordered => is_added || is_new || is_mixed,
-            AnomalyKind::HeldPacketId => is_forgotten,
+            // P3: the broker frees the packet ids of a session that it has rolled back, but knows nothing of those from
+            // another history or from a session that it has replaced.
+            AnomalyKind::HeldPacketId => is_forgotten && (self.is_forked || self.restarted.contains(&anomaly.sink)),
             _ => is_added || is_new || is_forgotten,
         };
         is_excused && !self.period.is_empty()

@@ -55,6 +55,8 @@ struct Subscriber {
     highest: HashMap<(usize, u64), u64>,
     /// QoS 2 messages that the subscriber has accepted and that PUBREL has not released yet, by packet id.
     unreleased: HashMap<u16, Message>,
+    /// Those of them that a rollback may have forgotten. The broker has to release them only before it reuses the id.
+    forgotten: HashMap<u16, Message>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -115,6 +117,7 @@ impl Streams {
             seen: HashMap::new(),
             highest: HashMap::new(),
             unreleased: HashMap::new(),
+            forgotten: HashMap::new(),
         });
         self.subscribers.len() - 1
     }
@@ -142,9 +145,8 @@ impl Streams {
             if emptied.contains(&Holder::Sink(sink)) || missed.contains(&Holder::Sink(sink)) {
                 restarted.push(sink);
             }
-            // P3: the broker may never release the packet ids of the QoS 2 exchanges that it has forgotten.
             if !period.is_empty() {
-                subscriber.unreleased.clear();
+                subscriber.forgotten.extend(subscriber.unreleased.drain());
             }
         }
         self.rollbacks.push(PastRollback { period, ended: at, is_forked: loss.is_forked, restarted });
@@ -184,6 +186,7 @@ impl Streams {
         if !session_present {
             // The session of the subscriber has ended, so the subscriber forgets its packet ids too.
             subscriber.unreleased.clear();
+            subscriber.forgotten.clear();
         }
         let has_session = subscriber.sink.kind != SinkKind::Live && !subscriber.sink.kind.reads_stream();
         std::mem::replace(&mut subscriber.known, true) && !session_present && has_session
@@ -191,7 +194,7 @@ impl Streams {
 
     pub(super) fn released(&mut self, at: u64, sink: usize, packet_id: u16) {
         let subscriber = &mut self.subscribers[sink];
-        if let Some(message) = subscriber.unreleased.remove(&packet_id)
+        if let Some(message) = subscriber.unreleased.remove(&packet_id).or(subscriber.forgotten.remove(&packet_id))
             && let Some(seen) = subscriber.latest(message)
         {
             seen.exchange.stored = Some(at);
@@ -214,7 +217,10 @@ impl Streams {
             findings.example("phantom", || format!("nobody published this message for the subscriber: {delivery:?}"));
             return;
         };
-        let holder = if qos == 2 { subscriber.unreleased.insert(packet_id, message) } else { None };
+        let holder = match qos {
+            2 => subscriber.unreleased.insert(packet_id, message).or(subscriber.forgotten.remove(&packet_id)),
+            _ => None,
+        };
         let holder = holder.and_then(|holder| *subscriber.latest(holder));
         let exchange = Exchange { delivered: at, stored: (qos < 2).then_some(at) };
         let now = Seen { connection: subscriber.connection, faults: self.faults, packet_id, exchange };

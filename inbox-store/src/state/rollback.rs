@@ -1,0 +1,58 @@
+//! Tracks the packet ids that a client may hold for QoS 2 messages that a restore, an import or a recovery has lost
+//! (`docs/decisions/packet-ids.md`).
+
+use super::attach::RESTORED;
+use crate::inbox::Inbox;
+use crate::schema::inbox::Rollback;
+use inbox_api::{Freeing, PACKET_IDS};
+
+/// Number of connections in a row that may leave the PUBRELs unanswered. Some libraries ignore an unexpected PUBREL or
+/// disconnect, and would never get another QoS 2 message.
+const UNANSWERED_MAX: u8 = 3;
+
+impl Inbox {
+    /// Marks all packet ids as unfreed if the session was imported, or its latest connection began before the recovery
+    /// at the time `recovered_at`. Does so once for each of these events, and returns whether the record has changed.
+    pub(super) fn note_rollback(&mut self, recovered_at: u64) -> bool {
+        let known = self.record.rollback.as_deref();
+        // No call that connects a client has the number 0.
+        let is_imported = self.record.token == 0 && known.is_none();
+        let is_recovered = (RESTORED..=recovered_at).contains(&self.record.since)
+            && known.is_none_or(|known| known.recovered_at < recovered_at);
+        if !is_imported && !is_recovered {
+            return false;
+        }
+        let unsent = self.queue.sent_upto.max(self.seqs.first()).min(self.seqs.next());
+        let start = known.filter(|known| !known.unfreed.is_empty()).map_or(unsent, |it| it.unfreed.start.min(unsent));
+        let unfreed = start..unsent + PACKET_IDS;
+        self.record.rollback = Some(Box::new(Rollback { recovered_at, unfreed, unanswered: 0 }));
+        true
+    }
+
+    /// Records the progress of the connection in freeing packet ids, and returns whether the record has changed.
+    pub(super) fn note_freeing(&mut self, freeing: Freeing) -> bool {
+        let Some(rollback) = &mut self.record.rollback else { return false };
+        match freeing {
+            Freeing::Asked => rollback.unanswered = rollback.unanswered.saturating_add(1),
+            Freeing::Upto(upto) => {
+                (rollback.unfreed.start, rollback.unanswered) = (rollback.unfreed.start.max(upto), 0)
+            }
+        }
+        true
+    }
+
+    /// Prepares the record for a connection that has just taken the session. Returns true if it gives up on a client
+    /// that does not free its packet ids.
+    pub(super) fn begin_freeing(&mut self, recovered_at: u64) -> bool {
+        if (RESTORED..=recovered_at).contains(&self.record.since) {
+            // The connection knows of the recovery, although its time says that it is older.
+            let rollback = self.record.rollback.get_or_insert_default();
+            rollback.recovered_at = rollback.recovered_at.max(recovered_at);
+        }
+        let Some(rollback) = self.record.rollback.as_mut().filter(|it| it.unanswered >= UNANSWERED_MAX) else {
+            return false;
+        };
+        (rollback.unfreed, rollback.unanswered) = (0..0, 0);
+        true
+    }
+}

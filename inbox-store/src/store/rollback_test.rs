@@ -1,0 +1,108 @@
+//! Tests of the packet ids that a client has to free after a restore, an import or a recovery.
+
+use super::store_test::{Node, Restricted};
+use crate::testing::{LIMITS, START, attach, inbox, insert, message, to};
+use crate::{ImportedSession, ImportedState};
+use base_kv_api::{NEWEST_LOG_FORMAT, RangeId};
+use base_types::{Message, QoS, WallMs};
+use inbox_api::{Attach, Commit, Freeing, Insert, PACKET_IDS, SessionVersion};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Connects the client at the time `since`. Returns its version, and the numbers whose packet ids it has to free.
+async fn connect(node: &Node, since: u64) -> (SessionVersion, Range<u64>) {
+    let attached = node.store.attach(Attach { since, ..attach("c", 100) }).await.unwrap();
+    (attached.version.unwrap(), attached.unfreed)
+}
+
+async fn free(node: &Node, version: SessionVersion, step: Freeing) {
+    node.commit("c", version, Commit { freeing: Some(step), ..Commit::default() }).await;
+}
+
+async fn queue(node: &Node, version: SessionVersion) {
+    let message = Arc::new(Message { qos: QoS::ExactlyOnce, ..message(b"x") });
+    node.store.insert(Insert { message, ..insert(b"", vec![to("c", version.incarnation)]) }).await.unwrap();
+}
+
+/// Imports a session whose messages below 9 may have been sent.
+async fn import(node: &Node, is_restored: bool) {
+    let state = ImportedState {
+        is_restored,
+        owner: "ann".into(),
+        expiry_secs: 100,
+        limits: LIMITS,
+        detached_at: None,
+        next_seq: 9,
+        sent_upto: 9,
+        released: Vec::new(),
+        inbound: Vec::new(),
+        will: None,
+    };
+    let (subscriptions, messages) = Default::default();
+    let session =
+        ImportedSession { inbox: inbox("c"), source: 9, number: 1, state: Some(state), subscriptions, messages };
+    node.store.import(session).await.unwrap();
+}
+
+/// Recovers the range, and returns the time of the recovery.
+fn recover(range: &Restricted) -> u64 {
+    let id = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(WallMs(1_800_000_000_000), 0, 1);
+    *range.id.lock() = Some(id);
+    id.recovered_at().unwrap().0
+}
+
+#[tokio::test]
+async fn later_connections_continue_to_free_packet_ids_until_all_are_free() {
+    for is_restored in [true, false] {
+        let (node, end) = (Node::new(), 9 + PACKET_IDS);
+        import(&node, is_restored).await;
+        assert_eq!(connect(&node, START.0).await.1, 9..end);
+        let (version, unfreed) = connect(&node, START.0).await;
+        assert_eq!(unfreed, 9..end);
+        free(&node, version, Freeing::Upto(200)).await;
+        let node = node.restarted();
+        let (version, unfreed) = connect(&node, START.0).await;
+        assert_eq!(unfreed, 200..end);
+        free(&node, version, Freeing::Upto(end)).await;
+        assert!(connect(&node, START.0).await.1.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_message_that_is_queued_after_a_recovery_has_an_unfreed_id_although_its_number_was_reserved() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (version, _) = connect(&node, START.0).await;
+    queue(&node, version).await;
+    node.commit("c", version, Commit { sent_upto: Some(100), ..Commit::default() }).await;
+    let at = recover(&range);
+    queue(&node, version).await;
+    // The clock of the node is late.
+    let (version, unfreed) = connect(&node, at - 1).await;
+    assert_eq!(unfreed, 2..2 + PACKET_IDS);
+    free(&node, version, Freeing::Upto(50)).await;
+    queue(&node, version).await;
+    assert_eq!(connect(&node, at + 1).await.1, 50..2 + PACKET_IDS);
+}
+
+#[tokio::test]
+async fn the_store_gives_up_after_three_connections_in_a_row_without_an_answer() {
+    let node = Node::new();
+    import(&node, true).await;
+    let asked = Freeing::Asked;
+    for step in [asked, asked, Freeing::Upto(20), asked, asked, asked] {
+        let (version, unfreed) = connect(&node, START.0).await;
+        assert!(!unfreed.is_empty());
+        free(&node, version, step).await;
+    }
+    assert!(connect(&node, START.0).await.1.is_empty());
+}
+
+#[tokio::test]
+async fn while_older_releases_run_only_the_first_connection_frees_packet_ids() {
+    let (node, _) = Node::restricted(crate::command::FREEING_FORMAT - 1);
+    import(&node, true).await;
+    let (version, unfreed) = connect(&node, START.0).await;
+    assert_eq!(unfreed, 9..9 + PACKET_IDS);
+    free(&node, version, Freeing::Upto(20)).await;
+    assert!(connect(&node, START.0).await.1.is_empty());
+}
