@@ -8,7 +8,7 @@ pub(crate) mod reader;
 pub(crate) mod retry;
 mod view;
 
-pub(crate) use self::insert::USUAL_RECEIVERS;
+pub(crate) use self::insert::{USUAL_RECEIVERS, fitting};
 #[cfg(test)]
 pub(crate) use self::read_disk::EXPIRED_PER_READ;
 

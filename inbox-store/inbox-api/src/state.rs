@@ -222,7 +222,7 @@ pub enum Origin {
         members: Option<ChosenMembers>,
     },
     /// A will that is due. The insert deletes the stored will, so that it is published only once. If the will is gone
-    /// already, the insert does nothing.
+    /// already, the insert does nothing. After a failed insert, a repetition reaches only the missing receivers.
     Will {
         /// Client whose will it is.
         inbox: ClientKey,

@@ -36,7 +36,7 @@ pub(crate) struct InsertContext {
 pub(crate) enum CommandOrigin {
     Nothing,
     Inbound(InboundOrigin),
-    Will(SessionVersion),
+    Will(SessionVersion, Span),
     Left {
         incarnation: u64,
         seq: u64,
@@ -112,6 +112,10 @@ const LIMITS: u8 = 7;
 /// Marks the time of a recovery in the same way, after the limits.
 const RECOVERED: u8 = 8;
 
+/// First format version of the Raft log in which an insert command can contain a part of the receivers of a will. The
+/// number of its source is then 9.
+pub(crate) const WILL_PARTS_FORMAT: u32 = 5;
+
 const RECEIVER_QOS: u8 = 0b0011;
 const RECEIVER_RETAIN: u8 = 0b0100;
 const RECEIVER_IDENTIFIERS: u8 = 0b1000;
@@ -120,8 +124,8 @@ const RECEIVER_IDENTIFIERS: u8 = 0b1000;
 const RECEIVER_SPARES: u8 = 0b1_0000;
 
 /// Encodes a command that queues a message for some of its receivers, or for all of them. `origin` is the source that
-/// the command changes. `span` says for a QoS 2 message which receivers these are. It may be set only if all nodes can
-/// read [`SPAN_FORMAT`].
+/// the command changes. `span` says for a QoS 2 message or a will which receivers these are. It may be set only if all
+/// nodes can read [`SPAN_FORMAT`].
 pub(crate) fn insert(
     insert: &Insert,
     receivers: &[InboxReceiver],
@@ -147,8 +151,10 @@ pub(crate) fn insert(
             }
         }
         Origin::Will { version, .. } => {
-            out.put_u8(2);
+            let part = span.filter(|span| *span != Span::default());
+            out.put_u8(if part.is_some() { 9 } else { 2 });
             put_version(&mut out, *version);
+            part.into_iter().for_each(|part| put_span(&mut out, part));
         }
         Origin::Left { incarnation, seq, .. } => {
             out.put_u8(3);
@@ -247,7 +253,8 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
             }
             CommandOrigin::Inbound(InboundOrigin { version, packet_id, has_other_receivers, content, span })
         }
-        2 => CommandOrigin::Will(read_version(&mut r)?),
+        2 => CommandOrigin::Will(read_version(&mut r)?, Span::default()),
+        9 => CommandOrigin::Will(read_version(&mut r)?, read_span(&mut r)?),
         3 => CommandOrigin::Left { incarnation: r.varint()?, seq: r.varint()? },
         6 => CommandOrigin::Elsewhere(read_source(&mut r)?, read_span(&mut r)?),
         other => return Err(WireError::Invalid { what: "the source of a queued message", value: u64::from(other) }),

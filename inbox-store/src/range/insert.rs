@@ -28,6 +28,7 @@ impl SessionRange {
             // A crash between two commands would lose the message for the later receivers.
             Origin::Inbound { .. } if !counts => RECEIVERS_MAX,
             Origin::None | Origin::Inbound { .. } => usual,
+            Origin::Will { .. } if self.range.may_write(command::WILL_PARTS_FORMAT) => usual,
             // The first command deletes the will or the old queue entry. If the others failed, nothing would repeat
             // them.
             Origin::Will { .. } | Origin::Left { .. } => usize::MAX,
@@ -74,7 +75,7 @@ impl SessionRange {
             Some(number) => chain.part(number.into()),
             None => chain,
         });
-        if count <= USUAL_RECEIVERS || receivers_max == usize::MAX {
+        if receivers_max == usize::MAX || fitting(&insert.receivers, receivers_max) >= count {
             return self.propose(command(&insert, &insert.receivers, span), count, chain);
         }
         insert.receivers.sort_unstable_by_key(|receiver| receiver.incarnation);
@@ -150,7 +151,7 @@ impl SessionRange {
 }
 
 /// Returns how many of the receivers fit into one command.
-fn fitting(receivers: &[InboxReceiver], max: usize) -> usize {
+pub(crate) fn fitting(receivers: &[InboxReceiver], max: usize) -> usize {
     let mut bytes = 0;
     let fits = |receiver: &&InboxReceiver| {
         bytes += 16 + 5 * receiver.subscription_identifiers.len();

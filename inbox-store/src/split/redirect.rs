@@ -5,7 +5,7 @@
 //! as the sessions have arrived in the new ranges, or stay in the single one after all.
 
 use crate::command::Step;
-use crate::range::{SessionRange, USUAL_RECEIVERS};
+use crate::range::{SessionRange, USUAL_RECEIVERS, fitting};
 use crate::schema::spreading::{Spreading, Stage};
 use crate::split::mover::SLOWDOWN;
 use crate::state::Notice;
@@ -186,14 +186,19 @@ impl Redirect {
 
     /// Queues a message, see [`crate::InboxStore::insert`].
     pub(crate) fn insert(self: &Arc<Self>, mut insert: Insert) -> InboxFuture<Outcomes> {
-        if insert.receivers.len() <= USUAL_RECEIVERS || insert.origin != Origin::None {
+        if insert.origin != Origin::None || fitting(&insert.receivers, USUAL_RECEIVERS) >= insert.receivers.len() {
             return self.insert_at_once(insert);
         }
         // The range might refuse only the last of several commands, and the other receivers would get the message
         // twice.
         let receivers = std::mem::take(&mut insert.receivers);
-        let part = |part: &[_]| self.insert_at_once(Insert { receivers: part.to_vec(), ..insert.clone() });
-        Box::pin(joined(receivers.chunks(USUAL_RECEIVERS).map(part).collect()))
+        let (mut rest, mut sent) = (&receivers[..], Vec::new());
+        while !rest.is_empty() {
+            let part;
+            (part, rest) = rest.split_at(fitting(rest, USUAL_RECEIVERS));
+            sent.push(self.insert_at_once(Insert { receivers: part.to_vec(), ..insert.clone() }));
+        }
+        Box::pin(joined(sent))
     }
 
     fn insert_at_once(self: &Arc<Self>, insert: Insert) -> InboxFuture<Outcomes> {

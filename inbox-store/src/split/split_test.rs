@@ -272,6 +272,34 @@ async fn each_session_goes_on_in_its_new_range_whenever_the_node_dies_that_moves
     }
 }
 
+#[tokio::test]
+async fn a_will_that_some_sessions_have_before_the_move_reaches_only_the_others_after_it() {
+    let cluster = Cluster::new();
+    let mut sessions = Vec::new();
+    for name in (0..crate::range::USUAL_RECEIVERS + 50).map(|number| format!("s{number}")) {
+        let version = cluster.attach(1, attach(&name, 100)).await;
+        sessions.push((to(&name, version.incarnation), version));
+    }
+    let version = cluster.attach(1, with_will(attach("host", 100), 0)).await;
+    let detach = Detach { inbox: inbox("host"), version, expiry_secs: None, will: WillFate::Publish };
+    cluster.stores[1].detach(detach).await.unwrap();
+    let receivers: Vec<_> = sessions.iter().map(|(receiver, _)| receiver.clone()).collect();
+    let will = Insert { origin: Origin::Will { inbox: inbox("host"), version }, ..from("host", b"will", &receivers) };
+    cluster.life.store(1, Ordering::Relaxed);
+    assert!(cluster.stores[0].insert(will.clone()).await.is_err());
+    cluster.life.store(i64::MAX, Ordering::Relaxed);
+
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
+    cluster.until_spread(1).await;
+    cluster.stores[1].insert(will).await.unwrap();
+    for (receiver, version) in &sessions {
+        assert_eq!(cluster.queue(1, receiver.client.as_str(), *version).await, [b"will"], "{receiver:?}");
+    }
+    assert_eq!(cluster.stores[0].stats().wills, 0);
+    cluster.check();
+}
+
 /// Publishes numbered messages through a node while the sessions move, and afterwards, several at a time. Returns their
 /// number. On a slow machine, waits until the sessions have moved: they can't if they change all the time.
 async fn publish(store: Arc<InboxStore>, publisher: String, receivers: Vec<InboxReceiver>) -> usize {

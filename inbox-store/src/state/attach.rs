@@ -514,6 +514,7 @@ impl State {
     /// Deletes a will because it was published, or must not be published any more.
     pub(super) fn cancel_will(&mut self, version: SessionVersion, space: &mut dyn KvSpace) {
         space.delete(&will::key(version));
+        self.forget_will_progress(version, space);
         self.remove_will(version);
     }
 }

@@ -95,7 +95,8 @@ impl State {
     /// any more.
     ///
     /// A QoS 2 message for very many receivers may be queued for only some of them. This range knows them by the packet
-    /// id of the message. In several ranges, the message needs a number for that.
+    /// id of the message. In several ranges, the message needs a number for that. Each range also needs the progress of
+    /// such a will.
     pub(crate) fn unfinished(&self) -> Vec<(Home, Change)> {
         let copied = |key: &[u8], value: Vec<u8>| Change::Put { key: Bytes::copy_from_slice(key), value: value.into() };
         let (mut changes, mut next) = (Vec::new(), self.next_incarnation);
@@ -109,6 +110,10 @@ impl State {
                 changes.push((Home::All, copied(&known, source::encode(0, progress))));
                 next += 1;
             }
+        }
+        for (id, seen) in &self.sources {
+            let progress = |(number, it): (&u64, &_)| copied(&source::key(*id, *number), source::encode(0, *it));
+            changes.extend(seen.messages.iter().map(|message| (Home::All, progress(message))));
         }
         // No new range may assign one of the numbers that this one has assigned.
         changes.push((Home::All, copied(&counter::KEY, counter::encode(next))));

@@ -38,9 +38,7 @@ impl State {
             CommandOrigin::Elsewhere(source, span) => {
                 return self.insert_from_elsewhere(cx, insert, &source, span, space);
             }
-            // A will that is not in `wills` was published or cancelled before, or its connection is still open.
-            CommandOrigin::Will(version) if !self.wills.contains_key(&version) => return Ok(reply::all_repeated()),
-            CommandOrigin::Will(version) => self.cancel_will(version, space),
+            CommandOrigin::Will(version, span) => return self.insert_will(cx, insert, version, span, space),
             CommandOrigin::Left { incarnation, seq } => {
                 let is_there = |receiver: &Receiver| self.inboxes.contains_key(&receiver.incarnation);
                 if !insert.receivers.is_empty() && !insert.receivers.iter().any(is_there) {
@@ -61,7 +59,7 @@ impl State {
     fn lacks_partition(&self, insert: &InsertCommand) -> bool {
         let is_will = || match insert.origin {
             CommandOrigin::Elsewhere(source, _) => source.kind == SourceKind::Will,
-            origin => matches!(origin, CommandOrigin::Will(_)),
+            origin => matches!(origin, CommandOrigin::Will(..)),
         };
         let mut partitions = insert.receivers.iter().filter_map(|receiver| StreamId::split(receiver.incarnation));
         partitions.any(|(id, _)| self.streams.lacks(id)) && insert.context.limits.is_some() && !is_will()

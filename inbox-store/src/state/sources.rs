@@ -1,4 +1,5 @@
 //! Queues messages that come from sessions in other ranges, and recognizes repetitions by the numbers of the messages.
+//! A will that takes several commands keeps its progress in the same way.
 
 use super::State;
 use crate::command::{InsertCommand, KnownSource, Source, Span};
@@ -54,6 +55,49 @@ impl State {
         };
         self.remember_source(source, progress, space);
         Ok(reply::outcomes(&outcomes))
+    }
+
+    /// Queues a will for a part of its receivers, except those that have it already. The last part deletes the will.
+    pub(super) fn insert_will(
+        &mut self,
+        cx: &ApplyCx,
+        insert: &InsertCommand,
+        version: SessionVersion,
+        span: Span,
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        // A will that is not in `wills` was published or cancelled before, or its connection is still open.
+        if !self.wills.contains_key(&version) {
+            return Ok(reply::all_repeated());
+        }
+        let SessionVersion { incarnation, attach: number } = version;
+        let seen = self.sources.get(&(incarnation, SourceKind::Will));
+        let progress = seen.and_then(|seen| *seen.messages.get(&number)?);
+        let done = progress.map_or(0, |progress| progress.upto);
+        if done < span.after {
+            // The command before this one was refused, so the whole insert will be repeated.
+            return Ok(reply::fenced());
+        }
+        match span.upto {
+            Some(upto) => {
+                let source = Source { incarnation, kind: SourceKind::Will, number, settled: 0 };
+                self.remember_source(&source, Some(Progress { upto: upto.max(done), is_accepted: true }), space);
+            }
+            None => self.cancel_will(version, space),
+        }
+        Ok(reply::outcomes(&self.queue(cx, insert, progress, space)?))
+    }
+
+    /// Deletes the progress of a will of this range, if it has any.
+    pub(super) fn forget_will_progress(&mut self, version: SessionVersion, space: &mut dyn KvSpace) {
+        let id = (version.incarnation, SourceKind::Will);
+        let Some(seen) = self.sources.get_mut(&id) else { return };
+        if seen.messages.remove(&version.attach).is_some() {
+            space.delete(&source::key(id, version.attach));
+        }
+        if seen.messages.is_empty() {
+            self.sources.remove(&id);
+        }
     }
 
     /// Stores that a message from another range is queued here, and forgets the earlier messages that are settled.

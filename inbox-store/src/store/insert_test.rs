@@ -1,6 +1,6 @@
-//! Tests of QoS 2 messages from clients with persistent sessions: each receiver gets a message once, whatever fails.
+//! Tests of wills, and of QoS 2 messages from persistent sessions: each receiver gets a message once, whatever fails.
 
-use super::store_test::{Node, payloads};
+use super::store_test::{Node, payloads, with_will};
 use crate::TenantLimits;
 use crate::command::LIMITS_FORMAT;
 use crate::range::USUAL_RECEIVERS;
@@ -74,6 +74,51 @@ async fn a_crash_between_the_commands_of_a_message_costs_no_session_its_copy() {
         let repeated = node.store.insert(from_publisher(publisher, b"x", &receivers)).await.unwrap();
         assert!(repeated.iter().all(|outcome| *outcome == InsertOutcome::Repeated), "{made} {repeated:?}");
     }
+}
+
+async fn due_will(node: &Node) -> Origin {
+    let version = node.attach(with_will(attach("host", 100), 0)).await;
+    node.detach("host", version, WillFate::Publish).await;
+    Origin::Will { inbox: inbox("host"), version }
+}
+
+#[tokio::test]
+async fn each_session_gets_a_will_once_whichever_of_its_commands_are_lost() {
+    for lost in 1..0b1000 {
+        let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+        let receivers = sessions(&node, 0..MANY, LIMITS).await;
+        let will = Insert { origin: due_will(&node).await, ..insert(b"will", receivers.clone()) };
+        range.lost.store(lost, Ordering::Relaxed);
+        assert!(node.store.insert(will.clone()).await.is_err());
+        assert_eq!(node.store.stats().wills, 1, "{lost:b}");
+        for _ in 0..2 {
+            node.store.insert(will.clone()).await.unwrap();
+        }
+        for receiver in &receivers {
+            assert_eq!(copies(&node, receiver, b"will").await, 1, "{lost:b} {receiver:?}");
+        }
+        assert_eq!((node.store.stats().wills, node.store.ranges().all()[0].sources()), (0, Vec::new()));
+    }
+}
+
+#[tokio::test]
+async fn no_command_is_too_large_although_few_receivers_have_many_subscription_identifiers() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let mut receivers = sessions(&node, 0..60, LIMITS).await;
+    receivers.iter_mut().for_each(|receiver| receiver.subscription_identifiers = vec![200_000_000; 10_000]);
+    for origin in [Origin::None, due_will(&node).await] {
+        let outcomes = node.store.insert(Insert { origin, ..insert(b"x", receivers.clone()) }).await;
+        assert_eq!(outcomes, Ok(vec![InsertOutcome::Stored; receivers.len()]));
+    }
+    assert!(range.sizes.lock().iter().all(|size| *size < 2 << 20));
+}
+
+#[tokio::test]
+async fn while_older_releases_run_a_will_is_a_single_command() {
+    let (node, range) = Node::restricted(crate::command::WILL_PARTS_FORMAT - 1);
+    let will = Insert { origin: due_will(&node).await, ..insert(b"will", sessions(&node, 0..MANY, LIMITS).await) };
+    range.lost.store(0b10, Ordering::Relaxed);
+    assert_eq!(node.store.insert(will).await, Ok(vec![InsertOutcome::Stored; MANY]));
 }
 
 #[tokio::test]

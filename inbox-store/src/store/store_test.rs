@@ -81,7 +81,13 @@ impl Node {
         let mut node = Self::new();
         let (coproc, handle) = InboxCoproc::new(InboxConfig::new(NODE));
         let range = MemRange::new(coproc, node.clock.clone()).unwrap();
-        let range = Arc::new(Restricted { range, log_format, lost: AtomicU64::new(0), id: Mutex::default() });
+        let range = Arc::new(Restricted {
+            range,
+            log_format,
+            lost: AtomicU64::new(0),
+            id: Mutex::default(),
+            sizes: Mutex::default(),
+        });
         node.store = InboxStore::start(range.clone(), handle, node.clock.clone());
         (node, range)
     }
@@ -365,11 +371,14 @@ pub(crate) struct Restricted {
     /// Next commands that don't reach the Raft group. Each command takes one bit, the lowest one first.
     pub(super) lost: AtomicU64,
     pub(super) id: Mutex<Option<RangeId>>,
+    /// Sizes of all commands so far.
+    pub(super) sizes: Mutex<Vec<usize>>,
 }
 
 #[async_trait]
 impl RangeClient for Restricted {
     fn mutate(&self, command: Bytes) -> MutateFuture {
+        self.sizes.lock().push(command.len());
         let lost = self.lost.load(Ordering::Relaxed);
         self.lost.store(lost >> 1, Ordering::Relaxed);
         if lost & 1 != 0 {

@@ -38,6 +38,10 @@ const TIDY_ABOVE: usize = 16 * 1024;
 /// Waiting time after a failed command that queues or retains a will, before the command is repeated.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
+/// Number of persistent subscribers from which a will that keeps failing is logged, and the time between two warnings.
+const FLEET: usize = 1000;
+const WARN_EVERY: Duration = Duration::from_secs(30);
+
 /// Due will, with its client and the connection that it belongs to.
 type Due = (ClientKey, SessionVersion, PendingWill);
 
@@ -277,8 +281,15 @@ impl Will<'_> {
     /// must not be published again.
     async fn settle(&self, queued: Option<InboxFuture<Vec<InsertOutcome>>>, receivers: &[InboxReceiver]) {
         let mut queued = queued.unwrap_or_else(|| self.queue(receivers));
+        let mut warn_at = self.node.clock.now() + WARN_EVERY;
         while let Err(error) = queued.await {
-            debug!(client = %self.inbox.client, %error, "the will of this client could not be queued for persistent sessions yet; tries again");
+            let (client, now) = (&self.inbox.client, self.node.clock.now());
+            // Many small wills fail together while a range has no leader, which has its own alarm.
+            if now >= warn_at && receivers.len() >= FLEET {
+                warn_at = now + WARN_EVERY;
+                warn!(%client, %error, "the will of client {client} is still not queued for its {} persistent subscribers: {error}; if it is too large, upgrade all nodes to 0.4.0 or later", receivers.len());
+            }
+            debug!(%client, %error, "the will of this client could not be queued for persistent sessions yet; tries again");
             tokio::time::sleep(RETRY_AFTER).await;
             queued = self.queue(receivers);
         }
