@@ -2,6 +2,7 @@
 
 mod expired;
 mod insert;
+mod pacer;
 mod pending_attach;
 mod read_disk;
 pub(crate) mod reader;
@@ -12,6 +13,7 @@ pub(crate) use self::insert::{USUAL_RECEIVERS, fitting};
 #[cfg(test)]
 pub(crate) use self::read_disk::EXPIRED_PER_READ;
 
+use self::pacer::Pacer;
 use self::pending_attach::{Attaching, PendingAttach};
 use self::reader::{QueueReader, Request};
 use self::retry::{attempts, refused, repeat};
@@ -62,6 +64,7 @@ pub(crate) struct SessionRange {
     pub(crate) queues: Arc<QueueReader>,
     /// Current queue limits of the tenants; `None` until the broker sets them.
     pub(crate) limits: RwLock<Option<Arc<TenantLimits>>>,
+    pub(crate) pacer: Arc<Pacer>,
     attaching: Attaching,
     pub(crate) abandoned: Arc<Abandoned>,
     /// Number of the next call of `attach` or `commit`. The numbers order these calls.
@@ -107,6 +110,7 @@ impl SessionRange {
             threads: (readers > 0).then(|| (Handle::current(), Semaphore::new(readers))),
         });
         let sessions = Arc::new(Self {
+            pacer: Pacer::new(Arc::clone(&range)),
             range,
             handle,
             clock,

@@ -218,8 +218,9 @@ impl InboxStore {
     }
 
     async fn detach_once(&self, detach: Detach) -> Result<(), InboxError> {
+        // The will must not overtake the client's messages, in this range or another.
+        self.hurry(&detach.inbox);
         if let Some(spread) = self.spread_now() {
-            // The will must not overtake them in another range.
             spread.spreader.publishers.all_arrived(&detach.inbox).await;
         }
         self.range_of(&detach.inbox).detach(detach).await
@@ -291,6 +292,12 @@ impl InboxStore {
     /// [`Origin::Inbound`](inbox_api::Origin::Inbound) recognizes the repetition.
     pub fn insert(&self, insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
         self.dispatch_insert(insert)
+    }
+
+    /// Stops pacing the messages that a client has published to many sessions. Call this when the client connects to
+    /// another node, because its next messages would otherwise overtake them. Cheap.
+    pub fn hurry(&self, publisher: &ClientKey) {
+        self.ranges().all().iter().for_each(|range| range.pacer.hurry(&publisher.tenant, &publisher.client));
     }
 
     /// Returns the queued messages (entries) of a session from number `from_seq` on: at most `max` entries and about

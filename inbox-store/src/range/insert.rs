@@ -1,6 +1,7 @@
 //! Proposes the commands that queue a message for persistent sessions.
 
 use super::SessionRange;
+use super::pacer::Proposal;
 use super::retry::refused;
 use crate::command::{self, InsertContext, KnownSource, Source, Span};
 use crate::reply::{self, Assigned, Numbered};
@@ -76,7 +77,7 @@ impl SessionRange {
             None => chain,
         });
         if receivers_max == usize::MAX || fitting(&insert.receivers, receivers_max) >= count {
-            return self.propose(command(&insert, &insert.receivers, span), count, chain);
+            return self.propose(&insert, command(&insert, &insert.receivers, span), count, chain);
         }
         insert.receivers.sort_unstable_by_key(|receiver| receiver.incarnation);
         let mut rest = &insert.receivers[..];
@@ -85,7 +86,7 @@ impl SessionRange {
             let part;
             (part, rest) = rest.split_at(fitting(rest, receivers_max));
             span.upto = part.last().filter(|_| !rest.is_empty()).map(|last| last.incarnation);
-            answers.push(self.propose(command(&insert, part, span), part.len(), chain.clone()));
+            answers.push(self.propose(&insert, command(&insert, part, span), part.len(), chain.clone()));
             span.after = span.upto.unwrap_or(0);
         }
         Box::pin(async move {
@@ -97,15 +98,18 @@ impl SessionRange {
         })
     }
 
-    fn propose(&self, command: Bytes, receivers: usize, chain: Option<Chain>) -> InboxFuture<Vec<InsertOutcome>> {
+    fn propose(
+        &self,
+        insert: &Insert,
+        command: Bytes,
+        receivers: usize,
+        chain: Option<Chain>,
+    ) -> InboxFuture<Vec<InsertOutcome>> {
         let command = match self.attempt.load(Ordering::Relaxed) {
             0 => command,
             attempt => command::insert_during(attempt, &command),
         };
-        let reply = match chain {
-            Some(chain) => self.range.mutate_in_chain(command, chain),
-            None => self.range.mutate(command),
-        };
+        let reply = self.pacer.propose(&insert.tenant, &insert.message, Proposal { command, chain, receivers });
         Box::pin(async move { reply::read_outcomes(reply.await.map_err(refused)?, receivers) })
     }
 

@@ -280,6 +280,8 @@ impl SessionRange {
 
     /// Makes messages for this range valid only during the attempt with this number; 0 means always.
     pub(crate) fn set_attempt(&self, attempt: u64) {
+        // Messages from before the attempt must be in the log before the range is frozen. Nobody would repeat them.
+        self.pacer.hurry_all();
         self.attempt.store(attempt, Ordering::Relaxed);
     }
 

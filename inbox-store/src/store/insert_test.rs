@@ -4,13 +4,14 @@ use super::store_test::{Node, payloads, with_will};
 use crate::TenantLimits;
 use crate::command::LIMITS_FORMAT;
 use crate::range::USUAL_RECEIVERS;
-use crate::testing::{LIMITS, attach, inbox, insert, to};
+use crate::testing::{LIMITS, attach, client, inbox, insert, message, to};
 use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT};
-use base_types::PacketId;
+use base_types::{Message, PacketId, TopicName};
 use inbox_api::{
     Attach, Commit, DropCause, FullPolicy, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion,
     WillFate,
 };
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 const ID: PacketId = PacketId::new(9).unwrap();
@@ -42,10 +43,7 @@ async fn sessions(node: &Node, range: std::ops::Range<usize>, limits: QueueLimit
 }
 
 async fn copies(node: &Node, receiver: &InboxReceiver, payload: &[u8]) -> usize {
-    let key = inbox(receiver.client.as_str());
-    let version = SessionVersion { incarnation: receiver.incarnation, attach: 1 };
-    let queued = node.store.fetch(&key, version, 1, 1000, 1 << 20).await.unwrap();
-    payloads(&queued).iter().filter(|other| *other == payload).count()
+    queue_of(node, receiver).await.iter().filter(|other| *other == payload).count()
 }
 
 #[tokio::test]
@@ -73,6 +71,55 @@ async fn a_crash_between_the_commands_of_a_message_costs_no_session_its_copy() {
         }
         let repeated = node.store.insert(from_publisher(publisher, b"x", &receivers)).await.unwrap();
         assert!(repeated.iter().all(|outcome| *outcome == InsertOutcome::Repeated), "{made} {repeated:?}");
+    }
+}
+
+fn on(topic: &'static str, publisher: &str, payload: &[u8], receivers: &[InboxReceiver]) -> Insert {
+    let (topic, publisher) = (TopicName::new(topic).unwrap(), Some(client(publisher)));
+    Insert { message: Arc::new(Message { topic, publisher, ..message(payload) }), ..insert(b"", receivers.to_vec()) }
+}
+
+async fn queue_of(node: &Node, receiver: &InboxReceiver) -> Vec<Vec<u8>> {
+    let version = SessionVersion { incarnation: receiver.incarnation, attach: 1 };
+    payloads(&node.store.fetch(&inbox(receiver.client.as_str()), version, 1, 1000, 1 << 20).await.unwrap())
+}
+
+#[tokio::test]
+async fn only_messages_of_other_publishers_on_other_topics_come_between_the_parts_of_a_message() {
+    let (node, _) = Node::restricted(NEWEST_LOG_FORMAT);
+    let publisher = node.attach(attach("publisher", 100)).await;
+    let all = sessions(&node, 0..MANY + USUAL_RECEIVERS, LIMITS).await;
+    let (last, origin) = (&all[..1], from_publisher(publisher, b"", &[]).origin);
+    let sent = [
+        Insert { origin, ..on("all", "publisher", b"broadcast", &all) },
+        on("own", "publisher", b"same publisher", last),
+        on("all", "second", b"same topic", last),
+        on("other", "second", b"behind its own", last),
+        on("unrelated", "third", b"unrelated", last),
+    ];
+    for outcomes in sent.map(|insert| node.store.insert(insert)) {
+        assert!(outcomes.await.unwrap().iter().all(|outcome| *outcome == InsertOutcome::Stored));
+    }
+    let expected = ["unrelated", "broadcast", "same publisher", "same topic", "behind its own"];
+    assert_eq!(queue_of(&node, &last[0]).await, expected.map(str::as_bytes));
+}
+
+#[tokio::test]
+async fn a_paced_message_is_proposed_before_its_publisher_leaves_or_moves_and_before_a_backup() {
+    let (node, _) = Node::restricted(NEWEST_LOG_FORMAT);
+    let publisher = node.attach(attach("publisher", 100)).await;
+    let all = sessions(&node, 0..2 * MANY, LIMITS).await;
+    for round in 1..=3 {
+        let sent = node.store.insert(on("all", "publisher", b"x", &all));
+        node.store.hurry(&inbox("another"));
+        assert!(node.store.stored_messages() < round * all.len() as u64);
+        match round {
+            1 => node.store.hurry(&inbox("publisher")),
+            2 => drop(node.store.settled()),
+            _ => node.detach("publisher", publisher, WillFate::Publish).await,
+        }
+        assert_eq!(node.store.stored_messages(), round * all.len() as u64);
+        sent.await.unwrap();
     }
 }
 

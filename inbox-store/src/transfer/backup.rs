@@ -19,6 +19,7 @@ impl SessionRange {
 
     /// Waits until all changes that this node has requested before the call are committed or refused.
     pub(crate) fn settled(&self) -> InboxFuture<()> {
+        self.pacer.hurry_all();
         // Commands are applied in the order of their requests, and this one changes nothing.
         let reply = self.range.mutate_from_reserve(command::settle_ended(&[]));
         Box::pin(async move { reply::read_done(reply.await.map_err(refused)?) })

@@ -175,6 +175,7 @@ impl ClientConnections {
     fn compare(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) {
         for other in connections {
             self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
+            node.inbox.hurry(&other.id);
             let Some((session, own)) = node.registry.find_claim(&other.id) else { continue };
             let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
             if stays(ours, theirs) {
