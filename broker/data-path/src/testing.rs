@@ -30,7 +30,7 @@ use dist_worker::{DistCoproc, DistWorker};
 use futures_util::FutureExt;
 use inbox_api::WillFate;
 use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore, RANGES, RangeParts};
-use mqtt_auth::{Access, AccessConfig};
+use mqtt_auth::{Access, AccessConfig, Answer, Answers, Ask, ConnectInfo, Grant, Provider, Rights, UserName};
 use mqtt_codec::{Connect, Packet, ReasonCode, Version};
 use mqtt_session::Settings;
 use mqtt_transport::{HandshakeLimit, Kind, ProxyPolicy, Setup};
@@ -238,6 +238,17 @@ impl RangeClient for Doubtful {
     }
 }
 
+/// Provider that accepts all clients, and lets a service decide what they may do.
+struct Everybody(Arc<Answers>);
+
+#[async_trait]
+impl Provider for Everybody {
+    async fn login(&self, _: &ConnectInfo) -> Answer {
+        let user = UserName::new("user").unwrap();
+        Answer::Accept(Grant { rights: Rights::Ask(Arc::clone(&self.0)), ..Grant::to(user) })
+    }
+}
+
 impl Cluster {
     /// Starts a cluster with `size` nodes. The first node leads all Raft groups.
     pub async fn start(size: u64) -> Self {
@@ -248,6 +259,13 @@ impl Cluster {
     pub async fn start_spread(size: u64) -> Self {
         let access = Access::open(AccessConfig::default()).unwrap();
         Self::start_divided(size, RetainConfig::default(), access, Division::Spread).await
+    }
+
+    /// Starts a single node that accepts all clients, and asks a service what they may do.
+    pub async fn start_asking(service: impl Ask) -> Self {
+        let provider = Arc::new(Everybody(Arc::new(Answers::new(service))));
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider as _]);
+        Self::start_with(1, RetainConfig::default(), access).await
     }
 
     pub async fn start_with(size: u64, retain_config: RetainConfig, access: Access) -> Self {

@@ -172,11 +172,6 @@ impl Answers {
         }
     }
 
-    /// Like [`Self::ask`], but returns true only if the service itself has denied the action, not if it has failed.
-    pub async fn denies(&self, client: &Principal, action: &Action) -> bool {
-        self.decide(client, action).await == Ruling::Denied
-    }
-
     async fn ask_service(&self, question: Question, client: &Principal, action: &Action) -> Ruling {
         let answer = timeout(DEADLINE, self.service.ask(&client.tenant, client.user.as_ref(), action)).await;
         let now = Instant::now();

@@ -32,16 +32,18 @@ pub(super) enum Asked {
     Unsubscribe(OpId, Vec<SubscriptionFilter>),
 }
 
+/// Questions to the service about a request.
+enum Questions {
+    Actions(Vec<Action>),
+    Subscriptions(Vec<SubscribeEntry>),
+}
+
 impl Asked {
-    fn actions(&self) -> Vec<Action> {
-        let subscribe = |filter, entry: &SubscribeEntry| Action::Subscribe { filter, qos: entry.options.qos };
+    fn questions(&self) -> Questions {
         match self {
-            Self::Publish(published) => vec![publishing(&published.message)],
-            Self::Unsubscribe(..) => Vec::new(),
-            Self::Subscribe(_, entries) => {
-                let filters = entries.iter().map(|entry| subscribe(entry.filter.to_text(), entry));
-                filters.chain(entries.iter().filter_map(|entry| Some(subscribe(stream_right(entry)?, entry)))).collect()
-            }
+            Self::Publish(published) => Questions::Actions(vec![publishing(&published.message)]),
+            Self::Unsubscribe(..) => Questions::Actions(Vec::new()),
+            Self::Subscribe(_, entries) => Questions::Subscriptions(entries.clone()),
         }
     }
 }
@@ -51,10 +53,15 @@ fn stream_right(entry: &SubscribeEntry) -> Option<String> {
     Some(Subscription::parse(&entry.filter, WallMs(u64::MAX))?.ok()?.right())
 }
 
-/// Returns the actions that a service must allow for a subscription.
-pub(super) fn subscribing(entry: &SubscribeEntry) -> Vec<Action> {
-    let filters = [entry.filter.to_text()].into_iter().chain(stream_right(entry));
-    filters.map(|filter| Action::Subscribe { filter, qos: entry.options.qos }).collect()
+/// Asks the service about subscriptions, and returns a ruling for each. A denial outweighs a failure of the service.
+pub(super) async fn ask_subscriptions(client: &Principal, entries: &[SubscribeEntry]) -> Vec<Ruling> {
+    let decide = async |entry: &SubscribeEntry| {
+        let filters = [entry.filter.to_text()].into_iter().chain(stream_right(entry));
+        let actions: Vec<_> = filters.map(|filter| Action::Subscribe { filter, qos: entry.options.qos }).collect();
+        let rulings = ask(client, &actions).await;
+        [Ruling::Denied, Ruling::Undecided].into_iter().find(|it| rulings.contains(it)).unwrap_or(Ruling::Allowed)
+    };
+    join_all(entries.iter().map(&decide)).await
 }
 
 /// Returns the action of publishing a message.
@@ -104,10 +111,13 @@ impl Shard {
             let next = {
                 let conn = conn.borrow();
                 let first = conn.rare.as_ref().and_then(|rare| rare.asking.requests.front());
-                first.map(Asked::actions).zip(conn.identity.principal.clone())
+                first.map(Asked::questions).zip(conn.identity.principal.clone())
             };
-            let Some((actions, client)) = next else { break };
-            let rulings = ask(&client, &actions).await;
+            let Some((questions, client)) = next else { break };
+            let rulings = match questions {
+                Questions::Actions(actions) => ask(&client, &actions).await,
+                Questions::Subscriptions(entries) => ask_subscriptions(&client, &entries).await,
+            };
             let tenant = self.tenant_to_recount(&conn.borrow());
             let recount = match tenant {
                 Some(tenant) => Some(self.node.other_nodes.recount(&tenant, &client.client).await),
@@ -118,11 +128,8 @@ impl Shard {
             match request {
                 Some(Asked::Publish(published)) => self.publish_decided(conn, at, published, &rulings),
                 Some(Asked::Subscribe(op, entries)) => {
-                    let mut allowed: Vec<_> = rulings.iter().map(|ruling| *ruling == Ruling::Allowed).collect();
-                    let (mut conn, rights) = (conn.borrow_mut(), allowed.split_off(entries.len()));
-                    let of_streams =
-                        allowed.iter_mut().zip(&entries).filter(|(_, entry)| stream_right(entry).is_some());
-                    of_streams.zip(rights).for_each(|((allowed, _), has_right)| *allowed &= has_right);
+                    let allowed: Vec<_> = rulings.iter().map(|ruling| *ruling == Ruling::Allowed).collect();
+                    let mut conn = conn.borrow_mut();
                     // Nobody would remove the subscriptions of a connection that has ended meanwhile.
                     if conn.session.is_connected() {
                         self.subscribe_decided(&mut conn, op, entries, &allowed, recount);
@@ -173,13 +180,9 @@ mod tests {
     use crate::testing::{Cluster, clean, publish, until};
     use async_trait::async_trait;
     use base_types::{QoS, TenantId};
-    use mqtt_auth::{
-        Access, AccessConfig, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights, UserName,
-        Verdict,
-    };
+    use mqtt_auth::{Ask, ProviderError, UserName, Verdict};
     use mqtt_codec::{Packet, ReasonCode, Version};
     use mqtt_session::Retry;
-    use retain_store::RetainConfig;
     use tokio::sync::Semaphore;
 
     /// Service that allows everything, but answers only once it has a permit.
@@ -197,17 +200,6 @@ mod tests {
         }
     }
 
-    /// Provider that accepts all clients, and lets a service decide what they may do.
-    struct Everybody(Arc<Answers>);
-
-    #[async_trait]
-    impl Provider for Everybody {
-        async fn login(&self, _: &ConnectInfo) -> Answer {
-            let user = UserName::new("user").unwrap();
-            Answer::Accept(Grant { rights: Rights::Ask(Arc::clone(&self.0)), ..Grant::to(user) })
-        }
-    }
-
     struct Down;
 
     #[async_trait]
@@ -219,9 +211,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_that_the_service_cannot_decide_is_refused_with_the_advice_to_retry() {
-        let access = Access::open(AccessConfig::default()).unwrap();
-        let access = access.with_providers([Arc::new(Everybody(Arc::new(Answers::new(Down)))) as _]);
-        let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+        let cluster = Cluster::start_asking(Down).await;
         let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
         // The second refusal comes from the cache.
         for _ in 0..2 {
@@ -236,9 +226,7 @@ mod tests {
     async fn a_subscription_that_is_allowed_after_the_end_of_the_connection_is_not_added() {
         let (permits, was_asked) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
         let service = Slow { permits: Arc::clone(&permits), was_asked: Arc::clone(&was_asked) };
-        let access = Access::open(AccessConfig::default()).unwrap();
-        let access = access.with_providers([Arc::new(Everybody(Arc::new(Answers::new(service)))) as _]);
-        let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+        let cluster = Cluster::start_asking(service).await;
         let mut gone = cluster.connect(0, clean(Version::V5, "gone")).await;
         gone.ask_for("$share/group/t", QoS::AtLeastOnce).await;
         drop(was_asked.acquire().await);

@@ -59,6 +59,15 @@ struct Claimed {
     stamp: ConnectionNumber,
     /// Older connection of the client on this node.
     older: Option<SessionRef>,
+    /// The client, if a service decides what it may do.
+    reviewed: Option<Principal>,
+}
+
+/// Session that a connection has taken over.
+struct Opened {
+    attached: Attached,
+    /// Whether the service has withdrawn subscriptions of the session, so that the client must be disconnected.
+    has_withdrawn: bool,
 }
 
 /// Reason why the client id was not registered for a connection.
@@ -192,8 +201,8 @@ impl Shard {
         request: AttachRequest,
         claimed: Claimed,
         limits: QueueLimits,
-    ) -> Result<Attached, AttachError> {
-        let Claimed { admission, owner, adopts, stamp, older } = claimed;
+    ) -> Result<Opened, AttachError> {
+        let Claimed { admission, owner, adopts, stamp, older, reviewed } = claimed;
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
         }
@@ -211,12 +220,15 @@ impl Shard {
         };
         let result = self.node.inbox.attach(attach).await;
         drop(admission);
-        if result.is_ok() {
-            // Wills of earlier connections are published before the messages of this one. A will that can't be
-            // published now does not keep the client from connecting.
-            drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
-        }
-        result
+        let mut attached = result?;
+        // Wills of earlier connections are published before the messages of this one. A will that can't be published
+        // now does not keep the client from connecting.
+        drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
+        let has_withdrawn = match reviewed {
+            Some(client) => Box::pin(self.review_stored(&client, &id, &mut attached)).await,
+            None => false,
+        };
+        Ok(Opened { attached, has_withdrawn })
     }
 
     /// Checks whether a client may connect, and registers its client id for this connection on all nodes.
@@ -278,13 +290,14 @@ impl Shard {
         self.node.tenants.enter(&conn.identity.tenant, self.index);
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
         conn.attachment.young_until = Some(now + SETTLES);
-        Ok(Claimed { admission, owner, adopts, stamp, older })
+        let reviewed = conn.identity.principal.as_ref().filter(|client| client.answers().is_some()).cloned();
+        Ok(Claimed { admission, owner, adopts, stamp, older, reviewed })
     }
 
     /// Releases a stored session whose connection ended before it had the session.
-    fn give_back(&self, id: ClientKey, result: Result<Attached, AttachError>) {
+    fn give_back(&self, id: ClientKey, result: Result<Opened, AttachError>) {
         // The client got no CONNACK, so its will is not published.
-        if let Ok(Attached { version: Some(version), .. }) = result {
+        if let Some(version) = result.ok().and_then(|opened| opened.attached.version) {
             self.detach_unused(Detach { inbox: id, version, expiry_secs: None, will: WillFate::Discard });
         }
     }
@@ -295,29 +308,26 @@ impl Shard {
         conn: &mut Conn,
         id: ClientKey,
         ends_with_connection: bool,
-        result: Result<Attached, AttachError>,
+        result: Result<Opened, AttachError>,
     ) -> Vec<Event> {
         if !conn.is_open() {
             self.give_back(id, result);
             return Vec::new();
         }
-        let mut is_fenced = false;
+        let mut end = None;
         let event = match result {
-            Ok(mut attached) => {
+            Ok(Opened { mut attached, has_withdrawn }) => {
                 if let Some(version) = attached.version {
                     conn.attachment.inbox = Some(version);
                     conn.attachment.order = version.into();
                     conn.attachment.resent_below = attached.sent_upto;
                     conn.attachment.ended_subscriptions = attached.ended_subscriptions.try_into().unwrap_or(u32::MAX);
                     // Another connection may have taken over the session already, before this one could be notified.
-                    is_fenced = !self.node.inbox.owns(&id, version);
+                    end = (!self.node.inbox.owns(&id, version)).then(taken_over);
+                    end = end.or_else(|| has_withdrawn.then(|| conn.subscription_is_withdrawn()));
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
-                    if attached.subscriptions.iter().filter(|it| conn.keep_for_review(&it.0, it.1)).count() > 0 {
-                        // A device that connects only briefly would miss the periodic reviews.
-                        let (me, shard) = (conn.me, Rc::clone(self));
-                        self.spawn_for(me, async move { shard.review(me).await });
-                    }
+                    attached.subscriptions.iter().for_each(|(filter, options)| conn.keep_for_review(filter, *options));
                     self.resume_retained(conn, &mut attached);
                     for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
                         self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });
@@ -340,7 +350,7 @@ impl Shard {
             }
         };
         let mut events = vec![Event::Attached(event)];
-        events.extend(is_fenced.then(taken_over));
+        events.extend(end);
         events
     }
 }

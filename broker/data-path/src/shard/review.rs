@@ -1,23 +1,32 @@
 //! Asks the authorization service again about the subscriptions that it has allowed, and withdraws those that it now
-//! denies.
+//! denies: once a minute, and before a persistent session is resumed.
 
 use super::Shard;
-use super::ask::subscribing;
+use super::ask::ask_subscriptions;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
+use crate::delivery::routing::{Filters, pass_on};
 use crate::records::counters;
 use crate::records::refusals::Reason;
-use base_types::{SubscriptionFilter, SubscriptionOptions};
-use inbox_api::WillFate;
+use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, TopicName};
+use dist_worker::api::Route;
+use inbox_api::{Attached, Commit, Entry, InboxError, SessionVersion, WillFate};
+use mqtt_auth::{Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::slice;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tracing::debug;
 
 /// Pause between two reviews of a shard's connections. It equals the default lifetime of a cached response.
 const REVIEW_EVERY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(60) };
+
+/// Maximum number and approximate size of the queued messages that are checked at once.
+const PAGE: usize = 256;
+const PAGE_BYTES: usize = 256 * 1024;
 
 /// The subscriptions of a connection that a service decides about, by their text.
 #[derive(Default)]
@@ -32,14 +41,18 @@ impl Reviewed {
 }
 
 impl Conn {
-    /// Records a subscription for later reviews, if a service decides about this client. Returns whether one does.
-    pub(super) fn keep_for_review(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) -> bool {
-        let has_service = self.identity.principal.as_ref().is_some_and(|client| client.answers().is_some());
-        if has_service {
+    /// Records a subscription for later reviews, if a service decides about this client.
+    pub(super) fn keep_for_review(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
+        if self.identity.principal.as_ref().is_some_and(|client| client.answers().is_some()) {
             let entry = SubscribeEntry { filter: filter.detached(), options };
             self.rare().reviewed.0.insert(filter.to_text().into(), entry);
         }
-        has_service
+    }
+
+    /// Returns the event that disconnects a client which has lost a subscription. MQTT has no other way to tell it.
+    pub(super) fn subscription_is_withdrawn(&mut self) -> Event {
+        self.report.refusal = Some(Reason::SubscriptionWithdrawn);
+        Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard }
     }
 
     /// Forgets the subscriptions that were refused after the service had allowed them, such as by a quota.
@@ -64,30 +77,26 @@ impl Shard {
         }
     }
 
-    /// Removes the subscriptions that the service denies. Then disconnects the client, because MQTT has no other way to
-    /// tell it. A failure of the service withdraws nothing.
-    pub(super) async fn review(self: &Rc<Self>, me: SessionRef) {
+    /// Removes the subscriptions that the service denies, and then disconnects the client. A failure of the service
+    /// withdraws nothing.
+    async fn review(self: &Rc<Self>, me: SessionRef) {
         let found = self.find(me).and_then(|conn| {
             let conn = conn.borrow();
             let entries: Vec<_> = conn.rare.as_ref()?.reviewed.0.values().cloned().collect();
             Some((conn.identity.principal.clone()?, entries))
         });
         let Some((client, entries)) = found else { return };
-        let Some(answers) = client.answers() else { return };
         let mut has_withdrawn = false;
         for entry in entries {
-            for action in subscribing(&entry) {
-                if answers.denies(&client, &action).await {
-                    has_withdrawn |= self.withdraw(me, entry.filter).await;
-                    break;
-                }
+            if ask_subscriptions(&client, slice::from_ref(&entry)).await == [Ruling::Denied] {
+                has_withdrawn |= self.withdraw(me, entry.filter).await;
             }
             // Cached responses never make this task wait.
             tokio::task::coop::consume_budget().await;
         }
         if has_withdrawn && let Some(conn) = self.find(me) {
-            conn.borrow_mut().report.refusal = Some(Reason::SubscriptionWithdrawn);
-            self.dispatch_to(&conn, Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard });
+            let event = conn.borrow_mut().subscription_is_withdrawn();
+            self.dispatch_to(&conn, event);
         }
     }
 
@@ -100,9 +109,8 @@ impl Shard {
             if !conn.session.is_connected() || !conn.subscriptions.filters.contains(&*text) {
                 return false;
             }
-            self.node.metrics.node().denied.inc(counters::SUBSCRIBE);
             if let Some(client) = conn.identity.claimed() {
-                self.node.events.denied.add(&client, counters::SUBSCRIBE, 1, &text);
+                self.count_withdrawn(&client, &text);
             }
             self.change_subscription(&mut conn, filter, None, answer);
         }
@@ -110,27 +118,106 @@ impl Shard {
         drop(removed.await);
         true
     }
+
+    fn count_withdrawn(&self, client: &ClientKey, filter: &str) {
+        self.node.metrics.node().denied.inc(counters::SUBSCRIBE);
+        self.node.events.denied.add(client, counters::SUBSCRIBE, 1, filter);
+    }
+
+    /// Reviews a persistent session before CONNACK, because a device may leave again before the service responds.
+    /// Removes the denied subscriptions with their unsent messages, and returns whether there were any. The client must
+    /// be disconnected then, also if the store has failed: its next connection tries again.
+    pub(super) async fn review_stored(&self, client: &Principal, id: &ClientKey, session: &mut Attached) -> bool {
+        let Some(version) = session.version else { return false };
+        let entry =
+            |(filter, options): &(SubscriptionFilter, _)| SubscribeEntry { filter: filter.clone(), options: *options };
+        let entries: Vec<_> = session.subscriptions.iter().map(entry).collect();
+        let (mut denied, mut kept) = (Vec::new(), Vec::new());
+        for (ruling, entry) in ask_subscriptions(client, &entries).await.into_iter().zip(entries) {
+            if ruling == Ruling::Denied { &mut denied } else { &mut kept }.push(entry.filter);
+        }
+        if denied.is_empty() {
+            return false;
+        }
+        denied.iter().for_each(|filter| self.count_withdrawn(id, &filter.to_text()));
+        // This connection sends nothing, so it resumes no retained messages and no streams.
+        (session.subscriptions, session.retained_due) = Default::default();
+        let withdrawal = Withdrawal { shard: self, id, version, denied, kept };
+        if let Err(error) = withdrawal.perform(session.sent_upto.max(session.first_seq)).await {
+            debug!(client = %id.client, %error, "the denied subscriptions of this client could not be removed yet");
+        }
+        true
+    }
+}
+
+/// Removal of subscriptions from a persistent session that no client is reading.
+struct Withdrawal<'a> {
+    shard: &'a Shard,
+    id: &'a ClientKey,
+    version: SessionVersion,
+    denied: Vec<SubscriptionFilter>,
+    kept: Vec<SubscriptionFilter>,
+}
+
+impl Withdrawal<'_> {
+    /// Removes the subscriptions, and their messages from the number `unsent` on.
+    async fn perform(&self, unsent: u64) -> Result<(), InboxError> {
+        let Self { shard: Shard { node, .. }, id, version, denied, .. } = self;
+        let route = |filter: &SubscriptionFilter| {
+            Route::to_inbox((*id).clone(), (*version).into(), filter.clone(), SubscriptionOptions::default())
+        };
+        let removed = node.dist.remove(denied.iter().map(route).collect()).await;
+        removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+        self.drop_messages(unsent).await?;
+        // The subscriptions go last, so that the next review finds them if a step has failed.
+        node.inbox.unsubscribe(id, *version, denied.clone()).await.map(drop)
+    }
+
+    /// Removes the queued messages from the number `from` on that only denied subscriptions match. Another member gets
+    /// those of a shared subscription.
+    async fn drop_messages(&self, mut from: u64) -> Result<(), InboxError> {
+        let Self { shard, id, version, denied, kept } = self;
+        let (node, groups) = (&shard.node, Filters::new(denied.iter().cloned()));
+        loop {
+            let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
+            let Some(last) = entries.last() else { return Ok(()) };
+            from = last.seq + 1;
+            entries
+                .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
+            let done = entries.iter().map(|entry| entry.seq).collect();
+            node.inbox.commit(id, *version, Commit { done, ..Commit::default() }).await?;
+            let is_passed_on =
+                |it: &Entry| groups.as_ref().is_some_and(|of| pass_on(node, &id.tenant, of, &it.message));
+            shard.count_dropped(counters::NOT_AUTHORIZED, entries.iter().filter(|it| !is_passed_on(it)).count() as u64);
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+}
+
+fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
+    filters.iter().filter(|filter| filter.stream().is_none()).any(|filter| match filter {
+        SubscriptionFilter::Normal(filter) => filter.matches(topic),
+        SubscriptionFilter::Shared(shared) => shared.filter.matches(topic),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Cluster, clean, persistent, publish, until};
+    use crate::records::counters;
+    use crate::testing::{Cluster, Device, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_types::{QoS, TenantId};
-    use mqtt_auth::{
-        Access, AccessConfig, Action, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights,
-        UserName, Verdict,
-    };
+    use mqtt_auth::{Action, Ask, ProviderError, UserName, Verdict};
     use mqtt_codec::{Packet, ReasonCode, Version};
-    use retain_store::RetainConfig;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::time::Duration;
 
-    /// Service that allows everything, until it is told to deny the subscription `secret`.
+    /// Service that allows everything, until it is told to deny subscriptions to `secret`.
     #[derive(Default)]
     struct Policy {
         denies: AtomicBool,
+        is_slow: AtomicBool,
         fails: AtomicBool,
         failures: AtomicUsize,
     }
@@ -144,27 +231,65 @@ mod tests {
                 self.0.failures.fetch_add(1, Ordering::Relaxed);
                 return Err("no response".into());
             }
-            let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter == "secret");
+            if self.0.is_slow.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
             let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
             Ok(Verdict { allow, valid_for: Some(Duration::ZERO) })
         }
     }
 
-    struct Everybody(Arc<Answers>);
+    async fn start() -> (Cluster, Arc<Policy>) {
+        let policy = Arc::new(Policy::default());
+        (Cluster::start_asking(Service(Arc::clone(&policy))).await, policy)
+    }
 
-    #[async_trait]
-    impl Provider for Everybody {
-        async fn login(&self, _: &ConnectInfo) -> Answer {
-            let user = UserName::new("user").unwrap();
-            Answer::Accept(Grant { rights: Rights::Ask(Arc::clone(&self.0)), ..Grant::to(user) })
+    /// Leaves a persistent session behind that subscribes to these filters.
+    async fn subscribe_and_leave(cluster: &Cluster, id: &'static str, filters: &[&'static str]) {
+        let mut device = cluster.connect(0, persistent(Version::V5, id)).await;
+        device.subscribe_all(filters.iter().copied(), QoS::AtLeastOnce).await;
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+    }
+
+    async fn publish_all(cluster: &Cluster, topics: &[&'static str]) {
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        for topic in topics {
+            publisher.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
         }
     }
 
-    async fn start() -> (Cluster, Arc<Policy>) {
-        let policy = Arc::new(Policy::default());
-        let provider = Everybody(Arc::new(Answers::new(Service(Arc::clone(&policy)))));
-        let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(provider) as _]);
-        (Cluster::start_with(1, RetainConfig::default(), access).await, policy)
+    #[tokio::test]
+    async fn a_device_that_leaves_before_the_service_responds_loses_the_subscription_and_its_messages() {
+        let (cluster, policy) = start().await;
+        subscribe_and_leave(&cluster, "device", &["secret", "open"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        publish_all(&cluster, &["secret", "open"]).await;
+        policy.is_slow.store(true, Ordering::Relaxed);
+        let mut device = Device::begin(cluster.members[0].at, persistent(Version::V5, "device")).await;
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+        let node = &cluster.members[0].node;
+        assert_eq!((node.inbox.stats().subscriptions.all, node.dist.route_count()), (1, 1));
+        assert_eq!(node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 1);
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+    }
+
+    #[tokio::test]
+    async fn another_member_gets_the_queued_messages_of_a_withdrawn_shared_subscription() {
+        let (cluster, policy) = start().await;
+        subscribe_and_leave(&cluster, "device", &["$share/group/secret"]).await;
+        publish_all(&cluster, &["secret"]).await;
+        subscribe_and_leave(&cluster, "other", &["$share/group/secret"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        assert!(
+            matches!(device.answer().await, Some(Packet::Disconnect(end)) if end.reason_code == ReasonCode::NotAuthorized)
+        );
+        assert_eq!(device.next_message().await, None);
+        policy.denies.store(false, Ordering::Relaxed);
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "other")).await.payload().await, "secret");
     }
 
     #[tokio::test]
@@ -180,10 +305,7 @@ mod tests {
             let Some(Packet::Disconnect(end)) = device.answer().await else { panic!("no DISCONNECT") };
             assert_eq!(end.reason_code, ReasonCode::NotAuthorized);
 
-            let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
-            for topic in ["secret", "open"] {
-                publisher.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
-            }
+            publish_all(&cluster, &["secret", "open"]).await;
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
         }
     }
