@@ -15,6 +15,7 @@ mod receive;
 mod recount;
 #[cfg(test)]
 mod remote_test;
+mod retries;
 mod unconfirmed;
 
 use super::batch::{BatchMessage, BatchReader, BatchTarget, NodeBatch};
@@ -25,11 +26,12 @@ use arc_swap::ArcSwap;
 use base_rpc::{Lane, Mesh, Service};
 use base_task::critical;
 use base_types::wire::Reader;
-use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId};
+use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId, WallMs};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use receive::Receiver;
 use recount::Responder;
+use retries::Retries;
 use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -59,6 +61,7 @@ pub struct OtherNodes {
     /// for a shared subscription, because each of them is answered.
     arrived: Mutex<HashMap<NodeId, (Incarnation, u64)>>,
     latest: LatestConnections,
+    retries: Mutex<Retries>,
     node: OnceLock<Weak<Node>>,
 }
 
@@ -72,8 +75,9 @@ impl OtherNodes {
     /// Creates the object that exchanges messages with other nodes. It refuses their messages until
     /// [`OtherNodes::connect`] was called.
     pub(crate) fn new(mesh: Arc<dyn Mesh>, is_in_cluster: bool) -> Arc<Self> {
-        let (alive, known, arrived, latest) = Default::default();
-        let remote = Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, node: OnceLock::new() });
+        let (alive, known, arrived, latest, retries) = Default::default();
+        let remote =
+            Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, retries, node: OnceLock::new() });
         remote.mesh.serve(Service::LIVE, Arc::new(Receiver(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
         remote
@@ -82,7 +86,9 @@ impl OtherNodes {
     /// Begins to deliver messages of other nodes to the clients of `node`, which is this node.
     pub(crate) fn connect(&self, node: &Arc<Node>) {
         // Only the first call, at the start of the node, has an effect.
-        drop(self.node.set(Arc::downgrade(node)));
+        if self.node.set(Arc::downgrade(node)).is_ok() {
+            *self.retries.lock() = Retries::since(node.clock.wall());
+        }
     }
 
     /// Returns whether this node belongs to a cluster, even if no other node is alive.
@@ -101,7 +107,24 @@ impl OtherNodes {
             peer.clone()
         };
         let alive = nodes.map(|node| (node.node, peer(node))).collect();
-        self.alive.store(Arc::new(alive));
+        let before = self.alive.swap(Arc::new(alive));
+        if before.values().any(|peer| !self.is_alive(peer.node)) {
+            self.count_missed(Retries::failure);
+        }
+    }
+
+    /// Records that `receivers` connected clients and nodes don't get the retry of a QoS 2 message, which came `first`
+    /// at this time.
+    pub(crate) fn withhold_retry(&self, first: WallMs, receivers: u64) {
+        self.count_missed(|retries, now| retries.retry(first, receivers, now));
+    }
+
+    fn count_missed(&self, missed: impl FnOnce(&mut Retries, WallMs) -> u64) {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else { return };
+        let missed = missed(&mut self.retries.lock(), node.clock.wall());
+        if missed > 0 {
+            node.metrics.node().dropped.add(counters::NODE_AWAY, missed);
+        }
     }
 
     /// Returns whether a node is alive and has not been restarted.

@@ -80,7 +80,7 @@ impl Shard {
                         Commits::default()
                     }
                     Known::Repeated => {
-                        self.retain_repeated(*deferred).await.map(Commit::Retained).into_iter().collect()
+                        self.settle_repeated(*deferred).await.map(Commit::Retained).into_iter().collect()
                     }
                     _ => self.deliver_deferred(&conn, *deferred, &mut owner_checked).await,
                 };

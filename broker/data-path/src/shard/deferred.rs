@@ -14,7 +14,7 @@ use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT, FRESH_WAIT};
 use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::Target;
-use crate::delivery::publish::{Publication, Reach};
+use crate::delivery::publish::{Dispatched, Publication, Reach};
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, PacketId, QoS, TenantId, TopicName};
@@ -40,6 +40,8 @@ pub(super) struct Deferred {
     source: PublisherConnection,
     live: Vec<Target>,
     nodes: Vec<(NodeId, BatchTarget)>,
+    /// Number of connected clients and nodes that wait for the message. With an ordered path, they are not listed.
+    receivers: u64,
     /// Persistent sessions to which the message was routed before the delay. Empty unless the path is ordered.
     known: Arc<BTreeSet<ClientId>>,
     path: DeliveryPath,
@@ -50,11 +52,6 @@ pub(super) struct Deferred {
 pub(super) type StoredId = (ClientKey, SessionVersion, PacketId);
 
 impl Deferred {
-    /// Returns the number of connected clients and nodes that have not received the message yet.
-    pub(super) fn receivers(&self) -> u64 {
-        (self.live.len() + self.nodes.len()) as u64
-    }
-
     /// Returns how many connected clients and nodes never get the message, because it could not be stored.
     pub(super) fn missed_by(&self, known: Known) -> u64 {
         let may_come_again = match self.message.qos {
@@ -63,7 +60,7 @@ impl Deferred {
             // If the store has the message in spite of the error, it takes the next attempt for a repetition.
             QoS::ExactlyOnce => known != Known::Unknown,
         };
-        if may_come_again { 0 } else { self.receivers() }
+        if may_come_again { 0 } else { self.receivers }
     }
 
     /// Returns where the packet id of a message is stored that will be retained.
@@ -99,6 +96,7 @@ impl Shard {
         message: &Arc<Message>,
         path: DeliveryPath,
         permit: Permit,
+        dispatched: &Dispatched,
     ) -> Option<Box<Deferred>> {
         let owner = batch.owner.clone()?;
         batch.conn.borrow_mut().rare().publishing.deferred += 1;
@@ -111,6 +109,7 @@ impl Shard {
             source: batch.source,
             live: std::mem::take(&mut batch.receivers.live),
             nodes: std::mem::take(&mut batch.receivers.nodes),
+            receivers: dispatched.receivers.saturating_sub(batch.receivers.inboxes.len()) as u64,
             known: Arc::new(std::mem::take(&mut batch.receivers.known)),
             path,
             permit,
@@ -127,7 +126,7 @@ impl Shard {
         checked: &mut Option<Instant>,
     ) -> Commits {
         if self.has_moved(&deferred.owner, deferred.since, checked).await {
-            self.count_dropped(counters::UNAVAILABLE, deferred.receivers());
+            self.count_dropped(counters::UNAVAILABLE, deferred.receivers);
             let Deferred { tenant, message, source, path, .. } = deferred;
             let is_retained = message.retain && path.ordered;
             let retained = is_retained.then(|| self.node.retain.retain(&tenant, message, source.connection));
@@ -165,15 +164,19 @@ impl Shard {
         self.node.inbox.commit(&inbox, version, Commit { released_inbound: vec![id], ..Commit::default() }).await
     }
 
-    /// Stores a repeated message as the retained one of its topic, because the node that received the message first may
-    /// have crashed before it stored the message. Does not replace what was retained since the message came first.
-    pub(super) async fn retain_repeated(&self, deferred: Deferred) -> Option<RetainFuture> {
-        let Deferred { owner: (client, _), inbound, tenant, message, source, path, .. } = deferred;
-        let id = inbound.filter(|_| message.retain && path.ordered)?;
-        Some(match self.node.inbox.received_at(&client, id).await {
-            Ok(Some(received)) => self.node.retain.retain_repeated(&tenant, &message, received),
+    /// Handles a repeated message, whose first node may have crashed after it stored the packet id. Connected clients
+    /// may have the message, so it is only counted for them. Stores it as the retained one of its topic, but does not
+    /// replace what was retained since the message came first.
+    pub(super) async fn settle_repeated(&self, deferred: Deferred) -> Option<RetainFuture> {
+        let Deferred { owner: (client, _), inbound, tenant, message, source, path, receivers, .. } = deferred;
+        let is_retained = message.retain && path.ordered;
+        let id = inbound.filter(|_| is_retained || receivers > 0)?;
+        let first = self.node.inbox.received_at(&client, id).await.ok().flatten();
+        self.node.other_nodes.withhold_retry(first.unwrap_or_default(), receivers);
+        is_retained.then(|| match first {
+            Some(first) => self.node.retain.retain_repeated(&tenant, &message, first),
             // A node of release 0.1.0 has received the message first, and has not stored the time.
-            Ok(None) | Err(_) => self.node.retain.retain(&tenant, message, source.connection),
+            None => self.node.retain.retain(&tenant, message, source.connection),
         })
     }
 
@@ -202,5 +205,37 @@ impl Shard {
             *checked = Some(self.node.clock.now());
         }
         !self.node.inbox.owns(inbox, *version) && self.node.inbox.holder(inbox).is_some_and(|run| run != self.node.run)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::records::counters;
+    use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
+    use base_types::QoS;
+    use mqtt_codec::{Packet, Publish, Version};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_qos_2_message_whose_node_fails_before_the_delivery_is_counted() {
+        for retain in [false, true] {
+            let cluster = Cluster::start(2).await;
+            let (survivor, doomed) = (&cluster.members[0].node, &cluster.members[1]);
+            let mut subscriber = cluster.connect(0, clean(Version::V5, "subscriber")).await;
+            subscriber.subscribe("t", QoS::ExactlyOnce).await;
+            let message = Publish { retain, ..publish("t", "missed", QoS::ExactlyOnce, 1) };
+            let mut first = cluster.connect(1, persistent(Version::V5, "publisher")).await;
+            doomed.to_inboxes.doom("missed", Fate::Unheard);
+            first.send(Packet::Publish(message.clone())).await;
+            until("the packet id is stored", || doomed.to_inboxes.has_come()).await;
+
+            let mut second = cluster.connect(0, persistent(Version::V5, "publisher")).await;
+            assert!(matches!(second.publish(Publish { dup: true, ..message }).await, Some(Packet::PubRec(_))));
+            let dropped = || survivor.metrics.node().dropped.get(counters::NODE_AWAY);
+            assert_eq!(dropped(), 0, "a node that is alive delivers or counts the message itself");
+            survivor.other_nodes.set_alive(std::iter::empty());
+            assert_eq!(dropped(), 1);
+            second.publish(publish("t", "next", QoS::AtLeastOnce, 2)).await;
+            assert_eq!(subscriber.payload().await, "next");
+        }
     }
 }

@@ -280,7 +280,8 @@ impl Shard {
             batch.done.extend(op.map(|op| (op, PublishOutcome::Accepted { receivers })));
             return;
         }
-        let deferred = if is_deferred { Self::defer(batch, inbound, &message, path, permit) } else { None };
+        let deferred =
+            if is_deferred { Self::defer(batch, inbound, &message, path, permit, &dispatched) } else { None };
         self.node.open.enter(bytes);
         batch.committing_weight += weight;
         let traced = is_traced.then_some(message);
