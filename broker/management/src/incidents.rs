@@ -411,6 +411,7 @@ pub fn advice(cause: &str) -> &'static str {
         "client_identifier_not_valid" => "Give the client a valid client id that no other client uses.",
         "banned" => "Remove the ban if it is no longer needed.",
         "node_away" => "Check the network between the nodes.",
+        "route_lost" => "Recover all stores together, with `hermod recover` and without `--store`.",
         "unavailable" => "Start the nodes that don't answer: a majority of the copies of each store must work.",
         "server_unavailable" => {
             "Start the nodes that don't answer. If another service checks the logins, make sure that it answers."

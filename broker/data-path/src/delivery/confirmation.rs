@@ -31,6 +31,7 @@
 //! the sessions in all ranges that answer (`confirmation/repairs.rs`).
 
 mod repairs;
+pub(crate) mod unchecked;
 
 use self::repairs::{Lineages, Repairs};
 use crate::delivery::node::Node;

@@ -2,6 +2,7 @@
 
 use crate::delivery::conditions::Conditions;
 use crate::delivery::confirmation::Confirmation;
+use crate::delivery::confirmation::unchecked::Unchecked;
 use crate::delivery::connections::ClientConnections;
 use crate::delivery::live::{Directory, LiveTable, Registry, SessionRef};
 use crate::delivery::mailbox::{ShardCommand, ShardHandle};
@@ -81,6 +82,7 @@ pub struct Node {
     /// Checks with the Raft leaders that this node knows all committed subscription routes, before it routes messages
     /// that must not be lost.
     pub(crate) confirmation: Arc<Confirmation>,
+    pub(crate) unchecked: Unchecked,
     pub(crate) rights: StoredRights,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
@@ -156,6 +158,7 @@ impl Node {
             client_connections: ClientConnections::new(mesh),
             confirmation,
             sys: parking_lot::RwLock::default(),
+            unchecked: Unchecked::default(),
             rights: StoredRights::default(),
             streams: KnownStreams::default(),
             queues: Queues::default(),

@@ -170,6 +170,9 @@ impl Node {
             self.metrics.node().dropped.inc(counters::DISK_ALARM);
             receivers.inboxes.clear();
         }
+        if message.qos > QoS::AtMostOnce && self.unchecked.has_ranges() && !matches!(reach, Reach::Rest(_)) {
+            self.tally_unchecked(tenant, &message.topic);
+        }
         if message.retain && !message.payload.is_empty() && self.other_nodes.is_in_cluster() {
             retained = retained.map(|retained| self.then_queue_for_late(retained, &publication, receivers));
         }

@@ -23,6 +23,8 @@ pub(crate) const OFFLINE: &str = "offline_qos0";
 pub const UNAVAILABLE: &str = "unavailable";
 /// Dropped message: it did not reach the node with the receiving clients in time.
 pub(crate) const NODE_AWAY: &str = "node_away";
+/// Dropped message: a recovery had lost the route to a persistent session, whose range was unavailable.
+pub(crate) const ROUTE_LOST: &str = "route_lost";
 /// Dropped message: it matched more groups of shared subscriptions than `MaxGroupFanout` allows.
 pub(crate) const GROUP_FANOUT: &str = "group_fanout";
 /// Dropped message: it matched more persistent sessions than `MaxPersistentFanout` or `MaxPersistentFanoutBytes`

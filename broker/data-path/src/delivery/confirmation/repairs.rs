@@ -87,9 +87,10 @@ impl Repairs {
             } else {
                 warn!(
                     range,
-                    "range {range} of the persistent sessions does not answer, so this node can't check whether a recovery has lost subscription routes to its sessions. If so, these sessions miss messages until the range answers"
+                    "range {range} of the persistent sessions does not answer, so this node can't check whether a recovery has lost subscription routes to its sessions. If so, these sessions miss messages until the range answers, which then count as dropped (`route_lost`); recover the range soon"
                 );
                 self.silent.insert(range);
+                node.unchecked.begin(range);
                 base_task::critical("confirmation request").spawn_in(&mut self.answers, answer(node, range));
             }
         }
@@ -120,12 +121,13 @@ fn answer(node: &Node, range: u64) -> impl Future<Output = u64> + use<> {
 /// Repairs the routes, and returns whether this has worked.
 async fn is_repaired(node: &Node, range: Option<u64>) -> bool {
     let repaired = repair_routes(node, range).await;
-    if let Err(error) = &repaired {
-        warn!(
+    match &repaired {
+        Ok(_) => node.count_unchecked(range).await,
+        Err(error) => warn!(
             error,
             "after the recovery of a range, this node can't check yet whether it routes messages to all subscriptions. It \
              tries again, and accepts no QoS 1 and QoS 2 messages until then"
-        );
+        ),
     }
     repaired.is_ok()
 }
@@ -133,8 +135,40 @@ async fn is_repaired(node: &Node, range: Option<u64>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Cluster;
-    use base_types::WallMs;
+    use crate::records::counters;
+    use crate::testing::{Cluster, clean, persistent, publish};
+    use base_types::{QoS, WallMs};
+    use mqtt_codec::{Packet, Version};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn messages_that_sessions_miss_until_their_routes_return_are_counted() {
+        let cluster = Cluster::start_spread(1).await;
+        let node = &cluster.members[0].node;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe_all(["own/#", "own/+", "$share/group/shared"], QoS::AtLeastOnce).await;
+        let range = Division::Spread.range_of("device");
+        let group = &cluster.ranges[usize::try_from(range - Division::Spread.ranges().start()).unwrap()];
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        node.dist.sweep(&|_, _, _| false).await.unwrap();
+        group.lead(None);
+        let routes = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(WallMs(1_800_000_000_000), 0, 1);
+        let mut repairs = Repairs::default();
+        repairs.repair(node, Lineages { routes: Some(routes), sessions: Vec::new() }).await;
+        for topic in ["own/1", "own/1", "own/2", "shared", "unrelated"] {
+            assert!(matches!(
+                publisher.publish(publish(topic, "missed", QoS::AtLeastOnce, 1)).await,
+                Some(Packet::PubAck(_))
+            ));
+        }
+        group.lead(Some(0));
+        while let Some(range) = repairs.answered().await {
+            repairs.repair_range(node, range).await;
+        }
+        publisher.publish(publish("own/1", "queued", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(device.payload().await, "queued");
+        assert_eq!(node.metrics.node().dropped.get(counters::ROUTE_LOST), 4);
+        assert!(!node.unchecked.has_ranges());
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn after_a_recovery_of_the_routes_a_silent_range_of_the_sessions_stops_no_other_one() {

@@ -2,7 +2,8 @@
 //!
 //! That node stores the packet id first, and delivers the message to connected clients afterwards. If it fails in
 //! between, the publisher's retry is a duplicate for the next node, which must not deliver it. No node can tell on
-//! which side of the delivery the failure came. So a retry counts as lost if a node failed soon after the first attempt.
+//! which side of the delivery the failure came. So a retry counts as lost if a node failed soon after the first
+//! attempt.
 
 use base_types::WallMs;
 use std::collections::{BTreeMap, VecDeque};
