@@ -362,13 +362,16 @@ pub fn advice_for_absent(client: &str, tenant: Option<&str>) -> String {
     )
 }
 
+/// Returns whether the cause of a lost message is a full queue.
+pub(crate) fn is_full_queue(cause: &str) -> bool {
+    matches!(cause, "queue_full" | "queue_full_oldest" | "queue_full_newest" | "queue_full_rejected")
+}
+
 /// Returns advice for an event about lost messages.
 #[must_use]
 pub fn advice_for_loss(event: &Event) -> String {
     match event.is_offline {
-        _ if client_of(event).starts_with(base_types::ClientId::BRIDGE)
-            && cause_of(event).starts_with("queue_full") =>
-        {
+        _ if client_of(event).starts_with(base_types::ClientId::BRIDGE) && is_full_queue(cause_of(event)) => {
             FOR_BRIDGE.to_owned()
         }
         true => advice_for_absent(client_of(event), event.tenant.as_deref()),
@@ -393,7 +396,7 @@ pub fn advice_for_queue(queue: &WaitingQueue) -> String {
 /// Returns advice for the cause of a lost message, a refused login or an ended connection.
 pub fn advice(cause: &str) -> &'static str {
     match cause {
-        "queue_full_oldest" | "queue_full_newest" | "queue_full_rejected" | "queue_full" => {
+        _ if is_full_queue(cause) => {
             "Let the client receive faster, with a higher Receive Maximum, or share its work among the workers of a \
             stream (`hermod stream --help`). A longer queue helps only with short peaks."
         }

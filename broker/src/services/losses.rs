@@ -3,6 +3,7 @@
 
 use base_types::{ClientKey, TenantId};
 use hermod_data_path::delivery::node::Node;
+use hermod_data_path::records::counters::{QUEUE_FULL_NEWEST, QUEUE_FULL_OLDEST, QUEUE_FULL_REJECTED};
 use hermod_data_path::records::events::{Counted, EventClient};
 use hermod_data_path::records::queues::WATCHED;
 use management::model::EventKind;
@@ -118,7 +119,7 @@ pub(super) async fn watch_queues(node: Arc<Node>, stop: CancellationToken) {
 
 /// Returns whether a client loses messages because its queue is full while no node has a connection to it.
 fn is_absent(node: &Node, client: &ClientKey, cause: &str) -> bool {
-    cause.starts_with("queue_full_")
+    [QUEUE_FULL_OLDEST, QUEUE_FULL_NEWEST, QUEUE_FULL_REJECTED].contains(&cause)
         && node.inbox.view(client, 0, 0).is_ok_and(|view| view.is_some_and(|view| view.summary.attached.is_none()))
 }
 

@@ -98,9 +98,7 @@ fn cause(name: String, count: u64, lost: &Combined) -> Cause {
 
 fn in_words(cause: &str) -> &'static str {
     match cause {
-        "queue_full_oldest" | "queue_full_newest" | "queue_full_rejected" | "queue_full" => {
-            "The session queue was full"
-        }
+        _ if incidents::is_full_queue(cause) => "The session queue was full",
         "offline_qos0" => "The client was not connected",
         "slow_receiver" => "The client reads too slowly",
         "expired" => "The message expired before delivery",
