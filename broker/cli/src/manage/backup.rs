@@ -162,27 +162,15 @@ fn tenant(name: &str) -> Result<TenantId, String> {
 
 /// Describes the content of a backup: `2 sessions with 5 waiting messages, 3 retained messages and 1 user`.
 fn content(totals: &Totals) -> String {
-    let Totals {
-        sessions,
-        messages,
-        retained,
-        users,
-        bans,
-        tokens,
-        streams,
-        stream_messages,
-        bridges,
-        acls,
-        balancers,
-    } = *totals;
+    let Totals { sessions, messages, streams, stream_messages, .. } = *totals;
     let others = [
-        (retained, "retained message"),
-        (users, "user"),
-        (bans, "ban"),
-        (tokens, "token"),
-        (bridges, "bridge"),
-        (acls, "cluster ACL"),
-        (balancers, "changed balancer"),
+        (totals.retained, "retained message"),
+        (totals.users, "user"),
+        (totals.bans, "ban"),
+        (totals.tokens, "token"),
+        (totals.bridges, "bridge"),
+        (totals.acls, "cluster ACL"),
+        (totals.balancers, "changed balancer"),
     ];
     let others = others.into_iter().filter(|(number, _)| *number > 0).map(|(number, one)| count(number, one));
     let mut parts: Vec<String> = others.collect();

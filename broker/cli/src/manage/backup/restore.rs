@@ -116,7 +116,7 @@ impl RestoreArgs {
         output::line(if self.is_whole() {
             format!("restored {}", content(&all))
         } else {
-            outcome(&sent, added.as_ref())
+            outcome(&sent, added.as_ref())?
         })?;
         if !self.is_whole() {
             let revived = added
@@ -216,53 +216,25 @@ impl RestoreArgs {
 }
 
 /// Describes the effect of a partial restore, which has sent the `selected` records.
-fn outcome(selected: &Totals, added: Option<&Restored>) -> String {
-    let Some(&Restored {
-        sessions,
-        messages,
-        retained,
-        users,
-        bans,
-        tokens,
-        settings,
-        streams,
-        stream_messages,
-        bridges,
-        acls,
-        balancers,
-        ..
-    }) = added
-    else {
-        return format!("restored whatever was missing of {}", content(selected));
-    };
-    let totals = Totals {
-        sessions,
-        messages,
-        retained,
-        users,
-        bans,
-        tokens,
-        streams,
-        stream_messages,
-        bridges,
-        acls,
-        balancers,
-    };
+fn outcome(selected: &Totals, added: Option<&Restored>) -> Result<String, CliError> {
+    let Some(added) = added else { return Ok(format!("restored whatever was missing of {}", content(selected))) };
+    // The API reports the counts under the names that they have in a backup file.
+    let totals: Totals = read(serde_json::to_value(added)?)?;
     let (data, settings) = (
         (totals != Totals::default()).then(|| content(&totals)),
-        (settings > 0).then(|| count(settings, "tenant setting")),
+        (added.settings > 0).then(|| count(added.settings, "tenant setting")),
     );
     let done = match data.into_iter().chain(settings).collect::<Vec<_>>() {
         parts if parts.is_empty() => "nothing was changed".to_owned(),
         parts => format!("restored {}", parts.join(", and ")),
     };
-    if *selected == Totals::default() && added == Some(&Restored::default()) {
+    Ok(if *selected == Totals::default() && *added == Restored::default() {
         format!("{done}: the backup has no such data")
     } else if totals == *selected {
         done
     } else {
         format!("{done}; the backup has {}, but existing data is never replaced", content(selected))
-    }
+    })
 }
 
 /// Names the users and tokens that a partial restore has added, because an operator may have removed them on purpose.
@@ -303,6 +275,17 @@ fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<Option<Restored>, Cli
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_api_reports_each_count_of_a_backup_under_the_same_name() {
+        let names = serde_json::to_value(Restored::default()).unwrap();
+        let counts = names.as_object().unwrap().iter().filter(|(_, value)| value.is_u64());
+        let ones: Value = counts.map(|(name, _)| (name.clone(), 1)).collect();
+        let text = outcome(&Totals::default(), Some(&read(ones).unwrap())).unwrap();
+        let expected = "restored 1 session with 1 waiting message, 1 stream with 1 message, 1 retained message, 1 user, \
+                        1 ban, 1 token, 1 bridge, 1 cluster ACL and 1 changed balancer, and 1 tenant setting;";
+        assert!(text.starts_with(expected), "{text}");
+    }
 
     #[test]
     fn a_limited_number_of_users_and_tokens_is_named() {
