@@ -4,7 +4,7 @@
 use super::control::Control;
 use super::status::{Status, is_available};
 use base_kv_api::balance::{Landscape, Liveness, RegionState};
-use base_kv_balance::{BalancerKind, RangeHealth, ReplicaCnt, other_settings};
+use base_kv_balance::{BalancerKind, Diagnosis, RangeHealth, ReplicaCnt, other_settings};
 use base_types::NodeId;
 use management::Condition;
 use management::model::Alarm;
@@ -65,15 +65,8 @@ impl Status {
             let is_down = member.is_none_or(|member| !member.state.is_live());
             !has_answered || is_down && name.is_some() && self.configured_name(*node) == name
         };
-        let mut voters: BTreeSet<NodeId> = BTreeSet::new();
-        for diagnosis in self.controls.iter().map(|control| control.diagnosis()) {
-            let votes = |range: &RangeHealth| {
-                range.voters.values().any(|home| *home == members.me) && !diagnosis.is_changing(range.range)
-            };
-            voters.extend(diagnosis.ranges.iter().filter(|range| !votes(range)).flat_map(|it| it.voters.values()));
-        }
-        voters.remove(&members.me);
-        voters.into_iter().filter(is_predecessor).collect()
+        let diagnoses = self.controls.iter().map(|control| control.diagnosis());
+        diagnoses.flat_map(|diagnosis| voters_without(members.me, &diagnosis)).filter(is_predecessor).collect()
     }
 
     /// Returns whether this node should stop waiting for a predecessor.
@@ -98,6 +91,14 @@ impl Status {
     }
 }
 
+/// Returns the other voters of the ranges in which the node `me` has no committed vote.
+fn voters_without(me: NodeId, diagnosis: &Diagnosis) -> BTreeSet<NodeId> {
+    let votes =
+        |range: &RangeHealth| range.voters.values().any(|home| *home == me) && !diagnosis.is_changing(range.range);
+    let ranges = diagnosis.ranges.iter().filter(|range| !votes(range));
+    ranges.flat_map(|range| range.voters.values().copied()).filter(|node| *node != me).collect()
+}
+
 /// Returns whether `ReplicaCntBalancer` runs in a store, and no operator has set one of these options.
 fn uses_defaults(control: &Control, options: &[&str]) -> bool {
     let Ok(balancer) = control.policies().find(ReplicaCnt::NAME) else { return false };
@@ -106,4 +107,32 @@ fn uses_defaults(control: &Control, options: &[&str]) -> bool {
         balancer.options.contains_key(*option) || elsewhere.iter().any(|other| other.option.ends_with(option))
     };
     balancer.is_enabled && !options.iter().any(is_set)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_kv_api::{RangeId, ReplicaId};
+    use base_kv_balance::{Problem, ProblemKind};
+    use std::collections::BTreeMap;
+
+    /// After a recovery, the survivor is a voter of a range whose voters are changing.
+    #[test]
+    fn a_survivor_does_not_advise_evicting_itself() {
+        let (range, me, other) = (RangeId { id: 0, lineage: 1, epoch: 1 }, NodeId(1), NodeId(2));
+        let health = RangeHealth {
+            range,
+            leader: None,
+            voters: [me, other].map(|node| (ReplicaId { store: node.0, counter: 1 }, node)).into(),
+            wanted_voters: 3,
+            learners: BTreeMap::new(),
+            in_sync: 1,
+            lag: BTreeMap::new(),
+            tolerates: 0,
+        };
+        let mut diagnosis = Diagnosis { ranges: vec![health], problems: Vec::new(), tolerates: 0 };
+        assert_eq!(voters_without(me, &diagnosis), [].into());
+        diagnosis.problems.push(Problem { kind: ProblemKind::Changing, range: Some(range) });
+        assert_eq!(voters_without(me, &diagnosis), [other].into());
+    }
 }
