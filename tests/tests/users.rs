@@ -258,7 +258,9 @@ fn users_are_listed_in_pages() -> io::Result<()> {
     let get = |path: &str| node.ask(&format!("GET {path}"), &[], "");
     assert_eq!(get("/api/v1/users?limit=2")?.1, r#"["dev-0000","dev-0001"]"#);
     assert_eq!(get("/api/v1/users?limit=2&after=dev-0200")?.1, r#"["dev-0201"]"#);
-    assert_eq!(get("/api/v1/users?limit=0")?.0, 400);
+    for (query, status) in [("limit=0", 400), ("limt=2", 400), ("limit=2&tenant=acme", 200)] {
+        assert_eq!(get(&format!("/api/v1/users?{query}"))?.0, status, "{query}");
+    }
     assert_eq!(get("/api/v1/users")?.1.matches("dev-").count(), 202);
     assert_eq!(run(&node, &["user", "list"], &[])?.lines().count(), 202);
     let first = get("/ui/users")?.1;

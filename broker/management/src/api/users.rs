@@ -41,6 +41,7 @@ struct OneUser {
 
 /// Part of the sorted list of users.
 #[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Page {
     /// Name after which the list begins: the last one of the previous page.
     after: Option<String>,
