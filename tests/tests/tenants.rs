@@ -281,6 +281,11 @@ fn the_rates_of_a_tenant_are_limited_for_all_its_clients_together() -> io::Resul
     let publish = Publish { dup: false, qos: 0, retain: true, packet_id: 0, topic: b"held", payload: b"x" };
     wire::publish(&mut held, Level::V5, &publish);
     clients[0].send(&held)?;
+    // A ping passes the message that waits.
+    for _ in 0..2 {
+        clients[0].send(&ping)?;
+        clients[0].wait("PINGRESP", |packet| (*packet == Incoming::PingResp).then_some(()))?;
+    }
     assert!(node.run(&["tenant", "set", "slow", "TotalInboundBytesPerSecond=0"])?.0);
     assert_eq!(clients[0].drain()?, []);
     wait_until("the held message is published", LIMIT, || Ok(retained(node.mqtt(), "slow")? == ["held x"]))?;

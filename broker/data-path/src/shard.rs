@@ -59,6 +59,7 @@ mod node_batches;
 mod order_test;
 mod outbox;
 mod outcome;
+mod pings;
 mod publish;
 mod quotas;
 mod read;

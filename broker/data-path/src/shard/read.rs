@@ -31,7 +31,7 @@ const COPIED_MAX: usize = 16 * 1024;
 pub(super) struct Input {
     decoder: Decoder,
     /// Bytes of an incomplete packet, or of packets that must wait.
-    bytes: BytesMut,
+    pub(super) bytes: BytesMut,
     /// Deadline for the next bytes of the incomplete packet that `bytes` begins with.
     pub(super) packet_due: Option<Instant>,
     /// Time of the timer for `packet_due`. There is one timer at a time, however many packets arrive in pieces.
@@ -140,6 +140,11 @@ impl Conn {
 
     fn over_quota_until(&self, now: Instant) -> Option<Instant> {
         self.rare.as_ref()?.over_quota_until.filter(|until| now < *until)
+    }
+
+    /// Returns whether a received packet waits for the bandwidth quota of the tenant, and for nothing else.
+    pub(super) fn is_held_by_quota(&self, now: Instant) -> bool {
+        self.over_quota_until(now).is_some() && is_metered(self.input.bytes.first()) && !self.input.is_paused
     }
 
     /// Returns whether reading from the client is paused.
@@ -325,7 +330,7 @@ impl Shard {
         has_metered || is_metered(bytes.first())
     }
 
-    fn count_received(&self, conn: &Conn, packet: &Packet) {
+    pub(super) fn count_received(&self, conn: &Conn, packet: &Packet) {
         self.metrics.packets_received[counters::kind(packet)].inc();
         if let Packet::Publish(publish) = packet {
             self.metrics.messages_received[publish.qos].inc();

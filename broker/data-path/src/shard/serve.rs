@@ -80,6 +80,9 @@ impl Shard {
                 }
             }
             if !self.may_read(&mut conn_ref, at.now) {
+                if conn_ref.is_held_by_quota(at.now) && self.answer_pings_ahead(&mut conn_ref, cx, at) {
+                    self.mark_dirty(conn, &mut conn_ref);
+                }
                 return Poll::Pending;
             }
             let size = self.batch_size(&conn_ref.turn, is_called, at.now);
