@@ -127,6 +127,7 @@ impl Checker {
         }
         if self.rollback.is_none() {
             self.streams.judge_anomalies(&mut self.findings);
+            self.retained.judge_suspects(&mut self.findings);
         }
     }
 
@@ -235,6 +236,7 @@ impl Checker {
     #[must_use]
     pub fn finish(mut self) -> Findings {
         self.streams.judge_anomalies(&mut self.findings);
+        self.retained.judge_suspects(&mut self.findings);
         self.streams.judge(&mut self.findings);
         self.wills.judge(&mut self.findings);
         self.findings.unknown = self.findings.published - self.findings.acknowledged;

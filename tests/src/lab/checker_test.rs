@@ -391,6 +391,14 @@ fn a_value_that_was_on_its_way_when_a_subscription_began_is_heard_live() {
 }
 
 #[test]
+fn a_reader_that_is_back_before_a_rollback_announces_its_loss_is_judged_afterwards() {
+    let before = [set(7, 1, false), set(7, 2, false)].concat();
+    let during = |period| [before.clone(), rollback(period, lookup(Some(1)))].concat();
+    assert_eq!(judge(during(2..SECOND)).violations(), 0);
+    assert_only("stale retained", during(LATER));
+}
+
+#[test]
 fn what_is_cleared_stays_cleared() {
     let events = || set(7, 1, false).into_iter().chain(set(7, 2, true));
     assert_eq!(judge(events().chain(lookup(None))).violations(), 0);

@@ -9,6 +9,17 @@ use std::ops::Range;
 pub(super) struct Retained {
     slots: HashMap<usize, Slot>,
     lookups: HashMap<usize, Lookup>,
+    /// Old versions that are not judged yet. Those during a rollback wait until it has announced its loss.
+    suspects: Vec<Suspect>,
+}
+
+/// Version that a reader got although a newer one was acknowledged.
+#[derive(Debug)]
+struct Suspect {
+    reader: usize,
+    slot: usize,
+    version: u64,
+    acknowledged: u64,
 }
 
 #[derive(Debug, Default)]
@@ -82,20 +93,31 @@ impl Retained {
             findings
                 .example("phantom", || format!("retained message {slot} has version {version}, which no client set"));
         }
-        let Some(floor) = lookup.floors.get(&slot).filter(|floor| version < floor.version) else { return };
-        let name = if floor.clear {
-            findings.resurrected += 1;
-            "resurrected"
-        } else {
-            findings.stale += 1;
-            "stale retained"
-        };
-        findings.example(name, || {
-            format!(
-                "reader {reader}: got version {version} of retained message {slot}, older than the acknowledged \
-                 {floor:?}"
-            )
-        });
+        if let Some(floor) = lookup.floors.get(&slot).filter(|floor| version < floor.version) {
+            self.suspects.push(Suspect { reader, slot, version, acknowledged: floor.version });
+        }
+    }
+
+    /// Counts the old versions that readers got, unless a rollback may have lost all newer ones.
+    pub(super) fn judge_suspects(&mut self, findings: &mut Findings) {
+        for Suspect { reader, slot, version, acknowledged } in self.suspects.drain(..) {
+            let kept = self.slots.get(&slot).into_iter().flat_map(|state| &state.acked).map(|(_, setting)| setting);
+            let newer = kept.filter(|setting| (version + 1..=acknowledged).contains(&setting.version));
+            let Some(floor) = newer.max_by_key(|setting| setting.version) else { continue };
+            let name = if floor.clear {
+                findings.resurrected += 1;
+                "resurrected"
+            } else {
+                findings.stale += 1;
+                "stale retained"
+            };
+            findings.example(name, || {
+                format!(
+                    "reader {reader}: got version {version} of retained message {slot}, older than the acknowledged \
+                     {floor:?}"
+                )
+            });
+        }
     }
 
     /// Returns the retained messages that a reader is still owed.
