@@ -26,6 +26,7 @@ mod nearest;
 mod path;
 mod print;
 mod providers;
+mod public;
 mod reload;
 mod rename;
 mod secret;

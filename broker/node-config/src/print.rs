@@ -45,16 +45,6 @@ impl Loaded {
     pub fn print(&self) -> String {
         self.config.print(&self.sources)
     }
-
-    /// Returns all settings with their current values, in the order in which [`Loaded::print`] prints them.
-    #[must_use]
-    pub fn in_force(&self) -> Vec<InForce> {
-        let mut config = self.config.clone();
-        let settings = config.entries().into_iter().filter(|entry| entry.leaf.is_some());
-        settings
-            .map(|entry| InForce { value: entry.value(), source: self.sources.of(&entry.path), key: entry.path })
-            .collect()
-    }
 }
 
 /// A setting with its current value and the source of the value.
@@ -69,7 +59,7 @@ pub struct InForce {
 }
 
 /// Formats a value on one line, including the contents of mappings.
-fn whole(value: &Value) -> String {
+pub(crate) fn whole(value: &Value) -> String {
     match value {
         Value::Mapping(map) => {
             let entries = map.iter().map(|(key, value)| format!("{}: {}", flow(key), whole(value)));
