@@ -189,6 +189,7 @@ pub(crate) fn in_words(cause: &'static str) -> &'static str {
         "not_authorized" => "the users or access rules have changed, and no longer allow the client to connect",
         "server_shutting_down" => "the node stopped",
         "use_another_server" => "the node sent the client to another node, for a drain, a rebalance or a stop",
+        "server_unavailable" => "the node could not serve the client, for example because a store has no quorum",
         NOT_READING => "the client read nothing for a minute, although data waited for it",
         INTERNAL_ERROR => "the node had an internal error while it served the client; see the log of the node",
         PACKET_TIMEOUT => "the rest of a packet from the client did not arrive in time",

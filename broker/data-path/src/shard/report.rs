@@ -137,6 +137,8 @@ impl Shard {
             (None, "") => counters::in_words(cause),
             (None, fault) => fault,
         };
+        // A cause without an explanation is the name of a reason code.
+        let reason = if reason == cause { cause.replace('_', " ") } else { reason.to_owned() };
         let text = format!("{end}: {reason}");
         let who = conn.who();
         // The administrator of a tenant sees the wrong passwords of its users.
