@@ -46,7 +46,7 @@ use bytes::Bytes;
 use figures::Reported;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::routes::RouteSearch;
-use management::model::{BackupOptions, Changed, Restored};
+use management::model::{BackupOptions, Changed, Listener, Restored};
 use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
 use metadata_store::Version;
@@ -77,11 +77,10 @@ pub(crate) struct Nodes {
     mqtt: Vec<String>,
     ready: Arc<Ready>,
     logs: LogHandle,
-    config: Vec<InForce>,
+    config: Mutex<Vec<InForce>>,
     users_file: Option<PathBuf>,
     rules_file: Option<PathBuf>,
-    /// Names of the enabled listeners.
-    listeners: Vec<String>,
+    listeners: Vec<Listener>,
     /// Current alarms. The key is the part of the node that has the problem, such as `disk`.
     alarms: Mutex<BTreeMap<String, Reported>>,
     /// Time at which this node first saw each alarm of another node, in milliseconds since 1970, with the same key.
@@ -143,7 +142,6 @@ impl Nodes {
             name: &me.name,
         };
         let services = Services::start(parts, own_tokens, stop);
-        let listeners = loaded.config.mqtt_service.server.listeners().filter(|listener| listener.enable);
         let nodes = Arc::new(Self {
             node: Arc::clone(node),
             host: Arc::clone(host),
@@ -153,10 +151,10 @@ impl Nodes {
             mqtt,
             ready,
             logs,
-            config: loaded.in_force(),
+            config: Mutex::new(loaded.in_force()),
             users_file: loaded.config.auth.users_file.clone(),
             rules_file: loaded.config.auth.acl_file.clone(),
-            listeners: listeners.map(|listener| listener.name().to_owned()).collect(),
+            listeners: figures::listeners(&loaded.config),
             alarms: Mutex::default(),
             alarms_of_others: Mutex::default(),
             services,
@@ -176,6 +174,7 @@ impl Nodes {
     /// Applies a configuration that was reloaded.
     pub(crate) fn reconfigure(&self, loaded: &Loaded) {
         self.services.tenants.reconfigure(&loaded.config);
+        *self.config.lock() = loaded.in_force();
     }
 
     /// Returns the tokens that operators have created for the HTTP interface.
@@ -240,6 +239,7 @@ impl Nodes {
             StoredTime => node.clock.wall().0,
             Alarms => self.alarms(),
             Configuration => self.configuration(),
+            Setup => self.setup(),
             Log => self.logs.recent(),
             LogLevel { filter } => self.log_level(filter.as_deref()).map_err(refused)?,
 
@@ -311,6 +311,7 @@ impl Nodes {
             Users { after, search, limit } => self.user_names(tenant, after, search, limit).await?,
             UserCount => self.count_users(tenant).await?,
             User { name } => self.user(tenant, &name)?,
+            SomeUsers { names } => self.some_users(tenant, names)?,
             AddUser(user) => self.add_user(editor, tenant, user).await?,
             ChangeUser(user) => self.change_user(editor, tenant, user).await?,
             ImportUsers(users) => self.import_users(editor, tenant, users).await?,

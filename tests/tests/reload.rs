@@ -31,6 +31,8 @@ fn sighup_applies_some_keys_names_the_others_and_survives_a_broken_file() -> io:
     )?;
     assert_eq!(granted(&node)?, 1);
     wait_until("the log level applies", LIMIT, || Ok(node.get("/api/v1/log-level")?.1.contains("hermod=debug")))?;
+    let shown = node.get("/api/v1/configuration")?.1;
+    assert!(shown.contains(r#"MaximumQoS","value":"1""#) && shown.contains(r#"log.format","value":"text""#), "{shown}");
 
     reload(&mut node, "tenantSettings: {MaximumQoS: 2, MaxBans: many}", "it has errors in tenantSettings.MaxBans")?;
     assert_eq!(granted(&node)?, 1);

@@ -390,6 +390,9 @@ questions! {
     } -> DeletedTenant;
     /// Requests the configuration of the node.
     Configuration -> Vec<ConfigValue>;
+    /// Requests the listeners and the configuration of the node. Nodes of release 0.3.0, which hide fewer secrets in
+    /// their [`Configuration`], refuse it.
+    Setup -> NodeSetup;
     /// Requests the sorted names of the users of the cluster and in the node's users file; `None` if the node checks no
     /// user names.
     Users {
@@ -407,6 +410,11 @@ questions! {
         /// Name of the user.
         name: String,
     } -> model::User;
+    /// Requests the users with these names that exist.
+    SomeUsers {
+        /// Names of the users.
+        names: Vec<String>,
+    } -> Vec<model::User>;
     /// Adds a user to the cluster.
     AddUser(UserEdit) -> ();
     /// Changes the password or the access rules of a user of the cluster.

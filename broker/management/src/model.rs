@@ -39,7 +39,7 @@ pub use health::{Balancer, Balancers, Copy, Decision, Health, Member, Range};
 pub use history::{HistoryPage, HistorySearch, JournalEnd, JournalPart, OfGoneNodes, Span};
 pub use import::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 pub use message::{Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, TopicLevel};
-pub use node::{ClientsToMove, ConfigValue, Moment, NodeFigures, NodeList};
+pub use node::{ClientsToMove, ConfigValue, Listener, Moment, NodeFigures, NodeList, NodeSetup};
 pub use recovery::{
     AcknowledgedLoss, Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive,
     ImportedMetadata, ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,

@@ -195,6 +195,7 @@ impl Question {
                     | Self::Users { .. }
                     | Self::UserCount
                     | Self::User { .. }
+                    | Self::SomeUsers { .. }
                     | Self::AddUser(_)
                     | Self::ChangeUser(_)
                     | Self::ImportUsers(_)

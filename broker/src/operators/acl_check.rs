@@ -33,9 +33,9 @@ impl Nodes {
     pub(super) fn check_acl(&self, query: &AclQuery) -> Result<AclDecision, AskError> {
         let (client, attempt) = (principal(query)?, attempt(query)?);
         let access = match &query.listener {
-            Some(name) if self.listeners.contains(name) => self.node.access.at(name),
+            Some(name) if self.listeners.iter().any(|listener| listener.name == *name) => self.node.access.at(name),
             Some(name) => {
-                let known = self.listeners.join(", ");
+                let known = self.listeners.iter().map(|listener| listener.name.as_str()).collect::<Vec<_>>().join(", ");
                 return Err(AskError::absent(format!("this node has no listener {name:?}; it has {known}")));
             }
             None => &*self.node.access,

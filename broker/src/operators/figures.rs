@@ -2,8 +2,10 @@
 
 use super::Nodes;
 use super::readiness::Ready;
-use management::model::{Alarm, ConfigValue, EventKind, NodeFigures};
+use management::model::{Alarm, ConfigValue, EventKind, Listener, NodeFigures, NodeSetup};
 use management::{Condition, Scope};
+use mqtt_transport::ClientAuth;
+use node_config::{ListenerKind, NodeConfig, ProxyProtocolMode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -63,6 +65,7 @@ impl Nodes {
             uptime_seconds: node.metrics.uptime().as_secs(),
             clients: node.metrics.clients(),
             to_move: self.services.rebalance.to_move(),
+            cpu_percent: self.services.history.cpu_percent(),
             memory_bytes: telemetry::resident_memory().unwrap_or(0),
             disk_used_percent: node.disk.used_percent(),
             sleeping_sessions: of_leader(sessions.leads, sessions.inboxes.saturating_sub(sessions.attached)),
@@ -134,10 +137,15 @@ impl Nodes {
     pub(super) fn configuration(&self) -> Vec<ConfigValue> {
         let value = |it: &node_config::InForce| ConfigValue {
             key: it.key.clone(),
-            value: if it.key == "events.webhook" { without_path(&it.value) } else { it.value.clone() },
+            value: it.value.clone(),
             origin: it.source.to_string(),
         };
-        self.config.iter().map(value).collect()
+        self.config.lock().iter().map(value).collect()
+    }
+
+    pub(super) fn setup(&self) -> NodeSetup {
+        let cores = std::thread::available_parallelism().map(usize::from).ok();
+        NodeSetup { cores, listeners: self.listeners.clone(), configuration: self.configuration() }
     }
 
     /// Changes the log filter of this node, unless `filter` is `None`. Returns the filter in force.
@@ -149,17 +157,36 @@ impl Nodes {
     }
 }
 
+/// Describes the enabled listeners.
+pub(super) fn listeners(config: &NodeConfig) -> Vec<Listener> {
+    let describe = |listener: &node_config::Listener| {
+        let (scheme, path) = match listener.kind {
+            ListenerKind::Tcp => ("mqtt", ""),
+            ListenerKind::Tls => ("mqtts", ""),
+            ListenerKind::Ws => ("ws", listener.ws_path.as_str()),
+            ListenerKind::Wss => ("wss", listener.ws_path.as_str()),
+        };
+        Listener {
+            name: listener.name().to_owned(),
+            urls: listener
+                .hosts
+                .with_port(listener.port)
+                .map(|address| format!("{scheme}://{address}{path}"))
+                .collect(),
+            is_tls: listener.kind.is_tls(),
+            requires_certificate: listener.kind.is_tls() && listener.ssl.client_auth == ClientAuth::Require,
+            accepts_proxy_protocol: listener.proxy_protocol.mode != ProxyProtocolMode::Off,
+            has_own_access: listener.has_own_access(),
+            max_connections: Some(listener.max_connections).filter(|max| *max > 0),
+        }
+    };
+    config.mqtt_service.server.listeners().filter(|listener| listener.enable).map(describe).collect()
+}
+
 /// Adds the name of a node to the subject of its alarm.
 pub(super) fn on_node(alarm: Alarm, node: &str) -> Alarm {
     let what = format!("{} on {node}", alarm.what);
     alarm.of(what)
-}
-
-/// Returns a URL without its path and query, which may contain a key.
-fn without_path(url: &str) -> String {
-    let Some((scheme, rest)) = url.split_once("://") else { return String::new() };
-    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    if host == rest { url.to_owned() } else { format!("{scheme}://{host}/…") }
 }
 
 #[cfg(test)]
@@ -181,17 +208,5 @@ mod tests {
         assert_eq!(kinds(Some(Condition::DiskRefusing)), []);
         assert_eq!(kinds(None), [EventKind::AlarmEnded]);
         assert_eq!(kinds(Some(Condition::DiskFilling)), [EventKind::AlarmBegan]);
-    }
-
-    #[test]
-    fn the_key_in_a_url_is_not_shown() {
-        for (url, shown) in [
-            ("https://hooks.example/T0/B0/key", "https://hooks.example/…"),
-            ("http://10.0.0.7:8080?token=key", "http://10.0.0.7:8080/…"),
-            ("http://10.0.0.7:8080", "http://10.0.0.7:8080"),
-            ("", ""),
-        ] {
-            assert_eq!(without_path(url), shown);
-        }
     }
 }

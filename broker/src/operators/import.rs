@@ -135,7 +135,7 @@ impl Nodes {
     fn state_of(&self, tenant: &TenantId, state: ForeignState) -> Result<ImportedState, AskError> {
         let settings = self.node.tenants.settings(tenant);
         let access = &self.node.access;
-        let (has_users, may_be_anonymous) = match state.port.and_then(|port| self.listener_at(port)) {
+        let (has_users, may_be_anonymous) = match state.port.and_then(|port| self.listener_at(port)).as_deref() {
             Some(listener) => (access.at(listener).names_clients(), access.at(listener).accepts_anonymous()),
             None => (access.has_users(), true),
         };
@@ -156,11 +156,11 @@ impl Nodes {
     }
 
     /// Returns the name of the listener with a port.
-    fn listener_at(&self, port: u16) -> Option<&str> {
+    fn listener_at(&self, port: u16) -> Option<String> {
         let port = port.to_string();
-        self.config.iter().filter(|setting| setting.value == port).find_map(|setting| {
+        self.config.lock().iter().filter(|setting| setting.value == port).find_map(|setting| {
             let path = setting.key.strip_prefix("mqttServiceConfig.server.")?.strip_suffix(".port")?;
-            path.rsplit('.').next()
+            path.rsplit('.').next().map(str::to_owned)
         })
     }
 }

@@ -185,18 +185,27 @@ impl Nodes {
     }
 
     pub(super) fn user(&self, tenant: &TenantId, name: &str) -> Result<User, AskError> {
-        let row = self.user_row(tenant, name)?;
-        let is_in_file = self.users_in_file(tenant)?.is_some_and(|users| users.hash(name).is_some());
-        if row.is_none() && !is_in_file {
-            return Err(AskError::absent(format!("there is no user {name:?}")));
+        let user = self.some_users(tenant, vec![name.to_owned()])?.pop();
+        user.ok_or_else(|| AskError::absent(format!("there is no user {name:?}")))
+    }
+
+    /// Returns the users with these names that exist.
+    pub(super) fn some_users(&self, tenant: &TenantId, names: Vec<String>) -> Result<Vec<User>, AskError> {
+        let (in_file, mut users) = (self.users_in_file(tenant)?, Vec::new());
+        for name in names {
+            let row = self.user_row(tenant, &name)?;
+            let is_in_file = in_file.as_ref().is_some_and(|users| users.hash(&name).is_some());
+            if row.is_some() || is_in_file {
+                users.push(User {
+                    name,
+                    is_in_cluster: row.is_some(),
+                    is_in_file,
+                    changed_millis: row.as_ref().map(|row| row.changed.0),
+                    acl: row.and_then(|row| Account::from_json(&row.value)?.acl().cloned()),
+                });
+            }
         }
-        Ok(User {
-            name: name.to_owned(),
-            is_in_cluster: row.is_some(),
-            is_in_file,
-            changed_millis: row.as_ref().map(|row| row.changed.0),
-            acl: row.and_then(|row| Account::from_json(&row.value)?.acl().cloned()),
-        })
+        Ok(users)
     }
 
     pub(super) async fn add_user(

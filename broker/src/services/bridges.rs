@@ -92,7 +92,10 @@ impl Bridges {
                 Some(running) => Bridge { node: Some(self.name.clone()), ..running.state() },
                 None => Bridge { fault: Some(why.to_owned()), ..Bridge::default() },
             };
-            Bridge { name, tenant, remote, ..state }
+            let (is_in_file, mut keys) = (self.in_file.contains(&definition), definition.source);
+            let password = keys["remote"].as_object_mut().and_then(|remote| remote.remove("password"));
+            let has_password = password.is_some_and(|password| !password.is_null());
+            Bridge { name, tenant, remote, keys: Some(keys), has_password, is_in_file, ..state }
         };
         self.definitions().into_iter().map(describe).collect()
     }

@@ -51,6 +51,7 @@ pub(crate) struct History {
     /// Statistics by the id of their node.
     charts: Mutex<BTreeMap<String, Charts>>,
     searches: Mutex<VecDeque<Searched>>,
+    cpu_percent: Mutex<Option<f64>>,
 }
 
 /// Result of a search in a journal.
@@ -119,6 +120,8 @@ struct Totals {
     sent: f64,
     dropped: BTreeMap<String, f64>,
     stored: Spread,
+    /// 0 on systems without this metric.
+    cpu_seconds: f64,
 }
 
 impl Totals {
@@ -126,6 +129,7 @@ impl Totals {
         let stores = [Store::Inbox, Store::Retain];
         Self {
             at: Instant::now(),
+            cpu_seconds: samples.sum(&table::PROCESS_CPU),
             received: samples.sum(&table::MESSAGES_RECEIVED),
             sent: samples.sum(&table::MESSAGES_SENT),
             dropped: samples.by_label(&table::DROPPED),
@@ -188,7 +192,12 @@ impl History {
     /// Opens the history in the data directory of this node, whose id is `me`.
     pub(crate) fn open(data_dir: PathBuf, me: String) -> Self {
         let journals = Journals::open(data_dir.join("history"), me.clone());
-        Self { journals, me, charts: Mutex::default(), searches: Mutex::default() }
+        Self { journals, me, charts: Mutex::default(), searches: Mutex::default(), cpu_percent: Mutex::default() }
+    }
+
+    /// Returns the CPU use of this process in the last period, in percent of one core.
+    pub(crate) fn cpu_percent(&self) -> Option<f64> {
+        *self.cpu_percent.lock()
     }
 
     /// Returns the statistics of this node for the last hour, the oldest first.
@@ -331,6 +340,8 @@ impl History {
             node.events.traffic.turn_over(now.at - before.at);
             losses.report(&node);
             let moment = now.since(&before, node.calendar.wall(), &samples);
+            let cores = (now.cpu_seconds - before.cpu_seconds) / (now.at - before.at).as_secs_f64();
+            *self.cpu_percent.lock() = (now.cpu_seconds > 0.0).then(|| (cores * 1000.0).round() / 10.0);
             before = now;
             // The period before the stop is shorter, and its clients have just been disconnected.
             let moment = (!is_stopping).then_some(moment);

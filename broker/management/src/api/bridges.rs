@@ -51,7 +51,13 @@ impl Management {
         let answers = ask_all(&*self.cluster, &ask::Bridges).await.all;
         let mut all: Vec<Bridge> = answers.into_iter().flat_map(|(_, bridges)| bridges).collect();
         all.sort_by_key(|bridge| (bridge.name.clone(), bridge.node.is_none()));
-        all.dedup_by(|later, first| later.name == first.name);
+        all.dedup_by(|later, first| {
+            if later.name == first.name && first.keys.is_none() {
+                (first.keys, first.has_password, first.is_in_file) =
+                    (later.keys.take(), later.has_password, later.is_in_file);
+            }
+            later.name == first.name
+        });
         all
     }
 }

@@ -26,6 +26,12 @@ pub struct Bridge {
     pub bytes: u64,
     /// Seconds for which the oldest of them has waited, at most since this node began to run the bridge.
     pub oldest_seconds: Option<u64>,
+    /// Keys of the bridge without its password; `null` if only nodes of release 0.3.0 know the bridge.
+    pub keys: Option<Value>,
+    /// Whether the bridge has a password, which `keys` lacks.
+    pub has_password: bool,
+    /// Whether the bridge is in the configuration file, so that requests can't change it.
+    pub is_in_file: bool,
 }
 
 impl Bridge {

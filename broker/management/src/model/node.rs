@@ -23,6 +23,9 @@ pub struct NodeFigures {
     pub clients: u64,
     /// Number of clients that the node is moving to nodes with fewer clients; `null` while it moves none.
     pub to_move: Option<u64>,
+    /// CPU use of the process over 10 s, in percent of one core; `null` during the node's first 10 s, and for a node of
+    /// release 0.3.0.
+    pub cpu_percent: Option<f64>,
     /// Resident memory of the process in bytes.
     pub memory_bytes: u64,
     /// Used space of the disk with the data directory, in percent.
@@ -97,4 +100,35 @@ pub struct ConfigValue {
     pub value: String,
     /// Source of the value: a file and line, an environment variable, the command line, or `default`.
     pub origin: String,
+}
+
+/// Listeners and configuration of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeSetup {
+    /// Number of CPU cores that the node may use; `null` if it is not known.
+    pub cores: Option<usize>,
+    /// Enabled listeners for MQTT clients.
+    pub listeners: Vec<Listener>,
+    /// All settings, without secrets.
+    pub configuration: Vec<ConfigValue>,
+}
+
+/// A listener for MQTT clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Listener {
+    /// Name of the listener, such as `tcpListener`.
+    pub name: String,
+    /// Protocol and bound addresses, as URLs.
+    pub urls: Vec<String>,
+    /// Whether connections use TLS.
+    pub is_tls: bool,
+    /// Whether clients need a certificate (mTLS).
+    pub requires_certificate: bool,
+    /// Whether connections may begin with a PROXY protocol header.
+    pub accepts_proxy_protocol: bool,
+    /// Whether the listener has its own authentication or ACL settings.
+    pub has_own_access: bool,
+    /// Connection limit; `null` if only the limit of the node applies.
+    pub max_connections: Option<u32>,
 }
