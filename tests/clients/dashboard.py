@@ -24,6 +24,9 @@ PAGES = {
     "cluster": "/ui/cluster",
     "backups": "/ui/backups",
     "bridges": "/ui/bridges",
+    "bridge": "/ui/bridge?name=center",
+    "tenant": "/ui/overview?tenant=acme",
+    "acl": "/ui/acl?action=publish&topic=a",
     "trace": "/ui/trace?topic=plant/%23",
     "balancers": "/ui/balancers",
     "clients": "/ui/clients?order=sends",
@@ -32,6 +35,7 @@ PAGES = {
     "events": "/ui/events",
     "topics": "/ui/topics?topic=plant/press/state",
     "streams": "/ui/streams?stream=plant",
+    "stream": "/ui/stream?name=plant",
     "dropped": "/ui/dropped",
     "bans": "/ui/bans",
     "users": "/ui/users",
@@ -146,19 +150,83 @@ def disconnect(page: Page) -> None:
     page.keyboard.press("Enter")
     page.get_by_role("link", name=CLIENT, exact=True).press("Enter")
     page.get_by_text("Disconnect…").press("Enter")
-    page.get_by_role("button", name=f"Disconnect {CLIENT}").press("Enter")
+    page.get_by_role("button", name="Disconnect client").press("Enter")
     expect(page.get_by_role("status")).to_contain_text(f"{CLIENT} was disconnected")
 
 
 def ban_a_user_and_undo_it(page: Page) -> None:
     visit = Visit(page)
     visit.go("Access")
+    visit.click(page.get_by_role("link", name="Bans"))
+    page.get_by_text("Add ban…").click()
     page.get_by_label("What to ban").select_option("user")
     page.get_by_label("Client id, username or address").fill("<b>ann</b>")
     page.get_by_role("button", name="Ban", exact=True).click()
     row = page.get_by_role("row").filter(has_text="<b>ann</b>")
     row.get_by_role("button", name="Remove").click()
     expect(page.locator("h1")).to_have_text("There are no bans.")
+
+
+def submit(page: Page, dialog: str, button: str, fields: dict[str, str]) -> None:
+    """Opens a dialog, unless `dialog` is empty, fills in fields by their labels, and presses a button."""
+    if dialog:
+        page.get_by_text(f"{dialog}…").click()
+    for label, value in fields.items():
+        page.get_by_role("textbox", name=re.compile(f"^{label}")).fill(value)
+    page.get_by_role("button", name=button, exact=True).click()
+
+
+def set_up_a_tenant(page: Page) -> None:
+    """Creates a tenant with a quota and a user. A refused form must keep the input and say why."""
+    visit = Visit(page)
+    visit.go("Cluster")
+    visit.click(page.get_by_role("link", name="Tenants"))
+    submit(page, "Create tenant", "Create tenant", {"Name": "acme", "Quota for queues": "1,5 GB"})
+    expect(page.get_by_role("alert")).to_contain_text("comma")
+    look_at(page, "refused", WIDTHS[::-1])
+    submit(page, "", "Create tenant", {"Quota for queues": "1.5 GB"})
+    expect(page.locator("#quotas")).to_contain_text("1.5 GB")
+    visit.go("Access")
+    page.get_by_text("Add user…").click()
+    page.get_by_label("Only these topics").check()
+    submit(page, "", "Add user", {"Username": "<b>ann</b>", "Password": "secret", "May publish to": "site/%u/#"})
+    expect(page.get_by_role("row").filter(has_text="<b>ann</b>")).to_contain_text("site/%u/#")
+
+
+def set_and_check_the_acl(page: Page) -> None:
+    page.goto(f"{URL}/ui/acl")
+    rules = "rules:\n  - {deny: publish, topics: secret}\n  - {allow: all, topics: ['#', '$stream/#']}"
+    page.get_by_label("Rules in YAML").fill(rules)
+    submit(page, "Apply rules", "Apply rules", {})
+    expect(page.get_by_role("status")).to_have_text("The rules are in force on all nodes.")
+    expect(page.get_by_label("Rules in YAML")).to_have_value(rules)
+    submit(page, "", "Check", {"Topic or filter": "secret"})
+    expect(page.get_by_role("status")).to_contain_text("Denied by the cluster's rules, rule 1, line 2")
+    page.get_by_text("Remove all rules…").click()
+    page.keyboard.press("Escape")
+    submit(page, "Remove all rules", "Remove rules", {})
+    expect(page.locator("h1")).to_have_text("The cluster has no ACL rules.")
+
+
+def add_a_bridge(page: Page, remote: str) -> None:
+    visit = Visit(page)
+    visit.go("Bridges")
+    visit.click(page.get_by_role("link", name="Add bridge"))
+    page.get_by_label("Topic filter").first.fill("up/#")
+    page.get_by_label("Remote prefix").first.fill("hall/")
+    submit(page, "", "Save bridge", {"Name": "center", "URL": remote})
+    expect(page.locator("h1")).to_have_text("1 of 1 bridge connected.")
+
+
+def look_at_another_node(page: Page) -> str:
+    """Returns the URL of the node's listener."""
+    visit = Visit(page)
+    visit.click(page.locator("#nodes").get_by_role("link").nth(1))
+    expect(page.locator("#usage .card").filter(has_text="CPU")).to_contain_text("%")
+    expect(page.get_by_role("row").filter(has_text="apiServerConfig.token")).to_contain_text("***")
+    assert TOKEN not in page.content(), "the page shows a secret"
+    look_at(page, "node", WIDTHS[::-1])
+    return page.locator("#listeners code").first.inner_text()
 
 
 def take_a_node_out_and_back(page: Page) -> None:
@@ -197,13 +265,26 @@ def read_the_history_of_a_topic(page: Page) -> None:
     assert page.locator("main img").count() == 0, "the text of a client became markup"
 
 
+def skip_the_backlog_of_a_group(page: Page) -> None:
+    """Checks that a seek names the unread messages that it discards, and asks."""
+    visit = Visit(page)
+    visit.go("Streams")
+    visit.click(page.get_by_role("link", name="plant", exact=True))
+    submit(page, "Seek", "Seek", {"New position": "now"})
+    expect(page.get_by_role("alert")).to_contain_text("that the group archive has not read")
+    page.get_by_label("Discard them").check()
+    submit(page, "", "Seek", {})
+    expect(page.get_by_role("status")).to_contain_text("The group archive was moved")
+
+
 def give_a_viewer_access(browser: Browser, page: Page) -> None:
     """Creates a token for somebody who may only look. Pages without a proxy then show no button for a change."""
     visit = Visit(page)
     visit.go("Access")
     visit.click(page.get_by_role("link", name="Tokens"))
+    page.get_by_text("Create token…").click()
     page.get_by_label("Name of the person").fill("wall")
-    page.get_by_role("button", name="Create").click()
+    page.get_by_role("button", name="Create token").click()
     secret = page.locator(".secret").inner_text()
     viewer = browser.new_context(extra_http_headers={"Authorization": f"Bearer {secret}"}).new_page()
     for name, path in PAGES.items():
@@ -236,9 +317,9 @@ def look_at_all(browser: Browser, page: Page) -> None:
 
 
 def look_at(page: Page, name: str, widths: tuple[int, ...], schemes: tuple[Scheme, ...] = ("light",)) -> None:
-    """Checks the open page in each width and color scheme. Only the style sheet depends on them."""
+    """Checks the open page in each width, with alternating color schemes. Colors don't depend on the width."""
     page.add_script_tag(path=AXE)
-    for width, scheme in itertools.product(widths, schemes):
+    for width, scheme in zip(widths, itertools.cycle(schemes)):
         page.set_viewport_size({"width": width, "height": 900})
         page.emulate_media(color_scheme=scheme)
         view = f"{name}-{width}-{scheme}"
@@ -297,6 +378,10 @@ def main() -> None:
         read_topics(page)
         trace_the_busiest_topic(page)
         read_the_history_of_a_topic(page)
+        skip_the_backlog_of_a_group(page)
+        add_a_bridge(page, look_at_another_node(page))
+        set_up_a_tenant(page)
+        set_and_check_the_acl(page)
         give_a_viewer_access(browser, page)
         print("tasks done", flush=True)
         look_at_all(browser, page)

@@ -20,7 +20,7 @@ fn rules_of_the_cluster_apply_at_once_survive_a_restart_and_are_explained() -> i
     assert_eq!(pump.publish("other", "x", 1, false)?, 0x87);
     assert!(pump.publish("site/pump/a", "x", 1, false)? < 0x80);
     assert_eq!(node.run(&["acl", "show"])?, (true, RULES.to_owned()));
-    assert!(node.get("/ui/users")?.1.contains("clients: thief"));
+    assert!(node.get("/ui/acl")?.1.contains("clients: thief"));
     for (topic, code, start) in
         [("site/pump/a", 0, "allowed by the cluster's rules, rule 2, line 3"), ("other", 5, "denied by default")]
     {

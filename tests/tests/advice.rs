@@ -63,12 +63,28 @@ fn a_node_that_starts_without_a_quorum_closes_connections_until_it_has_one() -> 
 fn with_the_majority_lost_every_page_and_command_names_the_recovery() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let mut online = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "online"))?;
+    online.subscribe("a", 1)?;
+    let _elsewhere = Client::connect(cluster.mqtt(1), &Connect::persistent(Level::V5, "elsewhere"))?;
     cluster.kill(1)?;
     cluster.kill(2)?;
     let recover = "hermod recover --dry-run";
     for path in ["/", "/ui/cluster"] {
         let shown = reads(recover, || Ok(page(&cluster, 0, path)?.1))?;
         assert!(!shown.contains("Start another node with an empty data directory"), "{path}: {shown}");
+    }
+    // The dashboard shows what it can't know as unknown, and names the outage on each page.
+    reads("New connections are refused", || Ok(page(&cluster, 0, "/")?.1))?;
+    for (path, unknown, wrong) in [
+        ("client?id=elsewhere", "Connection unknown</span>, session unknown", "no session"),
+        ("client?id=online", "The subscriptions are unknown", "No subscriptions"),
+        ("clients", "disconnected ones is unknown", "0 are disconnected"),
+        ("tenants", ">unknown<", "0 B"),
+        ("topics", "retained messages is unknown", "0 topics"),
+        ("streams", "unknown", "no streams"),
+    ] {
+        let shown = reads(unknown, || Ok(page(&cluster, 0, &format!("/ui/{path}"))?.1))?;
+        assert!(shown.contains("Unavailable.") && !shown.contains(wrong), "{path}: {shown}");
     }
     reads(recover, || Ok(page(&cluster, 0, "/ready")?.1))?;
     reads(recover, || Ok(page(&cluster, 0, "/api/v1/alarms")?.1))?;

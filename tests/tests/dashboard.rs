@@ -27,7 +27,7 @@ fn an_operator_solves_the_tasks_of_a_day_and_learns_of_a_dead_node() -> io::Resu
     let clients = CLIENTS.min(usize::try_from(raise_file_limit()).unwrap_or(CLIENTS) / 2);
     let last = clients - 1;
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
-    let setup = ClusterSetup::of(3)?;
+    let setup = ClusterSetup { arguments: vec!["-Dauth.providers=clusterUsers".into()], ..ClusterSetup::of(3)? };
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let mut swarm = Swarm::new(true)?;
     for number in 0..clients {

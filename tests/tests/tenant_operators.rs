@@ -136,6 +136,7 @@ const IN_TENANT: &[Request] = &[
     ("GET /api/v1/streams/log/unread?before=now", ""),
     ("GET /", ""),
     ("GET /ui/streams?stream=log", ""),
+    ("GET /ui/stream?name=log", ""),
     ("GET /ui/trace?topic=%23&after=%7B%7D", ""),
     ("GET /ui/overview", ""),
     ("GET /ui/clients", ""),
@@ -148,10 +149,13 @@ const IN_TENANT: &[Request] = &[
     ("GET /ui/messages", ""),
     ("GET /ui/bans?did=add&value=pump&missed=client", ""),
     ("GET /ui/tokens", ""),
+    ("GET /ui/user?name=ann", ""),
     ("GET /ui/users", ""),
     ("GET /session", ""),
     ("GET /session/inbox", ""),
     ("POST /api/v1/streams", r#"{"name": "new", "topics": ["a"], "maxSize": "1MB"}"#),
+    ("POST /ui/streams", "do=create&name=form&topics=a&maxSize=1.5+MB"),
+    ("POST /ui/stream", "do=seek&name=log&group=idle&to=now&confirmed=now"),
     ("PUT /api/v1/streams", r#"{"name": "log", "keep": "1h"}"#),
     ("POST /api/v1/streams/log/groups/idle/seek?to=first", ""),
     ("POST /api/v1/streams/log/groups/idle/skip?partition=0&offset=0", ""),
@@ -175,7 +179,8 @@ const IN_TENANT: &[Request] = &[
     ("POST /api/v1/users", r#"{"name": "bob", "password": "secret"}"#),
     ("PUT /api/v1/users", r#"{"name": "ann", "password": "secret"}"#),
     ("POST /api/v1/users/import", r#"[{"name": "ann", "password": "secret"}]"#),
-    ("POST /ui/users", "do=save&name=ann&password=secret"),
+    ("POST /ui/users", "do=add&name=eve&password=secret&rules=acl"),
+    ("POST /ui/user", "do=rules&name=ann&rules=topics&publish=a"),
     ("DELETE /api/v1/users/ann", ""),
     ("DELETE /session", ""),
     ("DELETE /kill", ""),
@@ -183,7 +188,7 @@ const IN_TENANT: &[Request] = &[
     ("POST /api/v1/clients/disconnect", r#"{"clientIds": ["pump"]}"#),
     ("POST /api/v1/clients/end-sessions", r#"{"clientIds": ["pump"]}"#),
     ("POST /ui/clients", "do=end&sure=yes&client=pump"),
-    ("POST /ui/client?id=pump", "do=ban"),
+    ("POST /ui/client?id=pump", "do=ban&id=pump"),
 ];
 
 /// Requests that the token of a tenant may not send.
@@ -201,6 +206,14 @@ const REFUSED: &[Request] = &[
     ("PUT /api/v1/tenants", r#"{"name": "acme", "settings": {"TotalConnections": 0}}"#),
     ("DELETE /api/v1/tenants/acme", ""),
     ("GET /ui/tenants", ""),
+    ("POST /ui/tenants", "do=create&name=new"),
+    ("POST /ui/overview", "do=reset&name=acme&key=TotalConnections"),
+    ("GET /ui/acl", ""),
+    ("POST /ui/acl", "do=remove"),
+    ("GET /ui/node?id=a", ""),
+    ("GET /api/v1/nodes/a/setup", ""),
+    ("GET /ui/bridge", ""),
+    ("POST /ui/bridge", "do=remove&name=a"),
     ("GET /ui/backups", ""),
     ("GET /ui/bridges", ""),
     ("GET /api/v1/bridges", ""),
@@ -317,7 +330,7 @@ fn all_routes(node: &Node) -> io::Result<BTreeSet<String>> {
         let source: String = fs::read_to_string(file)?.split_whitespace().collect();
         let code = source.split("#[cfg(test)]modtests").next().unwrap_or_default();
         for (path, rest) in code.split(".route(\"").skip(1).filter_map(|route| route.split_once('"')) {
-            let handlers = rest.split(';').next().unwrap_or_default();
+            let handlers = rest.split(';').next().unwrap_or_default().replace("get_and_post(", "get(post(");
             let methods =
                 ["post", "put", "delete", "get"].into_iter().filter(|it| handlers.contains(&format!("{it}(")));
             let mut methods: Vec<_> = methods.map(str::to_uppercase).collect();
@@ -389,7 +402,8 @@ fn the_token_of_a_tenant_finds_and_changes_nothing_of_another_tenant_on_any_rout
                 assert!(check((path, ""), None, |status| status == 200)?.contains("own-"), "{path}");
             }
         }
-        if request.0.ends_with("/kill") || request.0.contains("disconnect") || request.1.contains("pump") {
+        let ends_pump = request.1.contains("pump") && !request.1.contains("do=ban");
+        if request.0.ends_with("/kill") || request.0.contains("disconnect") || ends_pump {
             pump.closed()?;
             pump = Client::connect(node.mqtt(), &login("pump", "acme/own-user", PASSWORD))?;
         }
@@ -518,6 +532,9 @@ fn a_command_that_misses_a_client_names_its_tenant() -> io::Result<()> {
     }
     let (status, page) = node.get("/ui/client?id=flood")?;
     assert!(status == 404 && page.contains("tenant=acme"), "{page}");
+    for list in ["", "?search=FLO", "?search=flo&order=sends"].map(|query| format!("/ui/clients{query}")) {
+        wait_until(&list, LIMIT, || Ok(get(&node, &list)?.contains("name=\"client:acme\" value=\"flood\"")))?;
+    }
     for ban in ["client flood", "user ann"] {
         let printed = run(&node, &format!("ban add {ban}"))?;
         assert!(printed.contains("no connected client") && printed.contains("--tenant acme"), "{printed}");

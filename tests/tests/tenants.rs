@@ -555,7 +555,7 @@ fn only_a_cluster_with_several_tenants_shows_their_list_and_a_deleted_tenant_has
     assert!(!is_deleted && why.contains("\"acne\" has no clients"), "{why}");
     ask("PUT /api/v1/tenants", r#"{"name": "acme", "settings": {"TotalConnections": 4}}"#)?;
     let _client = Client::connect(node.mqtt(), &live("acme/ann", "a"))?;
-    wait_until("the client is counted", LIMIT, || Ok(ask("GET /ui/tenants", "")?.contains("TotalConnections 25 %")))?;
+    wait_until("the client is counted", LIMIT, || Ok(ask("GET /ui/tenants", "")?.contains("Connected clients: 25 %")))?;
     assert!(
         ask("GET /ui/clients", "")?.contains("Tenants")
             && ask("GET /ui/overview?tenant=acme", "")?.contains("1 (25 %)")

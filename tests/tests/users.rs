@@ -266,7 +266,7 @@ fn users_are_listed_in_pages() -> io::Result<()> {
     let first = get("/ui/users")?.1;
     assert!(first.contains("202 users") && first.contains("after=dev-0199") && !first.contains("dev-0200"), "{first}");
     let found = get("/ui/users?search=DEV-02&after=dev-0200")?.1;
-    assert!(found.contains("Remove dev-0201") && !found.contains("Remove dev-0200"), "{found}");
+    assert!(found.contains("name=dev-0201") && !found.contains("name=dev-0200"), "{found}");
     Ok(())
 }
 

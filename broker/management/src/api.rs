@@ -28,7 +28,6 @@ use std::fmt;
 use std::sync::Arc;
 pub(crate) use telemetry::AUDIT;
 use telemetry::{Caller, Gate, Role};
-pub(crate) use users::{add as add_user, change as change_user, remove as remove_user};
 
 /// Maximum size of a request body in bytes. For the payload of a message, the setting `MaxUserPayloadBytes` may set a
 /// lower limit.
@@ -96,12 +95,13 @@ impl Management {
 /// Returns all HTTP routes for operators: Hermod's API, the routes that are compatible with BifroMQ (another MQTT
 /// broker), and the dashboard.
 pub fn router(management: Arc<Management>) -> Router {
+    let api = routes().router(Arc::clone(&management));
     all_routes()
         .router(Arc::clone(&management))
         // The dashboard uses the API below its own path, because browsers send the cookie of a login only there.
-        .nest("/ui", routes().router(Arc::clone(&management)))
+        .nest("/ui", api.clone())
         .merge(bifromq::router(Arc::clone(&management)))
-        .merge(pages::router(management))
+        .merge(pages::router(management, api))
         .fallback(absent)
 }
 

@@ -9,11 +9,14 @@ use crate::{Problem, words};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+/// Value of [`Missing::what`] for sessions in ranges without a leader.
+pub(crate) const SESSIONS: &str = "sessions";
+
 const LIMIT: usize = 100;
 const LIMIT_MAX: usize = 1000;
 /// Maximum duration of a search for clients. After that, it returns the clients that it has found, and the caller can
 /// continue from there.
-const SEARCH_FOR: Duration = Duration::from_secs(1);
+pub(crate) const SEARCH_FOR: Duration = Duration::from_secs(1);
 
 /// Lists clients that match a search, ordered by client id unless the search has another order.
 pub(crate) async fn list(cluster: &dyn Cluster, search: &Search) -> Result<ClientPage, Problem> {
@@ -100,7 +103,7 @@ pub(crate) async fn end_sessions(
 
 pub(crate) fn no_leader() -> Missing {
     let why = "the session store has no leader at the moment".to_owned();
-    Missing { what: "sessions".to_owned(), why }
+    Missing { what: SESSIONS.to_owned(), why }
 }
 
 /// Returns the ranges of the session store that no node has searched. Each item has the ranges that one node could not
@@ -117,7 +120,7 @@ pub(crate) fn not_searched<'a>(elsewhere: impl Iterator<Item = &'a Vec<u64>>) ->
             format!("the sessions in the ranges {names} are missing, because these have no leader at the moment")
         }
     };
-    Some(Missing { what: "sessions".to_owned(), why })
+    Some(Missing { what: SESSIONS.to_owned(), why })
 }
 
 /// Combines the clients that the nodes found, ordered by client id. If a node stopped its search early at some client
@@ -177,13 +180,13 @@ async fn complete(cluster: &dyn Cluster, page: &mut ClientPage) {
     }
 }
 
-/// Returns all details of one client.
-pub(crate) async fn view(
+/// Returns what the nodes know about one client, and which nodes and ranges could not be searched.
+pub(crate) async fn find(
     cluster: &dyn Cluster,
     client_id: &str,
     from: u64,
     messages: usize,
-) -> Result<ClientView, Problem> {
+) -> (Option<ClientView>, Vec<Missing>) {
     let question = ask::Client { client_id: client_id.to_owned(), from, messages };
     let Answers { all, mut missing } = ask_all(cluster, &question).await;
     let mut known: Option<ClientView> = None;
@@ -196,11 +199,25 @@ pub(crate) async fn view(
         view.waiting_max = found.waiting_max.or(view.waiting_max);
         view.waiting.extend(found.waiting);
     }
-    if known.is_none() && missing.is_empty() {
+    let may_have_session = |Client { session, connection, .. }: &Client| {
+        session.is_none() && connection.as_ref().is_none_or(|connection| connection.is_persistent)
+    };
+    if known.as_ref().is_none_or(|view| may_have_session(&view.client)) {
         // Without a leader of the session store, nobody knows whether the client has a session.
         let sessions = Search { state: Some(State::Asleep), limit: Some(1), ..Search::default() };
-        missing = look(cluster, &sessions).await.missing;
+        missing.extend(look(cluster, &sessions).await.missing.into_iter().filter(|it| it.what == SESSIONS));
     }
+    (known, missing)
+}
+
+/// Returns all details of one client.
+pub(crate) async fn view(
+    cluster: &dyn Cluster,
+    client_id: &str,
+    from: u64,
+    messages: usize,
+) -> Result<ClientView, Problem> {
+    let (known, missing) = find(cluster, client_id, from, messages).await;
     match known {
         Some(view) => Ok(ClientView { missing, ..view }),
         None if missing.is_empty() => Err(Problem::Absent(format!(

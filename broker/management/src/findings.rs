@@ -35,6 +35,8 @@ pub(crate) struct Finding {
     /// Text that says when the problem began.
     pub(crate) since: String,
     pub(crate) happens: String,
+    /// Whether backticks in `happens` mark commands. Otherwise they belong to a client id or a topic.
+    pub(crate) has_commands: bool,
     pub(crate) to_do: Vec<String>,
     /// Client that has the problem, if it concerns only one.
     pub(crate) client: Option<ClientLink>,
@@ -180,6 +182,7 @@ pub(crate) fn troubles(health: &Health) -> Vec<Finding> {
             title,
             since: if trouble.since_millis == 0 { String::new() } else { since(trouble.since_millis) },
             happens: format!("{happens}."),
+            has_commands: !trouble.is_of_clients(),
             to_do: trouble.to_do.iter().map(|step| format!("{step}.")).collect(),
             client: None,
         }
@@ -194,6 +197,7 @@ pub(crate) fn hints(health: &Health) -> Vec<Finding> {
         title: format!("Note: {}", note.what),
         since: String::new(),
         happens: note.why.clone(),
+        has_commands: true,
         to_do: Vec::new(),
         client: None,
     };

@@ -187,7 +187,7 @@ pub(crate) fn notes(incidents: &Incidents) -> Vec<Finding> {
 type Weighted = (u64, Finding);
 
 fn note(title: String, since: String, happens: String, to_do: &str, client: Option<ClientLink>) -> Finding {
-    Finding { grade: Grade::Note, title, since, happens, to_do: vec![to_do.to_owned()], client }
+    Finding { grade: Grade::Note, title, since, happens, has_commands: false, to_do: vec![to_do.to_owned()], client }
 }
 
 fn of_queue(it: &WaitingQueue) -> Finding {

@@ -2,6 +2,7 @@
 //! JavaScript. With JavaScript, their sections are updated over server-sent events.
 
 mod access;
+mod acl;
 mod backups;
 mod bridges;
 mod chart;
@@ -10,65 +11,84 @@ mod clients;
 mod cluster;
 mod dropped;
 mod events;
+mod forms;
+#[cfg(test)]
+mod forms_test;
 mod live;
 mod login;
 mod messages;
+mod navigation;
+mod node;
 mod overview;
 mod relative;
 mod renders;
+mod stream;
 mod streams;
 mod tenant;
+mod tenant_overview;
 mod tenants;
+mod tile;
 mod topics;
 mod trace;
 mod users;
 
 use crate::access::{enter, open};
 use crate::ask;
-use crate::findings::{Grade, Verdict, verdict};
+use crate::findings::{Grade, Verdict, serves, verdict};
 use crate::model::{Health, Missing};
 use crate::words::{clock_of, now_millis, tenant_option};
 use crate::{Management, Problem};
 use askama::Template;
-use axum::Router;
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
-use axum::middleware::{from_fn, map_response};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{any, get};
+use axum::{Extension, Router};
+use forms::{ApiRouter, Fields, PENDING, Submitted, Typed, get_and_post};
 use std::sync::Arc;
 use telemetry::{Caller, Denied, Role, login_of};
 
-/// Returns the HTTP routes of all dashboard pages, and of their scripts and styles.
-pub(crate) fn router(management: Arc<Management>) -> Router {
+const PENDING_NOTICE: &str = "The change is not committed, because this node has no quorum. It is in force here, and is \
+    committed when the quorum returns. If this node is lost first, repeat the change.";
+
+/// Returns the HTTP routes of all dashboard pages, and of their scripts and styles. Forms send their requests to `api`.
+pub(crate) fn router(management: Arc<Management>, api: Router) -> Router {
     let pages = Router::new()
         .route("/", get(overview::show))
         // Browsers send the cookie of a login only to paths below `/ui`.
-        .route("/ui/overview", get(overview::show))
-        .route("/ui/cluster", get(cluster::show).post(cluster::drain))
+        .route("/ui/overview", get_and_post(overview::show, tenant_overview::act))
+        .route("/ui/cluster", get_and_post(cluster::show, cluster::drain))
+        .route("/ui/node", get(node::show))
         .route("/ui/balancers", get(cluster::balancers))
         .route("/ui/backups", get(backups::show))
-        .route("/ui/bridges", get(bridges::show))
+        .route("/ui/bridges", get(bridges::list))
+        .route("/ui/bridge", get_and_post(bridges::show, bridges::act))
         .route("/ui/trace", get(trace::show))
-        .route("/ui/tenants", get(tenants::show))
-        .route("/ui/clients", get(clients::show).post(clients::act))
-        .route("/ui/client", get(client::show).post(client::act))
+        .route("/ui/tenants", get_and_post(tenants::show, tenants::create))
+        .route("/ui/clients", get_and_post(clients::show, clients::act))
+        .route("/ui/client", get_and_post(client::show, client::act))
         .route("/ui/clients/{client}", any(client::moved))
         .route("/ui/events", get(events::show))
-        .route("/ui/topics", get(topics::show).post(topics::delete))
-        .route("/ui/streams", get(streams::show))
+        .route("/ui/topics", get_and_post(topics::show, topics::delete))
+        .route("/ui/streams", get_and_post(streams::show, streams::create))
+        .route("/ui/stream", get_and_post(stream::show, stream::act))
         .route("/ui/dropped", get(dropped::show))
-        .route("/ui/messages", get(messages::show).post(messages::publish))
-        .route("/ui/bans", get(access::bans).post(access::change_bans))
-        .route("/ui/tokens", get(access::tokens).post(access::change_tokens))
-        .route("/ui/users", get(users::show).post(users::change))
+        .route("/ui/messages", get_and_post(messages::show, messages::publish))
+        .route("/ui/users", get_and_post(users::list, users::act))
+        .route("/ui/user", get_and_post(users::show, users::act))
+        .route("/ui/acl", get_and_post(acl::show, acl::act))
+        .route("/ui/bans", get_and_post(access::bans, access::change_bans))
+        .route("/ui/tokens", get_and_post(access::tokens, access::change_tokens))
         .route("/ui/login", get(login::show).post(login::log_in))
         .route("/ui/logout", axum::routing::post(login::log_out))
         .route("/ui", any(absent))
         .route("/ui/", any(absent))
         .route("/ui/{*path}", any(absent))
+        .layer(Extension(ApiRouter(api)))
+        .layer(from_fn_with_state(Arc::clone(&management), frame_problems))
         .layer(from_fn(tenant::keep))
         .layer(from_fn(relative::links))
         .layer(map_response(forbid_frames))
@@ -112,7 +132,10 @@ pub(crate) struct Frame {
     missing: Vec<Missing>,
     /// Result of the operator's previous action, for example `3 clients disconnected.`
     done: Option<String>,
-    /// Command and API path that return the same data as the page.
+    /// Query parameters `did` and `value`, which name that action and its object.
+    did: (String, String),
+    submitted: Submitted,
+    /// Command and API path that return the same data as the page; empty if there are none.
     terminal: String,
     program: String,
     /// Role of the caller. The page shows only actions that this role allows.
@@ -124,6 +147,10 @@ pub(crate) struct Frame {
     is_confined: bool,
     /// Whether the cluster has several tenants, so that the navigation leads to their list.
     has_tenants: bool,
+    /// Whether all ranges of the session store serve. Otherwise, sums over sessions and queues are unknown.
+    knows_sessions: bool,
+    /// The same for the retained message store.
+    knows_retained: bool,
 }
 
 struct Band {
@@ -131,50 +158,44 @@ struct Band {
     says: String,
 }
 
-/// A link in the navigation: the path and the name of a page, and the pages that belong together below it.
-type Entry = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
-
-const NAVIGATION: [Entry; 10] = [
-    ("/", "Overview", &[]),
-    (
-        "/ui/cluster",
-        "Cluster",
-        &[
-            ("/ui/cluster", "Nodes and stores"),
-            ("/ui/balancers", "Balancers"),
-            ("/ui/backups", "Backups"),
-            ("/ui/bridges", "Bridges"),
-        ],
-    ),
-    ("/ui/tenants", "Tenants", &[]),
-    ("/ui/clients", "Clients", &[]),
-    ("/ui/events", "Events", &[("/ui/events", "Events"), ("/ui/trace", "Trace")]),
-    ("/ui/topics", "Topics", &[]),
-    ("/ui/streams", "Streams", &[]),
-    ("/ui/dropped", "Dropped", &[]),
-    ("/ui/bans", "Access", &[("/ui/bans", "Bans"), ("/ui/users", "Users"), ("/ui/tokens", "Tokens")]),
-    ("/ui/messages", "Try it", &[]),
-];
-
-/// Links of the navigation that the token of a tenant may follow.
-const IN_TENANT: [&str; 8] =
-    ["/", "/ui/clients", "/ui/events", "/ui/topics", "/ui/streams", "/ui/dropped", "/ui/bans", "/ui/messages"];
-
 impl Frame {
-    /// Returns the links of the navigation, each with whether it leads to the current page.
-    fn entries(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
-        let is_here = |(path, _, below): &Entry| *path == self.path || below.iter().any(|(path, _)| *path == self.path);
-        let allowed = NAVIGATION.iter().filter(|entry| !self.is_confined || IN_TENANT.contains(&entry.0));
-        allowed
-            .filter(|entry| self.has_tenants || entry.0 != "/ui/tenants")
-            .map(move |entry| (entry.0, entry.1, is_here(entry)))
+    /// Returns the frame of a page that says nothing about the cluster.
+    fn bare() -> Self {
+        Self {
+            name: String::new(),
+            node: String::new(),
+            now: clock_of(now_millis()),
+            path: "",
+            band: None,
+            missing: Vec::new(),
+            done: None,
+            did: Default::default(),
+            submitted: Submitted::default(),
+            terminal: String::new(),
+            program: String::new(),
+            role: Role::View,
+            is_logged_in: false,
+            tenant: None,
+            is_confined: false,
+            has_tenants: false,
+            knows_sessions: false,
+            knows_retained: false,
+        }
     }
 
-    /// Returns the pages that belong together with the current one, which is one of them.
-    fn siblings(&self) -> Vec<(&'static str, &'static str)> {
-        let with_this = |(_, _, pages): &&Entry| pages.iter().any(|(path, _)| *path == self.path);
-        let pages = NAVIGATION.iter().find(with_this).map_or(&[][..], |(_, _, pages)| pages);
-        pages.iter().copied().filter(|(path, _)| self.administers() || *path != "/ui/tokens").collect()
+    /// Shows the result of the operator's previous action, if that was `action`. `text` gets its object.
+    fn report(&mut self, action: &str, text: impl FnOnce(&str) -> String) {
+        if self.did.0 == action {
+            self.done = Some(text(&self.did.1));
+        }
+    }
+
+    fn is_pending(&self) -> bool {
+        self.did.0 == PENDING || matches!(self.submitted.secret, Some((_, true)))
+    }
+
+    fn form(&self, action: &'static str) -> Typed {
+        self.submitted.form(action)
     }
 
     /// Returns whether the caller may act on clients, messages and bans, and start the maintenance of nodes.
@@ -182,9 +203,14 @@ impl Frame {
         self.role >= Role::Operate
     }
 
-    /// Returns whether the caller may also manage tokens.
+    /// Returns whether the caller may also manage users, tokens and streams.
     fn administers(&self) -> bool {
         self.role >= Role::Administer
+    }
+
+    /// Returns whether the caller may also change tenants.
+    fn administers_cluster(&self) -> bool {
+        self.administers() && !self.is_confined
     }
 }
 
@@ -195,25 +221,29 @@ pub(crate) struct Visitor {
     is_logged_in: bool,
     /// Tenant that the person has chosen, or the one of the token.
     tenant: Option<String>,
+    /// See [`Frame::did`].
+    did: (String, String),
+    submitted: Submitted,
 }
 
 impl Visitor {
     fn new(caller: &Caller, parts: &Parts) -> Self {
-        let tenant = caller.tenant.clone().or_else(|| tenant::named(&parts.uri));
-        Self { role: caller.role, is_logged_in: login_of(&parts.headers).is_some(), tenant }
+        let submitted = parts.extensions.get::<Submitted>().cloned();
+        // The address of a form can still name the action before it.
+        let query = Fields::parse(parts.uri.query().filter(|_| submitted.is_none()).unwrap_or_default().as_bytes());
+        Self {
+            role: caller.role,
+            is_logged_in: login_of(&parts.headers).is_some(),
+            tenant: caller.tenant.clone().or_else(|| tenant::named(&parts.uri)),
+            did: (query.get("did").to_owned(), query.get("value").to_owned()),
+            submitted: submitted.unwrap_or_default(),
+        }
     }
 }
 
 /// Caller of a page that follows the parameter `tenant`, and the interface for this tenant. Only such pages accept the
 /// token of a tenant.
-pub(crate) struct InTenant<T>(T, Arc<Management>);
-
-/// A caller of the dashboard with the role `operate` or a higher one, who may also make changes, such as disconnecting
-/// a client.
-pub(crate) struct Actor(Caller);
-
-/// A caller of the dashboard with the role `administer`, who may also manage tokens.
-pub(crate) struct Administrator(Caller);
+pub(crate) struct InTenant(Visitor, Arc<Management>);
 
 /// Reason why a page of the dashboard can't be shown, or why an action failed.
 pub(crate) enum Failure {
@@ -250,43 +280,47 @@ impl IntoResponse for Failure {
                 Problem::Absent(format!("This tenant has no client {client:?}, but another tenant has one."))
             }
         };
-        let (status, title) = match &problem {
-            Problem::Denied(_) => (StatusCode::FORBIDDEN, "You are not allowed to do this."),
-            Problem::Wrong(_) => (StatusCode::BAD_REQUEST, "The request is invalid."),
-            Problem::Refused(status, _) => (*status, "The request was refused."),
-            Problem::Absent(_) => (StatusCode::NOT_FOUND, "Not found."),
-            Problem::Conflict(_) => (StatusCode::CONFLICT, "The current state of the cluster doesn't allow this."),
-            Problem::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "This can't be done at the moment."),
+        let status = problem.status();
+        let title = match status {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "You are not allowed to do this.",
+            StatusCode::BAD_REQUEST => "The request is invalid.",
+            StatusCode::NOT_FOUND => "Not found.",
+            StatusCode::CONFLICT => "The current state of the cluster doesn't allow this.",
+            StatusCode::SERVICE_UNAVAILABLE => "This is unavailable at the moment.",
+            _ => "The request was refused.",
         };
-        let frame = Frame {
-            name: String::new(),
-            node: String::new(),
-            now: clock_of(now_millis()),
-            path: "",
-            band: None,
-            missing: Vec::new(),
-            done: None,
-            terminal: "hermod status".to_owned(),
-            program: "/api/v1/cluster".to_owned(),
-            role: Role::View,
-            is_logged_in: false,
-            tenant: None,
-            is_confined: false,
-            has_tenants: false,
-        };
-        let page = ProblemPage { frame, title, why: problem.to_string(), elsewhere };
-        (status, show(&page)).into_response()
+        let problem = Explained { title, why: problem.to_string(), elsewhere };
+        let page = show(&ProblemPage { frame: Frame::bare(), problem: problem.clone() });
+        (status, Extension(problem), page).into_response()
     }
+}
+
+#[derive(Clone)]
+struct Explained {
+    title: &'static str,
+    why: String,
+    /// Links to the missing client in other tenants, each with its tenant.
+    elsewhere: Vec<(String, String)>,
 }
 
 #[derive(Template)]
 #[template(path = "problem.html")]
 struct ProblemPage {
     frame: Frame,
-    title: &'static str,
-    why: String,
-    /// Links to the missing client in other tenants, each with its tenant.
-    elsewhere: Vec<(String, String)>,
+    problem: Explained,
+}
+
+/// Gives an error page the navigation and the banner of other pages, if the caller may view the dashboard.
+async fn frame_problems(State(management): State<Arc<Management>>, request: Request, next: Next) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let mut response = next.run(Request::from_parts(parts.clone(), body)).await;
+    if let Some(problem) = response.extensions_mut().remove::<Explained>()
+        && let Ok(InTenant(visitor, management)) = InTenant::from_request_parts(&mut parts, &management).await
+        && let Ok((frame, _)) = management.frame(&visitor, "", String::new(), String::new()).await
+    {
+        return (response.status(), show(&ProblemPage { frame, problem })).into_response();
+    }
+    response
 }
 
 /// Returns the failure for a caller who is not let in.
@@ -300,34 +334,23 @@ fn kept_out(problem: Problem, parts: &Parts) -> Failure {
     }
 }
 
-/// Lets handlers take each kind of caller as an argument: alone for the whole cluster, or within [`InTenant`].
-macro_rules! callers {
-    ($($kind:ident needs $role:ident: $new:expr;)*) => {$(
-        impl FromRequestParts<Arc<Management>> for $kind {
-            type Rejection = Failure;
+impl FromRequestParts<Arc<Management>> for Visitor {
+    type Rejection = Failure;
 
-            async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
-                let caller = open(parts, management, Role::$role).map_err(|problem| kept_out(problem, parts))?;
-                Ok($new(caller, &*parts))
-            }
-        }
-
-        impl FromRequestParts<Arc<Management>> for InTenant<$kind> {
-            type Rejection = Failure;
-
-            async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
-                let entered = enter(parts, management, Role::$role, tenant::named(&parts.uri));
-                let (caller, management) = entered.map_err(|problem| kept_out(problem, parts))?;
-                Ok(Self($new(caller, &*parts), management))
-            }
-        }
-    )*};
+    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
+        let caller = open(parts, management, Role::View).map_err(|problem| kept_out(problem, parts))?;
+        Ok(Self::new(&caller, parts))
+    }
 }
 
-callers! {
-    Visitor needs View: |caller, parts| Visitor::new(&caller, parts);
-    Actor needs Operate: |caller, _| Actor(caller);
-    Administrator needs Administer: |caller, _| Administrator(caller);
+impl FromRequestParts<Arc<Management>> for InTenant {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
+        let entered = enter(parts, management, Role::View, tenant::named(&parts.uri));
+        let (caller, management) = entered.map_err(|problem| kept_out(problem, parts))?;
+        Ok(Self(Visitor::new(&caller, parts), management))
+    }
 }
 
 /// Renders a page as HTML.
@@ -348,12 +371,13 @@ impl Management {
         let Verdict { grade, says } = verdict(&health);
         let is_heading = path == "/ui/cluster" || path == "/" && self.tenant().is_none();
         let band = grade.filter(|_| !is_heading && !self.is_confined).map(|grade| Band { grade, says });
+        let (knows_sessions, knows_retained) = (serves(&health, "inbox"), serves(&health, "retain"));
         if self.is_confined {
             // The problems of the cluster can name other tenants.
             health = Health { name: health.name, ..Health::default() };
         }
         // `hermod pub` gets its tenant from its login.
-        if let Some(tenant) = self.tenant().filter(|_| path != "/ui/messages") {
+        if let Some(tenant) = self.tenant().filter(|_| path != "/ui/messages" && !terminal.is_empty()) {
             terminal = format!("{terminal}{}", tenant_option(Some(tenant)));
             program = tenant::with_tenant(&program, "&", tenant);
         }
@@ -361,11 +385,10 @@ impl Management {
         let frame = Frame {
             name: health.name.clone(),
             node,
-            now: clock_of(now_millis()),
             path,
             band,
-            missing: Vec::new(),
-            done: None,
+            did: visitor.did.clone(),
+            submitted: visitor.submitted.clone(),
             terminal,
             program,
             role: visitor.role,
@@ -373,6 +396,9 @@ impl Management {
             tenant: visitor.tenant.clone(),
             is_confined: self.is_confined,
             has_tenants: self.of_cluster().ask_here(ask::HasTenants).await?,
+            knows_sessions,
+            knows_retained,
+            ..Frame::bare()
         };
         Ok((frame, health))
     }
@@ -384,6 +410,12 @@ fn unexpected(mut missing: Vec<Missing>, health: &Health) -> Vec<Missing> {
     let gone: Vec<String> = gone.collect();
     missing.retain(|missing| !gone.contains(&missing.what));
     missing
+}
+
+/// Returns the path of an API route with these segments, which it escapes.
+fn address(segments: &[&str]) -> String {
+    let escaped = |segment: &&str| form_urlencoded::byte_serialize(segment.as_bytes()).collect::<String>();
+    format!("/api/v1/{}", segments.iter().map(escaped).collect::<Vec<_>>().join("/").replace('+', "%20"))
 }
 
 /// Returns a link with query parameters. Parameters with an empty value are omitted.

@@ -36,16 +36,24 @@ impl From<Denied> for Problem {
     }
 }
 
-impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
-        let status = match self {
-            Self::Denied(denied) => return denied.into_response(),
+impl Problem {
+    pub(crate) fn status(&self) -> StatusCode {
+        match self {
+            Self::Denied(denied) => denied.clone().into_response().status(),
             Self::Wrong(_) => StatusCode::BAD_REQUEST,
-            Self::Refused(status, _) => status,
+            Self::Refused(status, _) => *status,
             Self::Absent(_) => StatusCode::NOT_FOUND,
             Self::Conflict(_) => StatusCode::CONFLICT,
             Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        (status, Json(json!({ "error": self.to_string() }))).into_response()
+        }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Denied(denied) => denied.into_response(),
+            _ => (self.status(), Json(json!({ "error": self.to_string() }))).into_response(),
+        }
     }
 }

@@ -1,11 +1,13 @@
-//! Searches the clients of all tenants: for the busiest ones, and for the tenant of a client that a command has missed.
+//! Searches the clients of all tenants: for a list, for the busiest ones, and for the tenant of a client that a command
+//! has missed.
 
 use crate::cluster::ask_all;
-use crate::model::{BanKind, Banned, Order, Search, TenantClient, TopClients};
+use crate::model::{BanKind, Banned, ClientPage, Order, Search, TenantClient, TopClients};
 use crate::words::{DEFAULT_TENANT, exists_in};
 use crate::{Management, Problem, ask, clients};
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 /// Maximum number of other tenants that an answer names.
 const NAMED_MAX: usize = 10;
@@ -43,35 +45,82 @@ impl Management {
         }
     }
 
+    /// Returns the tenants other than the default one that have clients or sessions; none if the request names a
+    /// tenant.
+    async fn other_tenants(&self) -> Result<BTreeSet<String>, Problem> {
+        if self.tenant().is_some() || !self.ask_here(ask::HasTenants).await? {
+            return Ok(BTreeSet::new());
+        }
+        let in_use = self.ask_here(ask::Tenants).await?.into_iter().filter(|it| it.clients + it.sessions > 0);
+        Ok(in_use.map(|tenant| tenant.name).filter(|name| name != DEFAULT_TENANT).collect())
+    }
+
+    /// Lists clients of the tenant of the request, or of all tenants if it names none: the default one, and then the
+    /// others by name. The list begins in the tenant `from`, which is empty for the first one. Also returns the values
+    /// of `from` and [`Search::after`] for the next page.
+    pub(crate) async fn clients(
+        &self,
+        search: Search,
+        from: &str,
+    ) -> Result<(TopClients, Option<(String, String)>), Problem> {
+        let limit = search.limit.unwrap_or(1);
+        if let Some(order) = search.order {
+            return Ok((self.busiest(&search, order, limit).await?, None));
+        }
+        let (mut found, until) = (TopClients::default(), Instant::now() + clients::SEARCH_FOR);
+        let tenants = [String::new()].into_iter().chain(self.other_tenants().await?);
+        for tenant in tenants.skip_while(|tenant| tenant.as_str() < from) {
+            let after = search.after.clone().filter(|_| tenant == from);
+            if tenant != from && (found.clients.len() >= limit || Instant::now() >= until) {
+                return Ok((found, Some((tenant, String::new()))));
+            }
+            let rest = Search { after, limit: Some(limit - found.clients.len()), ..search.clone() };
+            let other = Some(tenant.clone()).filter(|tenant| !tenant.is_empty());
+            let of_other = other.clone().map(|tenant| self.of_tenant(tenant, false));
+            let mut page = clients::list(&*of_other.as_deref().unwrap_or(self).cluster, &rest).await?;
+            let next = page.next.take();
+            add(&mut found, other, page);
+            if let Some(after) = next {
+                return Ok((found, Some((tenant, after))));
+            }
+        }
+        Ok((found, None))
+    }
+
     /// Returns the busiest clients of the tenant of the request, or of all tenants if it names none.
     pub(crate) async fn top(&self, order: Order, limit: usize) -> Result<TopClients, Problem> {
-        let search = Search { order: Some(order), limit: Some(limit), ..Search::default() };
-        let page = clients::list(&*self.cluster, &search).await?;
-        let clients = page.clients.into_iter().map(|client| TenantClient { tenant: None, client }).collect();
-        let mut top = TopClients { clients, next: None, missing: page.missing };
-        if self.tenant().is_some() {
-            return Ok(top);
-        }
-        let busiest = ask_all(&*self.whole, &ask::BusiestTenants { order, limit }).await.all;
-        let mut others: BTreeSet<String> = busiest.into_iter().flat_map(|(_, tenants)| tenants).collect();
-        others.remove(DEFAULT_TENANT);
+        self.busiest(&Search { order: Some(order), limit: Some(limit), ..Search::default() }, order, limit).await
+    }
+
+    async fn busiest(&self, search: &Search, order: Order, limit: usize) -> Result<TopClients, Problem> {
+        let mut top = TopClients::default();
+        add(&mut top, None, clients::list(&*self.cluster, search).await?);
+        let is_filtered = [&search.search, &search.node, &search.mqtt].iter().any(|it| it.is_some());
+        let others = if self.tenant().is_some() || is_filtered || search.state.is_some() {
+            self.other_tenants().await?
+        } else {
+            let busiest = ask_all(&*self.whole, &ask::BusiestTenants { order, limit }).await.all;
+            busiest.into_iter().flat_map(|(_, tenants)| tenants).filter(|name| name != DEFAULT_TENANT).collect()
+        };
         let ask = |tenant: String| {
             let (management, search) = (self.of_tenant(tenant.clone(), false), search.clone());
             async move { (tenant, clients::list(&*management.cluster, &search).await) }
         };
         let mut pages = stream::iter(others).map(ask).buffered(AT_ONCE);
         while let Some((tenant, page)) = pages.next().await {
-            let page = page?;
-            let with_tenant = |client| TenantClient { tenant: Some(tenant.clone()), client };
-            top.clients.extend(page.clients.into_iter().map(with_tenant));
+            add(&mut top, Some(tenant), page?);
             top.clients.sort_by(|a, b| order.of(&b.client).total_cmp(&order.of(&a.client)));
             top.clients.truncate(limit);
-            for missing in page.missing {
-                if !top.missing.contains(&missing) {
-                    top.missing.push(missing);
-                }
-            }
         }
         Ok(top)
+    }
+}
+
+fn add(all: &mut TopClients, tenant: Option<String>, page: ClientPage) {
+    all.clients.extend(page.clients.into_iter().map(|client| TenantClient { tenant: tenant.clone(), client }));
+    for missing in page.missing {
+        if !all.missing.contains(&missing) {
+            all.missing.push(missing);
+        }
     }
 }

@@ -77,6 +77,20 @@ pub fn size(bytes: u64) -> String {
     format!("{value:.digits$} {}", UNITS[unit])
 }
 
+/// Formats a size for the field of a form, from which it is read again without rounding: `1500MB`, `1GiB`.
+pub(crate) fn exact_size(bytes: u64) -> String {
+    const UNITS: [(u64, &str); 6] = [
+        (1_000_000_000_000, "TB"),
+        (1 << 30, "GiB"),
+        (1_000_000_000, "GB"),
+        (1 << 20, "MiB"),
+        (1_000_000, "MB"),
+        (1000, "kB"),
+    ];
+    let unit = UNITS.into_iter().find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit));
+    unit.map_or_else(|| bytes.to_string(), |(unit, name)| format!("{}{name}", bytes / unit))
+}
+
 fn utc(millis: u64) -> OffsetDateTime {
     let seconds = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
@@ -178,9 +192,25 @@ pub fn end_session_command(client: &str, tenant: Option<&str>) -> String {
     }
 }
 
-/// Splits a text with commands between backticks into parts. The flag of a part is `true` if it is a command.
-pub(crate) fn with_commands(text: &str) -> impl Iterator<Item = (bool, &str)> {
-    text.split('`').enumerate().map(|(at, part)| (at % 2 == 1, part)).filter(|(_, part)| !part.is_empty())
+/// Splits a text with commands between backticks into parts. The flag of a part is `true` if it is a command. A
+/// backtick stays text if it has no partner, or is in a name between double quotes.
+pub(crate) fn with_commands(text: &str) -> Vec<(bool, &str)> {
+    let (mut parts, mut start, mut is_quoted) = (Vec::new(), 0, false);
+    let mut letters = text.char_indices();
+    while let Some((at, letter)) = letters.next() {
+        match letter {
+            '"' => is_quoted = !is_quoted,
+            '\\' if is_quoted => _ = letters.next(),
+            '`' if !is_quoted => {
+                let Some((end, _)) = letters.find(|(_, letter)| *letter == '`') else { break };
+                parts.extend([(false, &text[start..at]), (true, &text[at + 1..end])]);
+                start = end + 1;
+            }
+            _ => {}
+        }
+    }
+    parts.push((false, &text[start..]));
+    parts
 }
 
 /// Functions that format values in the templates of the dashboard.
@@ -256,6 +286,20 @@ mod tests {
     fn a_client_id_is_never_read_as_an_option() {
         assert_eq!(end_session_command("a b", Some("acme")), "hermod client 'a b' --end-session --tenant acme");
         assert_eq!(end_session_command("--yes", None), "hermod client --end-session -- --yes");
+    }
+
+    #[test]
+    fn the_size_in_a_form_is_read_again_unchanged() {
+        for bytes in [0, 999, 1_500_000_000, 1 << 30, 5_000_000_001] {
+            assert_eq!(base_types::units::bytes(&exact_size(bytes)), Ok(bytes));
+        }
+    }
+
+    #[test]
+    fn backticks_in_names_stay_text() {
+        assert_eq!(with_commands("run `a` now"), [(false, "run "), (true, "a"), (false, " now")]);
+        assert_eq!(with_commands("a`b"), [(false, "a`b")]);
+        assert_eq!(with_commands(r#""a\"`b`": `c`"#), [(false, r#""a\"`b`": "#), (true, "c"), (false, "")]);
     }
 
     #[test]

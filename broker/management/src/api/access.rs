@@ -96,7 +96,7 @@ impl Management {
     }
 
     /// Bans a client, a user or an address.
-    pub(crate) async fn ban(&self, caller: &Caller, ban: Ban) -> Result<Changed<model::Banned>, Problem> {
+    async fn ban(&self, caller: &Caller, ban: Ban) -> Result<Changed<model::Banned>, Problem> {
         let caller = &for_ban(caller, ban.kind)?;
         let ban = Ban { by: caller.name.clone(), ..ban };
         // Afterwards, the clients are no longer connected.
@@ -108,7 +108,7 @@ impl Management {
     }
 
     /// Removes the ban of a client, a user or an address.
-    pub(crate) async fn remove_ban(&self, caller: &Caller, kind: BanKind, value: &str) -> Result<Changed<()>, Problem> {
+    async fn remove_ban(&self, caller: &Caller, kind: BanKind, value: &str) -> Result<Changed<()>, Problem> {
         let caller = &for_ban(caller, kind)?;
         let removed = self.commit(caller, ask::RemoveBan { kind, value: value.to_owned() }).await?;
         if !removed.answer {
@@ -123,11 +123,7 @@ impl Management {
     }
 
     /// Creates a token for the HTTP interface. It is valid for the tenant of the request, if there is one.
-    pub(crate) async fn add_token(
-        self: &Arc<Self>,
-        caller: &Caller,
-        token: Token,
-    ) -> Result<Changed<NewToken>, Problem> {
+    async fn add_token(self: &Arc<Self>, caller: &Caller, token: Token) -> Result<Changed<NewToken>, Problem> {
         let (caller, management) = in_tenant(caller.clone(), self, token.tenant.clone())?;
         let token = Token { tenant: caller.tenant.clone(), ..token };
         let made = management.commit(&caller, ask::AddToken(token.clone())).await?;
@@ -137,7 +133,7 @@ impl Management {
     }
 
     /// Removes a token for the HTTP interface.
-    pub(crate) async fn remove_token(&self, caller: &Caller, name: &str) -> Result<Changed<()>, Problem> {
+    async fn remove_token(&self, caller: &Caller, name: &str) -> Result<Changed<()>, Problem> {
         let removed = self.commit(caller, ask::RemoveToken { name: name.to_owned() }).await?;
         if !removed.answer {
             let same = self.ask_here(ask::Tokens).await?.into_iter().filter(|token| token.name == name);

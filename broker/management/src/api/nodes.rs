@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use telemetry::{Caller, audit};
 
-pub(super) fn routes() -> [Route; 17] {
+pub(super) fn routes() -> [Route; 18] {
     use Role::{Operate, View};
     let of_nodes = "Shows statistics of each node, such as its number of clients, now and over the last hour";
     let end_drain = "Ends the maintenance of a node, so that it gets leaders and clients again";
@@ -46,6 +46,11 @@ pub(super) fn routes() -> [Route; 17] {
             .act(async |management, caller, _: NoQuery| management.rebalance(&caller, false).await),
         Route::new(GET, "/alarms", View, "Lists the current problems that need an operator").ask(ask::Alarms),
         Route::new(GET, "/configuration", View, "Shows the configuration of this node").ask(ask::Configuration),
+        Route::new(GET, "/nodes/{node}/setup", View, "Shows the listeners and the configuration of a node").read(
+            async |management, OneNode { node }| {
+                Ok(management.cluster.ask_one(&management.node(&node)?, ask::Setup).await?)
+            },
+        ),
         Route::new(GET, "/log", View, "Shows the last log messages of this node").ask(ask::Log),
         Route::new(GET, "/log-level", View, "Shows the log filter of this node").read(
             async |management, _: NoQuery| {
@@ -88,8 +93,30 @@ impl Management {
         all
     }
 
+    /// Returns the one node that an operator means.
+    fn node(&self, node: &str) -> Result<NodeName, Problem> {
+        let mut matching = self.cluster.nodes().into_iter().filter(|known| known.is(node));
+        let found = matching.next().ok_or_else(|| Problem::Absent(format!("there is no node {node:?}")))?;
+        if let Some(other) = matching.next() {
+            let both = format!("{} and {}", found.name, other.name);
+            return Err(Problem::Wrong(format!("{node:?} means more than one node: {both}; give the id or the port")));
+        }
+        Ok(found)
+    }
+
+    /// Starts or ends the maintenance of a node. When the maintenance starts, the node hands its Raft leaderships over
+    /// to other nodes and disconnects its clients, which then connect to other nodes.
     async fn set_drained(&self, caller: &Caller, OneNode { node }: OneNode, is_drained: bool) -> Result<Done, Problem> {
-        self.drain(caller, &node, is_drained).await.map(|()| Done { count: 1 })
+        let found = self.node(&node)?;
+        let asked = self.cluster.ask_one(&found, ask::Drain { is_drained }).await;
+        asked.map_err(|error| match Problem::from(error) {
+            Problem::Wrong(why) => Problem::Conflict(why),
+            other => other,
+        })?;
+        let what = if is_drained { "started" } else { "ended" };
+        let node = found.name;
+        audit!(self.gate, caller, { node, }, "{what} the maintenance of node {node}");
+        Ok(Done { count: 1 })
     }
 
     /// Starts or stops the move of clients from the nodes with most clients to the others.

@@ -57,18 +57,14 @@ async fn list(management: Arc<Management>, Page { after, limit }: Page) -> Resul
     management.ask_here(ask::Users { after, search: String::new(), limit: limit.unwrap_or(usize::MAX) }).await
 }
 
-pub(crate) async fn add(management: Arc<Management>, caller: Caller, user: UserEdit) -> Result<Changed<Done>, Problem> {
+async fn add(management: Arc<Management>, caller: Caller, user: UserEdit) -> Result<Changed<Done>, Problem> {
     let name = user.name.clone();
     let changed = management.commit(&caller, ask::AddUser(user)).await?;
     audit!(management.gate, &caller, {}, "added the user {name:?}");
     Ok(Done::one(changed))
 }
 
-pub(crate) async fn change(
-    management: Arc<Management>,
-    caller: Caller,
-    user: UserEdit,
-) -> Result<Changed<Done>, Problem> {
+async fn change(management: Arc<Management>, caller: Caller, user: UserEdit) -> Result<Changed<Done>, Problem> {
     let what = match (user.password.is_some() || user.password_hash.is_some(), user.acl.is_some()) {
         (true, true) => "the password and the access rules",
         (true, false) => "the password",
@@ -90,11 +86,7 @@ async fn import(management: Arc<Management>, caller: Caller, users: Vec<UserEdit
     Ok(changed.with(Done { count }))
 }
 
-pub(crate) async fn remove(
-    management: Arc<Management>,
-    caller: Caller,
-    name: String,
-) -> Result<Changed<Done>, Problem> {
+async fn remove(management: Arc<Management>, caller: Caller, name: String) -> Result<Changed<Done>, Problem> {
     let changed = management.commit(&caller, ask::RemoveUser { name: name.clone() }).await?;
     audit!(management.gate, &caller, {}, "removed the user {name:?}");
     Ok(Done::one(changed))

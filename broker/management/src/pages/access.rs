@@ -1,46 +1,24 @@
 //! Dashboard pages with the bans of clients, users and addresses, and with the tokens for the HTTP interface.
 
-use super::{Actor, Administrator, Failure, Frame, InTenant, Visitor, link, show as page};
-use crate::ask;
-use crate::findings::Grade;
-use crate::model::{Ban, BanKind, Changed, ListedBan, NewToken, Token};
+use super::forms::{Api, Fields, Next};
+use super::{Failure, Frame, InTenant, link, show as page};
+use crate::Problem;
+use crate::model::{BanKind, Banned, Changed, ListedBan, NewToken, Token};
 use crate::words::{count, filters, list, now_millis};
-use crate::{Management, Problem};
 use askama::Template;
-use axum::extract::{Form, Query};
-use axum::http::{HeaderValue, header};
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::extract::Query;
+use axum::http::Method;
+use axum::response::Html;
+use base_types::units;
 use serde::Deserialize;
+use serde_json::json;
 
-/// Choices for the duration of a ban or a token: hours and name.
-pub(super) const DURATIONS: [(&str, &str); 4] =
-    [("1", "1 hour"), ("24", "1 day"), ("168", "1 week"), ("", "Until removed")];
-
-/// Returns the end of a ban or token in milliseconds since 1970. `hours` is empty if it never ends.
-pub(super) fn ban_time(hours: &str) -> Result<Option<u64>, Problem> {
-    if hours.is_empty() {
-        return Ok(None);
-    }
-    let hours: u64 = hours.parse().map_err(|_| Problem::Wrong(format!("{hours:?} is not a number of hours")))?;
-    Ok(Some(now_millis().saturating_add(hours.saturating_mul(3_600_000))))
-}
-
-/// Fields of the form that adds or removes a ban.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct BanForm {
-    pub(super) kind: String,
-    pub(super) value: String,
-    /// Duration in hours; empty for a ban without an end.
-    pub(super) hours: String,
-    pub(super) why: String,
-}
-
-impl BanForm {
-    fn kind(&self) -> Result<BanKind, Problem> {
-        let kind = [BanKind::Client, BanKind::User, BanKind::Address].into_iter().find(|kind| kind.name() == self.kind);
-        kind.ok_or_else(|| Problem::Wrong(format!("a ban names a client, a user or an address, not {:?}", self.kind)))
-    }
+/// Returns the end of a ban or token in milliseconds since 1970. The field `for` is empty if it never ends.
+pub(super) fn until_millis(fields: &Fields) -> Result<Option<u64>, Problem> {
+    let Some(text) = fields.given("for") else { return Ok(None) };
+    let seconds =
+        units::seconds(text).map_err(|error| Problem::Wrong(format!("{text:?} is not a duration: {error}")))?;
+    Ok(Some(now_millis().saturating_add(seconds.saturating_mul(1000))))
 }
 
 #[derive(Template)]
@@ -51,26 +29,6 @@ struct BansPage {
     bans: Vec<ListedBan>,
 }
 
-/// Previous action of the operator, whose result the page shows.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Did {
-    pub(super) did: String,
-    pub(super) value: String,
-}
-
-/// Value of [`Did::did`] after a change that is not committed.
-pub(super) const PENDING: &str = "pending";
-pub(super) const PENDING_NOTICE: &str = "The change is not committed, because this node has no quorum. It is in force \
-    here, and is committed when the quorum returns. If this node is lost first, repeat the change.";
-
-impl<T> Changed<T> {
-    /// Returns the value of [`Did::did`] for this change.
-    pub(super) fn did<'a>(&self, action: &'a str) -> &'a str {
-        if self.warning.is_some() { PENDING } else { action }
-    }
-}
-
 /// Query parameter with the kind of a new ban that has hit nobody.
 #[derive(Deserialize)]
 pub(super) struct Missed {
@@ -78,32 +36,24 @@ pub(super) struct Missed {
 }
 
 pub(super) async fn bans(
-    InTenant(visitor, management): InTenant<Visitor>,
-    Query(Did { did, value }): Query<Did>,
+    InTenant(visitor, management): InTenant,
     Query(Missed { missed }): Query<Missed>,
 ) -> Result<Html<String>, Failure> {
     let bans = management.bans(true).await?;
     let has_tenants = bans.iter().any(|ban| ban.tenant.is_some());
     let program = link("/api/v1/bans", &[("allTenants", if has_tenants { "true" } else { "" })]);
     let (mut frame, _) = management.frame(&visitor, "/ui/bans", "hermod ban list".into(), program).await?;
-    frame.done = match did.as_str() {
-        "add" => Some(match missed {
-            None => format!("{value} is banned."),
-            Some(kind) => {
-                let tenants = management.hits(kind, &value).await.other_tenants;
-                let there = match tenants.len() {
-                    0 => String::new(),
-                    1 => format!(" It exists in the tenant {}.", list(&tenants)),
-                    _ => format!(" It exists in the tenants {}.", list(&tenants)),
-                };
-                format!("{value} is banned, but the ban matches no connected client.{there}")
-            }
-        }),
-        "remove" => Some(format!("{value} is no longer banned.")),
-        PENDING => Some(PENDING_NOTICE.to_owned()),
-        _ => None,
-    };
-
+    frame.report("add", |value| format!("{value} is banned."));
+    frame.report("remove", |value| format!("{value} is no longer banned."));
+    if let Some(kind) = missed {
+        let tenants = management.hits(kind, &frame.did.1).await.other_tenants;
+        let there = match tenants.len() {
+            0 => String::new(),
+            1 => format!(" It exists in the tenant {}.", list(&tenants)),
+            _ => format!(" It exists in the tenants {}.", list(&tenants)),
+        };
+        frame.report("add", |value| format!("{value} is banned, but the ban matches no connected client.{there}"));
+    }
     let says = match bans.len() {
         0 => "There are no bans.".to_owned(),
         1 => "1 ban is active.".to_owned(),
@@ -112,38 +62,27 @@ pub(super) async fn bans(
     Ok(page(&BansPage { frame, says, bans }))
 }
 
-#[derive(Deserialize)]
-pub(super) struct ChangedBan {
-    r#do: String,
-    #[serde(flatten)]
-    ban: BanForm,
-    /// Client whose page contains the form; empty on the page with all bans.
-    #[serde(default)]
-    client: String,
-}
-
-pub(super) async fn change_bans(
-    InTenant(Actor(caller), management): InTenant<Actor>,
-    Form(ChangedBan { r#do: what, ban: form, client }): Form<ChangedBan>,
-) -> Result<Redirect, Failure> {
-    let (kind, value) = (form.kind()?, form.value.trim().to_owned());
-    let mut missed = "";
-    let did = if what == "remove" {
-        let removed = management.remove_ban(&caller, kind, &value).await?;
-        if !client.is_empty() {
-            return Ok(Redirect::to(&link("/ui/client", &[("id", &client), ("did", removed.did("unban"))])));
+pub(super) async fn change_bans(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let (kind, value) = (fields.get("kind"), fields.get("value"));
+    match fields.action() {
+        "add" => {
+            let (value, why) = (value.trim(), fields.get("why"));
+            let ban = json!({ "kind": kind, "value": value, "untilMillis": until_millis(&fields)?, "why": why });
+            let added: Changed<Banned> = api.send(Method::POST, &["bans"], &[], Some(ban)).await?;
+            let did = if added.warning.is_some() { super::PENDING } else { "add" };
+            let missed = if added.answer.clients == Some(0) { kind } else { "" };
+            Ok(Next::open("/ui/bans", &[("did", did), ("value", value), ("missed", missed)]))
         }
-        removed.did(&what)
-    } else {
-        let until_millis = ban_time(&form.hours)?;
-        let ban = Ban { kind, value: value.clone(), until_millis, why: form.why, by: String::new() };
-        let added = management.ban(&caller, ban).await?;
-        if added.answer.clients == Some(0) {
-            missed = kind.name();
+        "remove" => {
+            let reply = api.delete(&["bans"], &[("kind", kind), ("value", value)]).await?;
+            // The page of a client has this form too.
+            Ok(match fields.get("client") {
+                "" => Next::open("/ui/bans", &[("did", reply.did("remove")), ("value", value)]),
+                client => Next::open("/ui/client", &[("id", client), ("did", reply.did("unban"))]),
+            })
         }
-        added.did(&what)
-    };
-    Ok(Redirect::to(&link("/ui/bans", &[("did", did), ("value", &value), ("missed", missed)])))
+        _ => Err(fields.unknown_action()),
+    }
 }
 
 #[derive(Template)]
@@ -152,62 +91,35 @@ struct TokensPage {
     frame: Frame,
     says: String,
     tokens: Vec<Token>,
-    /// Name and secret of the token that was just created.
-    made: Option<(String, String)>,
 }
 
-pub(super) async fn tokens(
-    InTenant(visitor, _): InTenant<Visitor>,
-    InTenant(Administrator(_), management): InTenant<Administrator>,
-    Query(Did { did, value }): Query<Did>,
-) -> Result<Html<String>, Failure> {
-    let mut shown = management.tokens_page(&visitor).await?;
-    shown.frame.done = match did.as_str() {
-        "remove" => Some(format!("The token {value} was removed.")),
-        PENDING => Some(PENDING_NOTICE.to_owned()),
-        _ => None,
+pub(super) async fn tokens(InTenant(visitor, management): InTenant, api: Api) -> Result<Html<String>, Failure> {
+    // Only the role `administer` may list tokens, which the API checks.
+    let tokens: Vec<Token> = api.get(&["tokens"], &[]).await?;
+    let (mut frame, _) =
+        management.frame(&visitor, "/ui/tokens", "hermod token list".into(), "/api/v1/tokens".into()).await?;
+    frame.report("remove", |name| format!("The token {name} was removed."));
+    let says = match tokens.len() {
+        0 => "There are no tokens.".to_owned(),
+        1 => "1 token is valid.".to_owned(),
+        more => format!("{} are valid.", count(more as u64, "token")),
     };
-    Ok(page(&shown))
+    Ok(page(&TokensPage { frame, says, tokens }))
 }
 
-/// Fields of the forms that create and remove tokens.
-#[derive(Deserialize)]
-pub(super) struct ChangedToken {
-    r#do: String,
-    name: String,
-    #[serde(default)]
-    role: String,
-    #[serde(default)]
-    hours: String,
-}
-
-/// Creates or removes a token. The page shows the secret of a new token once, so the browser must not store it.
-pub(super) async fn change_tokens(
-    InTenant(visitor, _): InTenant<Visitor>,
-    InTenant(Administrator(caller), management): InTenant<Administrator>,
-    Form(ChangedToken { r#do: what, name, role, hours }): Form<ChangedToken>,
-) -> Result<Response, Failure> {
-    if what == "remove" {
-        let did = management.remove_token(&caller, &name).await?.did("remove");
-        return Ok(Redirect::to(&link("/ui/tokens", &[("did", did), ("value", &name)])).into_response());
-    }
-    let token = Token { name: name.trim().to_owned(), role, until_millis: ban_time(&hours)?, tenant: None };
-    let Changed { answer: NewToken { token: secret }, warning, .. } = management.add_token(&caller, token).await?;
-    let mut shown = management.tokens_page(&visitor).await?;
-    shown.frame.done = warning.map(|_| PENDING_NOTICE.to_owned());
-    shown.made = Some((name, secret));
-    Ok(([(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))], page(&shown)).into_response())
-}
-
-impl Management {
-    async fn tokens_page(&self, visitor: &Visitor) -> Result<TokensPage, Problem> {
-        let (frame, _) = self.frame(visitor, "/ui/tokens", "hermod token list".into(), "/api/v1/tokens".into()).await?;
-        let tokens: Vec<Token> = self.ask_here(ask::Tokens).await?;
-        let says = match tokens.len() {
-            0 => "There are no tokens.".to_owned(),
-            1 => "1 token is valid.".to_owned(),
-            more => format!("{} are valid.", count(more as u64, "token")),
-        };
-        Ok(TokensPage { frame, says, tokens, made: None })
+pub(super) async fn change_tokens(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let name = fields.get("name");
+    match fields.action() {
+        "add" => {
+            let token =
+                json!({ "name": name.trim(), "role": fields.get("role"), "untilMillis": until_millis(&fields)? });
+            let made: Changed<NewToken> = api.send(Method::POST, &["tokens"], &[], Some(token)).await?;
+            Ok(Next::Reveal { secret: made.answer.token, is_pending: made.warning.is_some() })
+        }
+        "remove" => {
+            let reply = api.delete(&["tokens", name], &[]).await?;
+            Ok(Next::open("/ui/tokens", &[("did", reply.did("remove")), ("value", name)]))
+        }
+        _ => Err(fields.unknown_action()),
     }
 }

@@ -1,7 +1,6 @@
 //! Dashboard page with the last backup of the cluster, and the commands that make and restore one.
 
 use super::{Failure, Frame, Visitor, show as page};
-use crate::findings::Grade;
 use crate::model::Backup;
 use crate::words::{date, duration, filters, now_millis};
 use crate::{Management, ask};

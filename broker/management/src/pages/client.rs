@@ -1,19 +1,19 @@
 //! Dashboard page about one client: its connection, its session, and what has happened to it, also if it never got in.
 //! On this page, an operator can disconnect the client, ban it, remove its bans, and end its session.
 
-use super::access::{BanForm, DURATIONS, PENDING, PENDING_NOTICE, ban_time};
-use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
-use crate::api::Change;
-
-use crate::findings::{Finding, Grade};
+use super::access::until_millis;
+use super::forms::{Api, Fields, Next};
+use super::{Failure, Frame, InTenant, address, link, show as page};
+use crate::findings::Finding;
 use crate::incidents::{HOUR, advice_for_end, find_loops, is_loop, notes};
-use crate::model::{Ban, BanKind, Client, ClientView, Event, EventKind, EventSearch, Incidents, ListedBan, Missing};
+use crate::model::{Ban, BanKind, Client, ClientView, Event, EventKind, EventSearch, Incidents, ListedBan};
 use crate::words::{DEFAULT_TENANT, filters, now_millis, shell};
 use crate::{Problem, clients, events};
 use askama::Template;
-use axum::extract::{Form, Path, Query};
+use axum::extract::{Path, Query};
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
+use serde_json::json;
 use std::net::SocketAddr;
 
 /// Maximum number of waiting messages on the page.
@@ -26,8 +26,12 @@ const EVENTS: usize = 50;
 struct ClientPage {
     frame: Frame,
     view: ClientView,
-    /// Whether the client has neither a connection nor a session.
+    /// Whether the client has neither a connection nor a session, as far as the node knows.
     is_gone: bool,
+    /// Whether the client may be connected to a node that did not answer.
+    is_connection_unknown: bool,
+    /// Whether the client may have a session that the node can't read.
+    is_session_unknown: bool,
     /// Seconds for which the session is kept after the connection ends; `None` means forever.
     expiry: Option<u64>,
     next_waiting: Option<u64>,
@@ -47,8 +51,6 @@ pub(super) struct Wanted {
     id: String,
     /// Number of the first waiting message to show.
     from: u64,
-    /// Previous action of the operator, whose result the page shows.
-    did: String,
 }
 
 /// Redirects requests for `/ui/clients/ID`, the former path of the page.
@@ -57,47 +59,50 @@ pub(super) async fn moved(Path(client): Path<String>) -> Redirect {
 }
 
 pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
-    Query(Wanted { id: client, from, did }): Query<Wanted>,
+    InTenant(visitor, management): InTenant,
+    Query(Wanted { id: client, from }): Query<Wanted>,
 ) -> Result<Html<String>, Failure> {
-    let escaped = form_urlencoded::byte_serialize(client.as_bytes()).collect::<String>().replace('+', "%20");
     let program = match client.as_str() {
         "." | ".." => link("/api/v1/clients", &[("search", &client)]),
-        _ => format!("/api/v1/clients/{escaped}"),
+        _ => address(&["clients", &client]),
     };
     let terminal = format!("hermod events --client {}", shell(&client));
     let (mut frame, _) = management.frame(&visitor, "/ui/clients", terminal, program).await?;
     let search = EventSearch { client_id: Some(client.clone()), limit: Some(1000), ..EventSearch::default() };
     let mut events = events::list(&*management.cluster, search).await?.events;
-    let view = match clients::view(&*management.cluster, &client, from, MESSAGES).await {
-        Err(Problem::Absent(_)) if events.is_empty() => {
-            let why =
-                "It is not connected, has no session, and no event names it. Check the spelling of the client id.";
-            let tenants = management.hits(BanKind::Client, &client).await.other_tenants;
-            return Err(match tenants.is_empty() {
-                true => Problem::Absent(format!("There is no client {client:?}. {why}")).into(),
-                false => Failure::Elsewhere { client, tenants },
-            });
-        }
-        // The events tell why the client is neither connected nor has a session.
-        Err(Problem::Absent(_)) => without_session(&client, Vec::new()),
-        Err(Problem::Unavailable(why)) => {
-            without_session(&client, vec![Missing { what: "the session store".to_owned(), why }])
-        }
-        view => view?,
-    };
-    frame.missing = view.missing.clone();
-    frame.done = match did.as_str() {
-        "disconnect" => Some(format!("{client} was disconnected.")),
-        "end" => Some(format!("The session of {client} was deleted.")),
-        "ban" => Some(format!("{client} is banned.")),
-        "unban" => Some("The ban was removed.".to_owned()),
-        PENDING => Some(PENDING_NOTICE.to_owned()),
-        _ => None,
-    };
+    let (view, missing) = clients::find(&*management.cluster, &client, from, MESSAGES).await;
+    if view.is_none() && missing.is_empty() && events.is_empty() {
+        let why = "It is not connected, has no session, and no event names it. Check the spelling of the client id.";
+        let tenants = management.hits(BanKind::Client, &client).await.other_tenants;
+        return Err(match tenants.is_empty() {
+            true => Problem::Absent(format!("There is no client {client:?}. {why}")).into(),
+            false => Failure::Elsewhere { client, tenants },
+        });
+    }
+    // The events tell why a client is neither connected nor has a session.
+    let unseen =
+        || ClientView { client: Client { client_id: client.clone(), ..Client::default() }, ..ClientView::default() };
+    let view = view.unwrap_or_else(unseen);
+    let Client { connection, session, .. } = &view.client;
+    let is_node_missing = missing.iter().any(|missing| missing.what != clients::SESSIONS);
+    let is_connection_unknown =
+        connection.is_none() && is_node_missing && session.as_ref().is_none_or(|session| session.is_connected);
+    let is_session_unknown = session.is_none()
+        && match connection {
+            Some(connection) => connection.is_persistent,
+            None => missing.iter().any(|missing| missing.what == clients::SESSIONS),
+        };
+    frame.missing = missing;
+    frame.report("disconnect", |_| format!("{client} was disconnected."));
+    frame.report("end", |_| format!("The session of {client} was deleted."));
+    frame.report("ban", |_| format!("{client} is banned."));
+    frame.report("unban", |_| "The ban was removed.".to_owned());
     let more_events = if events.len() > EVENTS { link("/ui/events", &[("search", &client)]) } else { String::new() };
-    let offline = events.iter().find(|event| matches!(event.event, EventKind::Disconnected | EventKind::Refused));
-    let offline = offline.filter(|_| view.client.connection.is_none()).cloned();
+    // The end of an earlier connection doesn't explain the state after a later one.
+    let is_end = |event: &Event| matches!(event.event, EventKind::Disconnected | EventKind::Refused);
+    let last =
+        events.iter().find(|event| is_end(event) || is_connection_unknown && event.event == EventKind::Connected);
+    let offline = last.filter(|event| is_end(event) && connection.is_none()).cloned();
     let findings = findings(&events, offline.is_none());
     events.truncate(EVENTS);
     let mut bans = management.bans(false).await?;
@@ -110,6 +115,8 @@ pub(super) async fn show(
     Ok(page(&ClientPage {
         frame,
         is_gone: view.client.connection.is_none() && view.client.session.is_none(),
+        is_connection_unknown,
+        is_session_unknown,
         expiry: view.expiry_seconds.map(u64::from),
         next_waiting: view.waiting.last().filter(|_| view.waiting.len() == MESSAGES).map(|last| last.number + 1),
         offline: offline.map(|event| {
@@ -123,12 +130,6 @@ pub(super) async fn show(
         more_events,
         view,
     }))
-}
-
-/// Returns the view of a client without a connection, of whose session nothing is known.
-fn without_session(client: &str, missing: Vec<Missing>) -> ClientView {
-    let client = Client { client_id: client.to_owned(), ..Client::default() };
-    ClientView { client, missing, ..ClientView::default() }
 }
 
 /// Returns whether a ban keeps a client away. `last` is the event about its last attempt to connect.
@@ -157,44 +158,22 @@ fn findings(events: &[Event], is_connected: bool) -> Vec<Finding> {
     notes(&incidents).into_iter().map(|finding| Finding { client: None, ..finding }).collect()
 }
 
-#[derive(Deserialize)]
-pub(super) struct Action {
-    r#do: String,
-    ban: Option<String>,
-    sure: Option<String>,
-    #[serde(flatten)]
-    form: BanForm,
-}
-
-pub(super) async fn act(
-    InTenant(Actor(caller), management): InTenant<Actor>,
-    Query(Wanted { id: client, .. }): Query<Wanted>,
-    Form(action): Form<Action>,
-) -> Result<Redirect, Failure> {
-    let mut did = action.r#do.as_str();
-    let change = match did {
-        "ban" => None,
-        "end" if action.sure.is_none() => {
-            return Err(
-                Problem::Wrong("Confirm with the checkbox that the session is to be deleted.".to_owned()).into()
-            );
+pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let client = fields.get("id");
+    let named = json!({ "clientIds": [client] });
+    let did = match fields.action() {
+        // A ban also disconnects the client.
+        action if action == "ban" || action == "disconnect" && fields.given("ban").is_some() => {
+            let why = fields.given("why").unwrap_or("banned in the dashboard");
+            let ban = json!({ "kind": "client", "value": client, "untilMillis": until_millis(&fields)?, "why": why });
+            api.post(&["bans"], ban).await?.did("ban")
         }
-        "end" => Some(Change::EndSession),
-        _ => Some(Change::Disconnect),
+        "disconnect" => api.post(&["clients", "disconnect"], named).await?.did("disconnect"),
+        "end" if fields.given("sure").is_none() => {
+            return Err(Problem::Wrong("confirm with the checkbox that the session is to be deleted".to_owned()));
+        }
+        "end" => api.post(&["clients", "end-sessions"], named).await?.did("end"),
+        _ => return Err(fields.unknown_action()),
     };
-    let is_banned = change.is_none() || action.ban.is_some();
-    if is_banned {
-        let why = if action.form.why.is_empty() { "banned in the dashboard" } else { &action.form.why }.to_owned();
-        let (value, until_millis) = (client.clone(), ban_time(&action.form.hours)?);
-        let ban = Ban { kind: BanKind::Client, value, until_millis, why, by: String::new() };
-        did = management.ban(&caller, ban).await?.did(if change == Some(Change::EndSession) { did } else { "ban" });
-    }
-    if let Some(change) = change {
-        let changed = management.change_clients(&caller, change, vec![client.clone()]).await;
-        // The ban has already disconnected the client, so a failure of this call doesn't matter.
-        if !is_banned {
-            changed?;
-        }
-    }
-    Ok(Redirect::to(&link("/ui/client", &[("id", &client), ("did", did)])))
+    Ok(Next::open("/ui/client", &[("id", client), ("did", did)]))
 }

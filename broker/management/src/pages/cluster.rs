@@ -1,19 +1,22 @@
 //! Dashboard pages about the nodes, the Raft groups of the stores, and the balancers. A balancer decides which nodes
 //! hold and lead the replicas of a store.
 
-use super::{Actor, Failure, Frame, Visitor, show as page, unexpected};
-use crate::ask;
-use crate::findings::{Finding, Grade, Verdict, serves, session_ranges, troubles, verdict};
-use crate::model::{Balancer, Decision, Health, Member, NodeFigures};
-use crate::words::{count, duration, filters, list, size};
+use super::forms::{Api, Fields, Next, Reply};
+use super::{Failure, Frame, Visitor, show as page, unexpected};
+use crate::findings::{Finding, Verdict, serves, session_ranges, troubles, verdict};
+use crate::model::{Balancer, Balancers, Decision, Health, Member, NodeFigures};
+use crate::words::{count, duration, filters, grouped, list, now_millis, per_second, size};
 use crate::{Management, Problem};
 use askama::Template;
-use axum::extract::{Form, State};
-use axum::response::{Html, Redirect};
-use serde::Deserialize;
+use axum::extract::State;
+use axum::http::Method;
+use axum::response::Html;
 use std::sync::Arc;
 
-/// Row of a node in a table.
+/// Time for which the heading of the balancers names a refused change, in milliseconds.
+const REFUSED_FOR: u64 = 60_000;
+
+/// Row of a node in a table. `None` is an unknown value.
 pub(super) struct NodeRow {
     pub(super) id: String,
     pub(super) address: String,
@@ -22,12 +25,13 @@ pub(super) struct NodeRow {
     /// Whether an operator can end the maintenance of the node.
     pub(super) is_drained: bool,
     pub(super) since: String,
-    pub(super) clients: String,
+    pub(super) clients: Option<String>,
     pub(super) leads: String,
-    pub(super) memory: String,
-    pub(super) disk: String,
-    pub(super) uptime: String,
-    pub(super) version: String,
+    pub(super) cpu: Option<String>,
+    pub(super) memory: Option<String>,
+    pub(super) disk: Option<String>,
+    pub(super) uptime: Option<String>,
+    pub(super) version: Option<String>,
     pub(super) can_stop: bool,
     /// Consequences of stopping the node, in a few words.
     pub(super) cost: String,
@@ -78,8 +82,8 @@ pub(super) fn node_rows(health: &Health, figures: &[NodeFigures]) -> Vec<NodeRow
 }
 
 fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeRow {
-    let shown = |value: fn(&NodeFigures) -> String| figures.map_or_else(|| "?".to_owned(), value);
-    let (cost, consequence) = cost(member, figures);
+    let shown = |value: fn(&NodeFigures) -> String| figures.map(value);
+    let (cost, consequence) = cost(health, member, figures);
     let is_drained = member.is_there() && member.is_draining;
     let is_empty = member.leads.is_empty() && figures.is_some_and(|it| it.clients == 0);
     NodeRow {
@@ -96,9 +100,11 @@ fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeR
         },
         is_drained,
         since: member.for_seconds.map_or_else(String::new, |seconds| format!("for {}", duration(seconds))),
-        clients: shown(|it| crate::words::grouped(it.clients)),
+        clients: shown(|it| grouped(it.clients)),
         leads: if member.leads.is_empty() { "nothing".to_owned() } else { member.leads.join(", ") },
-        memory: shown(|it| size(it.memory_bytes)),
+        cpu: figures.and_then(|it| it.cpu_percent).map(|percent| format!("{} %", per_second(percent))),
+        // A node that can't measure its memory reports 0.
+        memory: figures.filter(|it| it.memory_bytes > 0).map(|it| size(it.memory_bytes)),
         disk: shown(|it| format!("{} %", it.disk_used_percent)),
         uptime: shown(|it| duration(it.uptime_seconds)),
         version: shown(|it| it.version.clone()),
@@ -110,9 +116,12 @@ fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeR
 }
 
 /// Describes the consequences of stopping a node: in a few words, and in detail.
-fn cost(member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
+fn cost(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
     if !member.is_there() {
-        return ("Already stopped".to_owned(), String::new());
+        return ("Already unavailable".to_owned(), String::new());
+    }
+    if !member.stop_breaks.is_empty() && health.tolerates.is_none() {
+        return ("Keep it running".to_owned(), "The cluster needs it to regain quorum.".to_owned());
     }
     if !member.stop_breaks.is_empty() {
         return ("Data can't be stored".to_owned(), format!("Quorum would be lost: {}.", list(&member.stop_breaks)));
@@ -120,11 +129,11 @@ fn cost(member: &Member, figures: Option<&NodeFigures>) -> (String, String) {
     if let Some(why) = &member.stop_refuses {
         return ("Clients can't connect".to_owned(), format!("Without it, {why}."));
     }
-    let clients = figures.map_or(0, |figures| figures.clients);
-    let move_on = match clients {
-        0 => "It has no clients.".to_owned(),
-        1 => "Its client will reconnect to another node.".to_owned(),
-        clients => format!("Its {} will reconnect to other nodes.", count(clients, "client")),
+    let move_on = match figures.map(|figures| figures.clients) {
+        None => "Its clients will reconnect to other nodes.".to_owned(),
+        Some(0) => "It has no clients.".to_owned(),
+        Some(1) => "Its client will reconnect to another node.".to_owned(),
+        Some(clients) => format!("Its {} will reconnect to other nodes.", count(clients, "client")),
     };
     match member.leads.is_empty() {
         true => ("No interruption".to_owned(), format!("{move_on} Other clients are not affected.")),
@@ -202,8 +211,10 @@ fn ranges(health: &Health) -> Vec<RangeRow> {
             };
             let remark = match copy.lag {
                 _ if !copy.is_there => "unreachable".to_owned(),
+                _ if !range.is_available => "no quorum".to_owned(),
                 _ if role == "Leader" => String::new(),
-                None | Some(0) => "up to date".to_owned(),
+                None => "lag unknown".to_owned(),
+                Some(0) => "up to date".to_owned(),
                 Some(1) => "1 entry behind".to_owned(),
                 Some(lag) => format!("{lag} entries behind"),
             };
@@ -223,22 +234,15 @@ fn ranges(health: &Health) -> Vec<RangeRow> {
     health.ranges.iter().map(row).collect()
 }
 
-/// Form fields with the node whose maintenance begins or ends.
-#[derive(Deserialize)]
-pub(super) struct Drained {
-    node: String,
-    /// `end` ends the maintenance.
-    #[serde(default)]
-    r#do: String,
-}
-
-pub(super) async fn drain(
-    Actor(caller): Actor,
-    State(management): State<Arc<Management>>,
-    Form(Drained { node, r#do: what }): Form<Drained>,
-) -> Result<Redirect, Failure> {
-    management.drain(&caller, &node, what != "end").await?;
-    Ok(Redirect::to("/ui/cluster"))
+/// Begins or ends the maintenance of a node.
+pub(super) async fn drain(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let method = match fields.action() {
+        "drain" => Method::POST,
+        "end" => Method::DELETE,
+        _ => return Err(fields.unknown_action()),
+    };
+    api.send::<Reply>(method, &["nodes", fields.get("node"), "drain"], &[], None).await?;
+    Ok(Next::open("/ui/cluster", &[]))
 }
 
 #[derive(Template)]
@@ -254,37 +258,46 @@ pub(super) async fn balancers(
     visitor: Visitor,
     State(management): State<Arc<Management>>,
 ) -> Result<Html<String>, Failure> {
-    let (frame, _) =
+    let (frame, health) =
         management.frame(&visitor, "/ui/balancers", "hermod balancer log".into(), "/api/v1/balancers".into()).await?;
     let all = management.balancers().await;
-    let is_in_trouble = all.balancers.iter().any(|balancer| balancer.trouble.is_some());
-    let is_busy = all.decisions.iter().any(|decision| decision.outcome == "under way");
-    let says = match (is_in_trouble, is_busy) {
-        (true, _) => "A balancer is failing.",
-        (false, true) => "The balancers are making changes.",
-        (false, false) => "The balancers have nothing to do.",
-    };
+    let says = activity(&all, &health, now_millis());
     Ok(page(&BalancersPage { frame, says, balancers: all.balancers, decisions: all.decisions }))
 }
 
-impl Management {
-    /// Starts or ends the maintenance of a node. When the maintenance starts, the node hands its Raft leaderships over
-    /// to other nodes and disconnects its clients, which then connect to other nodes.
-    pub(crate) async fn drain(&self, caller: &telemetry::Caller, node: &str, is_drained: bool) -> Result<(), Problem> {
-        let mut matching = self.cluster.nodes().into_iter().filter(|known| known.is(node));
-        let found = matching.next().ok_or_else(|| Problem::Absent(format!("there is no node {node:?}")))?;
-        if let Some(other) = matching.next() {
-            let both = format!("{} and {}", found.name, other.name);
-            return Err(Problem::Wrong(format!("{node:?} means more than one node: {both}; give the id or the port")));
+/// Says what the balancers are doing. `all` has the newest decision first.
+fn activity(all: &Balancers, health: &Health, now_millis: u64) -> &'static str {
+    let is_refused = |store: &str| {
+        let last = all.decisions.iter().find(|decision| decision.store == store);
+        last.is_some_and(|it| {
+            it.refusal.is_some() && it.settled_at_millis.unwrap_or(it.at_millis) + REFUSED_FOR > now_millis
+        })
+    };
+    match () {
+        () if all.balancers.iter().any(|balancer| balancer.trouble.is_some()) => "A balancer is failing.",
+        () if health.ranges.iter().any(|range| !range.is_available) => "Some ranges can't be balanced without quorum.",
+        () if all.decisions.iter().any(|decision| decision.outcome == "under way") => {
+            "The balancers are making changes."
         }
-        let asked = self.cluster.ask_one(&found, ask::Drain { is_drained }).await;
-        asked.map_err(|error| match Problem::from(error) {
-            Problem::Wrong(why) => Problem::Conflict(why),
-            other => other,
-        })?;
-        let what = if is_drained { "started" } else { "ended" };
-        let node = found.name;
-        telemetry::audit!(self.gate, caller, { node, }, "{what} the maintenance of node {node}");
-        Ok(())
+        () if health.ranges.iter().any(|range| is_refused(&range.store)) => "A balancer's latest change was refused.",
+        () => "The balancers have nothing to do.",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Range;
+
+    #[test]
+    fn balancers_are_not_idle_while_their_changes_are_refused_or_impossible() {
+        let range = Range { store: "inbox".into(), is_available: true, ..Range::default() };
+        let mut health = Health { ranges: vec![range], ..Health::default() };
+        let refused = Decision { store: "inbox".into(), refusal: Some("no".into()), ..Decision::default() };
+        let all = Balancers { decisions: vec![refused], ..Balancers::default() };
+        assert!(activity(&all, &health, 1000).contains("refused"));
+        assert!(activity(&all, &health, REFUSED_FOR).contains("nothing to do"));
+        health.ranges[0].is_available = false;
+        assert!(activity(&all, &health, REFUSED_FOR).contains("without quorum"));
     }
 }

@@ -1,9 +1,9 @@
 //! Dashboard page with lost messages by cause, topics that nobody receives, and refused logins.
 
 use super::chart::{Chart, Series};
-use super::{Failure, Frame, InTenant, Visitor, show as page};
+use super::{Failure, Frame, InTenant, show as page};
 
-use crate::findings::{ClientLink, Finding, Grade};
+use crate::findings::{ClientLink, Finding};
 use crate::incidents::{self, advice, advice_for_loss, named, notes};
 use crate::model::{Combined, Incidents, Span, UnheardTopic};
 use crate::words::{count, filters, now_millis};
@@ -38,7 +38,7 @@ struct DroppedPage {
     more_refusals: u64,
 }
 
-pub(super) async fn show(InTenant(visitor, management): InTenant<Visitor>) -> Result<Html<String>, Failure> {
+pub(super) async fn show(InTenant(visitor, management): InTenant) -> Result<Html<String>, Failure> {
     let program = "/api/v1/events?event=dropped".to_owned();
     let (mut frame, _) = management.frame(&visitor, "/ui/dropped", "hermod top".into(), program).await?;
     let Incidents { lost, refused, mut unheard, missing, .. } = incidents::collect(&*management.cluster).await;

@@ -1,8 +1,7 @@
 //! Dashboard page with the events of all nodes, such as refused clients, lost messages and alarms.
 
-use super::{Failure, Frame, InTenant, Visitor, link, show as page};
+use super::{Failure, Frame, InTenant, link, show as page};
 use crate::events;
-use crate::findings::Grade;
 use crate::model::{Event, EventKind, EventSearch};
 use crate::words::{filters, now_millis, shell};
 use askama::Template;
@@ -91,7 +90,7 @@ pub(super) fn mark(event: &Event) -> &'static str {
 }
 
 pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
+    InTenant(visitor, management): InTenant,
     Query(wanted): Query<SearchForm>,
 ) -> Result<Html<String>, Failure> {
     let kind = EventKind::named(&wanted.event);

@@ -70,7 +70,7 @@ impl Dashboard {
         gate.trust(|_| true);
         gate.accept(Arc::clone(&token) as Arc<dyn Tokens>);
         let management = Arc::new(Management::new(Arc::clone(&cluster) as Arc<dyn Cluster>, gate));
-        let renders = Renders::new(super::super::router(Arc::clone(&management)));
+        let renders = Renders::new(super::super::router(Arc::clone(&management), axum::Router::new()));
         Self { cluster, management, renders, token }
     }
 

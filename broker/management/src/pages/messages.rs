@@ -1,16 +1,16 @@
 //! Dashboard page on which an operator can publish and receive test messages. This node publishes the messages, and the
 //! browser receives them as an MQTT client over WebSocket.
 
-use super::{Actor, Failure, Frame, InTenant, Visitor, show as page};
-
-use crate::ask;
-use crate::findings::Grade;
-use crate::model::{ConfigValue, Publish};
+use super::forms::{Api, Fields, Next};
+use super::{Failure, Frame, InTenant, show as page};
+use crate::model::ConfigValue;
+use crate::{Problem, ask};
 use askama::Template;
-use axum::extract::{Form, Query};
-use axum::response::{Html, Redirect};
+use axum::extract::Query;
+use axum::http::Method;
+use axum::response::Html;
 use serde::Deserialize;
-use tracing::info;
+use serde_json::{Value, json};
 
 #[derive(Template)]
 #[template(path = "messages.html")]
@@ -33,13 +33,13 @@ pub(super) struct Sent {
 }
 
 pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
+    InTenant(visitor, management): InTenant,
     Query(Sent { topic, received }): Query<Sent>,
 ) -> Result<Html<String>, Failure> {
     let terminal = "hermod pub -t hello/world -m hi".to_owned();
     let (mut frame, _) = management.frame(&visitor, "/ui/messages", terminal, "/api/v1/openapi.json".into()).await?;
     frame.done = match received.as_str() {
-        _ if topic.is_empty() => None,
+        _ if topic.is_empty() || frame.submitted.refusal.is_some() => None,
         "no" => Some(format!("The message was published, but nobody received it: no client subscribes to {topic}.")),
         _ => Some("The message was published.".to_owned()),
     };
@@ -55,24 +55,11 @@ pub(super) async fn show(
     Ok(page(&MessagesPage { frame, topic, ws, wss }))
 }
 
-#[derive(Deserialize)]
-pub(super) struct Written {
-    topic: String,
-    #[serde(default)]
-    payload: String,
-    qos: u8,
-    retain: Option<String>,
-}
-
-pub(super) async fn publish(
-    InTenant(Actor(caller), management): InTenant<Actor>,
-    Form(written): Form<Written>,
-) -> Result<Redirect, Failure> {
-    let Written { topic, payload, qos, retain } = written;
-    let message =
-        Publish { topic: topic.clone(), payload: Some(payload), qos, retain: retain.is_some(), ..Publish::default() };
-    let has_receivers: bool = management.ask_here(ask::Publish(message)).await?;
-    info!(target: crate::api::AUDIT, by = %caller, topic, "published a message");
-    let received = if has_receivers { "" } else { "no" };
-    Ok(Redirect::to(&super::link("/ui/messages", &[("topic", &topic), ("received", received)])))
+pub(super) async fn publish(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let (topic, retain) = (fields.get("topic"), fields.given("retain").is_some());
+    let qos: u8 = fields.get("qos").parse().map_err(|_| Problem::Wrong("the QoS must be 0, 1 or 2".to_owned()))?;
+    let message = json!({ "topic": topic, "payload": fields.get("payload"), "qos": qos, "retain": retain });
+    let published: Value = api.send(Method::POST, &["publish"], &[], Some(message)).await?;
+    let received = if published["hasReceivers"] == true { "" } else { "no" };
+    Ok(Next::open("/ui/messages", &[("topic", topic), ("received", received)]))
 }

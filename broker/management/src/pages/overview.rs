@@ -2,14 +2,15 @@
 
 use super::chart::{Chart, Series};
 use super::cluster::{NodeRow, node_rows};
-use super::{Failure, Frame, InTenant, Visitor, show as page, unexpected};
-use crate::findings::{self, Finding, Grade, Verdict, hints, troubles, verdict};
-use crate::model::{Health, Incidents, Moment, NodeFigures, Span, Tenant, Totals};
-use crate::words::{count, grouped, now_millis, per_second, size};
-use crate::{Condition, Management, Problem, ask, incidents};
+use super::tenant_overview::TenantOverview;
+use super::tile::Tile;
+use super::{Failure, Frame, InTenant, show as page, unexpected};
+use crate::findings::{self, Finding, Verdict, hints, troubles, verdict};
+use crate::model::{Health, Incidents, Moment, NodeFigures, Span, Totals};
+use crate::words::{count, grouped, now_millis, per_second};
+use crate::{Condition, ask, incidents};
 use askama::Template;
 use axum::extract::Query;
-use axum::http::StatusCode;
 use axum::response::Html;
 use serde::Deserialize;
 
@@ -35,30 +36,6 @@ struct Overview {
     span: Span,
 }
 
-/// Large figure at the top of the page.
-struct Tile {
-    name: &'static str,
-    value: String,
-    /// Unit and context of the value.
-    below: String,
-    /// Page with the details.
-    link: &'static str,
-    /// CSS class that marks a problem; empty without one.
-    class: &'static str,
-}
-
-/// Overview of one tenant. It has no nodes and no charts, because their figures count all tenants.
-#[derive(Template)]
-#[template(path = "tenant_overview.html")]
-struct TenantOverview {
-    frame: Frame,
-    tenant: String,
-    /// `None` if the tenant has no clients, no data and no settings.
-    usage: Option<Tenant>,
-    notes: Vec<Finding>,
-    more_notes: u64,
-}
-
 /// Query parameters of the page.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -68,11 +45,11 @@ pub(super) struct Wanted {
 }
 
 pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
+    InTenant(visitor, management): InTenant,
     Query(Wanted { span }): Query<Wanted>,
 ) -> Result<Html<String>, Failure> {
     if let Some(tenant) = management.tenant() {
-        return Ok(page(&of_tenant(&management, &visitor, tenant).await?));
+        return Ok(page(&TenantOverview::new(&management, &visitor, tenant).await?));
     }
     let span = Span::ALL.into_iter().find(|it| it.name() == span).unwrap_or_default();
     let (mut frame, health) = management.frame(&visitor, "/", "hermod status".into(), "/api/v1/cluster".into()).await?;
@@ -89,9 +66,9 @@ pub(super) async fn show(
     let lost = counted.max(incidents.lost.events.iter().map(|event| event.count).sum());
     Ok(page(&Overview {
         frame,
-        tiles: tiles(&health, &figures.nodes, totals.unwrap_or_default(), &moments, (lost, span)),
+        tiles: tiles(&health, &figures.nodes, totals, &moments, (lost, span)),
         verdict: verdict(&health),
-        serves: serves(&figures.nodes),
+        serves: serves(&health, &figures.nodes),
         there: copies.iter().filter(|there| **there).count(),
         needed: copies.len() / 2 + 1,
         copies,
@@ -99,23 +76,9 @@ pub(super) async fn show(
         notes,
         more_notes,
         nodes: node_rows(&health, &figures.nodes),
-        charts: charts(&moments, span),
+        charts: charts(&moments, span, findings::serves(&health, "inbox")),
         span,
     }))
-}
-
-async fn of_tenant(management: &Management, visitor: &Visitor, tenant: &str) -> Result<TenantOverview, Problem> {
-    let (mut frame, _) = management.frame(visitor, "/", "hermod events".into(), "/api/v1/incidents".into()).await?;
-    let incidents = incidents::collect(&*management.cluster).await;
-    let mut notes = incidents::notes(&incidents);
-    let more_notes = cut(&mut notes, &incidents);
-    frame.missing = incidents.missing;
-    // The answer is about this tenant alone, so its own token may see it.
-    let usage = match management.of_cluster().ask_here(ask::Tenant { name: tenant.to_owned() }).await {
-        Err(Problem::Refused(StatusCode::NOT_FOUND, _)) => None,
-        answer => Some(answer?),
-    };
-    Ok(TenantOverview { frame, tenant: tenant.to_owned(), usage, notes, more_notes })
 }
 
 /// Removes the problems of queues that an alarm shows already.
@@ -130,7 +93,7 @@ fn without_alarms(mut incidents: Incidents, health: &Health) -> Incidents {
 }
 
 /// Keeps the first notes, and returns the number of problems that the page then lacks.
-fn cut(notes: &mut Vec<Finding>, incidents: &Incidents) -> u64 {
+pub(super) fn cut(notes: &mut Vec<Finding>, incidents: &Incidents) -> u64 {
     let combined = [&incidents.lost, &incidents.refused, &incidents.denied];
     let others: u64 = combined.into_iter().flat_map(|combined| combined.others.values()).sum();
     let more = notes.len().saturating_sub(NOTES) as u64 + others;
@@ -148,48 +111,53 @@ fn worst(health: &Health) -> Vec<bool> {
     worst.map(voters).unwrap_or_default()
 }
 
-fn serves(nodes: &[NodeFigures]) -> String {
+fn serves(health: &Health, nodes: &[NodeFigures]) -> String {
     let clients = nodes.iter().map(|node| node.clients).sum();
     let serve = if nodes.len() == 1 { "serves" } else { "serve" };
-    format!("{} {serve} {}.", count(nodes.len() as u64, "node"), count(clients, "client"))
+    // Each CONNECT has to look for a stored session of the client.
+    let refused = match findings::session_ranges(health) {
+        _ if findings::serves(health, "inbox") => "",
+        Some((1.., _)) => " Some new connections are refused.",
+        _ => " New connections are refused.",
+    };
+    format!("{} {serve} {}.{refused}", count(nodes.len() as u64, "node"), count(clients, "client"))
 }
 
 fn tiles(
     health: &Health,
     nodes: &[NodeFigures],
-    totals: Totals,
+    totals: Option<Totals>,
     moments: &[Moment],
     (lost, span): (u64, Span),
 ) -> [Tile; 6] {
     let sum = |of: fn(&NodeFigures) -> u64| nodes.iter().map(of).sum();
-    let tile = |name, value, below: &str, link| Tile { name, value, below: below.to_owned(), link, class: "" };
-    let stored = moments.last().and_then(|moment| moment.stored_most_millis);
+    let stored = moments.last().and_then(|moment| moment.stored_most_millis).filter(|_| health.tolerates.is_some());
     // Only the leaders count sessions and their messages.
-    let of_sessions = |of| if findings::serves(health, "inbox") { grouped(sum(of)) } else { "?".to_owned() };
-    let offline = format!("{} offline", of_sessions(|it| it.sleeping_sessions));
+    let of_sessions = |of| findings::serves(health, "inbox").then(|| grouped(sum(of)));
+    let offline = of_sessions(|it| it.sleeping_sessions).map_or("offline: unknown".to_owned(), |it| it + " offline");
     [
-        tile("Connected clients", grouped(sum(|it| it.clients)), &offline, "/ui/clients"),
-        tile("Messages in", grouped(totals.received_per_second), "per second", "/ui/topics"),
-        tile("Messages out", grouped(totals.sent_per_second), "per second", "/ui/clients?order=gets"),
+        Tile::new("Connected", grouped(sum(|it| it.clients)), &offline, "/ui/clients"),
+        Tile::new("Messages in", totals.map(|it| grouped(it.received_per_second)), "per second", "/ui/topics"),
+        Tile::new("Messages out", totals.map(|it| grouped(it.sent_per_second)), "per second", "/ui/clients?order=gets"),
         Tile {
-            class: if health.has(Condition::QueueFilling) || health.has(Condition::AbsentMember) { "warn" } else { "" },
-            ..tile("Queued", of_sessions(|it| it.waiting_messages), "messages", "/ui/clients?order=waiting")
+            warns: health.has(Condition::QueueFilling) || health.has(Condition::AbsentMember),
+            ..Tile::new("Queued", of_sessions(|it| it.waiting_messages), "messages", "/ui/clients?order=waiting")
         },
         Tile {
-            class: if lost > 0 || health.has(Condition::MessagesDropped) { "warn" } else { "" },
-            ..tile("Lost", grouped(lost), &format!("in the last {}", span.name()), "/ui/dropped")
+            warns: lost > 0 || health.has(Condition::MessagesDropped),
+            ..Tile::new("Lost", grouped(lost), &format!("in the last {}", span.name()), "/ui/dropped")
         },
         match stored {
             Some(millis) => {
-                tile("Write latency", format!("{} ms", per_second(millis)), "99th percentile", "/ui/cluster")
+                Tile::new("Write latency", format!("{} ms", per_second(millis)), "99th percentile", "/ui/cluster")
             }
-            None => tile("Write latency", "–".to_owned(), "no recent writes", "/ui/cluster"),
+            None => Tile::new("Write latency", "–".to_owned(), "no recent writes", "/ui/cluster"),
         },
     ]
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a chart needs three digits")]
-fn charts(moments: &[Moment], span: Span) -> Vec<Chart> {
+fn charts(moments: &[Moment], span: Span, knows_sessions: bool) -> Vec<Chart> {
     let series = |name, value: fn(&Moment) -> Option<f64>| {
         let values = moments.iter().filter_map(|moment| Some((moment.at_millis, value(moment)?))).collect();
         Series { name, values }
@@ -197,10 +165,12 @@ fn charts(moments: &[Moment], span: Span) -> Vec<Chart> {
     let chart = |name, unit, series: &[Series]| Chart::new(name, unit, series, span, now_millis());
     let messages = [series("out", |m| Some(m.sent)), series("in", |m| Some(m.received))];
     let stored = [series("p99", |m| m.stored_most_millis), series("median", |m| m.stored_half_millis)];
+    // Only leaders count queued messages, so their chart would drop to 0 during an outage.
     let all = [
         chart(("clients", "Connected clients"), "", &[series("latest", |m| Some(m.clients as f64))]),
         chart(("messages", "Messages per second"), "", &messages),
-        chart(("waiting", "Queued messages"), "", &[series("latest", |m| Some(m.waiting as f64))]),
+        chart(("waiting", "Queued messages"), "", &[series("latest", |m| Some(m.waiting as f64))])
+            .filter(|_| knows_sessions),
         chart(("lost", "Lost messages"), "", &[series("latest", |m| Some(m.dropped.values().sum::<u64>() as f64))]),
         chart(("latency", "Write latency"), " ms", &stored),
     ];

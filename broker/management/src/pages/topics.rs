@@ -1,14 +1,14 @@
 //! Dashboard page with the busiest topics, the retained messages, and the clients that would receive a message with a
 //! given topic.
 
-use super::{Actor, Failure, Frame, InTenant, Visitor, link, show as page};
-use crate::findings::Grade;
+use super::forms::{Api, Fields, Next};
+use super::{Failure, Frame, InTenant, link, show as page};
 use crate::model::{Receivers, RetainedMessage, RetainedSearch, State as ClientState, TopicLevel, TopicTraffic};
-use crate::words::{count, filters, grouped, size};
+use crate::words::{DEFAULT_TENANT, count, filters, grouped, size};
 use crate::{Management, Problem, messages};
 use askama::Template;
-use axum::extract::{Form, Query};
-use axum::response::{Html, Redirect};
+use axum::extract::Query;
+use axum::response::Html;
 use serde::Deserialize;
 
 /// Maximum number of rows for one level of the topic tree.
@@ -26,8 +26,23 @@ pub(super) struct SearchForm {
     after: String,
     /// Topic for which the receivers of a message are shown.
     topic: String,
-    did: String,
     count: u64,
+}
+
+impl SearchForm {
+    fn is_topic(&self) -> bool {
+        !self.filter.is_empty() && !self.filter.contains(['+', '#'])
+    }
+}
+
+/// Retained messages that match the search.
+#[derive(Default)]
+struct Found {
+    /// The message on the topic, if the search has no wildcards.
+    message: Option<RetainedMessage>,
+    rows: Vec<Row>,
+    /// Link to the next page; empty on the last one.
+    next: String,
 }
 
 struct Row {
@@ -54,64 +69,38 @@ struct TopicsPage {
     message: Option<RetainedMessage>,
     payload: String,
     topic: String,
-    receivers: Option<Receivers>,
+    receivers: Option<Result<Receivers, Problem>>,
+    /// Reason why the page lists no retained messages.
+    failure: Option<Problem>,
     /// Busiest topics, each with its rate in percent of the first one.
     traffic: Vec<(TopicTraffic, f64)>,
 }
 
 pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
+    InTenant(visitor, management): InTenant,
     Query(wanted): Query<SearchForm>,
 ) -> Result<Html<String>, Failure> {
     let program = link("/api/v1/retained", &[("filter", &wanted.filter)]);
     let (mut frame, _) = management.frame(&visitor, "/ui/topics", "hermod retained".into(), program).await?;
-    frame.done = (wanted.did == "delete").then(|| format!("{} deleted.", count(wanted.count, "retained message")));
+    frame.report("delete", |_| format!("{} deleted.", count(wanted.count, "retained message")));
     // The statistics of the nodes count all tenants.
-    let figures = if management.tenant().is_some() { Vec::new() } else { management.nodes_now().await.nodes };
+    let tenant = management.tenant().or(frame.has_tenants.then_some(DEFAULT_TENANT));
+    let figures = if tenant.is_some() { Vec::new() } else { management.nodes_now().await.nodes };
     let topics = figures.iter().map(|it| it.retained_messages).sum();
     let have = if topics == 1 { "has" } else { "have" };
-    let is_topic = !wanted.filter.is_empty() && !wanted.filter.contains(['+', '#']);
-    let mut message = None;
-    if is_topic {
-        let search = RetainedSearch {
-            filter: Some(wanted.filter.clone()),
-            limit: Some(1),
-            payload_bytes: Some(64 << 10),
-            ..RetainedSearch::default()
-        };
-        message = messages::retained(&*management.cluster, search).await?.messages.pop();
-    }
-    let (mut rows, mut next) = (Vec::new(), String::new());
-    if wanted.filter.is_empty() || is_topic {
-        let open = if is_topic {
-            wanted.filter.rsplit_once('/').map_or(String::new(), |(under, _)| format!("{under}/"))
-        } else {
-            wanted.under.clone()
-        };
-        rows = management.tree(&open, &wanted.filter).await?;
-    } else {
-        let after = (!wanted.after.is_empty()).then(|| wanted.after.clone());
-        let search = RetainedSearch {
-            filter: Some(wanted.filter.clone()),
-            after,
-            payload_bytes: Some(0),
-            ..RetainedSearch::default()
-        };
-        let found = messages::retained(&*management.cluster, search).await?;
-        next = found
-            .next
-            .map_or_else(String::new, |after| link("/ui/topics", &[("filter", &wanted.filter), ("after", &after)]));
-        rows.extend(
-            found
-                .messages
-                .into_iter()
-                .map(|message| leaf(0, message.topic.clone(), message.topic, message.payload.bytes, false)),
-        );
-    }
+    let is_topic = wanted.is_topic();
+    let (Found { message, rows, next }, failure) = match management.find_retained(&wanted).await {
+        Ok(found) => (found, None),
+        Err(problem) => (Found::default(), Some(problem)),
+    };
+    let is_known = frame.knows_retained && !matches!(failure, Some(Problem::Unavailable(_)));
     let receivers = match wanted.topic.as_str() {
         "" => None,
-        topic => Some(messages::receivers(&*management.cluster, topic.to_owned()).await?),
+        topic => Some(messages::receivers(&*management.cluster, topic.to_owned()).await),
     };
+    if let Some(Ok(found)) = &receivers {
+        frame.missing.clone_from(&found.missing);
+    }
     let deletes = match (wanted.filter.as_str(), wanted.under.as_str()) {
         ("", "") => String::new(),
         ("", under) => format!("{under}#"),
@@ -128,8 +117,9 @@ pub(super) async fn show(
     Ok(page(&TopicsPage {
         frame,
         traffic: traffic.into_iter().take(BUSIEST).map(with_part).collect(),
-        says: match management.tenant() {
-            Some(tenant) => format!("Topics of the tenant {tenant} with a retained message"),
+        says: match tenant {
+            Some(tenant) => format!("Topics of the tenant {tenant}"),
+            None if !is_known => "The number of retained messages is unknown.".to_owned(),
             None => format!("{} {have} a retained message.", count(topics, "topic")),
         },
         bytes: figures.iter().map(|it| it.retained_bytes).sum(),
@@ -137,10 +127,11 @@ pub(super) async fn show(
         filter: wanted.filter,
         rows,
         next,
-        deletes: if message.is_some() { String::new() } else { deletes },
+        deletes: if message.is_some() || failure.is_some() { String::new() } else { deletes },
         message,
         topic,
         receivers,
+        failure,
     }))
 }
 
@@ -170,6 +161,25 @@ fn leaf(depth: usize, name: String, topic: String, bytes: u64, is_shown: bool) -
 }
 
 impl Management {
+    async fn find_retained(&self, wanted: &SearchForm) -> Result<Found, Problem> {
+        let search = RetainedSearch { filter: Some(wanted.filter.clone()), ..RetainedSearch::default() };
+        if wanted.filter.is_empty() {
+            return Ok(Found { rows: self.tree(&wanted.under, "").await?, ..Found::default() });
+        }
+        if wanted.is_topic() {
+            let search = RetainedSearch { limit: Some(1), payload_bytes: Some(64 << 10), ..search };
+            let message = messages::retained(&*self.cluster, search).await?.messages.pop();
+            let open = wanted.filter.rsplit_once('/').map_or(String::new(), |(under, _)| format!("{under}/"));
+            return Ok(Found { message, rows: self.tree(&open, &wanted.filter).await?, next: String::new() });
+        }
+        let after = (!wanted.after.is_empty()).then(|| wanted.after.clone());
+        let found =
+            messages::retained(&*self.cluster, RetainedSearch { after, payload_bytes: Some(0), ..search }).await?;
+        let next = found.next.map(|after| link("/ui/topics", &[("filter", &wanted.filter), ("after", &after)]));
+        let row = |it: RetainedMessage| leaf(0, it.topic.clone(), it.topic, it.payload.bytes, false);
+        Ok(Found { message: None, rows: found.messages.into_iter().map(row).collect(), next: next.unwrap_or_default() })
+    }
+
     /// Returns the rows of the topic tree. The branch with the path `open`, such as `plant/hall1/`, is expanded; if
     /// `open` is empty, no branch is. `shown` is the topic whose message the page shows.
     async fn tree(&self, open: &str, shown: &str) -> Result<Vec<Row>, Problem> {
@@ -233,21 +243,12 @@ impl Management {
     }
 }
 
-#[derive(Deserialize)]
-pub(super) struct Deleted {
-    filter: String,
-    sure: Option<String>,
-}
-
-pub(super) async fn delete(
-    InTenant(Actor(caller), management): InTenant<Actor>,
-    Form(Deleted { filter, sure }): Form<Deleted>,
-) -> Result<Redirect, Failure> {
-    if sure.is_none() {
-        return Err(Problem::Wrong("Confirm with the checkbox that the messages are to be deleted.".to_owned()).into());
+pub(super) async fn delete(api: Api, fields: Fields) -> Result<Next, Problem> {
+    if fields.given("sure").is_none() {
+        return Err(Problem::Wrong("confirm with the checkbox that the messages are to be deleted".to_owned()));
     }
-    let count = management.delete_retained(&caller, filter).await?;
-    Ok(Redirect::to(&format!("/ui/topics?did=delete&count={count}")))
+    let deleted = api.delete(&["retained"], &[("filter", fields.get("filter"))]).await?;
+    Ok(Next::open("/ui/topics", &[("did", "delete"), ("count", &deleted.count.to_string())]))
 }
 
 #[cfg(test)]

@@ -3,8 +3,7 @@
 //! The address of the page has the position at which its trace began. The updates of the open page ask again and again
 //! for the steps since then, which also keeps the trace from ending.
 
-use super::{Failure, Frame, InTenant, Visitor, link, show as page};
-use crate::findings::Grade;
+use super::{Failure, Frame, InTenant, link, show as page};
 use crate::model::{Step, TraceSearch};
 use crate::trace::go_on;
 use crate::words::{instant, shell};
@@ -35,7 +34,7 @@ struct TracePage {
 }
 
 pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
+    InTenant(visitor, management): InTenant,
     Query(wanted): Query<Wanted>,
 ) -> Result<Response, Failure> {
     let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());

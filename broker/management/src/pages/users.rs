@@ -1,34 +1,80 @@
-//! Dashboard page with the users who may connect over MQTT.
+//! Dashboard pages with the users who may connect over MQTT, and with the password and the rules of one user.
 
-use super::access::{Did, PENDING, PENDING_NOTICE};
-use super::{Administrator, Failure, Frame, InTenant, Visitor, link, show as page};
-
-use crate::api::{add_user, change_user, remove_user};
-use crate::ask;
-use crate::findings::Grade;
-use crate::model::{ClusterAcl, Hidden, UserEdit};
-use crate::words::count;
+use super::forms::{Api, Fields, Next};
+use super::{Failure, Frame, InTenant, address, show as page};
+use crate::model::User;
+use crate::words::{count, filters, shell};
+use crate::{Problem, ask};
 use askama::Template;
-use axum::extract::{Form, Query};
-use axum::response::{Html, Redirect};
+use axum::extract::Query;
+use axum::response::Html;
 use serde::Deserialize;
-use std::sync::Arc;
+use serde_json::{Value, json};
 
 /// Maximum number of users on the page.
 const SHOWN: usize = 200;
+
+/// A user's own rules, as the fields of the form have them.
+#[derive(Debug, Default, PartialEq)]
+struct Rules {
+    /// `acl` without own rules, `topics` for allowed topics, or `json` for all other rules.
+    kind: &'static str,
+    /// Topic filters, one on each line.
+    publish: String,
+    subscribe: String,
+    json: String,
+}
+
+impl Rules {
+    fn of(acl: Option<&Value>) -> Self {
+        let Some(acl) = acl else { return Self { kind: "acl", ..Self::default() } };
+        // A topic that a text area would change stays in JSON.
+        let line =
+            |topic: &Value| topic.as_str().filter(|it| it.trim() == *it && !it.contains('\n')).map(str::to_owned);
+        let lines = |key: &str| -> Option<String> {
+            let lists = [key, "all"].into_iter().filter_map(|key| acl.get(key)).map(Value::as_array);
+            let topics = lists.collect::<Option<Vec<_>>>()?.into_iter().flatten().map(line);
+            Some(topics.collect::<Option<Vec<_>>>()?.join("\n"))
+        };
+        match (acl.is_object(), lines("pub"), lines("sub")) {
+            (true, Some(publish), Some(subscribe)) => Self { kind: "topics", publish, subscribe, json: String::new() },
+            _ => Self { kind: "json", json: format!("{acl:#}"), ..Self::default() },
+        }
+    }
+
+    /// Returns the allowed topics, with a label for each action.
+    fn topics(&self) -> [(&'static str, Vec<&str>); 2] {
+        [("May publish to", self.publish.lines().collect()), ("May subscribe to", self.subscribe.lines().collect())]
+    }
+
+    /// Returns the value of `acl` for the API.
+    fn typed(fields: &Fields) -> Result<Value, Problem> {
+        match fields.get("rules") {
+            "acl" => Ok(json!([])),
+            "topics" => Ok(json!({ "pub": fields.lines("publish"), "sub": fields.lines("subscribe") })),
+            "json" => match serde_json::from_str(fields.get("json")) {
+                Ok(rules @ (Value::Array(_) | Value::Object(_))) => Ok(rules),
+                Ok(_) => Err(Problem::Wrong("the rules must be a JSON list or object".to_owned())),
+                Err(error) => Err(Problem::Wrong(format!("the rules are not valid JSON: {error}"))),
+            },
+            _ => Err(Problem::Wrong("choose which rules apply to the user".to_owned())),
+        }
+    }
+}
 
 #[derive(Template)]
 #[template(path = "users.html")]
 struct UsersPage {
     frame: Frame,
     says: String,
+    /// Whether the node checks usernames.
+    is_in_use: bool,
     search: String,
-    /// Names of the first users that match the search.
-    users: Vec<String>,
-    /// Has no rules for the token of a tenant, because they cover all tenants.
-    acl: ClusterAcl,
+    /// The first users that match the search.
+    users: Vec<(User, Rules)>,
     /// Last name on this page, if another page follows.
     next: Option<String>,
+    new_rules: Rules,
 }
 
 /// Query parameters with a part of a user name, and the last name of the previous page.
@@ -39,58 +85,93 @@ pub(super) struct SearchForm {
     after: Option<String>,
 }
 
-pub(super) async fn show(
-    InTenant(visitor, management): InTenant<Visitor>,
+pub(super) async fn list(
+    InTenant(visitor, management): InTenant,
     Query(SearchForm { search, after }): Query<SearchForm>,
-    Query(Did { did, value }): Query<Did>,
 ) -> Result<Html<String>, Failure> {
     let (mut frame, _) =
         management.frame(&visitor, "/ui/users", "hermod user list".into(), "/api/v1/users".into()).await?;
-    frame.done = match did.as_str() {
-        "save" => Some(format!("The user {value} was saved.")),
-        "remove" => Some(format!("The user {value} was removed.")),
-        PENDING => Some(PENDING_NOTICE.to_owned()),
-        _ => None,
-    };
+    frame.report("add", |name| format!("The user {name} was added."));
+    frame.report("remove", |name| format!("The user {name} was removed."));
     let names = management.ask_here(ask::Users { after, search: search.clone(), limit: SHOWN + 1 }).await?;
     let says = match names {
         None => "No users are configured.".to_owned(),
         Some(_) => format!("{} can log in.", count(management.ask_here(ask::UserCount).await?, "user")),
     };
-    let mut users = names.unwrap_or_default();
-    let next = (users.len() > SHOWN).then(|| users[SHOWN - 1].clone());
-    users.truncate(SHOWN);
-    let acl = match management.is_confined {
-        true => ClusterAcl::default(),
-        false => management.of_cluster().ask_here(ask::Acl).await?,
-    };
-    Ok(page(&UsersPage { frame, says, search, users, next, acl }))
+    let (is_in_use, mut names) = (names.is_some(), names.unwrap_or_default());
+    let next = (names.len() > SHOWN).then(|| names[SHOWN - 1].clone());
+    names.truncate(SHOWN);
+    let with_rules = |user: User| (user.clone(), Rules::of(user.acl.as_ref()));
+    let users = management.ask_here(ask::SomeUsers { names }).await?.into_iter().map(with_rules).collect();
+    Ok(page(&UsersPage { frame, says, is_in_use, search, users, next, new_rules: Rules::of(None) }))
 }
 
-/// Fields of the forms that save and remove users.
-#[derive(Deserialize)]
-pub(super) struct ChangedUser {
-    r#do: String,
+#[derive(Template)]
+#[template(path = "user.html")]
+struct UserPage {
+    frame: Frame,
+    user: User,
+    rules: Rules,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Named {
     name: String,
-    #[serde(default)]
-    password: String,
 }
 
-/// Adds a user, sets a new password or removes the user.
-pub(super) async fn change(
-    InTenant(Administrator(caller), management): InTenant<Administrator>,
-    Form(ChangedUser { r#do: what, name, password }): Form<ChangedUser>,
-) -> Result<Redirect, Failure> {
-    let changed = if what == "remove" {
-        remove_user(Arc::clone(&management), caller, name.clone()).await?
-    } else {
-        let is_known = management.ask_here(ask::User { name: name.clone() }).await.is_ok();
-        let (password, is_random, password_hash, acl) = (Some(Hidden(password)), false, None, None);
-        let user = UserEdit { name: name.clone(), password, is_random, password_hash, acl };
-        match is_known {
-            true => change_user(management, caller, user).await?,
-            false => add_user(management, caller, user).await?,
+pub(super) async fn show(
+    InTenant(visitor, management): InTenant,
+    Query(Named { name }): Query<Named>,
+) -> Result<Html<String>, Failure> {
+    let terminal = format!("hermod user rules {}", shell(&name));
+    let (mut frame, _) = management.frame(&visitor, "/ui/users", terminal, address(&["users", &name])).await?;
+    frame.report("password", |_| "The password was changed.".to_owned());
+    frame.report("rules", |_| "The rules were saved. They also apply to connected clients.".to_owned());
+    let user = management.ask_here(ask::User { name }).await?;
+    Ok(page(&UserPage { frame, rules: Rules::of(user.acl.as_ref()), user }))
+}
+
+pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let (action, name, password) = (fields.action(), fields.get("name"), fields.get("password"));
+    let (name, reply) = match action {
+        "add" => {
+            let user = json!({ "name": name.trim(), "password": password, "acl": Rules::typed(&fields)? });
+            (name.trim(), api.post(&["users"], user).await?)
         }
+        "password" => (name, api.put(&["users"], json!({ "name": name, "password": password })).await?),
+        "rules" => (name, api.put(&["users"], json!({ "name": name, "acl": Rules::typed(&fields)? })).await?),
+        "remove" => (name, api.delete(&["users", name], &[]).await?),
+        _ => return Err(fields.unknown_action()),
     };
-    Ok(Redirect::to(&link("/ui/users", &[("did", changed.did(&what)), ("value", &name)])))
+    Ok(match action {
+        "add" | "remove" => Next::open("/ui/users", &[("did", reply.did(action)), ("value", name)]),
+        _ => Next::open("/ui/user", &[("name", name), ("did", reply.did(action))]),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn saved_unchanged(acl: &Value) -> Value {
+        let Rules { kind, publish, subscribe, json } = Rules::of(Some(acl));
+        let fields = [("rules", kind), ("publish", &publish), ("subscribe", &subscribe), ("json", &json)];
+        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
+        Rules::typed(&Fields::parse(body.replace("%0A", "%0D%0A").as_bytes())).unwrap()
+    }
+
+    #[test]
+    fn saving_an_unchanged_form_keeps_the_permissions() {
+        for acl in [
+            json!({ "pub": ["a/#", "b"], "sub": [] }),
+            json!({ "pub": [], "sub": [] }),
+            json!({ "pub": ["ends with a space "] }),
+            json!({ "pub": "single" }),
+            json!([{ "permission": "deny", "action": "publish", "topic": "a" }]),
+        ] {
+            assert_eq!(saved_unchanged(&acl), acl);
+        }
+        assert_eq!(saved_unchanged(&json!({ "pub": ["a"], "all": ["b"] })), json!({ "pub": ["a", "b"], "sub": ["b"] }));
+    }
 }

@@ -1,0 +1,237 @@
+//! Tests that each form of the dashboard needs the same role and tenant as its route in the HTTP API.
+
+use crate::model::{DeletedTenant, Health, NewToken, Stream, Tenant, UnreadMessages};
+use crate::{AskError, Cluster, Management, NodeName, Question, router};
+use async_trait::async_trait;
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::ConnectInfo;
+use axum::http::{Request, StatusCode};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use telemetry::Role::{Administer, Operate};
+use telemetry::{Gate, Holder, Role, Tokens};
+use tower::ServiceExt;
+
+/// Node that records the requests that change something, and refuses those that contain `invalid`.
+#[derive(Default)]
+struct Recorder(Mutex<Vec<Value>>);
+
+#[async_trait]
+impl Cluster for Recorder {
+    fn nodes(&self) -> Vec<NodeName> {
+        vec![NodeName { id: "1".into(), name: "one".into(), address: "10.0.0.1:8899".into() }]
+    }
+
+    async fn ask(&self, _: &NodeName, question: Question) -> Result<Value, AskError> {
+        let whole = json!(question);
+        let question = if let Question::OfTenant { question, .. } = question { *question } else { question };
+        let answer = match question {
+            Question::Health => return Ok(json!(Health::default())),
+            Question::HasTenants => return Ok(json!(false)),
+            Question::UserCount => return Ok(json!(0)),
+            Question::ClientsByTenant { .. } => return Ok(json!({})),
+            Question::Tenants
+            | Question::Bridges
+            | Question::Tokens
+            | Question::Users { .. }
+            | Question::SomeUsers { .. } => return Ok(json!([])),
+            Question::Streams => return Ok(json!([])),
+            Question::Stream { .. } => return Ok(json!(Stream::default())),
+            Question::Unread(_) => {
+                return Ok(json!([UnreadMessages { group: "g".into(), messages: 7, ..UnreadMessages::default() }]));
+            }
+            _ if whole.to_string().contains("invalid") => return Err(AskError::Refused("<i>wrong</i>".into())),
+            Question::ChangeTenant { .. } => json!(Tenant::default()),
+            Question::CreateStream(_)
+            | Question::ChangeStream(_)
+            | Question::DeleteStream { .. }
+            | Question::SeekGroup { .. }
+            | Question::SkipMessage { .. }
+            | Question::DeleteGroup(_) => json!(Stream::default()),
+            Question::DeleteTenant { .. } => json!(DeletedTenant::default()),
+            Question::EndSessionsOfTenant { .. } | Question::DeleteRetained { .. } => json!(1),
+            Question::Disconnect { client_ids } | Question::EndSessions { client_ids } => json!(client_ids),
+            Question::RemoveBan { .. } | Question::RemoveToken { .. } | Question::Publish(_) => json!(true),
+            Question::AddToken(_) => json!(NewToken { token: "secret".into() }),
+            Question::RemoveBridge { .. } => json!(["default", "$bridge/a"]),
+            Question::AddUser(_)
+            | Question::ChangeUser(_)
+            | Question::RemoveUser { .. }
+            | Question::SetAcl(_)
+            | Question::ClearAcl
+            | Question::SetBridge { .. }
+            | Question::DisableTenant { .. }
+            | Question::AddBan(_)
+            | Question::Drain { .. } => Value::Null,
+            question => return Err(AskError::Failed(format!("{question:?} is not expected"))),
+        };
+        self.0.lock().push(whole);
+        Ok(answer)
+    }
+}
+
+/// Accepts the name of a role as a login. With `@TENANT` after it, the login is confined to this tenant.
+struct Logins;
+
+impl Tokens for Logins {
+    fn find(&self, _: &[u8]) -> Option<Holder> {
+        None
+    }
+
+    fn find_login(&self, login: &str) -> Option<Holder> {
+        let (role, tenant) = login.split_once('@').map_or((login, None), |(role, tenant)| (role, Some(tenant.into())));
+        Some(Holder { tenant, ..Holder::of_cluster("eve", Role::named(role)?) })
+    }
+}
+
+struct Dashboard(Router, Arc<Recorder>);
+
+impl Dashboard {
+    fn new() -> Self {
+        let (gate, node) = (Arc::new(Gate::default()), Arc::<Recorder>::default());
+        gate.accept(Arc::new(Logins));
+        Self(router(Arc::new(Management::new(Arc::clone(&node) as Arc<dyn Cluster>, gate))), node)
+    }
+
+    /// Submits a form from a page of `origin`. Returns the status, the page and the changes that reached the node.
+    async fn submit(&self, login: &str, origin: &str, path: &str, form: &str) -> (StatusCode, String, Value) {
+        let request = Request::post(path).header("host", "hermod.example").header("origin", origin);
+        let peer: SocketAddr = "192.0.2.1:5000".parse().unwrap();
+        let request = request.header("cookie", format!("hermod-login={login}")).extension(ConnectInfo(peer));
+        let response = self.0.clone().oneshot(request.body(Body::from(form.to_owned())).unwrap()).await.unwrap();
+        let status = response.status();
+        let page = String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().into()).unwrap();
+        (status, page, std::mem::take(&mut *self.1.0.lock()).into())
+    }
+}
+
+const OWN: &str = "https://hermod.example";
+/// The token of a tenant may submit the form, for its own tenant.
+const IN_TENANT: bool = true;
+const OF_CLUSTER: bool = false;
+
+/// Page, fields, required role, scope, and a part of the change that must reach the node.
+const FORMS: &[(&str, &str, Role, bool, &str)] = &[
+    ("tenants", "do=create&name=a&TotalConnections=5", Administer, OF_CLUSTER, r#""TotalConnections":"5""#),
+    (
+        "overview",
+        "do=quotas&name=acme&MaxBans=&wasMaxBans=5&MaxUsers=7&wasMaxUsers=7",
+        Administer,
+        OF_CLUSTER,
+        r#""changes":{"MaxBans":null}"#,
+    ),
+    ("overview", "do=set&name=acme&key=MaximumQoS&value=1", Administer, OF_CLUSTER, r#""MaximumQoS":"1""#),
+    ("overview", "do=reset&name=acme&key=MaximumQoS", Administer, OF_CLUSTER, r#""MaximumQoS":null"#),
+    ("overview", "do=disable&name=acme", Administer, OF_CLUSTER, r#""Enabled":"false""#),
+    ("overview", "do=enable&name=acme", Administer, OF_CLUSTER, r#""Enabled":"true""#),
+    ("overview", "do=delete&name=acme&confirm=acme", Administer, OF_CLUSTER, "deleteTenant"),
+    ("users", "do=add&name=ann&password=x&rules=topics&publish=a%0D%0Ab", Administer, IN_TENANT, r#""pub":["a","b"]"#),
+    ("user", "do=password&name=ann&password=x", Administer, IN_TENANT, r#""acl":null"#),
+    ("user", "do=rules&name=ann&rules=acl", Administer, IN_TENANT, r#""acl":[]"#),
+    ("user", "do=remove&name=a%2Fb+c%3F%2B", Administer, IN_TENANT, r#"{"removeUser":{"name":"a/b c?+"}}"#),
+    ("acl", "do=save&rules=a%0D%0Ab", Administer, OF_CLUSTER, r#"{"setAcl":"a\nb"}"#),
+    ("acl", "do=remove", Administer, OF_CLUSTER, "clearAcl"),
+    ("bridge", "do=save&name=a&url=mqtt://b&topic=c", Administer, OF_CLUSTER, r#""topics":[{"topic":"c"}]"#),
+    ("bridge", "do=remove&name=a", Administer, OF_CLUSTER, "removeBridge"),
+    ("streams", "do=create&name=a&topics=b&partitions=8", Administer, IN_TENANT, r#""partitions":8"#),
+    ("stream", "do=change&name=a&keep=1d&waskeep=1d&topics=b", Administer, IN_TENANT, r#""keep":null"#),
+    ("stream", "do=change&name=a&keep=1h&waskeep=1d&confirmed=1h,", Administer, IN_TENANT, r#""keep":"1h""#),
+    ("stream", "do=delete&name=a&confirm=a", Administer, IN_TENANT, "deleteStream"),
+    ("stream", "do=seek&name=a&group=g&to=now&confirmed=now", Operate, IN_TENANT, "seekGroup"),
+    ("stream", "do=seek&name=a&group=up-to-date&to=now", Operate, IN_TENANT, "seekGroup"),
+    ("stream", "do=skip&name=a&group=g&partition=3&offset=9", Operate, IN_TENANT, r#""offset":9"#),
+    ("stream", "do=delete-group&name=a&group=g&filter=%23", Operate, IN_TENANT, r##""filter":"#""##),
+    ("tokens", "do=add&name=a&role=view&for=1d", Administer, IN_TENANT, "addToken"),
+    ("tokens", "do=remove&name=a", Administer, IN_TENANT, "removeToken"),
+    ("bans", "do=add&kind=user&value=a", Operate, IN_TENANT, "addBan"),
+    ("bans", "do=remove&kind=user&value=a", Operate, IN_TENANT, "removeBan"),
+    ("bans", "do=add&kind=address&value=192.0.2.2", Operate, OF_CLUSTER, "addBan"),
+    ("client", "do=ban&id=a", Operate, IN_TENANT, "addBan"),
+    ("client", "do=disconnect&id=a", Operate, IN_TENANT, "disconnect"),
+    ("client", "do=end&id=a&sure=yes", Operate, IN_TENANT, "endSessions"),
+    ("clients", "do=end&client=a&client=b&sure=yes", Operate, IN_TENANT, r#"{"endSessions":{"clientIds":["a","b"]}}"#),
+    ("clients", "do=disconnect&client:other=a", Operate, OF_CLUSTER, r#""tenant":"other""#),
+    ("topics", "do=delete&filter=%23&sure=yes", Operate, IN_TENANT, "deleteRetained"),
+    ("messages", "do=publish&topic=a&qos=1", Operate, IN_TENANT, "publish"),
+    ("cluster", "do=drain&node=1", Operate, OF_CLUSTER, r#""isDrained":true"#),
+    ("cluster", "do=end&node=1", Operate, OF_CLUSTER, r#""isDrained":false"#),
+];
+
+#[tokio::test]
+async fn each_form_needs_the_role_and_the_tenant_of_its_api_route() {
+    let dashboard = Dashboard::new();
+    for (page, form, needs, is_in_tenant, change) in FORMS {
+        for role in Role::ALL {
+            for (token_of, query) in [("", ""), ("@acme", ""), ("@acme", "?tenant=other")] {
+                let login = format!("{}{token_of}", role.name());
+                let (status, _, changes) = dashboard.submit(&login, OWN, &format!("/ui/{page}{query}"), form).await;
+                let case = format!("{login} {page}{query} {form}: {status} {changes}");
+                if role < *needs || !token_of.is_empty() && !(*is_in_tenant && query.is_empty()) {
+                    assert!(status == StatusCode::FORBIDDEN && changes == json!([]), "{case}");
+                    continue;
+                }
+                assert!(status.as_u16() < 400 && changes.to_string().contains(change), "{case}");
+                let is_confined = changes.as_array().unwrap().iter().all(|it| it["ofTenant"]["tenant"] == "acme");
+                assert_eq!(is_confined, !token_of.is_empty(), "{case}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_form_works_from_another_site_or_without_a_login() {
+    let dashboard = Dashboard::new();
+    for (page, form, ..) in FORMS {
+        for (login, origin, wanted) in [("administer", "https://other.example", 403), ("", OWN, 303)] {
+            let (status, _, changes) = dashboard.submit(login, origin, &format!("/ui/{page}"), form).await;
+            assert_eq!((status.as_u16(), changes), (wanted, json!([])), "{login} {origin} {page} {form}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_without_its_confirmation_changes_nothing() {
+    let dashboard = Dashboard::new();
+    for (page, form) in [
+        ("overview", "do=delete&name=acme&confirm=acne"),
+        ("stream", "do=delete&name=a"),
+        ("client", "do=end&id=a"),
+        ("clients", "do=end&client=a"),
+        ("topics", "do=delete&filter=%23"),
+    ] {
+        let (status, shown, changes) = dashboard.submit("administer", OWN, &format!("/ui/{page}"), form).await;
+        assert_eq!((status, changes), (StatusCode::BAD_REQUEST, json!([])), "{page}");
+        assert!(shown.to_lowercase().contains("confirm"), "{shown}");
+    }
+}
+
+#[tokio::test]
+async fn a_change_that_discards_unread_messages_names_them_and_waits_for_its_own_confirmation() {
+    let dashboard = Dashboard::new();
+    for form in ["do=seek&group=g&to=now", "do=seek&group=g&to=now&confirmed=-1h", "do=change&maxSize=1MB"] {
+        let (_, shown, changes) = dashboard.submit("administer", OWN, "/ui/stream", &format!("{form}&name=a")).await;
+        assert!(changes == json!([]) && shown.contains("7 messages that the group g has not read"), "{form}: {shown}");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_form_keeps_the_input_as_text_and_says_why() {
+    let dashboard = Dashboard::new();
+    let typed = "%22%3E%3C%2Ftextarea%3E%3Ci%3Einvalid";
+    for (page, form, fields) in [
+        ("users", "do=add&name=X&password=x&rules=topics&publish=X&subscribe=X", 3),
+        ("tenants", "do=create&name=X&TotalConnections=X", 2),
+        ("bridge", "do=save&name=X&url=X&username=X&queueBytes=X&topic=X&localPrefix=X", 6),
+        ("streams", "do=create&name=X&topics=X&keep=X&maxSize=X&key=X", 5),
+        ("tokens", "do=add&name=X&role=view", 1),
+    ] {
+        let (status, shown, _) =
+            dashboard.submit("administer", OWN, &format!("/ui/{page}"), &form.replace('X', typed)).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{page}");
+        assert_eq!(shown.matches("&#34;&#62;&#60;/textarea&#62;&#60;i&#62;invalid").count(), fields, "{shown}");
+        assert!(shown.contains("autofocus>&#60;i&#62;wrong") && !shown.contains("<i>"), "{shown}");
+    }
+}
