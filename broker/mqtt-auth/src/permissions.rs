@@ -203,7 +203,14 @@ impl Compiled {
                 rules.unwrap_or_else(|| receive.iter().map(within).collect())
             };
             let mut subscribe = separate(self.subscribe.take(), &self.receive);
-            subscribe.extend(separate(next.subscribe, &next.receive));
+            // Mosquitto's files accept every filter. That must not overrule `next`, whose rules for receiving may rely
+            // on its rules for SUBSCRIBE.
+            let mut last = None;
+            if matches!(&subscribe[..], [FilterEntry { allow: true, filters: Filters::All, rule: 0, .. }]) {
+                last = subscribe.pop().filter(|_| next.subscribe.is_none());
+                subscribe.extend(separate(None, &self.receive).into_iter().filter(|entry| entry.allow));
+            }
+            subscribe.extend(separate(next.subscribe, &next.receive).into_iter().chain(last));
             self.subscribe = Some(subscribe);
         }
         // Mosquitto's files let clients retain whatever they may publish. That must not cover the topics of `next`.

@@ -65,6 +65,27 @@ fn a_mosquitto_file_can_be_the_rules_of_the_cluster() {
 }
 
 #[test]
+fn a_mosquitto_file_of_the_cluster_does_not_lift_the_next_rules_for_subscribing() {
+    let cluster = "user ann\ntopic a/#";
+    let granted = |may: Permissions| {
+        ["a/x", "#", "b", "c"].map(|text| may.may_subscribe(&filter(text), Q1) != Subscribing::Denied)
+    };
+    for (denial, expected) in [
+        ("{deny: subscribe, topics: '#', exact: true}", [true, false, true, true]),
+        ("{deny: subscribe, topics: b}", [true, true, false, true]),
+    ] {
+        let file = format!("rules: [{denial}, {{allow: all, topics: '#'}}]");
+        let access = open(Standing::Listed(Rights::Node), Some(cluster), Some(&file));
+        assert_eq!(granted(access.permissions(&principal(Some("ann"), "c"))), expected, "{denial}");
+    }
+    // Dynamic Security with `subscribe: false` and `publishClientReceive: true`.
+    let subscribe = Some(vec![FilterEntry::new(false, Filters::All)]);
+    let next = crate::permissions::Compiled { subscribe, receive: vec![Entry::allow_all()], ..Default::default() };
+    let both = Rules::parse(cluster).unwrap().entries("c", Some("ann")).or_else(next);
+    assert_eq!(granted(Permissions::ruled(1, true, both)), [true, false, false, false]);
+}
+
+#[test]
 fn an_exact_rule_applies_to_one_filter_and_not_to_those_within_it() {
     let rules = "rules: [{deny: all, topics: '#', exact: true}, {allow: all, topics: a/+, exact: true}, \
                  {allow: all, topics: b/#}]";
