@@ -174,6 +174,13 @@ fn both(first: &[Who], second: &[Who]) -> Result<Vec<Who>, String> {
 /// Returns the patterns for a name or a regular expression.
 fn names(name: &Term) -> Result<Vec<String>, String> {
     let names = match (name, name.tuple()) {
+        (Term::Atom(name), _) if name == "all" => {
+            return Err(
+                "the name `all` matches every client in EMQX 4, but not in EMQX 5; write `all` instead of the \
+                        whole condition, or \"all\" for this name"
+                    .to_owned(),
+            );
+        }
         (Term::Text(name) | Term::Atom(name), _) => vec![(name.clone(), false)],
         (_, [kind, Term::Text(expression)]) if kind.atom() == "re" => prefixes(expression).ok_or_else(|| {
             format!("the regular expression {expression:?} has no equivalent; use ^name$, ^prefix or ^(one|other)$")
@@ -331,6 +338,8 @@ mod tests {
             (r#"{allow, all, all, ["${cert_common_name}/a"]}."#, "another placeholder"),
             (r#"{allow, all, all, ["a/%c"]}."#, "EMQX 4"),
             (r#"{deny, all, all, ["$share/g/a"]}."#, "without `$share/`"),
+            (r#"{deny, {user, all}, all, ["a"]}."#, "every client in EMQX 4"),
+            (r#"{deny, {'or', [{client, all}]}, all, ["a"]}."#, "every client in EMQX 4"),
             ("{allow, all, all, []}.", "at least one topic"),
             ("{allow, {security_profile, legacy}}.", "security profiles"),
             (r#"{allow, {user, "a"}}."#, "an action and topics"),
