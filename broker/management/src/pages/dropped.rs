@@ -111,6 +111,8 @@ fn in_words(cause: &str) -> &'static str {
         "persistent_fanout" | "group_fanout" => "The message had too many receivers",
         "tenant_quota" => "The tenant was out of space: delivered, but not stored",
         "stream_retention" => "A stream removed the message before a consumer group read it",
+        "stream_skipped" => "An operator or a worker skipped the message in a stream",
+        "stream_refused" => "A stream was being restored, or too small for the message",
         "tenant_disabled" => "The will belongs to a disabled tenant",
         "bridge_left_out" => "A bridge did not forward the message",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
