@@ -119,9 +119,13 @@ impl RouteIndex {
         self.state.read().unwrap_or_else(PoisonError::into_inner).streams.values().cloned().collect()
     }
 
+    /// Returns whether each stream of a tenant takes a message of this size. Needs no lock if those of all tenants do.
     #[inline]
-    pub(crate) fn least_room(&self) -> u64 {
-        self.least_room.load(Ordering::Acquire)
+    pub(crate) fn has_room(&self, tenant: &TenantId, size: u64) -> bool {
+        size <= self.least_room.load(Ordering::Acquire) || {
+            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            state.rooms.get(tenant).is_none_or(|room| size <= *room)
+        }
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -166,7 +170,7 @@ impl RouteIndex {
             }
             self.filters.store(state.filters, Ordering::Release);
             if std::mem::take(&mut state.streams_changed) {
-                self.least_room.store(state.least_room(), Ordering::Release);
+                self.least_room.store(state.update_rooms(), Ordering::Release);
             }
         }
         self.set_counts(routes, runs);
@@ -180,11 +184,12 @@ impl RouteIndex {
     }
 
     /// Replaces the whole index, after a restart or a Raft snapshot.
-    pub(crate) fn replace(&self, new: State, routes: usize, runs: &BTreeMap<NodeRun, usize>) {
+    pub(crate) fn replace(&self, mut new: State, routes: usize, runs: &BTreeMap<NodeRun, usize>) {
+        let least_room = new.update_rooms();
         let old = {
             let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
             self.filters.store(new.filters, Ordering::Release);
-            self.least_room.store(new.least_room(), Ordering::Release);
+            self.least_room.store(least_room, Ordering::Release);
             std::mem::replace(&mut *state, new)
         };
         // Free the old index only after the lock is released, so that readers don't wait for it.
@@ -207,7 +212,9 @@ pub(crate) struct State {
     filters: usize,
     /// Routes to streams, by tenant, filter and name.
     streams: BTreeMap<(TenantId, TopicFilter, String), Route>,
-    /// Whether `streams` has changed since [`RouteIndex::least_room`] was computed.
+    /// Size up to which each stream of a tenant takes a message.
+    rooms: HashMap<TenantId, u64, RandomState>,
+    /// Whether `streams` has changed since `rooms` was computed.
     streams_changed: bool,
 }
 
@@ -218,9 +225,18 @@ struct Tenant {
 }
 
 impl State {
-    fn least_room(&self) -> u64 {
-        let room = |route: &Route| if let Receiver::Stream(stream) = &route.receiver { stream.room } else { None };
-        self.streams.values().filter_map(room).min().unwrap_or(u64::MAX)
+    /// Computes `rooms`, and returns the least one.
+    fn update_rooms(&mut self) -> u64 {
+        self.rooms.clear();
+        for route in self.streams.values() {
+            if let Receiver::Stream(stream) = &route.receiver
+                && let Some(room) = stream.room
+            {
+                let least = self.rooms.entry(route.tenant.clone()).or_insert(room);
+                *least = room.min(*least);
+            }
+        }
+        self.rooms.values().copied().min().unwrap_or(u64::MAX)
     }
 
     /// Adds a route to the index. If the client already has a route from this filter, replaces its subscription options

@@ -292,7 +292,7 @@ impl DistWorker {
     /// Returns a stream that matches a message, but can't store it. Usually needs no lookup.
     #[inline]
     pub fn refusing_stream(&self, tenant: &TenantId, message: &Message) -> Option<Arc<StreamMatch>> {
-        if stored_size(message) <= self.index.least_room() {
+        if self.index.has_room(tenant, stored_size(message)) {
             return None;
         }
         let mut matches = Matches::default();

@@ -140,3 +140,16 @@ fn readers_see_what_stays_while_others_come_and_go() {
     });
     assert_eq!(matches(&index, "a/b").inboxes.len(), 1);
 }
+
+#[test]
+fn a_restoring_stream_makes_only_its_own_tenant_look_for_room() {
+    use stream_api::{Settings, Stage, Stream, StreamId};
+    let [own, other] = ["t", "u"].map(|name| TenantId::new(name).unwrap());
+    let filters = vec![TopicFilter::new("a/#".to_owned()).unwrap()];
+    let (id, settings) = (StreamId::new(1), Settings { filters, ..Settings::default() });
+    let stream = Stream { tenant: own.clone(), name: "s".into(), id, revision: 1, stage: Stage::Restoring, settings };
+    let index = index_of(&Route::with_room(&stream).collect::<Vec<_>>());
+    assert_eq!([&own, &other].map(|tenant| index.has_room(tenant, 1)), [false, true]);
+    publish(&index, Route::with_room(&stream).map(Change::Remove));
+    assert!(index.has_room(&own, 1));
+}
