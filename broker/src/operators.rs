@@ -171,6 +171,11 @@ impl Nodes {
         nodes
     }
 
+    /// Refuses a new configuration if its storage quotas would remove messages from a stream.
+    pub(crate) fn check_config(&self, new: &Loaded) -> Result<(), AskError> {
+        self.services.streams.check_quotas(|tenant| self.services.tenants.quota_after_reload(tenant, &new.config))
+    }
+
     /// Applies a configuration that was reloaded.
     pub(crate) fn reconfigure(&self, loaded: &Loaded) {
         self.services.tenants.reconfigure(&loaded.config);

@@ -145,7 +145,9 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     for _ in 0..2 {
         let told = archive(&cluster, asked, &["import"])?;
         assert!(told.contains("was imported"), "{told}");
-        let archived = cluster.run(asked, &["stream", "read", "t-archived"])?.1;
+        let list = cluster.run(asked, &["stream", "list"])?.1;
+        let copy = list.split_whitespace().find(|word| word.starts_with("t-archived-")).expect(&list);
+        let archived = cluster.run(asked, &["stream", "read", copy])?.1;
         assert!(archived.lines().count() == 1 && archived.contains(&format!("queued/{goes}  before")), "{archived}");
     }
 

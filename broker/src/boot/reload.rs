@@ -105,6 +105,7 @@ impl Reloader {
                 format!("it has errors in {}; `hermod config check` explains them", keys.join(", "))
             }),
         };
+        let new = new.and_then(|new| self.operators.check_config(&new).map(|()| new).map_err(|why| why.to_string()));
         let (text, needs_operator) = match new.map(|new| self.loaded.reload(new)) {
             Ok(changes) => {
                 self.operators.reconfigure(&self.loaded);

@@ -137,7 +137,7 @@ impl Nodes {
         });
         read.await.map_err(AskError::conflict)?;
         let (pieces, next) = std::mem::take(&mut *found.lock());
-        let streams = self.services.streams.import_archived(&pieces).await?;
+        let streams = self.services.streams.import_archived(&archive.replica.to_string(), &pieces).await?;
         Ok(ImportedPart { archive: archive.replica.to_string(), parts, streams, next })
     }
 

@@ -14,7 +14,6 @@ use hermod_data_path::tenants::usage::{Tally, Traffic};
 use management::AskError;
 use management::model::{self, DeletedTenant, EndedSessions, QuotaUse};
 use metadata_store::Table;
-use node_config::{plain_setting, setting_name};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -121,11 +120,8 @@ impl Nodes {
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<model::Tenant, AskError> {
         let id = id(name)?;
-        let quota = changes.iter().find(|(name, _)| setting_name(name) == Quota::SessionBytes.name());
-        if let Some(quota) =
-            quota.and_then(|(name, value)| plain_setting(name, value.as_ref()?, false).ok()?.parse().ok())
-        {
-            self.services.streams.check_quota(&id, quota)?;
+        if let Some(quota) = self.services.tenants.quota_after(&id, &changes) {
+            self.services.streams.check_quotas(|tenant| (*tenant == id).then_some(quota))?;
         }
         self.services.tenants.change(editor, &id, changes).await?;
         // A tenant without data is forgotten with its last setting.

@@ -17,10 +17,11 @@ use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::Catalog;
 use management::words::{list, size};
 use management::{AskError, Condition, ask};
+use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
+use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name, stored_size};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -67,6 +68,11 @@ pub(super) fn successor(
     Stream { tenant: tenant.clone(), name: name.to_owned(), id, revision: before + 1, stage: Stage::Open, settings }
 }
 
+/// Returns a number that follows from a text, for the id of a stream that a repeated request must find again.
+pub(super) fn number_from(text: &str) -> u64 {
+    digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |start| u64::from_le_bytes(*start))
+}
+
 /// Refuses a new stream if there are too many. Deleted streams count only against their own tenant.
 fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
     let all = || catalog.streams.values().map(|view| &view.stream);
@@ -110,21 +116,37 @@ impl StreamService {
         catalog.apply_quotas(|tenant| Quota::SessionBytes.limit(&self.node.tenants.settings(tenant)));
     }
 
-    /// Refuses a lower storage quota if it would make retention remove messages at once. 0 stands for no quota.
-    pub(crate) fn check_quota(&self, tenant: &TenantId, quota: u64) -> Result<(), AskError> {
+    /// Refuses new storage quotas if they would make retention remove messages at once. `quota` returns `None` for a
+    /// tenant that needs no check.
+    pub(crate) fn check_quotas(&self, quota: impl Fn(&TenantId) -> Option<u64>) -> Result<(), AskError> {
         let mut catalog = Catalog::clone(&self.node.streams.catalog.load());
-        catalog.streams.retain(|(owner, _), _| owner == tenant);
         let before: Vec<_> = catalog.streams.values().map(StreamView::max_bytes).collect();
-        catalog.apply_quotas(|_| (quota > 0).then_some(quota));
+        catalog.apply_quotas(quota);
         match catalog.streams.values().zip(before).find(|(view, before)| view.max_bytes() < view.bytes.min(*before)) {
             Some((view, _)) => Err(AskError::conflict(format!(
-                "this quota would remove messages from the stream {:?}, because it leaves only {} for it; shrink the \
-                 stream first with `hermod stream change --max-size`, or delete it",
+                "the new storage quota would remove messages from the stream {:?} of the tenant {:?}, because it \
+                 leaves only {} for it; shrink the stream first with `hermod stream change --max-size`, or delete it",
                 view.stream.name,
+                view.stream.tenant.as_str(),
                 size(view.max_bytes())
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Refuses to add pieces to the copy of a stream if the storage quota of its tenant has no room for them.
+    pub(super) async fn check_copy(&self, copy: &Stream, pieces: &[Piece]) -> Result<(), AskError> {
+        let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&copy.tenant)) else { return Ok(()) };
+        let added: u64 = pieces.iter().flat_map(|piece| &piece.records).map(|it| stored_size(&it.message)).sum();
+        if added <= self.catalog().await?.room_left(&copy.tenant, quota) {
+            return Ok(());
+        }
+        Err(AskError::conflict(format!(
+            "the copy {:?} does not fit the quota TotalPersistentSessionSpaceBytes of the tenant {:?}; raise the \
+             quota, or shrink or delete another stream, and repeat the command",
+            copy.name,
+            copy.tenant.as_str()
+        )))
     }
 
     /// Creates a stream. A repetition with the same settings has no further effect.
@@ -348,6 +370,22 @@ fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Str
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_takes_no_room_from_a_live_stream() {
+        let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
+        let filters = vec![base_types::TopicFilter::new("a/#".to_owned()).unwrap()];
+        for (name, filters, bytes, room) in [("t", filters, 700, 200), ("t-restored", Vec::new(), 600, 0)] {
+            let settings = Settings { filters, max_bytes: 800, ..Settings::default() };
+            let stream = successor(&catalog, (&tenant, name), StreamId::new(bytes), settings);
+            let (groups, details) = Default::default();
+            let view = StreamView { stream, partitions: 0, messages: 0, bytes, oldest: None, groups, details };
+            catalog.streams.insert((tenant.clone(), name.to_owned()), view);
+            assert_eq!(catalog.room_left(&tenant, 1000), room);
+        }
+        catalog.apply_quotas(|_| Some(1000));
+        assert_eq!(catalog.streams.values().map(StreamView::max_bytes).collect::<Vec<_>>(), [800, 200]);
+    }
 
     #[test]
     fn deleted_streams_count_only_against_their_own_tenant() {

@@ -9,6 +9,7 @@ use base_cluster::Cluster;
 use base_types::{TenantId, WallMs};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::groups::{Groups, LABEL};
+use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;
@@ -60,6 +61,17 @@ fn key(tenant: &TenantId, name: &str) -> Key {
 
 fn values(rows: Vec<(Key, Row)>) -> Overrides {
     rows.into_iter().filter_map(|(key, row)| Some((key.name, serde_json::from_str(&row.value).ok()?))).collect()
+}
+
+/// Returns the storage quota that results from the defaults, a tenant's values in the file, and those that are `set`.
+/// Returns `None` if there is none, or if a value is invalid.
+fn storage_quota(defaults: &Settings, in_file: Option<&Overrides>, set: &Overrides) -> Option<u64> {
+    let mut settings = defaults.clone();
+    let all = in_file.into_iter().chain([set]).flatten();
+    for (name, value) in all.filter(|(name, _)| setting_name(name) == Quota::SessionBytes.name()) {
+        override_setting(&mut settings, name, value, false).ok()?;
+    }
+    Quota::SessionBytes.limit(&settings)
 }
 
 /// Returns whether an operator has disabled a tenant, and makes the change depend on that.
@@ -117,6 +129,21 @@ impl TenantSettings {
         if self.knows_changes.load(Ordering::Acquire) {
             self.apply_queue_limits();
         }
+    }
+
+    /// Returns the storage quota that a tenant would have after a reload of the configuration.
+    pub(crate) fn quota_after_reload(&self, tenant: &TenantId, config: &NodeConfig) -> Option<u64> {
+        let in_file = config.tenants.0.iter().find(|(id, _)| id == tenant).map(|(_, own)| own);
+        let set = values(self.view.cached(&Scope::Tenant(Table::Settings, tenant.clone())));
+        storage_quota(&config.tenant, in_file, &set)
+    }
+
+    /// Returns the storage quota that a tenant would have after these changes, if they set or unset it.
+    pub(crate) fn quota_after(&self, tenant: &TenantId, changes: &BTreeMap<String, Option<String>>) -> Option<u64> {
+        let (name, value) = changes.iter().rfind(|(name, _)| setting_name(name) == Quota::SessionBytes.name())?;
+        let set: Overrides = value.iter().map(|value| (name.clone(), value.clone())).collect();
+        let defaults = Settings::clone(&self.node.tenants.defaults());
+        storage_quota(&defaults, self.in_file.lock().get(tenant), &set)
     }
 
     /// Returns the values of a tenant that replace the defaults.
@@ -281,5 +308,20 @@ impl TenantSettings {
                 () = tokio::time::sleep(COUNT_EVERY) => self.update_groups(&self.named_groups.lock()),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unset_storage_quota_falls_back_to_the_file_and_then_to_the_default() {
+        let quota = |value: &str| Overrides::from([(Quota::SessionBytes.name().to_owned(), value.to_owned())]);
+        let (defaults, in_file) = (Settings { total_session_bytes: 1000, ..Settings::default() }, quota("2MB"));
+        assert_eq!(storage_quota(&defaults, Some(&in_file), &quota("3000")), Some(3000));
+        assert_eq!(storage_quota(&defaults, Some(&in_file), &quota("0")), None);
+        assert_eq!(storage_quota(&defaults, Some(&in_file), &Overrides::new()), Some(2_000_000));
+        assert_eq!(storage_quota(&defaults, None, &Overrides::new()), Some(1000));
     }
 }

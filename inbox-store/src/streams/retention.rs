@@ -21,24 +21,41 @@ const SPARE_PART: u64 = 32;
 const LATE_PART: u64 = 100;
 const LATE_MILLIS_MAX: u64 = 60_000;
 
+/// Returns how much of a storage quota the streams of a tenant may use. `view` is one of them.
+fn usable(quota: u64, view: &StreamView) -> u64 {
+    (quota - quota / 10).saturating_sub(view.details.queued_bytes).max(quota / 2)
+}
+
 impl Catalog {
     /// Limits the streams of each tenant for which `quota` returns a storage quota. Together they leave a tenth of it
-    /// free, so that the tenant can go on publishing. For queues, they give up at most half of it.
+    /// free, so that the tenant can go on publishing. For queues, they give up at most half of it. Copies from a backup
+    /// or an archive, which have no filters, get only what the other streams don't use.
     pub fn apply_quotas(&mut self, quota: impl Fn(&TenantId) -> Option<u64>) {
         let mut all: Vec<_> = self.streams.values_mut().filter(|view| view.stream.stage != Stage::Deleted).collect();
         for own in all.chunk_by_mut(|a, b| a.stream.tenant == b.stream.tenant) {
             let Some(quota) = quota(&own[0].stream.tenant) else { continue };
-            let mut left = (quota - quota / 10).saturating_sub(own[0].details.queued_bytes).max(quota / 2);
+            let mut left = usable(quota, own[0]);
             // Each stream gets room in proportion to its size limit. The fuller ones get what the others don't use.
             let weight = |view: &StreamView| u128::from(view.stream.settings.max_bytes.max(1));
-            let mut weights: u128 = own.iter().map(|view| weight(view)).sum();
-            own.sort_by_key(|view| (u128::from(view.bytes) << 32) / weight(view));
-            for view in own {
-                let share = (u128::from(left) * weight(view) / weights) as u64;
-                (left, weights) = (left - share.min(view.bytes), weights - weight(view));
-                view.details.quota_bytes = Some(share);
+            let is_copy = |view: &StreamView| view.stream.settings.filters.is_empty();
+            own.sort_by_key(|view| (is_copy(view), (u128::from(view.bytes) << 32) / weight(view)));
+            for peers in own.chunk_by_mut(|a, b| is_copy(a) == is_copy(b)) {
+                let mut weights: u128 = peers.iter().map(|view| weight(view)).sum();
+                for view in peers {
+                    let share = (u128::from(left) * weight(view) / weights) as u64;
+                    (left, weights) = (left - share.min(view.bytes), weights - weight(view));
+                    view.details.quota_bytes = Some(share);
+                }
             }
         }
+    }
+
+    /// Returns how many more bytes the streams of a tenant can store before its storage quota removes messages.
+    #[must_use]
+    pub fn room_left(&self, tenant: &TenantId, quota: u64) -> u64 {
+        let own = || self.streams.values().filter(|view| view.stream.tenant == *tenant);
+        let used: u64 = own().filter(|view| view.stream.stage != Stage::Deleted).map(|view| view.bytes).sum();
+        own().next().map_or(quota - quota / 10, |view| usable(quota, view)).saturating_sub(used)
     }
 
     /// Returns the size above which a stream loses messages. `stream` may be newer than the catalog.

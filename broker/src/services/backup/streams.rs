@@ -4,12 +4,11 @@
 //! follow from the number of the backup, so a repeated request or restore finds them again.
 
 use super::Backups;
-use crate::services::streams::{existing, successor};
+use crate::services::streams::{existing, number_from, successor};
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
 use management::AskError;
 use management::model::{RestoreEnd, Restored};
-use ring::digest::{SHA256, digest};
 use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView};
 use tracing::warn;
 
@@ -19,8 +18,7 @@ const BESIDE: &str = "-restored";
 /// Returns the id that a stream with this tenant and name gets from a backup. `is_beside` tells the copy of `t` from a
 /// stream `t-restored` in the backup.
 fn id(backup: &str, Stream { tenant, name, .. }: &Stream, is_beside: bool) -> StreamId {
-    let hash = digest(&SHA256, format!("{backup} {is_beside} {name} {}", tenant.as_str()).as_bytes());
-    StreamId::new(hash.as_ref().first_chunk().map_or(0, |start| u64::from_le_bytes(*start)))
+    StreamId::new(number_from(&format!("{backup} {is_beside} {name} {}", tenant.as_str())))
 }
 
 fn comes_from(backup: &str, stream: &Stream) -> bool {
@@ -40,6 +38,9 @@ impl Backups {
             // An earlier restore of this backup has completed the stream.
             if target.stage == Stage::Open {
                 continue;
+            }
+            if target.name != of_stream[0].stream.name {
+                self.streams.check_copy(&target, of_stream).await?;
             }
             let of_partitions = of_stream.chunk_by(|a, b| a.partition == b.partition);
             let moved = |piece: &Piece| Piece { stream: target.clone(), ..piece.clone() };

@@ -1,18 +1,24 @@
-//! Imports the streams in an archive as copies named `NAME-archived`, with their offsets and the positions of their
-//! groups. So a repeated import adds nothing, and the archives of several ranges fill the same copy.
+//! Imports the streams in an archive as copies named `NAME-archived-TAG`, with their offsets and the positions of their
+//! groups. So a repeated import adds nothing.
 
-use super::{StreamService, existing, successor};
+use super::{StreamService, existing, number_from, successor};
 use management::AskError;
 use stream_api::{Piece, Settings, Stage, Stream, StreamId};
 
+/// Returns the name and id of the copy of a stream. Each archive has its own, because two of them can have different
+/// messages at the same offset.
+fn copy_of(archive: &str, name: &str, id: StreamId) -> (String, StreamId) {
+    let number = number_from(&format!("{archive} {}", id.number(0)));
+    (format!("{name:.46}-archived-{:08x}", number >> 32), StreamId::new(number))
+}
+
 impl StreamService {
     /// Adds pieces from the archive of a range. Returns the names of the copies that got them.
-    pub(crate) async fn import_archived(&self, pieces: &[Piece]) -> Result<Vec<String>, AskError> {
+    pub(crate) async fn import_archived(&self, archive: &str, pieces: &[Piece]) -> Result<Vec<String>, AskError> {
         let mut names = Vec::new();
         for pieces in pieces.chunk_by(|a, b| a.stream.id == b.stream.id) {
             let (archived, catalog) = (&pieces[0].stream, self.catalog().await?);
-            let name = format!("{:.55}-archived", archived.name);
-            let id = StreamId::new(!(archived.id.number(0) >> 6));
+            let (name, id) = copy_of(archive, &archived.name, archived.id);
             let copy = match existing(&catalog, &archived.tenant, &name).map(|view| &view.stream) {
                 Ok(copy) if copy.id == id => Stream { revision: copy.revision + 1, ..copy.clone() },
                 Ok(_) => {
@@ -26,14 +32,36 @@ impl StreamService {
                     successor(&catalog, (&archived.tenant, &name), id, settings)
                 }
             };
+            self.check_copy(&copy, pieces).await?;
             let filled = Stream { stage: Stage::Restoring, ..copy };
-            self.define(&filled).await?;
-            for piece in pieces {
-                self.import(Piece { stream: filled.clone(), ..piece.clone() }).await?;
-            }
-            self.define(&Stream { revision: filled.revision + 1, stage: Stage::Open, ..filled }).await?;
+            let imported = self.fill(&filled, pieces).await;
+            // After an error too, or nobody could read the copy.
+            let opened = self.define(&Stream { revision: filled.revision + 1, stage: Stage::Open, ..filled }).await;
+            imported.and(opened)?;
             names.push(name);
         }
         Ok(names)
+    }
+
+    async fn fill(&self, copy: &Stream, pieces: &[Piece]) -> Result<(), AskError> {
+        self.define(copy).await?;
+        for piece in pieces {
+            self.import(Piece { stream: copy.clone(), ..piece.clone() }).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_archive_and_stream_has_its_own_copy() {
+        let copy = |archive, id| copy_of(archive, &"n".repeat(64), StreamId::new(id));
+        let (name, id) = copy("a", 1);
+        assert!(stream_api::check_name(&name).is_ok(), "{name}");
+        assert!([copy("b", 1), copy("a", 2)].iter().all(|other| other.0 != name && other.1 != id));
+        assert_eq!(copy("a", 1), (name, id));
     }
 }
