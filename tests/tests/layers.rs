@@ -12,6 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &[
         "base-files",
         "base-local",
+        "base-region",
         "base-task",
         "base-tls",
         "base-types",

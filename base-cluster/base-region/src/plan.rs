@@ -1,0 +1,163 @@
+//! The plan: the active region, the lag limit and the roster. Raft commits each version, so they form one sequence.
+
+use crate::machine::{Census, Reports};
+use crate::record::Record;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// ID of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Member(pub u64);
+
+/// The region of each node.
+pub type Roster = BTreeMap<Member, String>;
+
+/// Progress of a switch to the active region.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Phase {
+    /// No switch is in progress.
+    #[default]
+    Steady,
+    /// Other regions still have voters, so either side can be promoted.
+    Moving,
+    /// The voters have moved, and some members have not stored that yet.
+    Finishing,
+}
+
+/// The committed part of a [`Record`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Plan {
+    /// Number of committed changes.
+    pub version: u64,
+    /// `None` if the nodes of all regions vote and serve.
+    pub active: Option<String>,
+    /// Progress of a switch to the active region.
+    pub phase: Phase,
+    pub(crate) limit: Option<Limit>,
+    /// Only joining, relabelling and eviction change the roster.
+    pub roster: Roster,
+    pub(crate) earlier: Option<Earlier>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Limit {
+    pub(crate) secs: u64,
+    /// Version of the plan that has set the limit.
+    pub(crate) since: u64,
+}
+
+/// Earlier state on which a member may still rely, until every member has stored the plan.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Earlier {
+    pub(crate) roster: Roster,
+    /// The longest of the earlier limits.
+    pub(crate) limit_secs: u64,
+    /// Regions that were active. A single node of such a region may still grant leases for all of it.
+    pub(crate) active: BTreeSet<String>,
+}
+
+/// A change of the plan that an operator asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Writes the first plan, unless the cluster has one.
+    Begin {
+        /// The active region.
+        active: String,
+        /// The lag limit in seconds.
+        limit: Option<u64>,
+        /// The known nodes.
+        roster: Roster,
+    },
+    /// Makes another region the active one.
+    Switch(String),
+    /// Sets the lag limit, in seconds.
+    Limit(u64),
+    /// Lets the nodes of all regions vote and serve.
+    Off,
+}
+
+impl Plan {
+    /// Returns the rosters that quorums have to satisfy.
+    pub(crate) fn rosters(&self) -> impl Iterator<Item = &Roster> {
+        std::iter::once(&self.roster).chain(self.earlier.as_ref().map(|earlier| &earlier.roster))
+    }
+
+    /// Returns the members of all rosters, each with its region. A member may appear twice.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (Member, &str)> {
+        self.rosters().flatten().map(|(member, region)| (*member, region.as_str()))
+    }
+
+    /// Returns the members of a region in all rosters.
+    pub fn members_of(&self, region: &str) -> impl Iterator<Item = Member> {
+        self.members().filter(move |(_, of)| *of == region).map(|(member, _)| member)
+    }
+
+    pub(crate) fn is_active(&self, region: &str) -> bool {
+        self.active.as_deref() == Some(region)
+    }
+
+    /// Returns what members may rely on until they have stored the next change.
+    pub(crate) fn keep_earlier(&mut self) -> &mut Earlier {
+        self.earlier.get_or_insert_with(|| Earlier { roster: self.roster.clone(), ..Earlier::default() })
+    }
+}
+
+impl Record {
+    /// Returns the plan to commit for a change, or `None` if it changes nothing.
+    #[must_use]
+    pub fn changed(&self, change: Change) -> Option<Plan> {
+        let mut plan = Plan { version: self.plan.version + 1, ..self.plan.clone() };
+        match (change, &self.plan.active) {
+            _ if self.promoting().is_some() => return None,
+            (Change::Begin { active, limit, roster }, None) => {
+                plan.limit = limit.map(|secs| Limit { secs, since: plan.version });
+                (plan.active, plan.phase, plan.roster) = (Some(active), Phase::Moving, roster);
+            }
+            (Change::Switch(to), Some(from)) if to != *from => {
+                plan.keep_earlier().active.extend((self.plan.phase != Phase::Moving).then(|| from.clone()));
+                (plan.active, plan.phase) = (Some(to), Phase::Moving);
+            }
+            (Change::Limit(secs), Some(_)) if self.limit() != Some(secs) => {
+                plan.keep_earlier().limit_secs = self.longest_limit();
+                plan.limit = Some(Limit { secs, since: plan.version });
+            }
+            (Change::Off, Some(_)) => plan = Plan { version: plan.version, ..Plan::default() },
+            _ => return None,
+        }
+        Some(plan)
+    }
+
+    /// Returns the next plan that the leader has to commit by itself: for evicted, new and relabelled nodes, for the
+    /// progress of a switch, or because every member has stored the current plan.
+    pub(crate) fn upkeep(&self, census: &Census, reports: &Reports) -> Option<Plan> {
+        self.plan.active.as_ref().filter(|_| self.promoting().is_none() && census.of_version == self.plan.version)?;
+        let mut plan = self.plan.clone();
+        let current = reports.iter().filter(|(_, report)| report.record.lineage == self.lineage);
+        for (member, report) in current.clone() {
+            if let Some(region) = report.region.as_ref().filter(|it| self.plan.roster.get(member) != Some(it)) {
+                plan.keep_earlier();
+                plan.roster.insert(*member, region.clone());
+            }
+        }
+        // An evicted node neither grants leases nor promotes, so no quorum needs the roster from before.
+        let stays = |member: &Member, _: &mut String| !census.gone.contains(member);
+        plan.roster.retain(stays);
+        plan.earlier.iter_mut().for_each(|earlier| earlier.roster.retain(stays));
+        if plan.phase == Phase::Moving && !census.has_far_voters {
+            plan.phase = Phase::Finishing;
+        }
+        let stored: BTreeSet<Member> =
+            current.filter(|(_, report)| report.record.version() == self.version()).map(|(it, _)| *it).collect();
+        if plan == self.plan && plan.members().all(|(member, _)| stored.contains(&member)) {
+            plan.earlier = None;
+            if plan.phase == Phase::Finishing {
+                plan.phase = Phase::Steady;
+            }
+        }
+        (plan != self.plan).then(|| Plan { version: plan.version + 1, ..plan })
+    }
+}

@@ -1,0 +1,122 @@
+//! The region record, which every node stores and sends to the others.
+
+use crate::plan::Plan;
+use crate::promotion::Promotion;
+use crate::rule::Rule;
+use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
+use std::fmt;
+
+/// Period between two promotions. A cluster that was never promoted has the default term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Term {
+    /// Number of promotions.
+    pub number: u64,
+    /// ID of the node that began the promotion. It decides between two promotions with the same number.
+    pub id: u64,
+}
+
+impl fmt::Display for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{:04x}", self.number, self.id >> 48)
+    }
+}
+
+/// Everything that the nodes of a cluster must agree on about regions. Records converge in any order of merges.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Record {
+    /// Identifies the cluster. Records of different clusters never merge.
+    pub lineage: u64,
+    /// The current term. Only a promotion raises it.
+    pub term: Term,
+    /// The latest committed plan that this node knows.
+    pub plan: Plan,
+    /// Lifts a lag limit that was set in this version of the plan or earlier. It needs no Raft quorum.
+    pub(crate) lifted: u64,
+    /// The promotion that began the term.
+    pub promotion: Option<Promotion>,
+}
+
+/// A plan as Raft stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Committed {
+    lineage: u64,
+    term: Term,
+    plan: Plan,
+}
+
+impl Committed {
+    /// Returns whether this plan may replace the `last` committed one. A recovery may have lost the plans in between.
+    #[must_use]
+    pub fn follows(&self, last: &Self) -> bool {
+        self.lineage != last.lineage || (self.term, self.plan.version) > (last.term, last.plan.version)
+    }
+}
+
+impl Record {
+    /// Returns whether the cluster has ever had an active region.
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        self.plan.version > 0
+    }
+
+    /// Returns the promotion that is in progress.
+    #[must_use]
+    pub fn promoting(&self) -> Option<&Promotion> {
+        self.promotion.as_ref().filter(|promotion| !promotion.is_complete)
+    }
+
+    /// Returns the lag limit in seconds.
+    #[must_use]
+    pub fn limit(&self) -> Option<u64> {
+        self.plan.limit.filter(|limit| limit.since > self.lifted).map(|limit| limit.secs)
+    }
+
+    /// Returns the longest limit that a node may still apply to its lease, in seconds; 0 without a limit.
+    pub(crate) fn longest_limit(&self) -> u64 {
+        self.limit().map_or(0, |secs| secs.max(self.plan.earlier.as_ref().map_or(0, |earlier| earlier.limit_secs)))
+    }
+
+    /// Returns the position of the plan among all committed ones.
+    pub(crate) fn version(&self) -> (Term, u64) {
+        (self.term, self.plan.version)
+    }
+
+    /// Returns the value with which Raft commits the next plan.
+    #[must_use]
+    pub fn committing(&self, plan: Plan) -> Committed {
+        Committed { lineage: self.lineage, term: self.term, plan }
+    }
+
+    /// Returns this record with a committed plan, if that is a newer one of the same term.
+    #[must_use]
+    pub fn with_plan(&self, Committed { lineage, term, plan }: Committed) -> Option<Self> {
+        let is_newer = (lineage, term) == (self.lineage, self.term) && plan.version > self.plan.version;
+        is_newer.then(|| Self { plan, ..self.clone() })
+    }
+
+    /// Takes over what is newer in `other`.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        if other.lineage != self.lineage {
+            return;
+        }
+        let order = match Rule::HigherTermWins.holds() {
+            true => other.term.cmp(&self.term),
+            false => (other.plan.version, other.term).cmp(&(self.plan.version, self.term)),
+        };
+        match order {
+            Ordering::Less => {}
+            Ordering::Greater => self.clone_from(other),
+            Ordering::Equal => {
+                if other.plan.version > self.plan.version {
+                    self.plan.clone_from(&other.plan);
+                }
+                self.lifted = self.lifted.max(other.lifted);
+                if other.promoting().is_none() {
+                    self.promotion.iter_mut().for_each(|promotion| promotion.is_complete = true);
+                }
+            }
+        }
+    }
+}
