@@ -212,7 +212,7 @@ conditions! {
     Promoting "promoting" =>
         row("region", Critical, Cluster, "this node accepts no clients until the promotion of a region is complete")
         .blocks(&[Ready, Connect, Publish, Will])
-        .remedy("If `hermod region promote REGION` has ended, repeat it");
+        .remedy("`hermod region promote REGION` completes it, or shows what it waits for");
     NoLease "no_lease" => row(
             "standby region",
             Critical,
@@ -336,6 +336,9 @@ conditions! {
     BridgeSessionLost "bridge_session_lost" =>
         row("bridges", Warning, Clients, "a remote broker has lost the session of a bridge, with its incoming messages")
         .remedy("`hermod bridges` names it. Check that broker's persistence, and its limits for sessions");
+    BridgeContested "bridge_contested" =>
+        row("bridges", Warning, Clients, "another client keeps taking the session of a bridge, with its incoming messages")
+        .remedy("`hermod bridges` names it. Stop the other bridge, which may run in a region that is cut off");
     BridgeLoop "bridge_loop" => row("bridges", Warning, Clients, "a bridge receives messages that it has already forwarded")
         .remedy("`hermod bridges` names it. Change its topics, or those of the bridge that sends them back");
 

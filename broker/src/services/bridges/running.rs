@@ -5,7 +5,7 @@ use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::counters::BRIDGE_LEFT_OUT;
 use inbox_api::{FullPolicy, QueueLimits};
 use management::{Condition, model};
-use mqtt_bridge::{Bridge, Definition, Incident, Pipe, Report};
+use mqtt_bridge::{Bridge, BridgeError, Definition, Incident, Pipe, Report};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
@@ -25,8 +25,8 @@ const BEHIND_AFTER: Duration = Duration::from_secs(300);
 /// Time for which an incident is a problem.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 /// Conditions of a bridge whose messages pass.
-pub(super) const WARNINGS: [Condition; 3] =
-    [Condition::BridgeLoop, Condition::BridgeSessionLost, Condition::BridgeBehind];
+pub(super) const WARNINGS: [Condition; 4] =
+    [Condition::BridgeContested, Condition::BridgeLoop, Condition::BridgeSessionLost, Condition::BridgeBehind];
 
 #[derive(Default)]
 struct Health {
@@ -36,6 +36,8 @@ struct Health {
     session_lost: Option<Instant>,
     /// Time of the last [`Incident::Loop`].
     looped: Option<Instant>,
+    /// Times of the last two takeovers of the bridge's session, the earlier one first.
+    taken_over: [Option<Instant>; 2],
 }
 
 impl Health {
@@ -48,6 +50,8 @@ impl Health {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + REMEMBERED_FOR);
         let is_behind = oldest.is_some_and(|at| now >= at + BEHIND_AFTER);
         let all = [
+            is_recent(self.taken_over[0])
+                .then_some((Condition::BridgeContested, "another client keeps taking its session")),
             is_recent(self.looped).then_some((Condition::BridgeLoop, "forwarded messages come back in a loop")),
             is_recent(self.session_lost)
                 .then_some((Condition::BridgeSessionLost, "the remote broker lost its session")),
@@ -148,6 +152,10 @@ async fn keep_running(
         let session = node.inbox.view(&definition.session, 0, 0).ok().flatten();
         let subscriptions = session.into_iter().flat_map(|it| it.subscriptions).map(|(filter, _)| filter.to_text());
         if let Err(error) = bridge.with_subscriptions(subscriptions).run(Box::pin(stop.cancelled())).await {
+            if matches!(error, BridgeError::TakenOver { .. }) {
+                let mut health = health.lock();
+                health.taken_over = [health.taken_over[1], Some(Instant::now())];
+            }
             record(&node, name, &health, Report::Lost { why: error.to_string(), pause: START_AGAIN });
             stop.run_until_cancelled(tokio::time::sleep(START_AGAIN)).await;
         }
