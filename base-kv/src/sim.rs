@@ -50,6 +50,8 @@ pub enum Fault {
     TrustOldCopies,
     /// A leader that was suspended reports that its majority has worked all the time.
     IgnoreSuspensions,
+    /// A node with a voter stays in its term, so its replicas keep running after a promotion.
+    IgnoreTerms,
 }
 
 /// Puts a fault into the code of all nodes of this simulation.

@@ -102,7 +102,14 @@ pub(crate) async fn start(
     counters::expect(metrics.node());
     let stores = Stores::open(config, &network, &metrics).await?;
     let membership = match &network.cluster {
-        Some(cluster) => Some(Membership::join(cluster, config, &stores.host, &stores.inbox, &stop)?),
+        Some(cluster) => Some(Membership::join(
+            cluster,
+            config,
+            &stores.host,
+            &stores.inbox,
+            Arc::clone(&network.clock) as _,
+            &stop,
+        )?),
         None => {
             stores.create_ranges(config).await?;
             stores.follow_alone(network.mesh.me(), &stop);

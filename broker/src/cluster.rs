@@ -48,7 +48,7 @@ pub(crate) use lineage::{archive_file, peers_of_lineage};
 pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};
 pub(crate) use other_cluster::{count_gossiped_metadata, run as watch_other_clusters};
-pub(crate) use regions::Active;
+pub(crate) use regions::{Active, ActiveRegion};
 pub(crate) use shared_settings::{AgreeError, SharedSettings};
 pub(crate) use shared_users::SharedUsers;
 pub(crate) use status::{Status, is_available, state_name};

@@ -108,7 +108,11 @@ impl Services {
             );
             service("rebalance", stop, Arc::clone(&rebalance).run(config.cluster.rebalance, stopped()));
             standby::apply(node, &membership.status);
-            service("standby", stop, standby::run(own(), Arc::clone(membership), stopped()));
+            service(
+                "standby",
+                stop,
+                standby::run(own(), Arc::clone(membership), Arc::clone(&metadata.store), stopped()),
+            );
             service("drain permissions", stop, Arc::clone(&drain).follow_permissions(stopped()));
             service("drain", stop, Arc::clone(&drain).run(stopped()));
         }

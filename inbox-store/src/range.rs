@@ -34,8 +34,8 @@ use base_types::{
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{
-    Attach, AttachError, Attached, Commit, DEFERRED_SECS, Detach, DropCause, Entry, InboxError, InboxFuture,
-    InboxListener, InboxStats, InboxSummary, InboxView, SessionVersion,
+    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, InboxError, InboxFuture, InboxListener,
+    InboxStats, InboxSummary, InboxView, SessionVersion,
 };
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -335,8 +335,8 @@ impl SessionRange {
         self.in_steps(|from| command::detach_runs(current, from, DETACHED_AT_ONCE, defer_secs)).await
     }
 
-    pub(crate) async fn resume(&self, current: NodeRun) -> Result<u64, InboxError> {
-        self.in_steps(|from| command::resume(current, DEFERRED_SECS, from, RESUMED_AT_ONCE)).await
+    pub(crate) async fn resume(&self, current: NodeRun, secs: u32) -> Result<u64, InboxError> {
+        self.in_steps(|from| command::resume(current, secs, from, RESUMED_AT_ONCE)).await
     }
 
     pub(crate) fn holders(&self) -> Vec<(NodeRun, u64)> {

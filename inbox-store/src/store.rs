@@ -416,7 +416,7 @@ impl InboxStore {
     /// # Errors
     /// When a Raft group refuses the change or does not answer.
     pub async fn resume(&self, current: NodeRun) -> Result<u64, InboxError> {
-        sum(join_all(self.ranges().all().iter().map(|range| range.resume(current))).await)
+        sum(join_all(self.ranges().all().iter().map(|range| range.resume(current, inbox_api::DEFERRED_SECS))).await)
     }
 
     /// Returns the node processes to which persistent sessions are connected, in order, each with the number of its

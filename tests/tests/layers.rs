@@ -46,7 +46,7 @@ const LAYERS: &[&[&str]] = &[
         "retain-store",
     ],
     &["base-kv", "base-kv-program", "mqtt-bench", "mqtt-bridge"],
-    &["hermod-data-path", "node-config"],
+    &["hermod-data-path", "node-config", "region-agent"],
     &["hermod-cli"],
     &["hermod"],
     &["hermod-tests"],
@@ -57,7 +57,7 @@ const LAYERS: &[&[&str]] = &[
 /// those of lower modules.
 const MODULES: [(&str, &[&str]); 2] = [
     ("broker/src", &["cli", "boot", "operators", "services", "metadata", "cluster"]),
-    ("broker/data-path/src", &["shard", "sessions", "delivery", "tenants", "records", "machine"]),
+    ("broker/data-path/src", &["shard", "balancing", "sessions", "delivery", "tenants", "records", "machine"]),
 ];
 
 /// Dependencies that only the listed crates may have, except for tests and benchmarks.
@@ -65,7 +65,7 @@ const ONLY: &[(&str, &[&str])] = &[("openraft", &["base-kv"]), ("rocksdb", &["ba
 
 /// Crates that must not depend on tokio, neither as a runtime nor as a clock.
 const WITHOUT_TOKIO: &[&str] =
-    &["base-types", "base-kv-api", "base-kv-balance", "mqtt-codec", "mqtt-session", "topic-trie"];
+    &["base-types", "base-kv-api", "base-kv-balance", "base-region", "mqtt-codec", "mqtt-session", "topic-trie"];
 
 #[derive(Debug, Default)]
 struct Manifest {
@@ -192,9 +192,10 @@ fn files_of_the_broker_use_only_lower_modules() {
 
 fn check_modules(source: &Path, modules: &[&str]) {
     for (level, module) in modules.iter().enumerate() {
-        let mut files = rust_files(&source.join(module));
+        let folder = source.join(module);
+        let mut files = if folder.exists() { rust_files(&folder) } else { Vec::new() };
         files.extend([source.join(format!("{module}.rs"))].into_iter().filter(|file| file.exists()));
-        assert!(files.len() > 1, "the module {module} has no files");
+        assert!(!files.is_empty(), "the module {module} has no files");
         for file in files.iter().filter(|file| !file.to_str().unwrap().ends_with("_test.rs")) {
             let text = fs::read_to_string(file).unwrap();
             let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();

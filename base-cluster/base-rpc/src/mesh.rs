@@ -65,6 +65,8 @@ impl Service {
     pub const LINKS: Self = Self(13);
     /// `broker`: current number of a tenant's clients and their subscriptions on the called node.
     pub const RECOUNT: Self = Self(14);
+    /// Exchanges the region record, and grants leases to serve.
+    pub const REGIONS: Self = Self(15);
 }
 
 /// Reason why a call to another node has no reply.

@@ -61,7 +61,7 @@ impl Inner {
         }
         let now = self.shared.clock.wall();
         let after = before.recovered(now, 0, random()?);
-        let record = self.write_down(&mut slots, &store, after, State::Founded).await?;
+        let record = self.write_down(&mut slots, &store, after, State::Founded, self.term()).await?;
         let survivor = ReplicaId { store: self.shared.store, counter: record.counter };
         let records = vec![record];
         if !self.start_created(&records).await {
@@ -119,7 +119,7 @@ impl Inner {
         };
         let first = RangeId { id: 0, lineage, epoch: 1 };
         let ranges: Vec<RangeId> = ids.iter().map(|id| first.sibling(*id)).collect();
-        let records = self.write_down_all(&mut slots, store, &ranges, State::Founded).await?;
+        let records = self.write_down_all(&mut slots, store, &ranges, State::Founded, self.term()).await?;
         if !self.start_created(&records).await {
             critical("late replica start").long_lived().spawn(start_later(Arc::downgrade(self), records));
         }

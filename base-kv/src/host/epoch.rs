@@ -29,6 +29,7 @@ use crate::range::Replica;
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::{Answer, Member, Standing};
 use base_kv_api::{RangeId, ReplicaId};
+use base_region::Term;
 use base_rpc::{CallError, Lane, Service};
 use base_types::WallMs;
 use base_types::wire::{Reader, WireError};
@@ -121,12 +122,13 @@ pub(super) async fn ask_members(
 
 /// Asks the nodes without a member of a replica's range whether they have the range in another Raft group, if the
 /// replica has not met a working majority since its start. They answer like learners.
-async fn ask_other_nodes(network: &SharedNetwork, replica: &Replica) -> Vec<MemberAnswer> {
+async fn ask_other_nodes(network: &SharedNetwork, replica: &Replica, term: Term) -> Vec<MemberAnswer> {
     let membership = replica.membership();
     let mut others = if replica.majority_clock.missed().is_none() { network.mesh.others() } else { Vec::new() };
     others.retain(|node| membership.membership().nodes().all(|(_, host)| host.0 != *node));
     let nobody = ReplicaId::default();
-    let body = Address { range: replica.range, from: replica.id, to: nobody }.head(kind::STANDING, 0).freeze();
+    let body = Address { range: replica.range, from: replica.id, to: nobody }.head(kind::STANDING, 0);
+    let body = wire::in_term(term, body);
     let ask = async |node| {
         let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), replica.stretch(ANSWER_DEADLINE));
         let (answer, last, would_know) = answer(asked.await);
@@ -255,8 +257,8 @@ impl Inner {
         base_task::critical("inquiry about recoveries").spawn(async move {
             // Read the promise before asking, because the answers refer to the promise that was given by then.
             let (promise, asked) = (replica.fence.promise(), Instant::now());
-            let network = &inner.shared.network;
-            let answers = tokio::join!(ask_members(network, &replica, None), ask_other_nodes(network, &replica));
+            let (network, term) = (&inner.shared.network, inner.term_of(&replica));
+            let answers = tokio::join!(ask_members(network, &replica, None), ask_other_nodes(network, &replica, term));
             let answers = [answers.0, answers.1].concat();
             let answers_enough = (there(&answers) + 1) * 2 > replica.membership().voter_ids().count();
             let majority = replica.inquired(answers_enough);
@@ -342,7 +344,7 @@ impl Inner {
     /// again. Otherwise the replicas of the group that continues would leave it for this one.
     pub(super) fn other_epoch(&self, range: RangeId) -> Option<RangeId> {
         let replicas = self.replicas.read();
-        let others = replicas.values().filter(|replica| !replica.majority_clock.is_abandoned());
+        let others = replicas.values().filter(|it| !it.majority_clock.is_abandoned() && !it.fence.is_frozen());
         others.map(|other| other.range).find(|other| other.succeeds(&range) || range.succeeds(other))
     }
 

@@ -5,7 +5,7 @@ use super::epoch::ask_members;
 use super::notes::{Note, Origin};
 use super::retire::put_proof;
 use super::{Host, Inner};
-use crate::raft::wire::{Address, Refusal, kind};
+use crate::raft::wire::{Address, Refusal, in_term, kind};
 use crate::raft::{self, Failed, LogId, Slot, StoredMembership, put_lineages, replica as read_replica};
 use crate::range::{Phase, RangeSpec, Replica};
 use base_kv_api::balance::Command;
@@ -318,7 +318,8 @@ impl Inner {
             Origin { parent: None, ..origin }.put(&mut note);
             body.extend_from_slice(&note);
         }
-        let asked = self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body.freeze(), MAKE_DEADLINE).await;
+        let body = in_term(self.term_of(&leader), body);
+        let asked = self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body, MAKE_DEADLINE).await;
         let mut r = asked.map_err(|error: Failed| failed(error.to_string()))?;
         let made = read_replica(&mut r).map_err(|error| failed(error.to_string()))?;
         let add = ChangeMembers::AddNodes(BTreeMap::from([(made, raft::Host(node))]));

@@ -17,6 +17,7 @@ mod retire;
 mod service;
 #[cfg(feature = "sim")]
 mod simulated;
+mod term;
 mod ticker;
 mod without_replica;
 
@@ -37,6 +38,7 @@ use crate::space::{Probe, Space};
 use crate::stats::{HostStats, KvObserver};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::{Coproc, FIRST_LOG_FORMAT, KvError, NEWEST_LOG_FORMAT, RangeId, ReplicaId};
+use base_region::Term;
 use base_rpc::{MemHub, Mesh};
 use base_types::wire::Reader;
 use base_types::{Clock, NodeRun};
@@ -71,6 +73,8 @@ pub(crate) struct Inner {
     chosen: Mutex<BTreeMap<String, u64>>,
     /// Checks for the metadata of a store that is kept outside its replicas, see [`Host::count_as_metadata`].
     outside_metadata: Mutex<BTreeMap<&'static str, other_lineage::MetadataCheck>>,
+    /// The term of this node, and of each running replica. Lock it after `replicas`.
+    terms: Mutex<term::Terms>,
     ticker: Mutex<Option<AbortHandle>>,
     /// The disk takes long to write, or did so a short time ago.
     slow_disk: AtomicBool,
@@ -90,6 +94,8 @@ const STORE: u8 = 1;
 const NEXT: u8 = 2;
 const RUNS: u8 = 3;
 const SHUT_DOWN: u8 = 4;
+/// Key of the node's term, with the state of its region machine.
+const TERM: u8 = 5;
 
 /// The storage engines and services that a host uses.
 pub(crate) struct HostParts {
@@ -179,7 +185,7 @@ impl Host {
             batch.put(&global_key(STORE), &store.to_be_bytes());
             batch.put(&global_key(RUNS), &run.to_be_bytes());
         })?;
-        let records = read_records(&*log, store)?;
+        let (records, terms) = (read_records(&*log, store)?, term::Terms::read(&*log)?);
         let next = records.iter().map(|record| record.counter + 1).max().unwrap_or(1).max(number(NEXT)?.unwrap_or(1));
         let sync = match config.durability {
             Durability::Fsync => Sync::Now,
@@ -218,6 +224,7 @@ impl Host {
             broken: Mutex::default(),
             chosen: Mutex::default(),
             outside_metadata: Mutex::default(),
+            terms: Mutex::new(terms),
             ticker: Mutex::default(),
             slow_disk: AtomicBool::new(false),
             closing: Arc::default(),
@@ -270,13 +277,15 @@ impl Host {
         Ok(self.client(spec))
     }
 
-    /// Returns this node's replicas of a store's ranges, including those that could not be started.
+    /// Returns this node's replicas of a store's ranges, including those that could not be started. Leaves out frozen
+    /// ones.
     #[must_use]
     pub fn replicas(&self, store: &str) -> Vec<ReplicaView> {
         let replicas = self.inner.replicas.read();
-        let running = replicas.values().filter(|replica| replica.store == store).map(|replica| replica.view());
+        let running = replicas.values().filter(|replica| replica.store == store && !replica.fence.is_frozen());
+        let (running, term) = (running.map(|replica| replica.view()), self.term());
         let broken = self.inner.broken.lock();
-        let broken = broken.values().filter(|(record, _)| record.store == store);
+        let broken = broken.values().filter(|(record, _)| record.store == store && record.term == term);
         running.chain(broken.map(|(record, fault)| record.broken(self.inner.shared.store, fault))).collect()
     }
 
@@ -444,7 +453,7 @@ impl Inner {
             Some(record) => record.clone(),
             None => {
                 let range = RangeId { id: spec.id, lineage: self.new_lineage(&slots)?, epoch: 1 };
-                self.write_down(&mut slots, spec.store, range, State::Founded).await?
+                self.write_down(&mut slots, spec.store, range, State::Founded, self.term()).await?
             }
         };
         self.open(&client, &record).await?;
@@ -467,8 +476,9 @@ impl Inner {
         store: &str,
         range: RangeId,
         state: State,
+        term: Term,
     ) -> Result<Record, KvError> {
-        let written = self.write_down_all(slots, store, &[range], state).await?.pop();
+        let written = self.write_down_all(slots, store, &[range], state, term).await?.pop();
         written.ok_or_else(|| KvError { doing: "create a range", cause: "it has no record".into() })
     }
 
@@ -479,9 +489,10 @@ impl Inner {
         store: &str,
         ranges: &[RangeId],
         state: State,
+        term: Term,
     ) -> Result<Vec<Record>, KvError> {
         let record =
-            |(counter, range): (u64, &RangeId)| Record { counter, store: store.to_owned(), range: *range, state };
+            |(counter, range): (u64, &RangeId)| Record { counter, store: store.to_owned(), range: *range, state, term };
         let records: Vec<Record> = (slots.next..).zip(ranges).map(record).collect();
         let next = slots.next + records.len() as u64;
         let put = |record: &Record| Change::Put(slot_key(Slot(record.counter), RECORD), record.encode());
@@ -509,12 +520,14 @@ impl Inner {
             let id = ReplicaId { store: self.shared.store, counter: record.counter };
             let (store, outcomes) = (client.spec.store, client.outcomes());
             let start = match Promise::find(&*self.shared.log, Slot(record.counter))? {
+                _ if record.term != self.term() => Start::Leaving(Promise { to: record.range, survivor: None }),
                 Some(promise) => Start::Leaving(promise),
                 None if record.state == State::Founded => Start::Founder,
                 None => Start::Member,
             };
+            let note = term::ReplicaTerm::read(&*self.shared.log, record)?;
             let replica = Replica::start(&self.shared, store, record.range, id, coproc, outcomes, start).await?;
-            self.replicas.write().insert(record.counter, Arc::clone(&replica));
+            self.admit(&replica, note);
             client.put(Some(Arc::clone(&replica)));
             Ok(replica)
         })

@@ -8,7 +8,9 @@
 use super::record::damaged;
 use crate::engine::Engine;
 use crate::raft::wire::{put_range, read_range};
-use crate::raft::{ARCHIVED, Change, ESTIMATE, GIVEN_UP, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot};
+use crate::raft::{
+    ARCHIVED, COMPLETE_BEFORE, Change, ESTIMATE, GIVEN_UP, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot,
+};
 use crate::raft::{put_log_id, put_replica, read_log_id, replica as read_replica, slot_key};
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::{Answer, Member, RecoveryReport, Standing};
@@ -84,6 +86,21 @@ impl Note for GivenUp {
 
     fn read(_: &mut Reader) -> Result<Self, WireError> {
         Ok(Self)
+    }
+}
+
+/// Time before which a replica has every acknowledged write, in milliseconds since 1970.
+pub(super) struct CompleteBefore(pub(super) u64);
+
+impl Note for CompleteBefore {
+    const KEY: u8 = COMPLETE_BEFORE;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.0);
+    }
+
+    fn read(r: &mut Reader) -> Result<Self, WireError> {
+        r.u64().map(Self)
     }
 }
 

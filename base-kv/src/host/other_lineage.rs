@@ -189,6 +189,15 @@ impl super::Host {
     /// # Errors
     /// Fails if a node can't be asked, or if the storage engine fails. Nothing has changed then.
     pub async fn meet(&self, other: &OtherLineage) -> Result<Met, ExecuteError> {
+        self.meet_ranked(other, Ordering::Equal).await
+    }
+
+    /// Like [`Self::meet`]. If both clusters have data, the one with the higher `precedence` keeps serving until an
+    /// operator chooses. [`Ordering::Greater`] means this one.
+    ///
+    /// # Errors
+    /// As [`Self::meet`].
+    pub async fn meet_ranked(&self, other: &OtherLineage, precedence: Ordering) -> Result<Met, ExecuteError> {
         let inner = &self.inner;
         let theirs = inner.ask_sides(other.leader, other.mine, other.range).await?;
         let pairs = inner.pairs(&theirs);
@@ -219,6 +228,7 @@ impl super::Host {
             }
             LineageDecision::Follow => inner.leave(pairs, left, Cause::Operator).await.map(|_| Met::Archived),
             LineageDecision::Wait { here } => {
+                let here = if precedence.is_eq() { here } else { precedence.is_lt() };
                 if here {
                     pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
                 }

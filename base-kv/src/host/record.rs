@@ -1,10 +1,11 @@
 //! The main record of each replica on a disk: its range and its state.
 
 use crate::engine::Engine;
-use crate::raft::wire::{put_range, read_range};
+use crate::raft::wire::{put_range, put_term, read_range, read_term};
 use crate::raft::{RECORD, Slot, slot_key};
 use base_kv_api::balance::{ReplicaView, Role};
 use base_kv_api::{KvError, RangeId, ReplicaId, Visit};
+use base_region::Term;
 use base_types::wire::{Reader, WireError, put_prefixed};
 use bytes::{BufMut, Bytes};
 use std::collections::BTreeMap;
@@ -16,6 +17,8 @@ pub(super) struct Record {
     pub(super) store: String,
     pub(super) range: RangeId,
     pub(super) state: State,
+    /// Term in which the replica was created. It is frozen in all other terms.
+    pub(super) term: Term,
 }
 
 /// The state of a replica, from its creation to its removal.
@@ -72,6 +75,10 @@ impl Record {
         });
         put_range(&mut out, &self.range);
         put_prefixed(&mut out, self.store.as_bytes());
+        // Releases up to 0.3.0 must be able to read the records until the first promotion of a later one.
+        if self.term != Term::default() {
+            put_term(&mut out, self.term);
+        }
         out
     }
 
@@ -99,7 +106,8 @@ impl Record {
             other => return Err(WireError::UnknownFormat(other)),
         };
         let store = r.text("name of a store")?.to_string();
-        r.finish().map(|()| Self { counter, store, range, state })
+        let term = if r.is_empty() { Term::default() } else { read_term(&mut r)? };
+        r.finish().map(|()| Self { counter, store, range, state, term })
     }
 }
 
@@ -140,9 +148,9 @@ mod tests {
 
     #[test]
     fn a_record_survives_and_one_of_a_node_that_was_alone_gets_its_own_lineage() {
-        for state in [State::Founded, State::Joined, State::Retired, State::Archived] {
-            let range = RangeId { id: 1, lineage: 2, epoch: 3 };
-            let record = Record { counter: 4, store: "inbox".into(), range, state };
+        for (number, state) in (0..).zip([State::Founded, State::Joined, State::Retired, State::Archived]) {
+            let (range, term) = (RangeId { id: 1, lineage: 2, epoch: 3 }, Term { number, id: 5 * number });
+            let record = Record { counter: 4, store: "inbox".into(), range, state, term };
             assert_eq!(Record::decode(4, record.encode().into(), 9), Ok(record));
         }
         let mut old = vec![FORMAT_ALONE];
@@ -150,7 +158,7 @@ mod tests {
         old.put_u64(7);
         put_prefixed(&mut old, b"dist");
         let range = RangeId { id: 7, lineage: 9, epoch: 1 };
-        let expected = Record { counter: 4, store: "dist".into(), range, state: State::Founded };
+        let expected = Record { counter: 4, store: "dist".into(), range, state: State::Founded, term: Term::default() };
         assert_eq!(Record::decode(4, old.into(), 9), Ok(expected));
     }
 }

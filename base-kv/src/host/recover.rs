@@ -80,8 +80,9 @@ impl Host {
         self.continue_as(store, order, RangeId::recovered).await
     }
 
-    /// Like [`Self::recover`], for the promotion of a standby region: the recovery is not undone if the old majority
-    /// turns out to have worked all the time. Call this only if all nodes can read log format 4.
+    /// Like [`Self::recover`], for the promotion of a standby region in a cluster with nodes of release 0.3.0: the
+    /// recovery is not undone if the old majority turns out to have worked all the time. Later releases use
+    /// [`Self::take_over`].
     ///
     /// # Errors
     /// As [`Self::recover`].
@@ -163,12 +164,12 @@ fn free(answers: &[MemberAnswer], later: Option<RangeId>) -> BTreeSet<ReplicaId>
 }
 
 impl Inner {
-    /// Returns this node's replica of a range. Fails if the node has none, or only one in another Raft group of the
-    /// range.
+    /// Returns this node's replica of a range. Fails if the node has none, or only a frozen one or one in another Raft
+    /// group of the range.
     pub(super) fn replica_of(&self, store: &str, range: RangeId) -> Result<Arc<Replica>, ExecuteError> {
         let replicas = self.replicas.read();
         let found = replicas.values().find(|replica| replica.store == store && replica.range == range);
-        found.cloned().ok_or(ExecuteError::NoReplica(range))
+        found.filter(|replica| !replica.fence.is_frozen()).cloned().ok_or(ExecuteError::NoReplica(range))
     }
 
     /// Asks all members for their state. The replica itself comes first in the result. If `later` is given, a recovery
@@ -206,7 +207,7 @@ impl Inner {
         let promised = answers.iter().filter_map(|answer| answer.standing()?.promised).max().unwrap_or(0);
         let at = self.shared.clock.wall();
         let later = next(order.range, at, promised, random()?);
-        let new = self.write_down(&mut slots, store, later, State::Retired).await?;
+        let new = self.write_down(&mut slots, store, later, State::Retired, self.term_of(&old)).await?;
         let to = ReplicaId { store: self.shared.store, counter: new.counter };
         let prepared = self.prepare(&old, order, later, Slot(to.counter)).await;
         let sealed = prepared.is_ok() && old.fence.seal(later);
@@ -274,6 +275,11 @@ impl Inner {
         if order.complete_only && !complete {
             return Err(incomplete(old));
         }
+        Ok((answers, complete, self.copy(old, to).await?))
+    }
+
+    /// Copies the data of a replica that takes no more log entries. Returns the last entry in the copy.
+    pub(super) async fn copy(&self, old: &Replica, to: Slot) -> Result<Option<LogId>, KvError> {
         let (machine, data, staging) =
             (Arc::clone(&old.machine), Arc::clone(&self.shared.data), self.shared.config.data_dir.join("staging"));
         let (space, closing) = (Arc::clone(&self.shared.space), Arc::clone(&self.closing));
@@ -288,13 +294,12 @@ impl Inner {
                 Ok(())
             })
         });
-        let copied = copied.await.map_err(|error| KvError { doing: "copy a replica", cause: error.to_string() })??;
-        Ok((answers, complete, copied))
+        copied.await.map_err(|error| KvError { doing: "copy a replica", cause: error.to_string() })?
     }
 
     /// Checks whether the disk has space for a copy of the replica. After the copy, the disk must still have the free
     /// space without which the node refuses commands.
-    fn check_space(&self, old: &Replica) -> Result<(), ExecuteError> {
+    pub(super) fn check_space(&self, old: &Replica) -> Result<(), ExecuteError> {
         let span = raft::data_slot_span(Slot(old.id.counter));
         let needed = self.shared.data.size(&span.start..&span.end) + self.shared.space.needed();
         self.shared.space.look();
@@ -303,7 +308,7 @@ impl Inner {
     }
 
     /// Stops the surviving replica, and starts its copy instead, which is the only voter of the new Raft group.
-    async fn switch(
+    pub(super) async fn switch(
         &self,
         slots: &mut Slots,
         client: &Arc<Client>,

@@ -73,7 +73,7 @@ impl Inner {
     /// Asks the other members of the range whether the range has removed this replica, if the replica has had no leader
     /// for a while.
     pub(super) fn ask_if_removed(self: &Arc<Self>, replica: &Arc<Replica>) {
-        if !replica.leaderless(replica.stretch(LEADERLESS)) {
+        if replica.fence.is_frozen() || !replica.leaderless(replica.stretch(LEADERLESS)) {
             return;
         }
         let membership = replica.membership();

@@ -12,6 +12,7 @@ use crate::raft::{
 };
 use crate::range::{AppendReply, Replica};
 use base_kv_api::{KvError, ReplicaId};
+use base_region::Term;
 use base_rpc::{LogLimit, Reply, Service};
 use base_types::NodeRun;
 use base_types::wire::{Reader, WireError};
@@ -181,7 +182,7 @@ fn range(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError>
 }
 
 fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> {
-    let (what, r) = opened(body)?;
+    let (term, what, r) = wire::opened_in_term(body)?;
     let (address, mut r) = addressed(r)?;
     let inner = Arc::clone(inner);
     match what {
@@ -202,7 +203,7 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
             let contained = read_lineages(&mut r)?;
             let origin = if r.is_empty() { None } else { Some(Origin::read(&mut r)?) };
             r.finish()?;
-            answer(reply, async move { inner.make(&address, &store, proof, &contained, origin).await });
+            answer(reply, async move { inner.make(&address, (&store, term), proof, &contained, origin).await });
         }
         kind::RETIRE => {
             let (at, members) = read_proof(&mut r)?;
@@ -246,6 +247,9 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
             {
                 replica.majority_clock.interrupt();
             }
+        }
+        kind::STANDING if address.to == ReplicaId::default() && term != inner.term() => {
+            reply.send(wire::reply(Err(Refusal::Unknown)));
         }
         kind::STANDING => reply.send(wire::reply(inner.answer_standing(&address, r))),
         kind::PROMISE => {
@@ -332,7 +336,7 @@ impl Inner {
     async fn make(
         &self,
         address: &Address,
-        store: &str,
+        (store, term): (&str, Term),
         (at, members): (Option<LogId>, Membership),
         contained: &BTreeSet<u64>,
         origin: Option<Origin>,
@@ -347,6 +351,9 @@ impl Inner {
         let mut slots = self.slots.lock().await;
         if slots.closed {
             return Err(failed("the node is shutting down"));
+        }
+        if term != self.term() || slots.records.iter().any(|record| record.is_live() && record.term != term) {
+            return Err(failed(format!("the range belongs to term {term}, which this node has not entered")));
         }
         if self.is_discarded(store, address.range) {
             return Err(failed("as far as this node knows, the store has not chosen this range"));
@@ -395,7 +402,7 @@ impl Inner {
             self.archive(&mut slots, record.counter, Some(address.range), None).await.map_err(failed)?;
             self.broken.lock().remove(&record.counter);
         }
-        let made = self.write_down(&mut slots, store, address.range, State::Joined).await.map_err(failed)?;
+        let made = self.write_down(&mut slots, store, address.range, State::Joined, term).await.map_err(failed)?;
         if let Some(origin) = origin {
             self.shared.writer.write(vec![origin.change(Slot(made.counter))]).await.map_err(failed)?;
         }

@@ -66,7 +66,7 @@ async fn run(inner: Weak<Inner>, half: Duration) {
             replicas.values().for_each(|replica| replica.majority_clock.paused(since, ended));
         }
         for replica in replicas.values() {
-            if replica.tick(odd) {
+            if replica.tick(odd) && !replica.fence.is_frozen() {
                 inner.inquire(replica);
             }
             replica.suspend_late();

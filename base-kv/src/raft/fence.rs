@@ -30,6 +30,8 @@ pub(crate) struct Fence {
     /// Whether the replica's data is reserved for the new Raft group that the replica has promised to join. If so, the
     /// replica can't promise to join another group.
     sealed: AtomicBool,
+    /// Whether a promotion has ended the term of the replica. The barrier then never opens again.
+    frozen: AtomicBool,
     /// Number of messages from leaders and candidates that are being processed.
     passing: AtomicUsize,
     passed: Notify,
@@ -69,20 +71,39 @@ impl Fence {
         {
             let mut held = self.promise.lock();
             if let Some(held) = *held
-                && held.to != promise.to
-                && (self.sealed.load(Ordering::SeqCst) || held.to.epoch > promise.to.epoch)
+                && (self.is_frozen()
+                    || held.to != promise.to
+                        && (self.sealed.load(Ordering::SeqCst) || held.to.epoch > promise.to.epoch))
             {
                 return Err(held.to);
             }
             *held = Some(promise);
             self.closed.store(true, Ordering::SeqCst);
         }
+        self.until_still().await;
+        Ok(())
+    }
+
+    /// Refuses all further messages for good, because a promotion has ended the term of the Raft group `range`.
+    pub(crate) fn freeze(&self, range: RangeId) {
+        let mut held = self.promise.lock();
+        *held = Some(Promise { to: range, survivor: None });
+        self.frozen.store(true, Ordering::SeqCst);
+        self.closed.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.frozen.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the messages are processed that have passed before the barrier was closed.
+    pub(crate) async fn until_still(&self) {
         loop {
             let passed = self.passed.notified();
             let mut passed = std::pin::pin!(passed);
             passed.as_mut().enable();
             if self.passing.load(Ordering::SeqCst) == 0 {
-                return Ok(());
+                return;
             }
             passed.await;
         }
@@ -101,7 +122,7 @@ impl Fence {
     /// if the replica never made this promise, or has since promised to join another Raft group.
     pub(crate) fn open(&self, promised: RangeId) -> bool {
         let mut held = self.promise.lock();
-        let was = held.is_some_and(|held| held.to == promised);
+        let was = held.is_some_and(|held| held.to == promised) && !self.is_frozen();
         if was {
             *held = None;
             self.closed.store(false, Ordering::SeqCst);

@@ -38,6 +38,8 @@ pub(crate) const ARCHIVED: u8 = 9;
 pub(crate) const ESTIMATE: u8 = 10;
 /// Kind byte of a key that exists if an operator chose to archive the replica's cluster.
 pub(crate) const GIVEN_UP: u8 = 11;
+/// Time before which a replica in a standby region has every acknowledged write.
+pub(crate) const COMPLETE_BEFORE: u8 = 12;
 
 pub(crate) fn slot_key(slot: Slot, kind: u8) -> [u8; 9] {
     let mut key = [kind; 9];

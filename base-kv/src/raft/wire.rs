@@ -6,6 +6,7 @@ use super::codec::{put_leader, put_log_id, put_vote, read_log_id, read_vote, rep
 use super::log_writer::{BLANK, MEMBERSHIP, NORMAL};
 use super::{Entry, LogId, Proposal, Types, Vote};
 use base_kv_api::{RangeId, ReplicaId};
+use base_region::Term;
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -62,6 +63,8 @@ pub(crate) mod kind {
     pub(crate) const NO_MAJORITY: u8 = 12;
     /// Asks a node which replicas it uses, and which ones it gave up when it joined another cluster.
     pub(crate) const LINEAGES: u8 = 13;
+    /// Wraps a message that names no receiving replica, with the term of its sender. See [`super::in_term`].
+    pub(crate) const IN_TERM: u8 = 14;
     /// Asks a node whether it has room for a snapshot of this size.
     pub(crate) const ROOM: u8 = 32;
 }
@@ -89,6 +92,37 @@ pub(crate) fn head_of_many(kind: u8, room: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(2 + room);
     out.put_slice(&[VERSION, kind]);
     out
+}
+
+/// Adds the sender's term to a message. Releases up to 0.3.0 know only the default term, which is left out.
+pub(crate) fn in_term(term: Term, message: BytesMut) -> Bytes {
+    if term == Term::default() {
+        return message.freeze();
+    }
+    let mut out = head_of_many(kind::IN_TERM, 16 + message.len());
+    put_term(&mut out, term);
+    out.extend_from_slice(&message);
+    out.freeze()
+}
+
+/// Like [`opened`], for a message that may come from [`in_term`].
+pub(crate) fn opened_in_term(message: Bytes) -> Result<(Term, u8, Reader), WireError> {
+    match opened(message)? {
+        (kind::IN_TERM, mut r) => {
+            let term = read_term(&mut r)?;
+            opened(r.rest()).map(|(kind, r)| (term, kind, r))
+        }
+        (kind, r) => Ok((Term::default(), kind, r)),
+    }
+}
+
+pub(crate) fn put_term(out: &mut impl BufMut, term: Term) {
+    out.put_u64(term.number);
+    out.put_u64(term.id);
+}
+
+pub(crate) fn read_term(r: &mut Reader) -> Result<Term, WireError> {
+    Ok(Term { number: r.u64()?, id: r.u64()? })
 }
 
 /// Splits a message into its kind and the rest.

@@ -6,6 +6,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 #![cfg_attr(feature = "sim", allow(dead_code, unused_imports, reason = "a simulated node has no client connections"))]
 
+pub mod balancing;
 pub mod delivery;
 #[cfg(not(feature = "sim"))]
 pub mod listener;

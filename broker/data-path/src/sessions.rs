@@ -6,7 +6,7 @@
 mod division;
 mod spreading;
 
-pub use spreading::execute;
+pub(crate) use spreading::execute;
 
 use base_cluster::Cluster;
 use base_kv::{Host, OpenError, RangeSpec};

@@ -27,7 +27,7 @@ use std::time::Duration;
 use telemetry::{BuildInfo, Metrics};
 use tokio_util::sync::CancellationToken;
 
-pub use crate::sessions::{execute as execute_for_sessions, follow as follow_sessions, open as open_sessions};
+pub use crate::sessions::{follow as follow_sessions, open as open_sessions};
 
 /// Highest age of a confirmation that a node knows all subscription routes. An acknowledged message has reached every
 /// subscription that was acknowledged at least this long before it.

@@ -45,7 +45,7 @@ pub use recovery::{
     ImportedMetadata, ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,
     later_changes_lost,
 };
-pub use region::{Promotion, Region, Regions};
+pub use region::{LastPromotion, Promotion, Region, Regions};
 pub(crate) use status::BalancerState;
 pub use status::{
     BalancerList, ChangedBalancer, ClusterStatus, EvictedNode, Named, NodeReplicas, NodeStatus, RangeStatus,

@@ -12,37 +12,21 @@ use super::reports::Reports;
 use super::{history_events, log_format};
 use base_cluster::Cluster;
 use base_kv::Host;
-use base_kv_api::balance::{Command, Decision};
-use base_kv_api::recovery::Survey;
+use base_kv_api::balance::{Command, Landscape};
+use base_kv_api::recovery::RecoveryReport;
 use base_kv_balance::Controller;
 use base_rpc::Rpc;
 use base_types::NodeId;
-use hermod_data_path::sessions::{self, SESSIONS};
+use hermod_data_path::balancing::{Balancing, Setting};
 use inbox_store::InboxStore;
 use management::model::EventKind;
-use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-/// Time limit for a command of a balancer, such as a change of the members of a Raft group (range), which needs a
-/// majority. Afterwards the balancers decide anew.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(30);
-/// Time after which the balancers decide again even if no change was reported. Some changes are not reported, for
-/// example that a learner has caught up.
-const DECIDE_AGAIN: Duration = Duration::from_millis(500);
-/// Pause of the balancers after one of them has panicked, so that its panics do not fill the log.
-const AFTER_PANIC: Duration = Duration::from_secs(10);
 /// Format of the Raft log with which nodes can use a store that is spread over several ranges.
 const SPREAD_FORMAT: u32 = 3;
-/// Pause after a command of a balancer, so that the next decision sees its effect.
-const AFTER_COMMAND: Duration = Duration::from_millis(20);
-
-/// After a decision without a command, the balancers rest for this multiple of the time that it has taken.
-const REST_FACTOR: u32 = 100;
 
 /// Runs the balancers of one store, and carries out their commands on this node.
 pub(crate) struct Control {
@@ -52,10 +36,9 @@ pub(crate) struct Control {
     rpc: Arc<Rpc>,
     inbox: Arc<InboxStore>,
     settings: BalancerSettings,
-    controller: Mutex<Controller>,
+    balancing: Balancing,
     /// Sequence number of the balancers' latest decision for which a log message was written.
     logged: AtomicU64,
-    start: Instant,
     /// This node is about to stop, or was taken out for maintenance.
     draining: Arc<AtomicBool>,
     known_nodes: KnownNodesList,
@@ -63,9 +46,6 @@ pub(crate) struct Control {
     reports: Arc<Reports>,
     active_region: Arc<ActiveRegion>,
     expected_nodes: usize,
-    /// Latest answers of the members of Raft groups (ranges) that have no majority. The answers of one group are a
-    /// survey, which is stored with its time.
-    surveys: Mutex<Vec<(Survey, Instant)>>,
     listener: OnceLock<Listener>,
 }
 
@@ -109,22 +89,20 @@ impl Control {
             expected_nodes,
         } = surroundings;
         Self {
+            balancing: Balancing::new(store, Arc::clone(&host), Arc::clone(&inbox), controller),
             store,
             host,
             cluster,
             rpc,
             inbox,
             settings,
-            controller: Mutex::new(controller),
             logged: AtomicU64::new(0),
-            start: Instant::now(),
             draining,
             known_nodes,
             names,
             reports,
             active_region,
             expected_nodes,
-            surveys: Mutex::default(),
             listener: OnceLock::new(),
         }
     }
@@ -154,35 +132,21 @@ impl Control {
     /// Shares the state of the store by gossip and runs its balancers, until `stop` is cancelled. The state is shared
     /// even while a balancer's command runs, because other nodes need current data especially during a long command.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        tokio::join!(self.keep_publishing(&stop), self.keep_balancing(&stop), self.keep_surveying(&stop));
-    }
-
-    async fn keep_balancing(&self, stop: &CancellationToken) {
-        let (mut members, mut facts) = (self.cluster.members(), self.cluster.facts());
-        let (mut replicas, mut settings) = (self.host.changes(), self.settings.changes());
-        let mut pause = Duration::ZERO;
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = replicas.changed() => {}
-                _ = members.changed() => {}
-                _ = facts.changed() => {}
-                () = self.settings.program_answered() => {}
-                Ok(()) = settings.changed() => self.apply_settings(),
-                () = sleep(pause) => {}
+        let mut changes = self.settings.changes();
+        let follow_settings = async {
+            while changes.changed().await.is_ok() {
+                self.apply_settings();
             }
-            pause = tokio::select! {
-                () = stop.cancelled() => return,
-                pause = self.decide() => pause,
-            };
-            self.log_decisions();
-        }
+        };
+        let balance = stop
+            .run_until_cancelled(async { tokio::join!(self.balancing.run(&self.cluster, &*self), follow_settings) });
+        tokio::join!(self.keep_publishing(&stop), balance, self.keep_surveying(&stop));
     }
 
     /// Replaces the balancers after an operator has changed their settings.
     fn apply_settings(&self) {
         match self.settings.build() {
-            Ok(controller) => self.controller.lock().replace(controller),
+            Ok(controller) => self.balancing.controller.lock().replace(controller),
             Err(error) => warn!(
                 store = self.store,
                 %error,
@@ -191,52 +155,6 @@ impl Control {
                 self.store
             ),
         }
-    }
-
-    /// Asks the balancers for a command, and carries it out. Returns the time after which the balancers should decide
-    /// again.
-    async fn decide(&self) -> Duration {
-        let (began, landscape) = (Instant::now(), self.landscape());
-        // A balancer can be the code of a user. Clients are served without balancers too.
-        let decided =
-            base_task::isolated("balancer").catch(|| self.controller.lock().next(self.start.elapsed(), &landscape).0);
-        let Ok(decision) = decided else {
-            sleep(AFTER_PANIC).await;
-            return Duration::ZERO;
-        };
-        let command = match decision {
-            Decision::Idle => return rest(began, DECIDE_AGAIN).await,
-            Decision::WakeAfter(after) => return rest(began, after.min(DECIDE_AGAIN)).await,
-            Decision::Now(command) => command,
-        };
-        if let (Command::CreateRanges { .. }, Some(node)) = (&command, self.knows_one_range()) {
-            let why =
-                format!("node {node} knows only stores with a single range, because not all nodes run this release");
-            self.controller.lock().settled(self.start.elapsed(), Err(why));
-            return AFTER_COMMAND;
-        }
-        debug!(store = self.store, "this node carries out a command of a balancer of store {}: {command}", self.store);
-        let executed = async {
-            match command {
-                Command::Recover(order) => {
-                    let report = self.host.recover(self.store, order).await?;
-                    self.report(EventKind::RangeRecovered, history_events::log_recovery(&report));
-                    Ok(())
-                }
-                command if self.store == SESSIONS => sessions::execute(&self.host, &self.inbox, command).await,
-                command => self.host.execute(self.store, command).await,
-            }
-        };
-        let outcome = match timeout(COMMAND_DEADLINE, executed).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!(
-                "the command was not done within {} s; the range may still carry it out",
-                COMMAND_DEADLINE.as_secs()
-            )),
-        };
-        self.controller.lock().settled(self.start.elapsed(), outcome);
-        AFTER_COMMAND
     }
 
     /// Returns a live node with a release that can't use a store with several ranges.
@@ -248,7 +166,7 @@ impl Control {
 
     /// Logs the decisions of the balancers since the last call, each with its outcome.
     fn log_decisions(&self) {
-        let controller = self.controller.lock();
+        let controller = self.balancing.controller.lock();
         let last = controller.decisions().last().map_or(0, |record| record.number);
         let logged = self.logged.swap(last, Ordering::Relaxed);
         let new: Vec<String> =
@@ -261,10 +179,25 @@ impl Control {
     }
 }
 
-/// Waits after a decision that has begun at `began`, and returns what is left of the `pause` until the next one. Each
-/// change in gossip causes a decision. Without this wait, they would take the thread from Raft on a busy machine.
-async fn rest(began: Instant, pause: Duration) -> Duration {
-    let rest = (REST_FACTOR * began.elapsed()).min(pause);
-    sleep(rest).await;
-    pause - rest
+impl Setting for Control {
+    fn observe(&self) -> Option<Landscape> {
+        Some(self.landscape()).filter(|landscape| !self.active_region.agent.holds_balancers(landscape))
+    }
+
+    async fn woken(&self) {
+        self.settings.program_answered().await;
+    }
+
+    fn objection(&self, command: &Command) -> Option<String> {
+        let node = matches!(command, Command::CreateRanges { .. }).then(|| self.knows_one_range()).flatten()?;
+        Some(format!("node {node} knows only stores with a single range, because not all nodes run this release"))
+    }
+
+    fn recovered(&self, report: RecoveryReport) {
+        self.report(EventKind::RangeRecovered, history_events::log_recovery(&report));
+    }
+
+    fn decided(&self) {
+        self.log_decisions();
+    }
 }

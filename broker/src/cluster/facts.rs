@@ -7,6 +7,7 @@
 use base_cluster::Facts;
 use base_kv_api::balance::{ReplicaView, Role};
 use base_kv_api::{FIRST_LOG_FORMAT, RangeId, ReplicaId};
+use base_region::Term;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{Incarnation, NodeId, NodeRun, WallMs};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -228,7 +229,28 @@ pub(crate) fn encode_replicas(replicas: &[ReplicaView]) -> Bytes {
     out.freeze()
 }
 
+/// Format of replicas that begin with their term. A cluster has a term only if all its nodes know this format.
+const TERM_FORMAT: u8 = 3;
+
+/// Adds the term to [encoded replicas](encode_replicas).
+pub(crate) fn in_term(term: Term, replicas: Bytes) -> Bytes {
+    if term == Term::default() {
+        return replicas;
+    }
+    [&[TERM_FORMAT][..], &term.number.to_be_bytes(), &term.id.to_be_bytes(), &replicas].concat().into()
+}
+
+/// Reverses [`in_term`].
+pub(crate) fn split_term(bytes: Bytes) -> (Term, Bytes) {
+    let mut r = Reader::new(bytes.clone());
+    match (r.u8(), r.u64(), r.u64()) {
+        (Ok(TERM_FORMAT), Ok(number), Ok(id)) => (Term { number, id }, r.rest()),
+        _ => (Term::default(), bytes),
+    }
+}
+
 pub(crate) fn decode_replicas(bytes: Bytes) -> Result<Vec<ReplicaView>, WireError> {
+    let (_, bytes) = split_term(bytes);
     let mut r = match bytes.first() {
         Some(&SPREAD_FORMAT) => Reader::new(bytes.slice(1..)),
         _ => open(bytes)?,
@@ -242,7 +264,7 @@ pub(crate) fn decode_replicas(bytes: Bytes) -> Result<Vec<ReplicaView>, WireErro
 
 /// Returns the lineage of the first of these [encoded replicas](encode_replicas), without decoding the rest.
 pub(crate) fn decode_lineage(bytes: Bytes) -> Option<u64> {
-    let mut r = open(bytes).ok()?;
+    let mut r = open(split_term(bytes).1).ok()?;
     r.varint().and_then(|_id| r.varint()).ok()
 }
 

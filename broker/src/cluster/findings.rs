@@ -65,6 +65,10 @@ fn lacks_successor(range: &RangeHealth, lost: NodeId, takers: &[NodeId]) -> bool
 impl Status {
     /// Returns the problems of the cluster, the worst first.
     pub(crate) fn problems(&self) -> Vec<Alarm> {
+        // Frozen ranges look lost, and the advice for lost ranges would be wrong.
+        if self.active_region.is_frozen() {
+            return self.promotion().into_iter().collect();
+        }
         let diagnoses: Vec<(&Arc<Control>, Diagnosis)> =
             self.controls.iter().map(|control| (control, self.diagnosis(control))).collect();
         let names = self.names();

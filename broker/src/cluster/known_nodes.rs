@@ -180,14 +180,15 @@ fn updated(
         nodes.insert(member.run.node, KnownNode { run: member.run, addr, last_seen, name, has_answered });
     }
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    for run in evicted.iter().filter(|run| run.node != members.me) {
+    let is_live = |node: NodeId| members.get(node).is_some_and(|member| member.state.is_live());
+    // A process that was declared gone behind a broken link may return.
+    for run in evicted.iter().filter(|run| run.node != members.me && !is_live(run.node)) {
         let unmet = KnownNode { run: *run, addr: nowhere, last_seen: LastSeen::Gone, name: None, has_answered: false };
         let known = nodes.entry(run.node).or_insert(unmet);
         if known.run <= *run {
             known.last_seen = LastSeen::Gone;
         }
     }
-    let is_live = |node: NodeId| members.get(node).is_some_and(|member| member.state.is_live());
     let live = members.nodes.values().filter(|member| member.state.is_live());
     let taken: BTreeSet<SocketAddr> = live.map(|member| member.addr).collect();
     for node in nodes.values_mut().filter(|node| taken.contains(&node.addr) && !is_live(node.run.node)) {
@@ -302,7 +303,7 @@ mod tests {
         }
         let returned = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive)]);
         assert!(!again.is_gone(NodeId(2), &returned));
-        assert_eq!(states(&updated(&again.all(), &returned, &[], |_| None))[0], (2, LastSeen::Met));
+        assert_eq!(states(&updated(&again.all(), &returned, &[run(2)], |_| None))[0], (2, LastSeen::Met));
     }
 
     #[test]

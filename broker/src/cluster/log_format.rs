@@ -13,6 +13,7 @@ use super::facts::{ABOUT, LOG_FORMAT, LogFormats};
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_kv::{Host, LogFormat, OpenError};
+use base_kv_api::balance::RegionState;
 use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT};
 use base_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -139,6 +140,8 @@ fn readers(status: &Status, members: &Members, facts: &Facts) -> (BTreeMap<NodeI
         are_all_known &= !ranges.is_empty();
         nodes.extend(ranges.iter().flat_map(|range| range.voters.values().chain(range.learners.values()).copied()));
     }
+    // A promotion drops the replicas of the old region, whose nodes return as a standby.
+    nodes.extend(status.nodes_of_regions(RegionState::Standby).concat());
     nodes.remove(&members.me);
     let evicted = status.evicted();
     let formats = |node: NodeId| {

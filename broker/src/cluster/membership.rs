@@ -9,14 +9,15 @@ use super::known_nodes::KnownNodesFile;
 use super::log_format;
 use super::names::{Described, Names};
 use super::network::{InCluster, JoinError};
-use super::regions::{ActiveRegion, measure_lag};
+use super::regions::ActiveRegion;
 use super::shared_settings::SharedSettings;
 use super::status::Status;
 use base_cluster::{Cluster, Problem};
 use base_kv::Host;
+use base_kv_api::balance::REGION;
 use base_rpc::Rpc;
 use base_task::{critical, service};
-use base_types::NodeRun;
+use base_types::{Clock, NodeRun, SystemClock};
 use futures_util::FutureExt;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::sessions::{self, SESSIONS};
@@ -56,6 +57,7 @@ impl Membership {
         config: &NodeConfig,
         host: &Arc<Host>,
         inbox: &Arc<InboxStore>,
+        clock: Arc<dyn Clock>,
         stop: &CancellationToken,
     ) -> Result<Arc<Self>, JoinError> {
         log_format::publish(gossip, host);
@@ -86,7 +88,16 @@ impl Membership {
         let draining = Arc::new(AtomicBool::new(false));
         let region = SharedSettings::open("regions", 1, &config.data_dir, gossip.me().node, Some(gossip.clone()));
         service("shared settings", stop, Arc::clone(&region).run(stop.clone()));
-        let active_region = Arc::new(ActiveRegion::new(region));
+        let agent = region_agent::Agent::open(region_agent::Parts {
+            host: Arc::clone(host),
+            inbox: Arc::clone(inbox),
+            cluster: gossip.clone(),
+            mesh: Arc::clone(rpc) as _,
+            clock,
+            calendar: Arc::new(SystemClock),
+            region: config.cluster.labels.all().get(REGION).cloned(),
+        });
+        let active_region = Arc::new(ActiveRegion::new(agent.map_err(JoinError::Regions)?, region));
         let surroundings = Surroundings {
             host: Arc::clone(host),
             cluster: gossip.clone(),
@@ -124,7 +135,6 @@ impl Membership {
             started: tokio::time::Instant::now(),
         });
         service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
-        service("lag of the standby", stop, measure_lag(Arc::clone(&status), stop.clone()));
         let about = parking_lot::Mutex::default();
         let (rpc, cluster) = (Arc::clone(rpc), gossip.clone());
         Ok(Arc::new(Self { rpc, cluster, status, balancer_changes, about, draining }))

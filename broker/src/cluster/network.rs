@@ -25,6 +25,9 @@ pub(crate) enum JoinError {
     /// The node can't gossip over UDP.
     #[error("clusterConfig: {0}")]
     Gossip(#[from] base_cluster::StartError),
+    /// The region record in the data directory can't be read.
+    #[error("{0}; start the release that wrote it, or start with an empty data directory")]
+    Regions(base_kv_api::KvError),
     /// The options of a balancer are invalid.
     #[error("stateStoreConfig.{key}: {error}")]
     Balancer {

@@ -55,7 +55,7 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
             continue;
         }
         let leader = status.name_of(other.leader.1);
-        match status.host.meet(&other).await {
+        match status.host.meet_ranked(&other, status.active_region.agent.precedence_over(other.leader.1)).await {
             Ok(Met::GoesOn) => {}
             Ok(Met::GaveWay) => info!(
                 other = leader,

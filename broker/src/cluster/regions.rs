@@ -1,37 +1,23 @@
-//! The active region, which operators choose, and the state of all regions.
-//!
-//! Each node of a standby region asks the leaders four times a second for their read index. Once its replica has
-//! reached that index, it has everything that was acknowledged before the request. The node shares these moments by
-//! gossip, with the present time of the same clock. So the lag needs no comparison of two clocks.
+//! The active region, which operators choose, and the state of all regions. The crate `region-agent` has the logic.
 
-use super::shared_settings::{AgreeError, SharedSettings, now_millis};
+mod released;
+
+use super::shared_settings::SharedSettings;
 use super::status::Status;
-use base_kv::RangeSpec;
-use base_kv_api::RangeClient;
-use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState, ReplicaView};
-use base_kv_balance::RangeHealth;
+use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState};
+use base_region::{Gate, Member, Needs, Phase, Record, Roster};
 use base_types::NodeId;
-use futures_util::future::join_all;
 use management::Condition;
-use management::model::{Alarm, Region, Regions};
+use management::model::{Alarm, LastPromotion, Region, Regions};
 use management::words::{list, shell};
-use parking_lot::Mutex;
+use region_agent::Agent;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
-use tracing::debug;
 
-/// Key of [`Active`] in the shared settings.
-const ACTIVE: &str = "active";
-/// Gossip key of the [`Progress`] of a standby node.
-const PROGRESS: &str = "region-progress";
-const ASK_EVERY: Duration = Duration::from_millis(250);
-const SHARE_EVERY: Duration = Duration::from_secs(1);
-/// Age from which on the time since the last report of a node counts as lag.
-const OVERDUE: Duration = Duration::from_secs(3);
+/// Format of the Raft log from which on nodes have a region record.
+const TERMS_FORMAT: u32 = 5;
 /// Lag that is a problem.
 const LAG_MAX: Duration = Duration::from_secs(30);
 
@@ -48,119 +34,95 @@ pub(crate) struct Active {
     pub(crate) max_lag_seconds: Option<u64>,
 }
 
-/// Report of a standby node. All times are those of its clock.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Progress {
-    at: u64,
-    /// Time before which each replica has everything that was acknowledged, by the id of the replica.
-    complete_before: BTreeMap<String, u64>,
-}
-
-/// Choice of the active region, and the latest reports of the standby nodes.
+/// The choice of the active region: the region record, or the setting of release 0.3.0 until there is one.
 pub(crate) struct ActiveRegion {
-    pub(crate) settings: Arc<SharedSettings>,
-    /// Each report with the time at which it has arrived.
-    reports: Mutex<BTreeMap<NodeId, (Progress, Instant)>>,
-    /// Version of the choice that began a promotion, and the time since which most promoted nodes have known it.
-    known_since: Mutex<Option<((u64, NodeId), Instant)>>,
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) released: released::Setting,
 }
 
 impl ActiveRegion {
-    pub(super) fn new(settings: Arc<SharedSettings>) -> Self {
-        Self { settings, reports: Mutex::default(), known_since: Mutex::default() }
+    pub(super) fn new(agent: Arc<Agent>, settings: Arc<SharedSettings>) -> Self {
+        Self { agent, released: released::Setting::new(settings) }
+    }
+
+    pub(crate) fn has_record(&self) -> bool {
+        self.agent.with_record(Record::is_in_use)
     }
 
     pub(crate) fn get(&self) -> Option<Active> {
-        serde_json::from_value(self.settings.get(ACTIVE).value).unwrap_or_default()
+        if !self.has_record() {
+            return self.released.get();
+        }
+        self.agent.with_record(|record| {
+            Some(Active {
+                name: record.plan.active.clone()?,
+                is_promoting: record.promoting().is_some(),
+                complete_before_millis: record.promotion.as_ref().and_then(|it| it.copy.complete_before),
+                max_lag_seconds: record.limit(),
+            })
+        })
     }
 
     pub(crate) fn is_promoting(&self) -> bool {
         self.get().is_some_and(|active| active.is_promoting)
     }
 
+    /// Returns whether a node is in the roster, or has a source of the promotion in progress.
+    pub(super) fn knows(&self, node: NodeId) -> bool {
+        self.agent.with_record(|record| {
+            let mut sources = record.promoting().into_iter().flat_map(|promotion| &promotion.copy.sources);
+            record.plan.roster.contains_key(&Member(node.0)) || sources.any(|source| source.node.0 == node.0)
+        })
+    }
+
+    /// Returns whether a promotion has frozen the replicas of this node.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.agent.gate() == Gate::Closed
+    }
+
+    /// Returns whether a switch is moving the voters, so that either side may be promoted.
+    pub(crate) fn is_switching(&self) -> bool {
+        self.agent.with_record(|record| record.plan.phase == Phase::Moving)
+    }
+
     /// Returns the limit for the lag of the standby regions. A region that is being promoted has none.
     pub(crate) fn max_lag(&self) -> Option<Duration> {
         self.get().filter(|active| !active.is_promoting)?.max_lag_seconds.map(Duration::from_secs)
     }
-
-    /// Returns the time since the latest change of the choice.
-    pub(crate) fn age(&self) -> Duration {
-        Duration::from_millis(now_millis().saturating_sub(self.settings.get(ACTIVE).version.0))
-    }
-
-    /// Records that most nodes of the active region know the present choice. Returns the time since the first record.
-    pub(crate) fn known_for(&self) -> Duration {
-        let (version, mut known) = (self.settings.get(ACTIVE).version, self.known_since.lock());
-        known.take_if(|(known, _)| *known != version);
-        known.get_or_insert((version, Instant::now())).1.elapsed()
-    }
-
-    /// Changes the active region on all live nodes.
-    pub(crate) async fn set(&self, active: Option<Active>) -> Result<(), AgreeError> {
-        self.settings.set(ACTIVE, serde_json::to_value(active).unwrap_or_default()).await
-    }
-
-    /// Returns the lag of a replica on a standby node in milliseconds, and the time before which it has everything.
-    fn lag(&self, node: NodeId, replica: &ReplicaView) -> Option<(u64, u64)> {
-        let reports = self.reports.lock();
-        let (progress, arrived) = reports.get(&node)?;
-        let complete_before = *progress.complete_before.get(&replica.replica.to_string())?;
-        let silence = u64::try_from(arrived.elapsed().as_millis()).ok().filter(|_| arrived.elapsed() > OVERDUE);
-        Some((progress.at.saturating_sub(complete_before) + silence.unwrap_or(0), complete_before))
-    }
-}
-
-/// Measures the lag while this node is in a standby region, and collects the reports of all nodes, until `stop`.
-pub(super) async fn measure_lag(status: Arc<Status>, stop: CancellationToken) {
-    let own = Mutex::new(BTreeMap::new());
-    let ask = async {
-        loop {
-            let next = sleep(ASK_EVERY);
-            let is_standby = status.is_standby(status.cluster.me().node);
-            let replicas = super::STORES.into_iter().filter(|_| is_standby);
-            let replicas =
-                replicas.flat_map(|store| status.host.replicas(store).into_iter().map(move |it| (store, it)));
-            let present = join_all(replicas.map(async |(store, ReplicaView { range, replica, .. })| {
-                let (began, client) = (now_millis(), status.host.client(RangeSpec { store, id: range.id }));
-                // Without a replica, the client would only catch up with the leader's notices.
-                if !client.is_remote() && client.linearize().await.is_ok() {
-                    own.lock().insert(replica.to_string(), began);
-                }
-                replica.to_string()
-            }))
-            .await;
-            own.lock().retain(|replica, _| present.contains(replica));
-            next.await;
-        }
-    };
-    let share = async {
-        loop {
-            sleep(SHARE_EVERY).await;
-            let progress = Progress { at: now_millis(), complete_before: own.lock().clone() };
-            if progress.complete_before.is_empty() {
-                status.cluster.retract(PROGRESS);
-            } else if let Err(error) =
-                status.cluster.publish(PROGRESS, serde_json::to_vec(&progress).unwrap_or_default())
-            {
-                debug!(%error, "the other nodes don't learn how far this standby node is behind");
-            }
-            let (facts, mut reports) = (status.cluster.facts().borrow().clone(), status.active_region.reports.lock());
-            let mut before = std::mem::take(&mut *reports);
-            for shared in facts.iter() {
-                let Some(now) = shared.get(PROGRESS).and_then(|it| serde_json::from_slice(it).ok()) else { continue };
-                let known = before.remove(&shared.run().node).filter(|(known, _)| *known == now);
-                reports.insert(shared.run().node, known.unwrap_or((now, Instant::now())));
-            }
-        }
-    };
-    stop.run_until_cancelled(async { tokio::join!(ask, share) }).await;
 }
 
 fn is_running(node: &NodeView) -> bool {
     node.liveness == Liveness::Alive
 }
 
+fn is_member(node: &NodeView) -> bool {
+    !matches!(node.liveness, Liveness::Removed(_))
+}
+
 impl Status {
+    /// Returns whether all nodes can store a region record.
+    pub(crate) fn has_terms(&self) -> bool {
+        self.host.log_format().writes() >= TERMS_FORMAT
+    }
+
+    /// Returns the region of each node that gossip knows, for the first plan.
+    pub(crate) fn roster(&self) -> Roster {
+        let nodes = self.controls.first().map(|control| control.landscape().nodes).unwrap_or_default();
+        let members = nodes.values().filter(|node| is_member(node));
+        members.filter_map(|node| Some((Member(node.run.node.0), node.region_name()?.to_owned()))).collect()
+    }
+
+    /// Returns whether a node is in another region, and may be cut off instead of down.
+    pub(super) async fn may_be_cut_off(&self, node: NodeId) -> bool {
+        let is_far = |all: Landscape| {
+            let region = |node| all.nodes.get(&node).and_then(NodeView::region_name);
+            region(node).is_some() && region(node) != region(all.me)
+        };
+        self.active_region.has_record()
+            && self.with_regions().is_some_and(is_far)
+            && !self.active_region.agent.reaches(node).await
+    }
+
     /// Returns the state of the nodes if the cluster has an active region.
     fn with_regions(&self) -> Option<Landscape> {
         self.active_region.get().and(self.controls.first()).map(|control| control.landscape())
@@ -174,7 +136,7 @@ impl Status {
     pub(crate) fn nodes_of_regions(&self, state: RegionState) -> Vec<Vec<NodeId>> {
         let mut regions: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
         for (id, node) in self.with_regions().map(|all| all.nodes).unwrap_or_default() {
-            let counts = node.region == state && !matches!(node.liveness, Liveness::Removed(_));
+            let counts = node.region == state && is_member(&node);
             if let Some(name) = node.region_name().filter(|_| counts) {
                 regions.entry(name.to_owned()).or_default().push(id);
             }
@@ -219,42 +181,80 @@ impl Status {
     }
 
     pub(crate) fn regions(&self) -> Regions {
-        let stores: Vec<_> = self.controls.iter().map(|it| (it.landscape(), it.diagnosis().ranges)).collect();
-        let nodes = stores.iter().take(1).flat_map(|(landscape, _)| landscape.nodes.values());
-        let nodes = nodes.filter(|node| !matches!(node.liveness, Liveness::Removed(_)));
-        let region = |name: &str| {
-            let own: Vec<&NodeView> = nodes.clone().filter(|node| node.region_name() == Some(name)).collect();
-            let state = own.first().map_or(RegionState::Active, |node| node.region);
-            let (running, mut lags) = (own.iter().filter(|node| is_running(node)).count() as u64, Vec::new());
-            let (name, nodes) = (name.to_owned(), own.len() as u64);
-            let mut region = Region { name, state: state.name().to_owned(), nodes, running, ..Region::default() };
-            for (landscape, RangeHealth { range, voters, .. }) in
-                stores.iter().flat_map(|(all, of)| of.iter().map(move |it| (all, it)))
-            {
-                let there = own.iter().filter_map(|node| landscape.nodes.get(&node.run.node));
-                region.votes_in_ranges +=
-                    u64::from(there.clone().any(|node| voters.values().any(|home| *home == node.run.node)));
-                let replicas = there.filter(|node| is_running(node)).filter_map(|node| {
-                    Some((node.run.node, node.replicas.iter().find(|it| it.range == *range && !it.voters.is_empty())?))
-                });
-                if replicas.clone().next().is_none() {
-                    region.missing_ranges.push(format!("{} {}", landscape.store, range.id));
-                }
-                lags.push(replicas.filter_map(|(node, replica)| self.active_region.lag(node, replica)).min());
+        let (agent, active) = (&self.active_region.agent, self.active_region.get());
+        let stores: Vec<Landscape> = self.controls.iter().map(|control| control.landscape()).collect();
+        let ranges: Vec<_> = self.controls.iter().flat_map(|control| control.diagnosis().ranges).collect();
+        let known = stores.first().map(|landscape| &landscape.nodes);
+        let view = |node: &Member| known.and_then(|nodes| nodes.get(&NodeId(node.0)));
+        // The roster has the nodes that have been down ever since this one started.
+        let mut members = agent.with_record(|record| record.plan.roster.clone());
+        members.retain(|member, _| view(member).is_none_or(is_member));
+        members.extend(self.roster());
+        let region = |name: &String| {
+            let own: Vec<Member> = members.iter().filter(|(_, of)| *of == name).map(|(member, _)| *member).collect();
+            let unmet = if active.as_ref().is_none_or(|it| it.name == *name) {
+                RegionState::Active
+            } else {
+                RegionState::Standby
+            };
+            let state = own.iter().find_map(view).map_or(unmet, |node| node.region);
+            let votes = ranges.iter().filter(|range| range.voters.values().any(|home| own.contains(&Member(home.0))));
+            let copy = agent.copy_in(name, &stores);
+            let missing = copy.as_ref().err().into_iter().flatten();
+            let copy = copy.as_ref().ok().filter(|copy| state == RegionState::Standby && copy.lag_millis.is_some());
+            Region {
+                name: name.clone(),
+                state: state.name().to_owned(),
+                nodes: own.len() as u64,
+                running: own.iter().filter_map(view).filter(|node| is_running(node)).count() as u64,
+                votes_in_ranges: votes.count() as u64,
+                missing_ranges: missing.map(|(store, id)| format!("{store} {id}")).collect(),
+                lag_millis: copy.and_then(|copy| copy.lag_millis),
+                complete_before_millis: copy.and_then(|copy| copy.complete_before_millis),
             }
-            let lags: Vec<(u64, u64)> = lags.into_iter().collect::<Option<_>>().unwrap_or_default();
-            region.lag_millis = lags.iter().map(|(lag, _)| *lag).max().filter(|_| state == RegionState::Standby);
-            region.complete_before_millis = region.lag_millis.and(lags.iter().map(|(_, before)| *before).min());
-            region
         };
-        let names: BTreeSet<&str> = nodes.clone().filter_map(NodeView::region_name).collect();
-        let active = self.active_region.get();
+        let last_promotion = agent.with_record(|record| {
+            let promotion = record.promotion.as_ref()?;
+            let (region, complete_before_millis) = (promotion.region.clone(), promotion.copy.complete_before);
+            Some(LastPromotion { region, term: record.term.number, complete_before_millis })
+        });
         Regions {
+            regions: members.values().collect::<BTreeSet<_>>().into_iter().map(region).collect(),
             is_promoting: active.as_ref().is_some_and(|it| it.is_promoting),
             max_lag_seconds: active.as_ref().and_then(|it| it.max_lag_seconds),
             active: active.map(|it| it.name),
-            regions: names.into_iter().map(region).collect(),
+            last_promotion,
         }
+    }
+
+    /// Returns the problem of a promotion in progress.
+    pub(super) fn promotion(&self) -> Option<Alarm> {
+        let Active { name, is_promoting, .. } = self.active_region.get()?;
+        let to_do = match self.active_region.has_record() {
+            true => format!("It completes by itself. `hermod region promote {}` shows what it waits for", shell(&name)),
+            false => format!("If `hermod region promote {}` has ended, repeat it", shell(&name)),
+        };
+        let alarm = Condition::Promoting.because("it accepts no clients until its promotion is complete".to_owned());
+        (is_promoting || self.active_region.is_frozen())
+            .then(|| alarm.of(format!("region {name}")).remedies(vec![to_do]))
+    }
+
+    /// Returns whether too few nodes of the active region run to grant leases. It needs a majority until all members
+    /// have stored the end of a switch or promotion.
+    pub(crate) fn lacks_own_quorum(&self, active: &str) -> bool {
+        let nodes = self.with_regions().map(|all| all.nodes).unwrap_or_default();
+        let runs = |member: Member| nodes.get(&NodeId(member.0)).filter(|node| is_running(node)).map(drop);
+        self.active_region.agent.with_record(|record| {
+            let granted = |member| runs(member).or(record.plan.members_of(active).all(|it| it != member).then_some(()));
+            record.lease(granted) == Err(Some(active)) && record.lease_needs(active) == Needs::Majority
+        })
+    }
+
+    fn lacks_own_lease(&self, active: &str) -> Option<Alarm> {
+        let limit = self.active_region.max_lag().filter(|_| self.lacks_own_quorum(active))?.as_secs();
+        let cause = format!("it refuses all clients once most of its own nodes have been silent for {limit} s");
+        let to_do = "Start them, or run `hermod evict` for those that are gone for good".to_owned();
+        Some(Condition::NoLease.because(cause).of(format!("region {active}")).remedies(vec![to_do]))
     }
 
     /// Returns the regions if the cluster has an active one.
@@ -263,14 +263,8 @@ impl Status {
     }
 
     pub(super) fn problems_of_regions(&self) -> Vec<Alarm> {
-        let Some(Active { name, is_promoting, .. }) = self.active_region.get() else { return Vec::new() };
-        let mut found = Vec::new();
-        if is_promoting {
-            let alarm =
-                Condition::Promoting.because("it accepts no clients until its promotion is complete".to_owned());
-            let to_do = format!("If `hermod region promote {}` has ended, repeat it", shell(&name));
-            found.push(alarm.of(format!("region {name}")).remedies(vec![to_do]));
-        }
+        let Some(Active { name, .. }) = self.active_region.get() else { return Vec::new() };
+        let mut found: Vec<Alarm> = self.promotion().into_iter().chain(self.lacks_own_lease(&name)).collect();
         let lacking = self.without_region();
         if !lacking.is_empty() {
             let cause = format!("these nodes lack the label {REGION}, so they serve no clients: {}", list(&lacking));
@@ -293,8 +287,8 @@ impl Status {
     }
 }
 
-/// Returns the problem of an active region that the limit for the lag stops, now or soon. The region may know no
-/// standby at all, after an eviction or after its own restart.
+/// Returns the problem of an active region that the limit for the lag stops, now or soon. The region may have no
+/// standby at all, after an eviction.
 fn lacks_lease(active: &str, standbys: &[Region], limit: Duration) -> Option<Alarm> {
     let follows = |region: &&Region| {
         region.running * 2 > region.nodes && region.lag_millis.is_some_and(|lag| Duration::from_millis(lag) < limit)

@@ -5,6 +5,7 @@
 use super::facts;
 use base_cluster::{Facts, Members};
 use base_kv_api::balance::{ReplicaView, Role};
+use base_region::Term;
 use base_types::NodeId;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,6 +19,8 @@ const VOTERS: &str = "ReplicaCntBalancer.votersPerRange";
 pub(crate) struct Report {
     /// Values in gossip from which the report was decoded.
     encoded: [Option<Bytes>; 4],
+    /// Term to which the replicas belong.
+    pub(crate) term: Term,
     /// `None` until the node has reported its replicas.
     pub(crate) replicas: Option<Vec<ReplicaView>>,
     /// Options with which the node runs the balancers. Nodes of earlier releases report only the number of voters, or
@@ -28,6 +31,7 @@ pub(crate) struct Report {
 impl Report {
     fn decode(encoded: [Option<Bytes>; 4]) -> Self {
         let [replicas, working, settings, voters] = encoded.clone();
+        let term = replicas.clone().map(|bytes| facts::split_term(bytes).0).unwrap_or_default();
         let mut replicas = replicas.and_then(|bytes| facts::decode_replicas(bytes).ok());
         let working = working.and_then(|bytes| facts::decode_working(bytes).ok()).unwrap_or_default();
         for replica in replicas.iter_mut().flatten() {
@@ -35,7 +39,7 @@ impl Report {
         }
         let voters = || Some(vec![(VOTERS.to_owned(), facts::decode_voters(voters?).ok()?.to_string())]);
         let settings = settings.and_then(|bytes| facts::decode_pairs(bytes).ok()).or_else(voters);
-        Self { encoded, replicas, settings: settings.into_iter().flatten().collect() }
+        Self { encoded, term, replicas, settings: settings.into_iter().flatten().collect() }
     }
 
     /// Returns the number of ranges that the node leads.

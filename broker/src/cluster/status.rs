@@ -96,7 +96,7 @@ impl Status {
         let regions = self.regions_in_use().into_iter();
         regions
             .map(|region| Condition::RegionState.because(region.to_string()).of(format!("region {}", region.name)))
-            .chain(self.recovery())
+            .chain(self.recovery().filter(|_| !self.active_region.is_frozen()))
             .chain(access)
             .chain(self.pair())
             .chain(self.copies())
@@ -219,9 +219,12 @@ impl Status {
     /// (range) still has a replica on it.
     pub(crate) async fn evict(&self, node: NodeId) -> Result<(), EvictError> {
         let run = self.last_run(node);
-        match self.cluster.evict(node).await {
-            Err(EvictError::Unknown(_)) if self.has_replicas(node) => {}
-            result => result?,
+        // SWIM excludes an evicted process for good. That would stop a region that was promoted behind a broken link.
+        if !self.may_be_cut_off(node).await {
+            match self.cluster.evict(node).await {
+                Err(EvictError::Unknown(_)) if self.has_replicas(node) || self.active_region.knows(node) => {}
+                result => result?,
+            }
         }
         self.declare_gone(run);
         Ok(())
@@ -236,8 +239,7 @@ impl Status {
     /// Reports by gossip that a node won't return, unless it is started again.
     pub(super) fn declare_gone(&self, run: NodeRun) {
         let node = run.node;
-        let before = self.cluster.facts().borrow().get(self.cluster.me().node, facts::EVICTED).cloned();
-        let mut evicted = before.and_then(|bytes| facts::decode_nodes(bytes).ok()).unwrap_or_default();
+        let mut evicted = self.declared_gone();
         evicted.retain(|other| other.node != node);
         evicted.push(run);
         if let Err(error) = self.cluster.publish(facts::EVICTED, facts::encode_nodes(&evicted)) {
@@ -248,6 +250,24 @@ impl Status {
                 "the other nodes can't be notified of the eviction of node {name}, so its replicas are replaced \
                  only after `replaceDeadAfterSec`; evict it again"
             );
+        }
+    }
+
+    fn declared_gone(&self) -> Vec<NodeRun> {
+        let declared = self.cluster.facts().borrow().get(self.cluster.me().node, facts::EVICTED).cloned();
+        declared.and_then(|bytes| facts::decode_nodes(bytes).ok()).unwrap_or_default()
+    }
+
+    /// Takes back [`Self::declare_gone`] for processes that were only cut off. They would count as gone at their next
+    /// outage.
+    pub(crate) async fn withdraw_evictions(&self) {
+        let members = self.cluster.members().borrow().clone();
+        for run in self.declared_gone().into_iter().filter(|run| members.live_peers().any(|it| it.run == *run)) {
+            if self.active_region.has_record() && self.active_region.agent.reaches(run.node).await {
+                let others: Vec<NodeRun> = self.declared_gone().into_iter().filter(|other| *other != run).collect();
+                // If this fails, the next call tries again.
+                drop(self.cluster.publish(facts::EVICTED, facts::encode_nodes(&others)));
+            }
         }
     }
 

@@ -19,7 +19,7 @@ const ROWS_AT_ONCE: usize = 1000;
 
 /// Returns the tables that an import adds to. The others describe the history of the archived cluster.
 fn imported_tables() -> impl Iterator<Item = Table> {
-    Table::ALL.into_iter().filter(|table| !matches!(table, Table::Deletions | Table::Losses))
+    Table::ALL.into_iter().filter(|table| !matches!(table, Table::Deletions | Table::Losses | Table::Regions))
 }
 
 /// Returns the next rows behind `after`; none at the end of the last table.

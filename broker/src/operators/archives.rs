@@ -3,6 +3,7 @@
 
 use super::Nodes;
 use base_kv_api::Visit;
+use base_kv_api::balance::{Liveness, Role};
 use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message};
 use hermod_data_path::delivery::routes;
@@ -33,7 +34,8 @@ impl Nodes {
     pub(super) async fn archives(&self) -> Result<Archives, AskError> {
         let mut archives = Vec::new();
         for archive in self.host.archives().await.map_err(failed)? {
-            let own = self.host.own_writes(&archive).await.ok();
+            // A successor that was replaced in turn may have lost the writes that it had taken over.
+            let own = self.host.own_writes(&archive).await.ok().filter(|own| own.writes > 0 || self.leads_on(&archive));
             let metadata_rows = self.archived_rows(&archive).await;
             archives.push(model::Archive {
                 metadata_rows,
@@ -51,6 +53,12 @@ impl Nodes {
             });
         }
         Ok(Archives { archives })
+    }
+
+    /// Returns whether the successor of an archive is the Raft group that serves its range now.
+    fn leads_on(&self, archive: &Archive) -> bool {
+        let nodes = self.landscape(&archive.store).nodes.into_values().filter(|node| node.liveness == Liveness::Alive);
+        nodes.flat_map(|node| node.replicas).any(|it| it.role == Role::Leader && Some(it.range) == archive.successor)
     }
 
     /// Returns a page of the messages in an archive.

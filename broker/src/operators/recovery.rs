@@ -36,7 +36,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Recovery,
-    /// A standby region takes over. This is never undone.
+    /// A standby region takes over, in a cluster with nodes of release 0.3.0.
     Promotion,
 }
 
@@ -61,6 +61,9 @@ impl Nodes {
                 ranges.push(here.unwrap_or_else(|| self.describe_lost(&landscape, &lost)));
             }
         }
+        let frozen: Vec<_> = self.frozen_ranges().into_iter().filter(|it| named.selects(&it.store)).collect();
+        ranges.retain(|range| !frozen.iter().any(|it| is_same_range(it, &range.store, &range.range)));
+        ranges.extend(frozen);
         Surveys { ranges, backs_up_without_quorum: true }
     }
 
@@ -133,6 +136,9 @@ impl Nodes {
     pub(super) async fn recover_own(&self, chosen: ToRecover, purpose: Purpose) -> Result<Recovered, AskError> {
         let ToRecover { store, range: name, config, force } = chosen;
         let store = self.store_of(&Named { store_name: store, ..Named::default() })?;
+        if let Some(frozen) = self.frozen_ranges().into_iter().find(|it| is_same_range(it, store, &name)) {
+            return Err(AskError::conflict(frozen.refusal.unwrap_or_default()));
+        }
         let range = self.own_ranges(store).into_iter().find(|range| range.to_string() == name);
         // A promotion never gives up the data of a range.
         let Some(range) = range else {
@@ -362,6 +368,11 @@ impl Nodes {
         }
         (names, false)
     }
+}
+
+/// Returns whether a survey is about the range with this name, in any of its Raft groups.
+fn is_same_range(survey: &RangeSurvey, store: &str, name: &str) -> bool {
+    survey.store == store && survey.range.split('@').next() == name.split('@').next()
 }
 
 /// Returns whether a member is a voter that can't be reached because its node was stopped normally. It still has its

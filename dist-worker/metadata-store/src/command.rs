@@ -66,7 +66,7 @@ fn decide(txn: &Txn, head: Head, space: &mut dyn KvSpace) -> Result<Reply, KvErr
                 None => space.delete(key),
             }
         }
-        let is_by_operator = txn.writes.iter().any(|write| write.key().table != Table::Losses);
+        let is_by_operator = txn.writes.iter().any(|write| write.key().table < Table::Losses);
         let changed = if is_by_operator { txn.at } else { head.changed };
         tables::store(space, HEAD, &Head { changes: head.changes + 1, changed, ..head });
     });

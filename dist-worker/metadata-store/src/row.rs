@@ -20,13 +20,15 @@ pub enum Table {
     Bridges,
     /// ACL rules of the cluster.
     Acl,
-    /// Possible losses of recoveries. Keep it last: operators set all tables before it, and Hermod writes this one.
+    /// Possible losses of recoveries. Operators set all tables before this one, and Hermod writes the others.
     Losses,
+    /// The active region, the lag limit, and the region of each node.
+    Regions,
 }
 
 impl Table {
     /// All tables, in the order of their keys.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Users,
         Self::Tokens,
         Self::Bans,
@@ -35,6 +37,7 @@ impl Table {
         Self::Bridges,
         Self::Acl,
         Self::Losses,
+        Self::Regions,
     ];
 
     /// Returns what the rows are, for messages.
@@ -49,6 +52,7 @@ impl Table {
             Self::Bridges => "bridges",
             Self::Acl => "ACLs",
             Self::Losses => "loss reports",
+            Self::Regions => "region plans",
         }
     }
 
@@ -60,7 +64,7 @@ impl Table {
             Self::Tokens | Self::Bans => (100_000, 64),
             Self::Settings | Self::Deletions => (200_000, 64),
             Self::Bridges => (256, 16),
-            Self::Acl | Self::Losses => (1, 1),
+            Self::Acl | Self::Losses | Self::Regions => (1, 1),
         };
         Usage { rows, bytes: mib << 20 }
     }

@@ -44,7 +44,7 @@ impl View {
             }
             Ok(())
         };
-        for scope in Table::ALL.into_iter().filter(|table| *table != Table::Losses).map(Scope::Table) {
+        for scope in Table::ALL.into_iter().filter(|table| *table < Table::Losses).map(Scope::Table) {
             self.each_page(|tables, after| {
                 let page = tables.page(&scope, after, ROWS_PER_READ)?;
                 let last = page.last().map(|(key, _)| key.clone());

@@ -21,7 +21,7 @@ pub(crate) enum Step {
     Progress = 2,
     /// Makes the single range refuse all changes.
     Freeze = 3,
-    /// Gives the sessions to the new ranges. There is no way back.
+    /// Gives the sessions to the new ranges. Only [`Step::Reopen`] takes them back.
     Give = 4,
     /// Deletes the old data of the single range.
     Empty = 5,
@@ -41,6 +41,8 @@ pub(crate) enum Step {
     /// Tells the single range that new ranges serve its sessions. A recovery may have lost that, and release 0.2.0 did
     /// not store which ranges these are.
     Confirm = 12,
+    /// Takes the sessions back from the new ranges, because a promoted region lacks some of them. Log format 5.
+    Reopen = 13,
 }
 
 /// Change of a new range that repeats one of the single range.
@@ -88,6 +90,7 @@ pub(super) fn read_step(r: &mut Reader) -> Result<(u64, Step, u64), WireError> {
         Step::GiveUp,
         Step::Seal,
         Step::Confirm,
+        Step::Reopen,
     ];
     let code = r.u8()?;
     let invalid = WireError::Invalid { what: "a step of the spreading of the sessions", value: u64::from(code) };

@@ -25,7 +25,7 @@ impl Split {
         Some(Self { redirect, following: following.abort_handle() })
     }
 
-    /// Forgets the move, because this node has joined another cluster.
+    /// See [`Redirect::forget`].
     pub(crate) fn forget(&self) {
         self.redirect.forget();
     }

@@ -87,7 +87,7 @@ impl InboxStore {
     /// sessions.
     pub fn phase_to_lead(&self) -> Option<MovePhase> {
         let single = self.whole.only().filter(|single| single.leads() && !self.is_spread())?;
-        self.redirect().filter(|redirect| !redirect.is_given())?;
+        self.redirect().filter(|redirect| !redirect.is_given() && !redirect.is_suspended())?;
         let Some(spreading) = single.spreading() else { return Some(MovePhase::Undecided) };
         match (spreading.stage, single.silence(spreading)) {
             (Stage::Chosen, _) => Some(MovePhase::Chosen),
@@ -162,12 +162,18 @@ impl InboxStore {
     }
 
     /// Moves the sessions from the single range to the chosen ones. Call this on the node that leads the single range,
-    /// when all new ranges have enough replicas. The clients notice a pause of less than a second.
+    /// when all new ranges have enough replicas. The clients notice a pause of less than a second. It begins when
+    /// `followed` has completed, which is first polled when nearly all is copied.
     ///
     /// # Errors
     /// When a Raft group refuses a change or does not answer, or when `obstacle` returns a reason first. The attempt is
     /// then given up as by [`Self::give_up_move`].
-    pub async fn spread_sessions(&self, unused: u64, obstacle: impl Future<Output = String>) -> Result<(), InboxError> {
+    pub async fn spread_sessions(
+        &self,
+        unused: u64,
+        followed: impl Future<Output = ()>,
+        obstacle: impl Future<Output = String>,
+    ) -> Result<(), InboxError> {
         let (single, ranges) = self.ranges_of_move()?;
         let is_used = |chosen: &Spreading| self.redirect().is_some_and(|it| it.uses(chosen.creation));
         let chosen = single.spreading().filter(|it| it.stage == Stage::Chosen).filter(is_used);
@@ -176,7 +182,7 @@ impl InboxStore {
         let copier = Copier { single, ranges, attempt, sent: vec![0; ranges.all().len()], told: Instant::now() };
         let copied = tokio::select! {
             biased;
-            copied = copier.run(creation) => copied,
+            copied = copier.run(creation, followed) => copied,
             cause = obstacle => Err(InboxError::Unavailable { cause }),
         };
         if copied.is_err() {
@@ -208,7 +214,7 @@ fn unreadable(error: KvError) -> InboxError {
 }
 
 impl Copier<'_> {
-    async fn run(mut self, creation: u64) -> Result<(), InboxError> {
+    async fn run(mut self, creation: u64, followed: impl Future<Output = ()>) -> Result<(), InboxError> {
         let (single, attempt) = (self.single, self.attempt);
         let have_sessions = try_join_all(self.ranges.all().iter().map(|range| range.fill(attempt, creation))).await?;
         if have_sessions.contains(&true) {
@@ -223,6 +229,11 @@ impl Copier<'_> {
         self.step_all(Step::Load).await?;
         self.send_all(Pass::Load, &changes).await?;
         self.catch_up(&changes).await?;
+        let mut followed = std::pin::pin!(followed);
+        while timeout(BRIEF, &mut followed).await.is_err() {
+            self.tell(99).await?;
+            self.catch_up(&changes).await?;
+        }
         let last = async {
             single.step(attempt, Step::Freeze, 0).await?;
             // `unfinished` is complete, because nothing changes any more.

@@ -38,8 +38,7 @@ const CALL_AGAIN: Duration = Duration::from_millis(200);
 /// Interval at which a node without a replica of the single range asks how far the sessions have moved.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time after which the single range deletes the sessions that it has given away. Until then, other nodes may still
-/// read there.
+/// Minimum time until the single range deletes the sessions that it has given away. Other nodes may still read there.
 const EMPTY_AFTER: Duration = Duration::from_secs(60);
 
 /// Message that waits, and the sender of its outcome.
@@ -110,6 +109,13 @@ pub(crate) struct Redirect {
     known: Mutex<Option<Spreading>>,
     /// Number of the new ranges that this node uses; 0 while it knows none.
     chosen: watch::Sender<u64>,
+    /// Whether a standby region lacks some of the new ranges, and so needs the data of the single one.
+    keeps_single: AtomicBool,
+    /// Whether a promotion is in progress.
+    is_suspended: watch::Sender<bool>,
+    /// Number of the new ranges that a promotion has abandoned. A replica that replays the log sees their handover
+    /// again.
+    abandoned: Mutex<Option<u64>>,
     queue: Mutex<Queue>,
     /// Notified when the single range has answered all messages.
     answered: Notify,
@@ -135,6 +141,9 @@ impl Redirect {
             is_expected: watch::Sender::new(false),
             known: Mutex::default(),
             chosen: watch::Sender::new(0),
+            keeps_single: AtomicBool::new(false),
+            is_suspended: watch::Sender::new(false),
+            abandoned: Mutex::default(),
             queue: Mutex::default(),
             answered: Notify::new(),
             settled: Notify::new(),
@@ -152,6 +161,19 @@ impl Redirect {
         self.is_given.load(Ordering::Acquire)
     }
 
+    pub(super) fn keep_single(&self, keeps: bool) {
+        self.keeps_single.store(keeps, Ordering::Relaxed);
+    }
+
+    pub(super) fn follow_promotion(&self, is_suspended: bool, abandoned: Option<u64>) {
+        *self.abandoned.lock() = abandoned;
+        self.is_suspended.send_if_modified(|was| std::mem::replace(was, is_suspended) != is_suspended);
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        *self.is_suspended.borrow()
+    }
+
     /// Records that the cluster has new ranges besides the single one.
     pub(super) fn expect(&self) {
         self.is_expected.send_if_modified(|is_expected| !std::mem::replace(is_expected, true));
@@ -159,7 +181,7 @@ impl Redirect {
 
     /// Returns the number of the new ranges if the single range has chosen others than those that this node uses.
     pub(super) async fn newly_chosen(&self) -> Option<u64> {
-        let known = self.known.lock().filter(|known| !self.uses(known.creation))?;
+        let known = self.known.lock().filter(|known| !self.uses(known.creation) && !self.is_suspended())?;
         // After a restart, the replica on this node may still have an earlier choice.
         let is_final = known.stage.is_given() || known.stage == Stage::Serving;
         let committed = if is_final { known } else { self.single.committed_spreading().await.ok()?? };
@@ -175,8 +197,9 @@ impl Redirect {
         creation == 0 || creation == *self.chosen.borrow()
     }
 
-    /// Forgets the move, because this node has joined another cluster.
+    /// Forgets the move, because this node has joined another cluster, or a promotion has ended the move.
     pub(crate) fn forget(&self) {
+        *self.known.lock() = None;
         *self.queue.lock() = Queue { next: 1, ..Queue::default() };
         self.is_on.store(false, Ordering::Release);
         self.is_given.store(false, Ordering::Release);
@@ -304,8 +327,20 @@ impl Redirect {
         }
     }
 
-    /// Follows the move of the sessions. Never returns.
+    /// Follows the move of the sessions, and begins anew after each promotion. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
+        let mut suspended = self.is_suspended.subscribe();
+        // The sender lives as long as `self`.
+        while suspended.wait_for(|is_suspended| !is_suspended).await.is_ok() {
+            tokio::select! {
+                biased;
+                _ = suspended.changed() => {}
+                () = self.follow() => {}
+            }
+        }
+    }
+
+    async fn follow(self: &Arc<Self>) {
         let (mut known, mut divisions) = (self.single.follow_spreading(), self.place.divisions());
         let (mut expected, mut chosen) = (self.is_expected.subscribe(), self.chosen.subscribe());
         let (mut given_since, mut last) = (None, None);
@@ -320,6 +355,8 @@ impl Redirect {
                 true => local.filter(|_| has_replica),
                 false => self.single.ask_spreading().await.unwrap_or(last),
             };
+            let abandoned = *self.abandoned.lock();
+            let spreading = spreading.filter(|it| !it.stage.is_given() || Some(it.creation) != abandoned);
             last = spreading;
             // A new range that serves proves that the single range has given its sessions away, even if a recovery of
             // that range has lost this.
@@ -329,7 +366,7 @@ impl Redirect {
                 proof.map(|new| Spreading { creation: if self.single.may_spread() { new.creation } else { 0 }, ..new });
             let given = spreading.filter(|spreading| spreading.stage.is_given()).or(proof);
             *self.known.lock() = given.or(spreading);
-            // The sessions never return to the single range.
+            // Only a promotion brings the sessions back to the single range.
             self.is_given.fetch_or(given.is_some(), Ordering::AcqRel);
             match (division, given.filter(|given| self.uses(given.creation))) {
                 (Some(Division::Whole), Some(given)) => self.switch_over(given).await,
@@ -342,8 +379,9 @@ impl Redirect {
                 (Some(Division::Spread), Some(given)) => {
                     let since = *given_since.get_or_insert_with(Instant::now);
                     let proof = proof.filter(|new| has_replica && is_expected && new.creation != 0);
+                    let may_empty = since.elapsed() >= EMPTY_AFTER && !self.keeps_single.load(Ordering::Relaxed);
                     // A range without a majority must not keep this node from the others.
-                    let _ = timeout(ARRIVAL_WAIT, self.finish(given, proof, since.elapsed() >= EMPTY_AFTER)).await;
+                    let _ = timeout(ARRIVAL_WAIT, self.finish(given, proof, may_empty)).await;
                 }
                 _ => {}
             }

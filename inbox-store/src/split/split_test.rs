@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     async fn spread(&self, node: usize) -> Result<(), InboxError> {
-        self.stores[node].spread_sessions(UNUSED, std::future::pending()).await
+        self.stores[node].spread_sessions(UNUSED, async {}, std::future::pending()).await
     }
 
     fn new_ranges(&self) -> &[Arc<SessionRange>] {
@@ -417,6 +417,35 @@ async fn a_recovered_single_range_learns_again_that_its_sessions_have_moved() {
     let is_given = || single.follow_spreading().borrow().is_some_and(|spreading| spreading.stage.is_given());
     eventually(|| is_given().then_some(())).await;
     assert_eq!(single.has_given().await, Ok(true));
+}
+
+#[tokio::test]
+async fn a_promotion_takes_the_sessions_back_to_the_single_range_although_a_replica_replays_the_handover() {
+    let cluster = Cluster::new();
+    let (name, single) = (name_in(3), base_region::Division::Single);
+    let receivers = [to(&name, cluster.attach(1, attach(&name, 100)).await.incarnation)];
+    cluster.stores[1].insert(from("p", b"before", &receivers)).await.unwrap();
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
+    cluster.until_spread(1).await;
+
+    // The second node has entered the new term, and its replica has not applied the end of the move yet.
+    let (source, other) = (&cluster.stores[0], &cluster.stores[1]);
+    source.follow_promotion(true, Some(CREATION));
+    other.follow_promotion(true, Some(CREATION));
+    settle().await;
+    other.enter_term(single);
+    cluster.groups[1..].iter().for_each(|group| group.remove(1));
+    other.follow_promotion(false, Some(CREATION));
+    settle().await;
+    assert!(!other.is_spread() && !other.is_division_outdated());
+
+    for _ in 0..2 {
+        source.take_over(0, single, UNUSED, 600).await.unwrap();
+    }
+    other.insert(from("p", b"after", &receivers)).await.unwrap();
+    let version = cluster.attach(1, attach(&name, 100)).await;
+    assert_eq!(cluster.queue(1, &name, version).await, [b"before".to_vec(), b"after".to_vec()]);
 }
 
 #[tokio::test]

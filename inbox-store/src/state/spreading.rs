@@ -65,12 +65,13 @@ impl State {
         let (latest, creation, stage) = self.latest();
         let (is_latest, next) = (attempt == latest, cx.stamped.0.max(latest + 1));
         let (attempt, stage, creation) = match (step, stage) {
-            (Step::Choose, Some(Chosen)) | (Step::GiveUp, Some(GivenUp)) if value == creation => {
+            (Step::Choose, Some(Chosen)) | (Step::GiveUp | Step::Reopen, Some(GivenUp)) if value == creation => {
                 return Ok(numbered(latest));
             }
             // `attempt` is the one that the sender has seen last, so a deposed leader decides nothing.
             (Step::Choose, None | Some(Chosen | GivenUp)) if is_latest => (next, Chosen, value),
             (Step::GiveUp, None | Some(Chosen | Copying | Frozen)) if is_latest => (next, GivenUp, value),
+            (Step::Reopen, Some(Chosen | Copying | Frozen | Given)) if is_latest => (next, GivenUp, value),
             (Step::Begin, Some(Chosen)) if value == creation => (next, Copying, creation),
             (Step::Begin, None | Some(Copying | Frozen)) if value == 0 && creation == 0 => (next, Copying, 0),
             (Step::Progress, Some(Copying)) if is_latest => (latest, Copying, creation),
@@ -95,7 +96,11 @@ impl State {
         if step == Step::Empty {
             self.reset(space)?;
         }
-        Ok(if matches!(step, Step::Choose | Step::GiveUp | Step::Begin) { numbered(attempt) } else { reply::done() })
+        Ok(if matches!(step, Step::Choose | Step::GiveUp | Step::Reopen | Step::Begin) {
+            numbered(attempt)
+        } else {
+            reply::done()
+        })
     }
 
     fn step_of_new(

@@ -17,6 +17,11 @@ thread_local! {
     static ELAPSED_MS: Cell<u64> = const { Cell::new(0) };
 }
 
+/// Returns the simulated time at which a correct clock shows `millis`.
+pub(crate) fn elapsed_at(millis: u64) -> Duration {
+    Duration::from_millis(millis.saturating_sub(EPOCH_MS))
+}
+
 /// Sets the simulated time since the start of the simulation, for the wall clocks of all nodes on this thread.
 pub(crate) fn set_elapsed(elapsed: Duration) {
     ELAPSED_MS.set(elapsed.as_millis() as u64);

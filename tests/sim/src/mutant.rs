@@ -32,7 +32,7 @@ pub enum Mutant {
     InsertTwice,
     /// A worker of a stream moves the position of its group with an acknowledgement from before a seek.
     StaleAdvance,
-    /// A standby region takes over by an ordinary recovery, which a region that was only cut off undoes.
+    /// The voters of the old region ignore the term of a promotion, and keep their Raft groups running.
     UndoPromotion,
 }
 
@@ -95,6 +95,7 @@ impl Mutant {
             Self::ForgetVote => base_kv::sim::inject(Fault::ForgetVotes),
             Self::TrustOldCopies => base_kv::sim::inject(Fault::TrustOldCopies),
             Self::IgnoreSuspensions => base_kv::sim::inject(Fault::IgnoreSuspensions),
+            Self::UndoPromotion => base_kv::sim::inject(Fault::IgnoreTerms),
             Self::LoseNotices => inbox_store::sim::inject(inbox_store::sim::Fault::LoseNotices),
             Self::InsertTwice => inbox_store::sim::inject(inbox_store::sim::Fault::ForgetSources),
             Self::StaleAdvance => inbox_store::sim::inject(inbox_store::sim::Fault::StaleAdvance),

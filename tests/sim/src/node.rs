@@ -5,23 +5,28 @@ use crate::clock::SimClock;
 use crate::ears::Ears;
 use crate::history::Sum;
 use crate::mutant::Mutant;
-use crate::policy::{Policy, meet};
+use crate::policy::{Policy, controller, meet};
+use crate::regions::{Regions, Site};
 use crate::world::{Desk, World};
 use base_cluster::{Advertise, Cluster, ClusterOptions, Secret};
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::recovery::Recovery;
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
+use base_kv_balance::BalancerError;
 use base_rpc::net::UdpSocket;
 use base_rpc::{Listen, Mesh, Rpc, RpcConfig, Security};
 use base_types::{Clock, Message, NodeRun, TenantId, TopicName};
 use dist_worker::api::Matches;
 use dist_worker::{DistCoproc, DistWorker};
+use hermod_data_path::balancing::Balancing;
 use hermod_data_path::sim::{Broker, Events, Parts, follow_sessions, open_sessions};
 use inbox_api::{InboxError, InsertOutcome, Origin};
 use inbox_store::{Division, InboxConfig, InboxCoproc, InboxStore};
+use region_agent::Agent;
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use simulated_net::Outcome;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 use std::net::Ipv4Addr;
@@ -29,7 +34,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 pub(crate) const STORES: [&str; 3] = ["dist", SESSIONS, "retain"];
 pub(crate) const SESSIONS: &str = "inbox";
@@ -51,6 +56,7 @@ pub(crate) struct Node {
     pub(crate) inbox: Arc<InboxStore>,
     pub(crate) retain: Arc<RetainStore>,
     pub(crate) ears: Arc<Ears>,
+    pub(crate) region: Option<Rc<Site>>,
     broker: Broker,
 }
 
@@ -103,27 +109,35 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
         seed: Some(world.seed),
     };
     let cluster = Cluster::start(options, Arc::clone(&rpc), udp).await?;
-    let policies = STORES.map(|store| Policy {
-        store,
+    let parts = region_agent::Parts {
         host: Arc::clone(&host),
-        cluster: cluster.clone(),
         inbox: Arc::clone(&inbox),
-        world: Rc::clone(&world),
-        index,
-        surveys: Rc::default(),
-    });
+        cluster: cluster.clone(),
+        mesh: Arc::clone(&rpc) as _,
+        clock: Arc::clone(&clock),
+        calendar: Arc::new(SimClock { wrong_by: Arc::default() }),
+        region: Some(Regions::name_of(index).to_owned()),
+    };
+    let agent = world.regions.is_some().then(|| Agent::open(parts)).transpose()?;
+    let policy = |store| -> Result<Policy, BalancerError> {
+        let balancing = Balancing::new(store, Arc::clone(&host), Arc::clone(&inbox), controller(&world, store)?);
+        let (host, cluster, agent, world) = (Arc::clone(&host), cluster.clone(), agent.clone(), Rc::clone(&world));
+        Ok(Policy { store, host, cluster, balancing: Rc::new(balancing), agent, world, index, traced: Rc::default() })
+    };
+    let policies = [policy(STORES[0])?, policy(STORES[1])?, policy(STORES[2])?];
     for policy in policies.clone() {
-        tokio::task::spawn_local(policy.clone().keep_surveying());
         tokio::task::spawn_local(policy.clone().keep_publishing());
         tokio::task::spawn_local(policy.run());
     }
     tokio::task::spawn_local(meet(policies.to_vec()));
     if world.growth.is_some() {
-        let (policy, inbox, start) = (policies[1].clone(), Arc::clone(&inbox), Instant::now());
+        let (policy, inbox) = (policies[1].clone(), Arc::clone(&inbox));
         tokio::task::spawn_local(async move {
-            follow_sessions(|| policy.landscape(start), &policy.cluster, &policy.host, &inbox).await;
+            follow_sessions(|| policy.landscape(), &policy.cluster, &policy.host, &inbox).await;
         });
     }
+    let region = agent.map(|agent| Rc::new(Site { agent, policies, read: RefCell::default() }));
+    region.iter().for_each(|site| drop(tokio::task::spawn_local(Rc::clone(site).run())));
     #[expect(clippy::disallowed_methods, reason = "a simulation is short, so the queue stays small")]
     let (desk, mut jobs): (Desk, _) = mpsc::unbounded_channel();
     let parts = Parts {
@@ -136,13 +150,10 @@ pub(crate) async fn run(world: Rc<World>, index: usize) -> Outcome {
     };
     let broker = Broker::start(parts, events)?;
     let mine = Rc::clone(&world);
-    let node = Node { index, run, world: mine, host, cluster, dist, inbox, retain, ears, broker };
+    let node = Node { index, run, world: mine, host, cluster, dist, inbox, retain, ears, region, broker };
     let node = Rc::new(node);
     tokio::task::spawn_local(Rc::clone(&node).observe());
     tokio::task::spawn_local(Rc::clone(&node).reap());
-    if world.regions.is_some() {
-        tokio::task::spawn_local(crate::regions::measure_lag(Rc::clone(&node)));
-    }
     world.trace(format_args!("node {} started as {run:?}", name(index)));
     if world.growth.is_some() {
         // As in the broker, a node accepts no clients until it knows where their sessions are.
@@ -336,7 +347,9 @@ impl Node {
                     self.world.trace(format_args!("removed the routes to dead node {run:?}: {outcome:?}"));
                 }
             }
-            if self.inbox.leads() {
+            if self.inbox.leads()
+                && self.region.as_ref().is_none_or(|site| site.agent.gate() != base_region::Gate::Closed)
+            {
                 for (run, _) in self.inbox.holders().into_iter().filter(|(run, _)| gone(run)) {
                     let outcome = self.inbox.detach_node(run).await;
                     self.world.trace(format_args!("disconnected the sessions of dead node {run:?}: {outcome:?}"));

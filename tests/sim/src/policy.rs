@@ -1,4 +1,4 @@
-//! Runs the balancers of a store (policies that place its replicas) and carries out their commands, as the broker does.
+//! Gives the broker's balancing loop the state of a simulated cluster.
 
 use crate::disk::NodeDisk;
 use crate::node::SESSIONS;
@@ -6,35 +6,30 @@ use crate::regions::Regions;
 use crate::scenario::Mode;
 use crate::world::World;
 use base_cluster::{Cluster, Joined, MemberState};
-use base_kv::{ExecuteError, Host};
-use base_kv_api::balance::{self, Command, Decision, Landscape, Liveness, NodeView, REGION};
-use base_kv_api::recovery::{Recovery, Survey};
+use base_kv::Host;
+use base_kv_api::balance::{self, Command, Landscape, Liveness, NodeView, REGION};
+use base_kv_api::recovery::RecoveryReport;
 use base_kv_api::{Met, OtherLineage};
-use base_kv_balance::{
-    BalancerError, BalancerSpec, Controller, ProblemKind, Registry, StoreSetup, diagnose, other_lineage,
-};
+use base_kv_balance::{BalancerError, BalancerSpec, Controller, Registry, StoreSetup, other_lineage};
+use base_region::Term;
 use base_types::NodeId;
-use hermod_data_path::sim::execute_for_sessions;
-use inbox_store::{Division, InboxStore};
+use base_types::wire::Reader;
+use hermod_data_path::balancing::{Balancing, SURVEY_EVERY, Setting};
+use inbox_store::Division;
+use region_agent::Agent;
 use serde_json::json;
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-const STEP: Duration = Duration::from_secs(30);
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// Seconds after which the replicas of a dead node are replaced. The value is small because a simulation is short.
 const REPLACE_DEAD_AFTER_SECS: u64 = 4;
 /// Interval at which a node shares the state of its replicas if only their log indexes change, as in the broker.
 const INDEXES_EVERY: Duration = Duration::from_secs(1);
 const MEET_EVERY: Duration = Duration::from_millis(500);
-/// Interval at which a node asks the members of Raft groups without a majority for their state.
-const SURVEY_EVERY: Duration = Duration::from_secs(1);
-/// Maximum age at which these answers still count.
-const SURVEY_HOLDS: Duration = Duration::from_secs(5);
 /// Time after its start within which a node finds all live nodes by gossip. Nodes that it knew before the restart and
 /// has not found by then count as dead.
 const MEETING: Duration = Duration::from_secs(5);
@@ -44,15 +39,16 @@ pub(crate) struct Policy {
     pub(crate) store: &'static str,
     pub(crate) host: Arc<Host>,
     pub(crate) cluster: Cluster,
-    pub(crate) inbox: Arc<InboxStore>,
+    pub(crate) balancing: Rc<Balancing>,
+    pub(crate) agent: Option<Arc<Agent>>,
     pub(crate) world: Rc<World>,
     /// Index of the node.
     pub(crate) index: usize,
-    /// Latest answers of the members of Raft groups that have no majority.
-    pub(crate) surveys: Rc<RefCell<Vec<(Survey, Instant)>>>,
+    /// Number of the balancers' last decision that was traced.
+    pub(crate) traced: Rc<Cell<u64>>,
 }
 
-fn controller(world: &World, store: &str) -> Result<Controller, BalancerError> {
+pub(crate) fn controller(world: &World, store: &str) -> Result<Controller, BalancerError> {
     let scenario = world.scenario.as_ref();
     let after = scenario.map_or(REPLACE_DEAD_AFTER_SECS, |scenario| scenario.replace_dead_after_secs);
     let mut specs = vec![
@@ -78,8 +74,7 @@ fn controller(world: &World, store: &str) -> Result<Controller, BalancerError> {
 
 /// Joins the two Raft groups that separate halves of the cluster created for the same store, as the broker does.
 pub(crate) async fn meet(stores: Vec<Policy>) {
-    let start = Instant::now();
-    let found = |store: &Policy| -> Option<OtherLineage> { other_lineage(&store.landscape(start)) };
+    let found = |store: &Policy| -> Option<OtherLineage> { other_lineage(&store.landscape()) };
     loop {
         sleep(MEET_EVERY).await;
         let Some((store, other)) = stores.iter().find_map(|store| Some((store, found(store)?))) else { continue };
@@ -93,6 +88,32 @@ pub(crate) async fn meet(stores: Vec<Policy>) {
     }
 }
 
+impl Setting for Policy {
+    fn observe(&self) -> Option<Landscape> {
+        Some(self.landscape()).filter(|landscape| self.agent.as_ref().is_none_or(|it| !it.holds_balancers(landscape)))
+    }
+
+    async fn woken(&self) {
+        std::future::pending().await
+    }
+
+    fn objection(&self, _: &Command) -> Option<String> {
+        None
+    }
+
+    fn recovered(&self, report: RecoveryReport) {
+        self.world.recovered(self.store, report, false);
+    }
+
+    fn decided(&self) {
+        let controller = self.balancing.controller.lock();
+        for record in controller.decisions().filter(|record| record.number > self.traced.get()) {
+            self.world.trace(format_args!("store {}, node {}: {record}", self.store, self.cluster.me().node));
+            self.traced.set(record.number);
+        }
+    }
+}
+
 impl Policy {
     /// Returns the gossip key under which a node shares the state of its replicas.
     fn key(&self) -> String {
@@ -100,20 +121,15 @@ impl Policy {
     }
 
     /// Runs the balancers until the node stops.
-    pub(crate) async fn run(self) -> Result<(), BalancerError> {
-        let mut controller = controller(&self.world, self.store)?;
-        let start = Instant::now();
-        let (mut members, mut facts, mut changes) = (self.cluster.members(), self.cluster.facts(), self.host.changes());
-        let mut pause = Duration::ZERO;
-        loop {
-            tokio::select! {
-                _ = changes.changed() => {}
-                _ = members.changed() => {}
-                _ = facts.changed() => {}
-                () = sleep(pause) => {}
+    pub(crate) async fn run(self) {
+        let survey = async {
+            loop {
+                sleep(SURVEY_EVERY).await;
+                let survey = |range| self.host.survey(self.store, range);
+                self.balancing.survey_lost_ranges(self.landscape(), self.world.voters(), survey).await;
             }
-            pause = self.step(&mut controller, start).await;
-        }
+        };
+        tokio::join!(self.balancing.run(&self.cluster, &self), survey);
     }
 
     /// Shares the state of this node's replicas by gossip, until the node stops. The node shares only the number under
@@ -121,9 +137,10 @@ impl Policy {
     pub(crate) async fn keep_publishing(self) {
         let (key, mut changes) = (self.key(), self.host.changes());
         loop {
-            let views = self.host.replicas(self.store);
+            let (term, views) = (self.host.term(), self.host.replicas(self.store));
             if let Some(ticket) = self.world.put_views(self.cluster.me(), self.store, views)
-                && let Err(error) = self.cluster.publish(&key, ticket.to_be_bytes().to_vec())
+                && let Err(error) =
+                    self.cluster.publish(&key, [ticket, term.number, term.id].map(u64::to_be_bytes).concat())
             {
                 self.world.trace(format_args!("can't share the state of the replicas by gossip: {error}"));
             }
@@ -134,63 +151,15 @@ impl Policy {
         }
     }
 
-    async fn step(&self, controller: &mut Controller, start: Instant) -> Duration {
-        let landscape = self.landscape(start);
-        let (decision, _) = controller.next(start.elapsed(), &landscape);
-        let command = match decision {
-            Decision::Idle => return LOOK_AGAIN,
-            Decision::WakeAfter(after) => return after.min(LOOK_AGAIN),
-            Decision::Now(command) => command,
-        };
-        let told = format!("{command:?}");
-        let executed = async {
-            match command {
-                Command::Recover(order) => self.recover(order).await,
-                command if self.store == SESSIONS => execute_for_sessions(&self.host, &self.inbox, command).await,
-                command => self.host.execute(self.store, command).await,
-            }
-        };
-        let outcome = match timeout(STEP, executed).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the command of the balancer took longer than 30 s".to_owned()),
-        };
-        self.world.trace(format_args!(
-            "store {}, node {}: command of the balancer {told}: {outcome:?}",
-            self.store,
-            self.cluster.me().node
-        ));
-        controller.settled(start.elapsed(), outcome);
-        Duration::from_millis(20)
-    }
-
-    async fn recover(&self, order: Recovery) -> Result<(), ExecuteError> {
-        let report = self.host.recover(self.store, order).await?;
-        self.world.recovered(self.store, report, false);
-        Ok(())
-    }
-
-    /// Asks the members of Raft groups without a majority for their state, until the node stops.
-    pub(crate) async fn keep_surveying(self) {
-        let start = Instant::now();
-        loop {
-            sleep(SURVEY_EVERY).await;
-            let problems = diagnose(&self.landscape(start), self.world.voters()).problems;
-            let lost = problems.iter().filter(|problem| matches!(problem.kind, ProblemKind::NoMajority { .. }));
-            let mut surveys = Vec::new();
-            for range in lost.filter_map(|problem| problem.range) {
-                let survey = self.host.survey(self.store, range).await;
-                surveys.extend(survey.ok().map(|survey| (survey, Instant::now())));
-            }
-            *self.surveys.borrow_mut() = surveys;
-        }
-    }
-
     /// Returns the state of all nodes and replicas of the store, as this node knows it.
-    pub(crate) fn landscape(&self, start: Instant) -> Landscape {
-        let key = self.key();
+    pub(crate) fn landscape(&self) -> Landscape {
+        let (key, start) = (self.key(), self.balancing.start);
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let now = Instant::now();
+        let shared = |node: &NodeId| {
+            let mut r = Reader::new(facts.get(*node, &key)?.clone());
+            Some((r.u64().ok()?, Term { number: r.u64().unwrap_or(0), id: r.u64().unwrap_or(0) }))
+        };
         let view = |(id, member): (&NodeId, &base_cluster::Member)| {
             let ago = |since: Instant| now.saturating_duration_since(since);
             let liveness = match member.state {
@@ -201,8 +170,7 @@ impl Policy {
             let told = if *id == members.me {
                 Some(self.host.replicas(self.store))
             } else {
-                let ticket = facts.get(*id, &key).and_then(|bytes| <[u8; 8]>::try_from(&bytes[..]).ok());
-                ticket.and_then(|ticket| self.world.views(u64::from_be_bytes(ticket)))
+                shared(id).and_then(|(ticket, _)| self.world.views(ticket))
             };
             let (known, replicas) = (told.is_some(), told.unwrap_or_default());
             (*id, NodeView { liveness, known, replicas, ..NodeView::unknown(member.run) })
@@ -216,9 +184,7 @@ impl Policy {
             let liveness = if *stopped { Liveness::Left(since) } else { Liveness::Dead(since) };
             nodes.entry(*id).or_insert_with(|| NodeView { liveness, ..NodeView::unknown(*run) });
         }
-        let surveys = self.surveys.borrow();
-        let recent = surveys.iter().filter(|(_, at)| at.elapsed() < SURVEY_HOLDS).map(|(survey, _)| survey.clone());
-        let surveys = recent.collect();
+        let surveys = self.balancing.recent_surveys();
         let joined = match *self.cluster.joined().borrow() {
             Joined::Alone => balance::Joined::Alone,
             Joined::Majority => balance::Joined::Majority,
@@ -234,11 +200,13 @@ impl Policy {
             other_leaders,
             surveys,
         };
-        if let Some(regions) = &self.world.regions {
+        if let Some(agent) = &self.agent {
             for (id, node) in &mut landscape.nodes {
                 node.labels.insert(REGION.to_owned(), Regions::name_of(NodeDisk::place_of(*id)).to_owned());
             }
-            landscape.set_active_region(regions.active(self.index));
+            // East is active from the start, so that no node of west gets a vote.
+            landscape.set_active_region("east");
+            agent.amend(&mut landscape, |node| shared(&node).map(|(_, term)| term).unwrap_or_default());
         }
         self.host.hide_discarded(&mut landscape);
         landscape

@@ -1,28 +1,29 @@
-//! Plays the loss of the active region `east`, and the promotion of the standby `west`.
+//! Plays the loss of the active region `east`, and the promotion of the standby `west`. The nodes run the broker's
+//! agent.
 
 use crate::chance::Chance;
 use crate::faults::both_ways;
-use crate::mutant::Mutant;
-use crate::node::{Node, STORES, name};
+use crate::node::{Node, STORES};
+use crate::policy::Policy;
 use crate::run::{pass, step};
 use crate::world::World;
 use base_kv::RangeSpec;
 use base_kv_api::RangeClient;
-use base_kv_api::recovery::{Answer, Recovery};
+use base_kv_api::balance::Landscape;
+use base_kv_api::recovery::RecoveryReport;
+use base_region::{Change, Committed, Gate, Roster};
+use region_agent::Agent;
 use simulated_net::{Outcome, Sim, cut, mend};
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// Nodes of the region that is active at first.
 pub(crate) const EAST: Range<usize> = 0..3;
-/// Time between two read indexes of a standby node, as in the broker.
-const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Time limit for the promotion of one range.
-const PROMOTES: Duration = Duration::from_secs(15);
+/// Time limit for each step of the promotion.
+const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Way in which `east` is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,11 +41,10 @@ pub(crate) struct Regions {
     pub(crate) fate: Fate,
     /// Number of ranges that are promoted when `east` returns. If it is more than there are, `west` serves first.
     pub(crate) returns_after: usize,
-    /// Whether each node knows that `west` is the active region.
-    knows: Vec<Cell<bool>>,
-    is_complete: Cell<bool>,
-    /// Time before which any node of `west` has everything that was acknowledged, for each store.
-    complete_before: [Cell<Duration>; STORES.len()],
+    /// Whether the agent of each node lets it accept clients.
+    serves: Vec<Cell<bool>>,
+    /// Stands in for the row with the plan, because the simulated range of the routes has no tables.
+    committed: RefCell<Option<Committed>>,
 }
 
 impl Regions {
@@ -53,26 +53,26 @@ impl Regions {
         let nodes = EAST.end + chance.within(1..4) as usize;
         // Ten seeds in a row have each fate with each moment of the return.
         let fate = if seed.is_multiple_of(2) { Fate::Dead } else { Fate::CutOff };
-        let (returns_after, knows) = ((seed / 2) as usize % (STORES.len() + 2), vec![Cell::new(false); nodes]);
-        Self { nodes, fate, returns_after, knows, is_complete: Cell::new(false), complete_before: Default::default() }
+        let returns_after = (seed / 2) as usize % (STORES.len() + 2);
+        let serves = (0..nodes).map(|node| Cell::new(EAST.contains(&node))).collect();
+        Self { nodes, fate, returns_after, serves, committed: RefCell::default() }
     }
 
     pub(crate) fn name_of(node: usize) -> &'static str {
         if EAST.contains(&node) { "east" } else { "west" }
     }
 
-    /// Returns the active region, as a node knows it.
-    pub(crate) fn active(&self, node: usize) -> &'static str {
-        if self.knows[node].get() { "west" } else { "east" }
-    }
-
     pub(crate) fn accepts_clients(&self, node: usize) -> bool {
-        if self.knows[node].get() { !EAST.contains(&node) && self.is_complete.get() } else { EAST.contains(&node) }
+        self.serves[node].get()
     }
 
     /// Returns the nodes that must vote when the cluster is healthy.
     pub(crate) fn voters(&self) -> Range<usize> {
-        if self.is_complete.get() { self.west() } else { EAST }
+        if self.is_complete() { self.west() } else { EAST }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.west().any(|node| self.accepts_clients(node))
     }
 
     fn west(&self) -> Range<usize> {
@@ -84,41 +84,92 @@ impl Regions {
     }
 }
 
-/// Measures the lag of a standby node, as the broker does.
-pub(crate) async fn measure_lag(node: Rc<Node>) {
-    let Some(regions) = node.world.regions.as_ref().filter(|it| it.west().contains(&node.index)) else { return };
-    while !regions.knows[node.index].get() {
-        for (store, complete_before) in STORES.into_iter().zip(&regions.complete_before) {
-            let (began, range) = (node.world.now(), node.host.client(RangeSpec::whole(store)));
-            if !range.is_remote() && range.linearize().await.is_ok() {
-                complete_before.set(began.max(complete_before.get()));
-            }
+/// The agent of a simulated node, and its surroundings.
+pub(crate) struct Site {
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) policies: [Policy; STORES.len()],
+    /// The last committed plan that this node has read.
+    pub(crate) read: RefCell<Option<Committed>>,
+}
+
+impl region_agent::Site for Site {
+    fn landscape(&self, store: &str) -> Option<Landscape> {
+        self.policies.iter().find(|policy| policy.store == store).map(Policy::landscape)
+    }
+
+    fn committed(&self) -> Option<Committed> {
+        self.read.borrow().clone()
+    }
+
+    async fn commit(&self, next: &Committed) -> Result<bool, String> {
+        let Policy { host, world, store, .. } = &self.policies[0];
+        host.client(RangeSpec::whole(store)).linearize().await.map_err(|error| error.to_string())?;
+        let mut committed = world.regions.as_ref().ok_or("there are no regions")?.committed.borrow_mut();
+        let follows = committed.as_ref().is_none_or(|last| next.follows(last));
+        if follows {
+            *committed = Some(next.clone());
         }
-        sleep(ASK_EVERY).await;
+        self.read.replace(committed.clone());
+        Ok(follows)
+    }
+
+    fn promoted(&self, report: RecoveryReport) {
+        if let Some(Policy { world, store, .. }) = self.policies.iter().find(|policy| policy.store == report.store) {
+            world.recovered(store, report, true);
+        }
     }
 }
 
-/// Promotes the range of a store if this node has its best replica, and it has no majority. Returns whether the range
-/// needs no promotion any more.
-async fn promote(node: Rc<Node>, store: &'static str) -> bool {
-    let Some(view) = node.host.replicas(store).pop() else { return false };
-    let Ok(survey) = node.host.survey(store, view.range).await else { return false };
-    if survey.refusal.is_some() || survey.best != Some(view.replica) {
-        return survey.members.iter().any(|member| matches!(member.answer, Answer::Here(standing) if standing.working));
+impl Site {
+    /// Runs the agent, and tells the devices whether this node accepts them.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let (Policy { world, index, .. }, mut changes) = (&self.policies[0], self.agent.machine());
+        let Some(regions) = &world.regions else { return };
+        let follow = async {
+            while changes.changed().await.is_ok() {
+                let machine = changes.borrow_and_update();
+                let is_active = machine.record().plan.active.as_deref().unwrap_or("east") == Regions::name_of(*index);
+                regions.serves[*index].set(is_active && machine.gate() == Gate::Open);
+            }
+        };
+        tokio::join!(self.agent.run(&*self), follow);
     }
-    let (range, config, survivor, known) = (survey.range, survey.config, view.replica, BTreeMap::new());
-    let order = Recovery { range, config, survivor, unreachable_are_lost: true, complete_only: false, known };
-    let promoted = match node.world.mutant {
-        Some(Mutant::UndoPromotion) => node.host.recover(store, order).await,
-        _ => node.host.promote(store, order).await,
-    };
-    promoted.map(|report| node.world.recovered(store, report, true)).is_ok()
 }
 
-/// Plays the promotion. At the end, all nodes run, and know that `west` is active.
+fn until(world: &Rc<World>, sim: &mut Sim, what: &str, is_done: impl Fn() -> bool) -> Outcome {
+    let deadline = world.now() + STEP_LIMIT;
+    while !is_done() {
+        if world.now() >= deadline {
+            return Err(format!("waited in vain until {what}").into());
+        }
+        step(world, sim)?;
+    }
+    Ok(())
+}
+
+/// Runs a command of an operator on a node.
+fn command<F>(world: &Rc<World>, sim: &mut Sim, node: usize, run: impl FnOnce(Rc<Site>) -> F + 'static) -> Outcome
+where
+    F: Future<Output = Result<(), region_agent::CommandError>> + 'static,
+{
+    let outcome = Rc::new(RefCell::new(None));
+    let ends = Rc::clone(&outcome);
+    world.put_on(node, move |node: Rc<Node>| async move {
+        if let Some(site) = node.region.clone() {
+            let outcome = run(site).await;
+            ends.replace(Some(outcome));
+        }
+    });
+    until(world, sim, "a command ends", || outcome.borrow().is_some())?;
+    Ok(outcome.take().unwrap_or(Ok(()))?)
+}
+
+/// Plays the promotion. At the end, all nodes run.
 pub(crate) fn play(world: &Rc<World>, sim: &mut Sim, regions: &Regions) -> Outcome {
     let mut chance = Chance::new(world.seed, "promotion");
     let mut pause = |sim: &mut Sim, millis| pass(world, sim, Duration::from_millis(chance.within(millis)));
+    let begin = Change::Begin { active: "east".to_owned(), limit: None, roster: Roster::new() };
+    command(world, sim, EAST.start, async |site| site.agent.change(&*site, begin).await)?;
     pause(sim, 2_000..4_000)?;
     world.trace(format_args!("!! the region east is lost: {regions:?}"));
     match regions.fate {
@@ -126,45 +177,24 @@ pub(crate) fn play(world: &Rc<World>, sim: &mut Sim, regions: &Regions) -> Outco
         Fate::CutOff => regions.links(cut),
     }
     pause(sim, 3_000..8_000)?;
-    world.history.borrow_mut().promoted_before = regions.complete_before.iter().map(Cell::get).min();
-    regions.west().for_each(|node| regions.knows[node].set(true));
+    command(world, sim, EAST.end, async |site| {
+        site.agent.promote(&*site, "west").await?;
+        let stated = site.agent.with_record(|record| record.promotion.as_ref()?.copy.complete_before);
+        site.policies[0].world.history.borrow_mut().promoted_before =
+            Some(crate::clock::elapsed_at(stated.unwrap_or(0)));
+        Ok(())
+    })?;
 
-    let bring_back = |sim: &mut Sim| match regions.fate {
-        Fate::Dead => EAST.for_each(|node| world.restart(sim, node)),
-        Fate::CutOff => regions.links(mend),
-    };
-    for (done, store) in STORES.into_iter().enumerate() {
-        if done == regions.returns_after {
-            bring_back(sim);
-            pause(sim, 0..1_500)?;
-        }
-        let (is_done, deadline) = (Rc::new(Cell::new(false)), world.now() + PROMOTES);
-        for node in regions.west().cycle() {
-            let (is_mine, has_ended) = (Rc::clone(&is_done), Rc::new(Cell::new(false)));
-            let ends = Rc::clone(&has_ended);
-            world.put_on(node, move |node| async move {
-                is_mine.set(promote(node, store).await);
-                ends.set(true);
-            });
-            while !has_ended.get() && world.now() < deadline {
-                step(world, sim)?;
-            }
-            match is_done.get() {
-                true => break,
-                false if world.now() < deadline => pause(sim, 50..200)?,
-                false => return Err(format!("node {} can't promote the store {store}", name(node)).into()),
-            }
-        }
-    }
-    regions.is_complete.set(true);
+    let promoted = || world.history.borrow().recoveries.len();
+    until(world, sim, "the ranges are promoted", || promoted() >= regions.returns_after.min(STORES.len()))?;
     if regions.returns_after > STORES.len() {
+        until(world, sim, "west serves", || regions.is_complete())?;
         pause(sim, 2_000..5_000)?;
     }
-    if regions.returns_after >= STORES.len() {
-        bring_back(sim);
+    match regions.fate {
+        Fate::Dead => EAST.for_each(|node| world.restart(sim, node)),
+        Fate::CutOff => regions.links(mend),
     }
-    // Gossip may bring the choice of the region much later than Raft messages.
-    pause(sim, 0..6_000)?;
-    EAST.for_each(|node| regions.knows[node].set(true));
-    Ok(())
+    until(world, sim, "west serves", || regions.is_complete())?;
+    pause(sim, 0..6_000)
 }

@@ -5,7 +5,7 @@ use crate::CliError;
 use crate::ask::confirmed;
 use base_types::units;
 use clap::{Args, Subcommand};
-use management::model::{Promotion, Regions, later_changes_lost};
+use management::model::{LastPromotion, Promotion, Regions, later_changes_lost};
 use management::words::{count, instant};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -46,7 +46,7 @@ enum Action {
     /// Fail over to a standby region when the active one is down or unreachable
     ///
     /// Recently acknowledged messages may be lost. A promotion cannot be undone: when the old region returns, it
-    /// archives its data and becomes a standby. If the command is interrupted, run it again.
+    /// archives its data and becomes a standby. The promotion continues if you interrupt the command.
     Promote {
         /// Name of the standby region
         name: String,
@@ -155,12 +155,17 @@ fn votes_elsewhere(Regions { regions, .. }: &Regions) -> Option<String> {
     Some(format!("{} still votes in {}", other.name, count(other.votes_in_ranges, "range")))
 }
 
-fn render(Regions { active, regions, max_lag_seconds, .. }: &Regions) -> String {
+fn render(Regions { active, regions, max_lag_seconds, last_promotion, .. }: &Regions) -> String {
     match active {
         Some(name) => {
             let limit = max_lag_seconds
                 .map(|limit| format!("{name} stops while a standby is silent or behind for {limit} s\n"));
-            regions.iter().map(|region| format!("region {}: {region}\n", region.name)).chain(limit).collect()
+            let promotion = last_promotion.as_ref().map(|LastPromotion { region, complete_before_millis, .. }| {
+                let before = complete_before_millis.map_or("an unknown time".to_owned(), instant);
+                format!("the last promotion, of {region}, kept everything that was acknowledged before {before}\n")
+            });
+            let regions = regions.iter().map(|region| format!("region {}: {region}\n", region.name));
+            regions.chain(limit).chain(promotion).collect()
         }
         None => "the cluster has no active region, so all nodes vote and serve clients\n".to_owned(),
     }
@@ -170,7 +175,7 @@ fn render(Regions { active, regions, max_lag_seconds, .. }: &Regions) -> String 
 fn loss(name: &str, promotion: &Promotion) -> String {
     let known = match promotion.complete_before_millis {
         Some(at) => format!("{name} has everything that was acknowledged before {}. Later", instant(at)),
-        None => format!("The nodes of {name} have not caught up since their start, so it is unknown what they lack:"),
+        None => format!("The nodes of {name} have never caught up, so it is unknown what they lack:"),
     };
     let changes = promotion.last_change_millis.map(|at| format!("Note that {}.\n", later_changes_lost(at)));
     format!(

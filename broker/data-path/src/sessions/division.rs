@@ -37,7 +37,8 @@ pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster,
         let present = inbox.division();
         let found = division(&landscape, present);
         let found = if moves && inbox.has_moved() { Some(Division::Spread) } else { found };
-        if let Some(division) = found {
+        // During a promotion, the landscape has only the ranges that are promoted already.
+        if let Some(division) = found.filter(|_| !inbox.is_move_suspended()) {
             if present != Some(division) {
                 info!("{}", describe(division));
                 inbox.divide(division);

@@ -7,7 +7,7 @@ use super::SESSIONS;
 use super::division::moves;
 use base_kv::{ExecuteError, Host};
 use base_kv_api::KvError;
-use base_kv_api::balance::{Command, Landscape, Liveness, NodeView, ReplicaView, Role, Room};
+use base_kv_api::balance::{Command, Landscape, Liveness, NodeView, RegionState, ReplicaView, Role, Room};
 use inbox_api::InboxError;
 use inbox_store::{Division, InboxStore, MovePhase};
 use std::time::Duration;
@@ -25,6 +25,10 @@ const STABLE: Duration = Duration::from_secs(5);
 const LEADERLESS_MAX: Duration = Duration::from_secs(15);
 /// Time after which the new ranges are given up if they lack voters on nodes with room.
 const UNREADY_MAX: Duration = Duration::from_secs(300);
+/// Time in which the log indexes of all replicas arrive by gossip.
+const GOSSIPED: Duration = Duration::from_secs(2);
+/// Time after which the move ends although a standby region lags. That region then keeps using the single range.
+const STANDBY_WAIT: Duration = Duration::from_secs(600);
 /// Pause after a failure.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
@@ -33,7 +37,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Fails for the reasons of [`Host::execute`], or if the single range has no majority or has decided otherwise.
-pub async fn execute(host: &Host, inbox: &InboxStore, command: Command) -> Result<(), ExecuteError> {
+pub(crate) async fn execute(host: &Host, inbox: &InboxStore, command: Command) -> Result<(), ExecuteError> {
     let ids = match command {
         Command::CreateRanges { ids } if !host.replicas(SESSIONS).is_empty() => ids,
         command => return host.execute(SESSIONS, command).await,
@@ -116,9 +120,36 @@ async fn copy(landscape: &impl Fn() -> Landscape, host: &Host, inbox: &InboxStor
     };
     info!("this node now copies the persistent sessions of the cluster to eight new ranges");
     let began = Instant::now();
-    match inbox.spread_sessions(unused, no_room).await {
+    match inbox.spread_sessions(unused, standbys_follow(landscape), no_room).await {
         Ok(()) => info!("all persistent sessions are copied to their new ranges, after {:.1?}", began.elapsed()),
         Err(error) => warn!(%error, "the move of the persistent sessions to eight ranges has failed: {error}; {STAY}"),
+    }
+}
+
+/// Waits until each running standby region has the copies that the new ranges have now. Otherwise its recovery point
+/// would stand still after the handover, until it had caught up.
+async fn standbys_follow(landscape: &impl Fn() -> Landscape) {
+    let is_standby = |node: &&NodeView| is_alive(node) && node.region == RegionState::Standby;
+    if !landscape().nodes.values().any(|node| is_standby(&node)) {
+        return;
+    }
+    sleep(GOSSIPED).await;
+    let (then, until) = (landscape(), Instant::now() + STANDBY_WAIT);
+    let applied = |nodes: &[&NodeView], id| {
+        nodes.iter().flat_map(|node| parts(node)).filter(|it| it.range.id == id).map(|it| it.applied).max()
+    };
+    let all: Vec<&NodeView> = then.nodes.values().filter(|node| is_alive(node)).collect();
+    while Instant::now() < until {
+        let now = landscape();
+        let follows = |node: &NodeView| {
+            let region = now.nodes.values().filter(is_standby).filter(|it| it.region_name() == node.region_name());
+            let region: Vec<&NodeView> = region.collect();
+            Division::Spread.ranges().all(|id| applied(&region, id) >= applied(&all, id))
+        };
+        if now.nodes.values().filter(is_standby).filter(|node| node.room != Room::Short).all(follows) {
+            return;
+        }
+        sleep(LOOK_EVERY).await;
     }
 }
 

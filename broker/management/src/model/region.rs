@@ -16,6 +16,21 @@ pub struct Regions {
     pub max_lag_seconds: Option<u64>,
     /// Values of the node label `region`, in the order of their names.
     pub regions: Vec<Region>,
+    /// The latest promotion by release 0.4.0 or later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_promotion: Option<LastPromotion>,
+}
+
+/// The promotion that began the current term of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LastPromotion {
+    /// Name of the promoted region.
+    pub region: String,
+    /// Number of the term.
+    pub term: u64,
+    /// Time before which nothing that was acknowledged is missing; `null` if it is unknown.
+    pub complete_before_millis: Option<u64>,
 }
 
 /// Nodes with the same value of the label `region`.
@@ -35,7 +50,7 @@ pub struct Region {
     /// Ranges of which no running node of the region has a replica, such as `inbox 9`.
     pub missing_ranges: Vec<String>,
     /// For a standby region: it has everything that was acknowledged this many milliseconds ago. `null` if its nodes
-    /// have not caught up since their start.
+    /// have never caught up.
     pub lag_millis: Option<u64>,
     /// The same moment as a time, by the clocks of the standby region.
     pub complete_before_millis: Option<u64>,

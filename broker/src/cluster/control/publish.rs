@@ -44,12 +44,13 @@ impl Control {
     /// Shares the state of the replicas on this node and of the balancers by gossip, as far as it differs from
     /// `published`.
     fn publish(&self, published: &mut Published) {
-        let replicas = self.host.replicas(self.store);
+        // In this order, no replica is reported with a later term than its own.
+        let (term, replicas) = (self.host.term(), self.host.replicas(self.store));
         let facts = [
-            (facts::replicas_key(self.store), facts::encode_replicas(&replicas)),
+            (facts::replicas_key(self.store), facts::in_term(term, facts::encode_replicas(&replicas))),
             (facts::working_key(self.store), facts::encode_working(&replicas)),
             (facts::troubles_key(self.store), facts::encode_pairs(self.troubles())),
-            (facts::settings_key(self.store), facts::encode_pairs(self.controller.lock().settings())),
+            (facts::settings_key(self.store), facts::encode_pairs(self.balancing.controller.lock().settings())),
             (facts::voters_key(self.store), facts::encode_voters(self.settings.voters())),
         ];
         for ((key, value), known) in facts.into_iter().zip(&mut published.facts) {

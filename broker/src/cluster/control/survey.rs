@@ -6,20 +6,20 @@ use crate::cluster::names::names;
 use base_cluster::MemberState;
 use base_kv::ExecuteError;
 use base_kv_api::RangeId;
-use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState};
+use base_kv_api::balance::{Liveness, NodeView, RegionState};
 use base_kv_api::recovery::{Answer, Survey};
-use base_kv_balance::{Problem, ProblemKind, diagnose};
+use base_kv_balance::{Problem, ProblemKind};
 use base_rpc::Reach;
 use base_types::{NodeId, shell};
+use hermod_data_path::balancing::SURVEY_EVERY;
 use management::model::EventKind;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-const SURVEY_EVERY: Duration = Duration::from_secs(1);
 /// Interval between two log messages that a range has no majority.
 const REMIND_EVERY: Duration = Duration::from_secs(60);
 
@@ -43,36 +43,14 @@ impl Control {
             for archived in archives.report_new().await {
                 self.report(EventKind::HistoryGaveWay, archived);
             }
+            let surveyed =
+                self.balancing.survey_lost_ranges(self.landscape(), self.settings.voters(), |range| self.survey(range));
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.survey_lost_ranges() => {}
+                () = surveyed => {}
             }
             self.warn_of_lost_ranges(&mut warned);
         }
-    }
-
-    /// Asks the members of each range for their state if the range has no majority according to gossip.
-    ///
-    /// Asks them again even if an earlier answer showed a majority, because that answer may be outdated.
-    async fn survey_lost_ranges(&self) {
-        let landscape = Landscape { surveys: Vec::new(), ..self.landscape() };
-        let problems = diagnose(&landscape, self.settings.voters()).problems;
-        let mut surveys = Vec::new();
-        for range in problems.iter().filter(|problem| has_no_majority(problem)).filter_map(|problem| problem.range) {
-            match self.survey(range).await {
-                Ok(survey) => surveys.push((survey, Instant::now())),
-                Err(error) => {
-                    debug!(
-                        store = self.store,
-                        %range,
-                        %error,
-                        "the members of range {range} of store {} can't be asked for their state",
-                        self.store
-                    );
-                }
-            }
-        }
-        *self.surveys.lock() = surveys;
     }
 
     /// Asks the members of a range for their state, and returns whether the range can be recovered. If the node of a
@@ -91,25 +69,28 @@ impl Control {
         Ok(survey)
     }
 
-    /// Returns why a range can't be recovered if only its learners in a standby region answer. The active region may be
-    /// cut off and still work, and would undo such a recovery.
+    /// Returns why a range can't be recovered without a region that may be cut off and still work: the active one, or
+    /// the other side of a switch. That region would undo the recovery.
     fn needs_promotion(&self, survey: &Survey) -> Option<String> {
-        let landscape = self.active_region.get().map(|_| self.landscape())?;
+        let (active, landscape) = (self.active_region.get()?.name, self.landscape());
         let best = survey.members.iter().find(|member| Some(member.replica) == survey.best)?;
-        let region =
-            landscape.nodes.get(&best.node).filter(|node| node.region == RegionState::Standby)?.region_name()?;
+        let survivor = landscape.nodes.get(&best.node)?;
         // Gossip needs some seconds to declare the nodes of a lost region dead.
-        let is_silent = |node: NodeId| {
-            self.rpc.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)))
-                || survey.members.iter().any(|member| member.node == node && member.answer == Answer::Unreachable)
+        let is_silent = |node: &NodeView| {
+            let node = (node.liveness == Liveness::Alive).then_some(node.run.node);
+            node.is_none_or(|node| {
+                self.rpc.peer(node).is_some_and(|peer| matches!(peer.reach, Reach::Unreachable(_)))
+                    || survey.members.iter().any(|member| member.node == node && member.answer == Answer::Unreachable)
+            })
         };
-        let active_runs = |node: &NodeView| {
-            node.region == RegionState::Active && node.liveness == Liveness::Alive && !is_silent(node.run.node)
-        };
-        (!landscape.nodes.values().any(active_runs)).then(|| {
-            let region = shell(region);
-            format!("only a standby region is left; if the active one is gone, run `hermod region promote {region}`")
-        })
+        let is_lost = |name: &str| landscape.nodes.values().filter(|it| it.region_name() == Some(name)).all(is_silent);
+        let promote = format!("run `hermod region promote {}`", shell(survivor.region_name()?));
+        if survivor.region == RegionState::Standby && is_lost(&active) {
+            return Some(format!("only a standby region is left; if the active one is gone, {promote}"));
+        }
+        let voters = survey.members.iter().filter(|member| member.votes && self.active_region.is_switching());
+        let lost = voters.filter_map(|voter| landscape.nodes.get(&voter.node)?.region_name()).find(|it| is_lost(it))?;
+        Some(format!("region {lost} has stopped answering during a switch; if it is gone, {promote}"))
     }
 
     /// Returns how this node knows that another one runs, although calls to it fail.

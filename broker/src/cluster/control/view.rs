@@ -18,9 +18,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// Maximum age at which the answers of the members of a Raft group (survey) still count.
-const SURVEY_HOLDS: Duration = Duration::from_secs(5);
-
 impl Control {
     /// Returns the nodes and replicas of the store, from which balancers decide.
     pub(crate) fn landscape(&self) -> Landscape {
@@ -30,7 +27,7 @@ impl Control {
             members: &members,
             facts: &facts,
             joined: *self.cluster.joined().borrow(),
-            start: self.start,
+            start: self.balancing.start,
             now: Instant::now(),
             known_nodes: &known_nodes,
             names: &self.names,
@@ -38,11 +35,9 @@ impl Control {
             writes: self.host.log_format().writes(),
             draining: self.draining.load(Ordering::Relaxed),
         };
-        let surveys = self.surveys.lock();
-        let recent = surveys.iter().filter(|(_, at)| at.elapsed() < SURVEY_HOLDS).map(|(survey, _)| survey.clone());
         let mut landscape = Landscape {
             missing_seeds: self.cluster.missing_seeds().len(),
-            surveys: recent.collect(),
+            surveys: self.balancing.recent_surveys(),
             ..picture.landscape(self.store, self.host.replicas(self.store))
         };
         // The expected nodes count like seeds.
@@ -51,7 +46,8 @@ impl Control {
         if met * 2 <= self.expected_nodes && !matches!(landscape.joined, Joined::Looking { .. }) {
             landscape.joined = Joined::Looking { since: Duration::ZERO };
         }
-        if let Some(active) = self.active_region.get() {
+        self.active_region.agent.amend(&mut landscape, |node| self.reports.of(node, self.store, &facts).term);
+        if let Some(active) = self.active_region.released.get().filter(|_| !self.active_region.has_record()) {
             landscape.set_active_region(&active.name);
         }
         if self.store == SESSIONS {
@@ -86,7 +82,7 @@ impl Control {
     /// Returns the hints of the balancers for operators, such as the advice to split the sessions.
     pub(crate) fn advice(&self) -> Vec<String> {
         let names = names(&self.landscape());
-        self.controller.lock().advice().map(|advice| names.fill(advice)).collect()
+        self.balancing.controller.lock().advice().map(|advice| names.fill(advice)).collect()
     }
 
     /// Returns a note if a Raft group (range) has too few voters only because its leader runs an earlier release and
@@ -163,7 +159,7 @@ impl Control {
     /// Returns the latest decisions of the balancers, the oldest first.
     pub(crate) fn decisions(&self) -> Vec<Decision> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let started = now.saturating_sub(self.start.elapsed());
+        let started = now.saturating_sub(self.balancing.start.elapsed());
         let millis = |at: Duration| u64::try_from((started + at).as_millis()).unwrap_or(u64::MAX);
         let names = names(&self.landscape());
         let decision = |record: &Record| {
@@ -185,18 +181,18 @@ impl Control {
                 text: names.fill(&record.to_string()),
             }
         };
-        self.controller.lock().decisions().map(decision).collect()
+        self.balancing.controller.lock().decisions().map(decision).collect()
     }
 
     /// Returns the name of each balancer, and the reason for its last command or for giving no command.
     fn whys(&self) -> Vec<(String, String)> {
-        let controller = self.controller.lock();
+        let controller = self.balancing.controller.lock();
         controller.whys().filter(|(_, why)| !why.is_empty()).map(owned).collect()
     }
 
     /// Returns the balancers that fail, or whose work other balancers undo, each with the reason.
     pub(crate) fn troubles(&self) -> Vec<(String, String)> {
-        let controller = self.controller.lock();
+        let controller = self.balancing.controller.lock();
         controller.faults().chain(controller.undone()).map(owned).collect()
     }
 

@@ -201,7 +201,7 @@ impl Backups {
                     Table::Settings => added.settings += 1,
                     Table::Bridges => added.bridges += 1,
                     Table::Acl => added.acls += 1,
-                    Table::Deletions | Table::Losses => {}
+                    Table::Deletions | Table::Losses | Table::Regions => {}
                 }
             }
         }

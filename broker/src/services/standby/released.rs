@@ -1,14 +1,14 @@
-//! Keeps the active region from serving while a standby region is silent or too far behind (`hermod region max-lag`).
+//! The conditions and leases of a cluster that still has the setting of release 0.3.0, and its migration to a plan.
 //!
 //! Each active node asks all standby nodes for their lag once a second. An answer is a lease: the node may serve until
 //! the limit has passed since it asked, less the lag. It needs leases from most nodes of each standby region. A node
 //! that knows of a promotion gives none, so the promotion only has to wait for the limit.
 
-use super::{LOOK_EVERY, MOVE_SECS};
-use crate::cluster::Status;
-use crate::services::drain::disconnect;
+use super::Site;
+use crate::cluster::{ActiveRegion, Status};
 use crate::services::peers;
 use base_kv_api::balance::RegionState;
+use base_region::Change;
 use base_rpc::Mesh;
 use base_types::NodeId;
 use futures_util::future::join_all;
@@ -17,13 +17,11 @@ use management::{Condition, ask};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::debug;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for an answer, so that a node that hangs does not delay the leases of the others for long.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-/// Time between two checks of the lease, while the node needs one.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// End of the latest lease from each standby node.
 #[derive(Default)]
@@ -43,7 +41,8 @@ impl Leases {
 
 /// Renews the lease of this node, whenever it needs one.
 pub(super) async fn renew(node: &Node, status: &Status, mesh: &dyn Mesh) {
-    let needed = || status.active_region.max_lag().filter(|_| !status.is_standby(node.run.node));
+    let region = &status.active_region;
+    let needed = || region.max_lag().filter(|_| !region.has_record() && !status.is_standby(node.run.node));
     loop {
         let Some(limit) = needed() else {
             sleep(ASK_EVERY).await;
@@ -66,19 +65,27 @@ pub(super) async fn renew(node: &Node, status: &Status, mesh: &dyn Mesh) {
     }
 }
 
-/// Disconnects all clients while the node has no lease, so that they get no acknowledgement of any kind.
-pub(super) async fn enforce(node: &Node, status: &Status) {
-    let mut had_ended = false;
+/// Sets the conditions of this node that follow from the setting.
+pub(super) fn apply(node: &Node, region: &ActiveRegion, is_standby: bool) {
+    node.conditions.set(Condition::Promoting, region.is_promoting());
+    match region.max_lag().filter(|_| !is_standby) {
+        // The first leases need some time. No promotion ends so soon after the choice.
+        Some(limit) => node.conditions.lease.require(limit.saturating_sub(region.released.age()), limit),
+        None => node.conditions.lease.waive(),
+    }
+}
+
+/// Commits the setting as the first plan, once all nodes can read plans and no promotion is in progress. Never returns.
+pub(super) async fn migrate(site: Site<'_>) {
+    let (status, region) = (site.status, &site.status.active_region);
     loop {
-        sleep(if status.active_region.max_lag().is_some() { CHECK_EVERY } else { LOOK_EVERY }).await;
-        let has_ended = node.conditions.has(Condition::NoLease);
-        match (std::mem::replace(&mut had_ended, has_ended), has_ended) {
-            (false, true) => warn!("{}", Condition::NoLease.alarm().why),
-            (true, false) => info!("this node no longer waits for a standby region"),
-            _ => {}
-        }
-        if has_ended {
-            disconnect(node, &node.directory.sessions(), MOVE_SECS);
+        sleep(ASK_EVERY).await;
+        let is_due = !region.has_record() && status.has_terms() && site.node.dist.leads();
+        if let Some(active) = region.released.get().filter(|active| is_due && !active.is_promoting) {
+            let begin = Change::Begin { active: active.name, limit: active.max_lag_seconds, roster: status.roster() };
+            if let Err(error) = region.agent.change(&site, begin).await {
+                debug!(%error, "can't commit the active region yet");
+            }
         }
     }
 }

@@ -1,0 +1,127 @@
+//! Commands of operators, and the progress of a promotion.
+
+use crate::ROUTES;
+use crate::agent::{Agent, Site};
+use base_kv_api::KvError;
+use base_kv_api::balance::Liveness;
+use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Refusal, Reports};
+use std::collections::BTreeSet;
+use tokio::time::Instant;
+
+/// Number of times that a change is tried while other nodes commit plans too.
+const ATTEMPTS: usize = 5;
+
+/// Reason why a command has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    /// The promotion was refused. Nothing has changed.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// This node can't store the record.
+    #[error(transparent)]
+    Storage(#[from] KvError),
+    /// The route store has not confirmed the change. It may still commit it.
+    #[error("the route store has not committed the change: {0}")]
+    Uncommitted(String),
+}
+
+/// The progress of a promotion, as this node sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Waiting {
+    /// The answers of the last round.
+    pub reports: Reports,
+    /// Time since which a source has been silent, lost or failing in every round.
+    pub stuck_since: Option<Instant>,
+    /// Ranges for whose lack this node has last refused a promotion.
+    pub missing: Vec<(&'static str, u64)>,
+    /// Time at which this process last entered a new term.
+    pub entered_at: Option<Instant>,
+}
+
+impl Agent {
+    /// Commits a change of the plan, and sends it to all members that answer. Does nothing during a promotion.
+    ///
+    /// # Errors
+    /// Fails if the route store has no quorum.
+    pub async fn change(&self, site: &impl Site, change: Change) -> Result<(), CommandError> {
+        for _ in 0..ATTEMPTS {
+            self.follow_committed(site).await;
+            let next = self.with_record(|record| record.changed(change.clone()).map(|plan| record.committing(plan)));
+            let Some(next) = next else { return Ok(()) };
+            let told = self.machine.borrow().peers();
+            if site.commit(&next).await.map_err(CommandError::Uncommitted)? {
+                if let Some(record) = self.with_record(|record| record.with_plan(next)) {
+                    self.apply(Event::Told(&record)).await?;
+                }
+                let members = self.machine.borrow().peers();
+                self.call(&told | &members).await;
+                return Ok(());
+            }
+        }
+        Err(CommandError::Uncommitted("other nodes keep changing the regions".to_owned()))
+    }
+
+    /// Lifts the lag limit. This needs no quorum.
+    ///
+    /// # Errors
+    /// Fails if this node can't store the record.
+    pub async fn lift_limit(&self, site: &impl Site) -> Result<(), CommandError> {
+        self.follow_committed(site).await;
+        self.apply(Event::LiftLimit).await?;
+        let peers = self.machine.borrow().peers();
+        self.call(peers).await;
+        Ok(())
+    }
+
+    /// Returns the copy with which a promotion of the region would continue, and changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the promotion would be refused.
+    pub async fn pre_vote(&self, site: &impl Site, region: &str) -> Result<CompleteCopy, Refusal> {
+        let reports = self.call_region(site, region).await;
+        let copy = self.machine.borrow().pre_vote(region, &reports);
+        if let Err(Refusal::Incomplete(missing)) = &copy {
+            self.waiting.lock().missing.clone_from(missing);
+        }
+        copy
+    }
+
+    /// Begins the promotion of a region in a new term. The nodes of the region then complete it by themselves.
+    ///
+    /// # Errors
+    /// Fails if the promotion is refused, or this node can't store the record. Nothing has changed then.
+    pub async fn promote(&self, site: &impl Site, region: &str) -> Result<(), CommandError> {
+        let reports = self.call_region(site, region).await;
+        self.apply(Event::Promote { region, at: self.parts.clock.wall().0, reports: &reports }).await?;
+        *self.waiting.lock() = Waiting::default();
+        Ok(())
+    }
+
+    async fn call_region(&self, site: &impl Site, region: &str) -> Reports {
+        let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
+        let nodes = site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes);
+        let labelled = nodes.filter(|(_, node)| node.liveness == Liveness::Alive && node.region_name() == Some(region));
+        members.extend(labelled.map(|(id, _)| Member(id.0)));
+        self.call(members).await
+    }
+
+    /// Returns the progress of the promotion.
+    #[must_use]
+    pub fn waiting(&self) -> Waiting {
+        self.waiting.lock().clone()
+    }
+
+    pub(crate) fn note_progress(&self, reports: &Reports) {
+        let is_stuck = |obstacle: &Obstacle<'_>| match obstacle {
+            Obstacle::Copying(source) => reports.get(&source.node).is_some_and(|report| report.trouble.is_some()),
+            obstacle => matches!(obstacle, Obstacle::Silent(_) | Obstacle::Lost(_)),
+        };
+        let is_stuck = self.with_record(|record| record.obstacles(reports).iter().any(is_stuck));
+        let mut waiting = self.waiting.lock();
+        waiting.stuck_since = is_stuck.then(|| waiting.stuck_since.unwrap_or_else(Instant::now));
+        waiting.reports.clone_from(reports);
+        if !is_stuck {
+            waiting.missing.clear();
+        }
+    }
+}

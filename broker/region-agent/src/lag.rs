@@ -1,0 +1,208 @@
+//! Measures how far each region is behind.
+//!
+//! Each node of a standby region asks the leaders four times a second for their read index. Once its replica has
+//! reached that index, it has everything that was acknowledged before the request. The node shares these moments by
+//! gossip, with the current time of the same clock. So the lag needs no comparison of two clocks.
+
+use crate::agent::{Agent, Site};
+use crate::{LAYOUT, ROUTES, SESSIONS, STORES};
+use base_kv::RangeSpec;
+use base_kv_api::RangeClient;
+use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState, ReplicaView};
+use base_region::{CompleteCopy, Division, Fill, Handover, Holding, Member, Part, Phase, Range, Term};
+use base_types::NodeId;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+
+/// Gossip key of the [`Progress`] of a standby node.
+const PROGRESS: &str = "region-progress";
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
+const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+/// Age from which on the time since the last report of a node counts as lag.
+const OVERDUE: Duration = Duration::from_secs(3);
+
+/// Report of a standby node, by the IDs of its replicas. All times are those of its clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Progress {
+    at: u64,
+    /// Time before which each replica has everything that was acknowledged.
+    complete_before: BTreeMap<String, u64>,
+    /// Release 0.3.0 does not report these.
+    parts: Option<BTreeMap<String, Part>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Lags {
+    /// The latest report of each node, with the time of its arrival.
+    reports: Mutex<BTreeMap<NodeId, (Progress, Instant)>>,
+    /// The lag of this node's region in milliseconds, and the time at which it was computed.
+    own: Mutex<Option<(u64, Instant)>>,
+}
+
+/// The complete copy of the data in one region.
+#[derive(Clone, Copy, Debug)]
+pub struct RegionCopy {
+    /// The copy has everything that was acknowledged this many milliseconds ago.
+    pub lag_millis: Option<u64>,
+    /// The same moment as a time, by the clocks of the region.
+    pub complete_before_millis: Option<u64>,
+    division: Division,
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Lags {
+    pub(crate) fn of_own_region(&self) -> Option<u64> {
+        self.own.lock().map(|(lag, at)| lag.saturating_add(millis(at.elapsed())))
+    }
+
+    /// Describes a replica on a running node. Also returns its lag.
+    fn holding(&self, landscape: &Landscape, node: &NodeView, view: &ReplicaView) -> (Holding, Option<u64>) {
+        let (reports, id) = (self.reports.lock(), view.replica.to_string());
+        let report = reports.get(&node.run.node);
+        let complete_before = report.and_then(|(progress, _)| progress.complete_before.get(&id).copied());
+        let lag = report.zip(complete_before).map(|((progress, arrived), before)| {
+            let silence = Some(arrived.elapsed()).filter(|silence| *silence > OVERDUE).unwrap_or_default();
+            progress.at.saturating_sub(before) + millis(silence)
+        });
+        let is_spread = || landscape.nodes.values().flat_map(|node| &node.replicas).any(|it| it.range.id != 0);
+        let part = match report.map(|(progress, _)| &progress.parts) {
+            // A node of release 0.3.0 promotes all ranges.
+            Some(None) if view.range.id != 0 => Part::New { creation: 0, fill: Fill::Serving },
+            Some(None) if is_spread() => Part::Single { creation: 0, handover: Handover::Emptied },
+            parts => parts.and_then(|parts| parts.as_ref()?.get(&id).copied()).unwrap_or_default(),
+        };
+        let holding = Holding {
+            store: landscape.store.clone(),
+            range: Range { id: view.range.id, lineage: view.range.lineage, epoch: view.range.epoch },
+            replica: view.replica.counter,
+            term: Term::default(),
+            last: [view.last.0, 0, 0, view.last.1],
+            complete_before,
+            part,
+        };
+        (holding, lag)
+    }
+}
+
+impl Agent {
+    /// Returns the complete copy on the running nodes of a region, as gossip shows it. `stores` has the landscape of
+    /// each store.
+    ///
+    /// # Errors
+    /// Returns the missing ranges, each as its store and number.
+    pub fn copy_in(&self, region: &str, stores: &[Landscape]) -> Result<RegionCopy, Vec<(&'static str, u64)>> {
+        let (mut by_time, mut by_lag) = (Vec::new(), Vec::new());
+        for landscape in stores {
+            let is_there = |node: &&NodeView| node.liveness == Liveness::Alive && node.region_name() == Some(region);
+            for node in landscape.nodes.values().filter(is_there) {
+                for view in node.replicas.iter().filter(|view| !view.voters.is_empty()) {
+                    let (holding, lag) = self.lags.holding(landscape, node, view);
+                    // The complement turns the lowest lag into the latest time.
+                    by_lag.push(Holding { complete_before: lag.map(|lag| !lag), ..holding.clone() });
+                    by_time.push(holding);
+                }
+            }
+        }
+        let choose = |holdings: &[Holding]| CompleteCopy::choose(&LAYOUT, holdings.iter().map(|it| (Member(0), it)));
+        let (by_time, by_lag) = (choose(&by_time)?, choose(&by_lag)?);
+        let lag_millis = by_lag.complete_before.map(|time| !time);
+        Ok(RegionCopy { lag_millis, complete_before_millis: by_time.complete_before, division: by_time.division })
+    }
+
+    /// Returns whether the region of this node could be promoted, so that its lag matters.
+    fn measures(&self, site: &impl Site) -> bool {
+        let (is_switching, is_limited_standby) = self.with_record(|record| {
+            (record.plan.phase == Phase::Moving, record.limit().is_some() && record.plan.active != self.parts.region)
+        });
+        let is_standby = |all: Landscape| all.nodes.get(&all.me).is_some_and(|me| me.region == RegionState::Standby);
+        self.parts.region.is_some()
+            && (is_switching || is_limited_standby || site.landscape(ROUTES).is_some_and(is_standby))
+    }
+
+    pub(crate) async fn measure_lag(&self, site: &impl Site) {
+        let (host, inbox) = (&self.parts.host, &self.parts.inbox);
+        let measure = async |(store, view): (&'static str, ReplicaView)| {
+            let (began, client) = (self.parts.calendar.wall(), host.client(RangeSpec { store, id: view.range.id }));
+            // Without a replica, the client would only catch up with the leader's notices.
+            if client.is_remote() || client.linearize().await.is_err() {
+                return;
+            }
+            let part = if store == SESSIONS { inbox.part_in_move(view.range.id) } else { Part::None };
+            let has_given = matches!(part, Part::Single { handover: Handover::Given | Handover::Emptied, .. });
+            // After a promotion, the leader of another replica has answered.
+            let is_same = host.replicas(store).iter().any(|it| it.replica == view.replica);
+            if !has_given
+                && is_same
+                && let Err(error) = host.mark_complete(view.replica.counter, began.0).await
+            {
+                debug!(%error, "can't store the recovery point of range {store} {}", view.range.id);
+            }
+        };
+        loop {
+            let next = sleep(ASK_INTERVAL);
+            if self.measures(site) {
+                let replicas =
+                    STORES.into_iter().flat_map(|store| host.replicas(store).into_iter().map(move |it| (store, it)));
+                join_all(replicas.map(measure)).await;
+            }
+            next.await;
+        }
+    }
+
+    /// Shares this node's progress, collects that of the others, and draws the conclusions.
+    pub(crate) async fn share_lag(&self, site: &impl Site) {
+        let cluster = &self.parts.cluster;
+        loop {
+            sleep(SHARE_INTERVAL).await;
+            let measures = self.measures(site);
+            if !measures {
+                cluster.retract(PROGRESS);
+            } else if let Err(error) =
+                cluster.publish(PROGRESS, serde_json::to_vec(&self.progress()).unwrap_or_default())
+            {
+                debug!(%error, "the other nodes don't learn how far this standby node is behind");
+            }
+            self.collect_progress();
+            let Some(region) = &self.parts.region else { continue };
+            let stores: Vec<Landscape> = STORES.into_iter().filter_map(|store| site.landscape(store)).collect();
+            let own = measures.then(|| self.copy_in(region, &stores).ok()?.lag_millis).flatten();
+            *self.lags.own.lock() = own.map(|lag| (lag, Instant::now()));
+
+            let nodes = stores.iter().take(1).flat_map(|landscape| landscape.nodes.values());
+            let standbys =
+                nodes.filter(|it| it.region == RegionState::Standby && !matches!(it.liveness, Liveness::Removed(_)));
+            let standbys: BTreeSet<&str> = standbys.filter_map(NodeView::region_name).collect();
+            let has_seals = |region| self.copy_in(region, &stores).is_ok_and(|copy| copy.division != Division::Single);
+            self.parts.inbox.keep_single_range(!standbys.into_iter().all(has_seals));
+        }
+    }
+
+    fn progress(&self) -> Progress {
+        let (mut complete_before, mut parts) = (BTreeMap::new(), BTreeMap::new());
+        let holdings = self.holdings();
+        for view in STORES.into_iter().flat_map(|store| self.parts.host.replicas(store)) {
+            let Some(holding) = holdings.iter().find(|it| it.replica == view.replica.counter) else { continue };
+            complete_before.extend(holding.complete_before.map(|time| (view.replica.to_string(), time)));
+            parts.extend((holding.part != Part::None).then(|| (view.replica.to_string(), holding.part)));
+        }
+        Progress { at: self.parts.calendar.wall().0, complete_before, parts: Some(parts) }
+    }
+
+    fn collect_progress(&self) {
+        let (facts, mut reports) = (self.parts.cluster.facts().borrow().clone(), self.lags.reports.lock());
+        let mut before = std::mem::take(&mut *reports);
+        for shared in facts.iter() {
+            let Some(now) = shared.get(PROGRESS).and_then(|it| serde_json::from_slice(it).ok()) else { continue };
+            let known = before.remove(&shared.run().node).filter(|(known, _)| *known == now);
+            reports.insert(shared.run().node, known.unwrap_or((now, Instant::now())));
+        }
+    }
+}

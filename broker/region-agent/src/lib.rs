@@ -1,0 +1,30 @@
+//! Runs the state machine of `base-region` on a node. The broker and the simulator both use it.
+//!
+//! | File | Job |
+//! | --- | --- |
+//! | `agent.rs` | Applies events, and persists the state before anybody sees it |
+//! | `exchange.rs` | Exchanges the record by gossip and by calls, which also grant leases |
+//! | `effects.rs` | Promotes ranges, opens the sessions, archives frozen replicas and commits plans |
+//! | `commands.rs` | Commands of operators |
+//! | `lag.rs` | Measures how far each region is behind |
+
+mod agent;
+mod commands;
+mod effects;
+mod exchange;
+mod lag;
+
+pub use agent::{Agent, Parts, Site};
+pub use commands::{CommandError, Waiting};
+pub use lag::RegionCopy;
+
+use base_region::Layout;
+
+/// Time in which a client can connect to another region without causing its will. DNS records have to change first.
+pub const MOVE_SECS: u32 = 600;
+
+/// Store whose range commits the plan, and whose lineage identifies the cluster.
+const ROUTES: &str = "dist";
+const SESSIONS: &str = "inbox";
+const STORES: [&str; 3] = [ROUTES, SESSIONS, "retain"];
+const LAYOUT: Layout = Layout { whole: &[ROUTES, "retain"], sessions: SESSIONS, spread: 8..=15 };

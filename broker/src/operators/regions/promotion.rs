@@ -1,0 +1,192 @@
+//! Begins the promotion of a region, and reports its progress. The nodes of the region carry it out.
+
+use super::{check_replicas, find, unavailable, uses_setting};
+use crate::cluster::Status;
+use crate::operators::Nodes;
+use crate::services::standby;
+use base_kv_api::balance::{Liveness, RegionState};
+use base_region::{CompleteCopy, Member, Needs, Obstacle, Refusal, Source};
+use base_types::NodeId;
+use management::AskError;
+use management::model::{Promotion, RangeSurvey, Regions};
+use management::words::{instant, shell};
+use region_agent::CommandError;
+use std::time::Duration;
+
+/// Time for which a source must have been silent, lost or failing before the command promotes again, with other
+/// sources.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+/// Time after a promotion in which ranges may still lack their leader, as gossip shows them.
+const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+
+pub(super) const FIND_REPLICAS: &str = "start a node that has them. If all are lost for good, `hermod recover --force` lets \
+                                        ranges of the sessions begin empty; then promote again";
+
+pub(super) fn is_active(name: &str) -> AskError {
+    AskError::conflict(format!("{name} is the active region already; `hermod status` shows whether it works"))
+}
+
+pub(super) fn still_works(old: &str, name: &str) -> AskError {
+    AskError::conflict(format!("{old} still works; `hermod region switch {}` loses nothing", shell(name)))
+}
+
+pub(super) fn no_standby(name: &str) -> AskError {
+    AskError::conflict(format!("{name} is no standby region; `hermod recover` restores a majority"))
+}
+
+fn lacks_quorum(name: &str, needs: Needs) -> String {
+    let nodes = match needs {
+        Needs::All => format!("some nodes of {name} don't answer, and may still serve the old term"),
+        Needs::One | Needs::Majority => {
+            format!("most nodes of {name} don't answer, so the old region may go on with their permission")
+        }
+    };
+    format!("{nodes}; start them, or stop the old region and run `hermod region max-lag off`")
+}
+
+fn refused(name: &str, refusal: Refusal) -> AskError {
+    match refusal {
+        Refusal::IsActive => is_active(name),
+        Refusal::NoRegions => no_standby(name),
+        Refusal::NoMember => AskError::conflict(format!("{refusal}; run the command on another node of {name}")),
+        Refusal::NoQuorum(needs) => AskError::conflict(lacks_quorum(name, needs)),
+        Refusal::Incomplete(ref missing) => {
+            let missing: Vec<String> = missing.iter().map(|(store, id)| format!("{store} {id}")).collect();
+            check_replicas(name, &missing, FIND_REPLICAS).err().unwrap_or_else(|| AskError::conflict(refusal))
+        }
+    }
+}
+
+impl Nodes {
+    /// Begins the promotion of a region unless it has begun, and returns what it still waits for.
+    pub(crate) async fn promote_region(&self, name: &str, is_dry_run: bool) -> Result<Promotion, AskError> {
+        let status = self.with_regions()?;
+        if uses_setting(status) {
+            return self.promote_by_setting(status, name, is_dry_run).await;
+        }
+        let (agent, site) = (&status.active_region.agent, self.site(status));
+        let mut promotion = Promotion { last_change_millis: self.metadata.last_change(), ..Promotion::default() };
+        if self.has_to_begin(status, name)? {
+            let copy = agent.pre_vote(&site, name).await.map_err(|refusal| refused(name, refusal))?;
+            check_fallback(status, name, &copy)?;
+            if is_dry_run {
+                return Ok(Promotion { complete_before_millis: copy.complete_before, ..promotion });
+            }
+            // A new term with a source that fails already would only begin the wait again.
+            let (is_repeat, reports) =
+                (agent.with_record(|it| it.promoting().is_some_and(|it| it.region == name)), agent.waiting().reports);
+            let fails = |source: &Source| reports.get(&source.node).is_some_and(|report| report.trouble.is_some());
+            if !is_repeat || !copy.sources.iter().any(fails) {
+                agent.promote(&site, name).await.map_err(|error| match error {
+                    CommandError::Refused(refusal) => refused(name, refusal),
+                    error => AskError::Failed(error.to_string()),
+                })?;
+                standby::apply(&self.node, status);
+            }
+        }
+        promotion.complete_before_millis = status.active_region.get().and_then(|it| it.complete_before_millis);
+        promotion.obstacles = if is_dry_run { Vec::new() } else { obstacles(status, name) };
+        Ok(promotion)
+    }
+
+    /// Returns whether a promotion of the region needs a new term, or has begun already.
+    fn has_to_begin(&self, status: &Status, name: &str) -> Result<bool, AskError> {
+        let (regions, active) = (status.regions(), &status.active_region);
+        let (region, works) = (find(&regions, name)?, unavailable(status).is_empty() && !active.is_frozen());
+        let Regions { active: Some(old), last_promotion, .. } = &regions else { return Err(no_standby(name)) };
+        let waiting = active.agent.waiting();
+        match () {
+            () if old != name && works => Err(still_works(old, name)),
+            () if old != name && region.state == RegionState::Standby.name() => Ok(true),
+            () if old != name => Err(no_standby(name)),
+            () if regions.is_promoting => {
+                let is_stuck = waiting.stuck_since.is_some_and(|since| since.elapsed() >= GIVE_UP_AFTER);
+                // A minority may be cut off from sources that serve already.
+                Ok(is_stuck && (region.running * 2 > region.nodes || !has_absent_source(status)))
+            }
+            // The old region may have failed during a switch, and may still have the voters of some ranges.
+            () if active.is_switching() && !works => Ok(true),
+            () => {
+                let is_recent =
+                    active.is_frozen() || waiting.entered_at.is_some_and(|at| at.elapsed() < SETTLES_WITHIN);
+                let was_promoted = last_promotion.as_ref().is_some_and(|last| last.region == name);
+                if was_promoted && (works || is_recent) { Ok(false) } else { Err(is_active(name)) }
+            }
+        }
+    }
+
+    /// Returns the ranges of the promotion in progress, for `hermod recover`, which must leave them alone.
+    pub(crate) fn frozen_ranges(&self) -> Vec<RangeSurvey> {
+        let Some(status) = self.status.as_deref() else { return Vec::new() };
+        let missing = status.active_region.agent.waiting().missing;
+        let promotion = status.active_region.agent.with_record(|record| record.promoting().cloned());
+        let Some(base_region::Promotion { region, copy, .. }) = promotion else { return Vec::new() };
+        let refusal = format!("region {region} is being promoted; run `hermod region promote {}`", shell(&region));
+        let holdings = copy.sources.into_iter().map(|source| source.holding);
+        let frozen = holdings.filter(|it| !missing.iter().any(|(store, id)| (*store, *id) == (&it.store, it.range.id)));
+        let survey = |it: base_region::Holding| RangeSurvey {
+            range: base_kv_api::RangeId { id: it.range.id, lineage: it.range.lineage, epoch: it.range.epoch }
+                .to_string(),
+            store: it.store,
+            refusal: Some(refusal.clone()),
+            ..RangeSurvey::default()
+        };
+        frozen.map(survey).collect()
+    }
+}
+
+/// Refuses to go back to the single range of the sessions while a node is down that may have the missing new ones.
+fn check_fallback(status: &Status, name: &str, copy: &CompleteCopy) -> Result<(), AskError> {
+    let regions = status.regions();
+    let region = find(&regions, name)?;
+    if !copy.is_fallback || region.running == region.nodes {
+        return Ok(());
+    }
+    let before = copy.complete_before.map_or("an unknown time".to_owned(), instant);
+    Err(AskError::conflict(format!(
+        "the running nodes of {name} lack some session ranges; start the others. If they are gone for good, evict them: \
+         the sessions then return to their state before {before}"
+    )))
+}
+
+/// Returns whether the node of a source is down, and has not been evicted.
+fn has_absent_source(status: &Status) -> bool {
+    let nodes = status.controls.first().map(|control| control.landscape().nodes).unwrap_or_default();
+    let is_absent = |source: &Source| {
+        nodes.get(&NodeId(source.node.0)).is_none_or(|it| matches!(it.liveness, Liveness::Dead(_) | Liveness::Left(_)))
+    };
+    status.active_region.agent.with_record(|it| it.promoting().is_some_and(|it| it.copy.sources.iter().any(is_absent)))
+}
+
+/// Returns what the promotion of a region waits for.
+fn obstacles(status: &Status, name: &str) -> Vec<String> {
+    let (agent, node) = (&status.active_region.agent, |member: Member| status.name_of(NodeId(member.0)));
+    let (record, reports) = (agent.with_record(Clone::clone), agent.waiting().reports);
+    let range = |source: &Source| format!("range {} {}", source.holding.store, source.holding.range.id);
+    let trouble = |member| Some(format!("node {}: {}", node(member), reports.get(&member)?.trouble.as_ref()?));
+    let describe = |obstacle| match obstacle {
+        Obstacle::Silent(_) if reports.is_empty() => format!("the nodes of {name} are freezing their replicas"),
+        Obstacle::Silent(source) => format!(
+            "node {} has {} and does not answer; start it, or evict it if it is gone for good",
+            node(source.node),
+            range(source)
+        ),
+        Obstacle::Lost(source) => format!("node {} no longer has {}", node(source.node), range(source)),
+        Obstacle::Copying(source) => {
+            trouble(source.node).unwrap_or_else(|| format!("node {} is copying {}", node(source.node), range(source)))
+        }
+        Obstacle::NoQuorum(needs) => lacks_quorum(name, needs),
+        Obstacle::Leased(millis) => format!("the old region may serve for another {} s", millis / 1000 + 1),
+        Obstacle::Unprepared(member) => {
+            trouble(member).unwrap_or_else(|| format!("node {} is deferring the wills", node(member)))
+        }
+    };
+    let mut all: Vec<String> = record.obstacles(&reports).into_iter().map(describe).collect();
+    if all.is_empty() && status.active_region.is_frozen() {
+        all.push("this node is archiving its old replicas".to_owned());
+    }
+    if all.is_empty() {
+        all.extend(unavailable(status).into_iter().map(|range| format!("range {range} has no leader yet")));
+    }
+    all
+}
