@@ -33,6 +33,7 @@
 //! | dishonest | `hermod status`, `/ready` or `hermod upgrade-check` contradicts the state of the cluster |
 //! | stuck | the cluster did not recover in time |
 
+mod audit;
 mod bridging;
 mod checker;
 mod cluster;
@@ -53,6 +54,7 @@ mod table;
 mod throughput;
 mod wills;
 
+pub use audit::{AUDITS, Audit};
 pub use bridging::{Bridging, bridging};
 pub use checker::{Checker, Delivery, Event, Holder, Loss, Message, Sink, SinkKind, Source};
 pub use cluster::{Cluster, ClusterSetup, Range, STORES};

@@ -1,6 +1,8 @@
 //! Fault laboratory: injects faults into a cluster of real nodes, and checks that its MQTT clients lose nothing and get
 //! nothing twice.
 
+#[path = "lab/audit.rs"]
+mod audit;
 #[path = "lab/regions.rs"]
 mod regions;
 #[path = "lab/soak.rs"]
@@ -47,6 +49,8 @@ enum Command {
     Soak(soak::Options),
     /// Switches between two regions that are 100 ms apart, loses the active one, and promotes the standby.
     Regions(regions::Options),
+    /// Plays faults and commands in a cluster with regions, and checks what the manual promises for each.
+    Audit(audit::Options),
     /// Queues messages for a bridge to Mosquitto, and kills its node while it passes them on. Fails if one is missing.
     Bridge {
         /// Program under test. Default: $HERMOD, or else the program of the latest build.
@@ -201,6 +205,7 @@ fn main() -> ExitCode {
         Command::Waves { hermod, sessions } => return end(measure_waves(hermod, sessions)),
         Command::Soak(options) => return end(options.run()),
         Command::Regions(options) => return end(options.run()),
+        Command::Audit(options) => return end(options.run()),
         Command::Bridge { hermod, messages, protocol } => return end(measure_bridge(hermod, messages, &protocol)),
         Command::List => {
             for Scenario { name, what, .. } in SCENARIOS {
