@@ -169,7 +169,8 @@ async fn each_form_needs_the_role_and_the_tenant_of_its_api_route() {
                 let login = format!("{}{token_of}", role.name());
                 let (status, _, changes) = dashboard.submit(&login, OWN, &format!("/ui/{page}{query}"), form).await;
                 let case = format!("{login} {page}{query} {form}: {status} {changes}");
-                if role < *needs || !token_of.is_empty() && !(*is_in_tenant && query.is_empty()) {
+                let is_in_reach = token_of.is_empty() || *is_in_tenant && query.is_empty();
+                if role < *needs || !is_in_reach {
                     assert!(status == StatusCode::FORBIDDEN && changes == json!([]), "{case}");
                     continue;
                 }
