@@ -194,12 +194,12 @@ impl SessionRange {
             self.range.mutate_from_reserve(command)
         };
         let reply = repeat(Instant::now() + self.deadline, false, attempt).await;
-        // A command from before a recovery does not learn which packet ids the client has to free.
-        let reply = reply.and_then(|(reply, _)| if recovery() > named { Err(InboxError::Unknown) } else { Ok(reply) });
-        let result = reply.map_err(AttachError::from).and_then(reply::read_attached);
+        let result = reply.map_err(AttachError::from).and_then(|(reply, _)| reply::read_attached(reply));
         // A node without a replica must know the session before its connection can own it.
         let is_known = result.is_err() || !self.is_remote() || self.fresh().await.is_ok();
-        let result = if is_known { result } else { Err(InboxError::Unknown.into()) };
+        // A command from before a recovery does not learn which packet ids the client has to free. A node without a
+        // replica knows of the recovery only after it has caught up.
+        let result = if is_known && recovery() <= named { result } else { Err(InboxError::Unknown.into()) };
         pending.is_settled = result != Err(InboxError::Unknown.into());
         result
     }

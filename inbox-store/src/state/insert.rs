@@ -1,6 +1,6 @@
 //! Queueing of messages for persistent sessions, within the limits of their queues, and for partitions of streams.
 
-use super::State;
+use super::{Notice, State};
 use crate::command::{CommandOrigin, InsertCommand, Receiver};
 use crate::inbox::{Inbox, NewEntry};
 use crate::ledger::Ledger;
@@ -100,6 +100,11 @@ impl State {
             // Do this before the new message gets a number that a lost message may have had.
             if insert.context.recovered_at.is_some_and(|at| inbox.note_rollback(at.0)) {
                 inbox.save_record(space);
+                // A connection from before the recovery would send the message at once. The next one would then free
+                // its packet id, and the client would accept the message twice.
+                if matches!(inbox.record.holder, Holder::Attached(run) if run.node == self.config.node) {
+                    self.notices.push(Notice::Interrupted(inbox.id.clone(), inbox.version()));
+                }
             }
             let outcome = make_room(inbox, insert, receiver.spares, cx.stamped, &mut self.ledger, space)?;
             outcomes.push(outcome);

@@ -1,6 +1,6 @@
 //! Tests of the packet ids that a client has to free after a restore, an import or a recovery.
 
-use super::store_test::{Node, Restricted};
+use super::store_test::{Node, Restricted, TestAnswer};
 use crate::testing::{LIMITS, START, attach, inbox, insert, message, to};
 use crate::{ImportedSession, ImportedState};
 use base_kv_api::{NEWEST_LOG_FORMAT, RangeId};
@@ -82,6 +82,18 @@ async fn a_message_that_is_queued_after_a_recovery_has_an_unfreed_id_although_it
     free(&node, version, Freeing::Upto(50)).await;
     queue(&node, version).await;
     assert_eq!(connect(&node, at + 1).await.1, 50..2 + PACKET_IDS);
+}
+
+#[tokio::test]
+async fn a_connection_from_before_a_recovery_ends_before_it_sends_a_message_with_an_unfreed_id() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (old, _) = connect(&node, START.0).await;
+    let at = recover(&range);
+    queue(&node, old).await;
+    assert_eq!(node.told().first(), Some(&TestAnswer::Interrupted(inbox("c"), old)));
+    let (new, _) = connect(&node, at - 1).await;
+    queue(&node, new).await;
+    assert!(!node.told().contains(&TestAnswer::Interrupted(inbox("c"), new)));
 }
 
 #[tokio::test]

@@ -89,6 +89,7 @@ impl Node {
             sizes: Mutex::default(),
         });
         node.store = InboxStore::start(range.clone(), handle, node.clock.clone());
+        node.store.listen(node.listener.clone());
         (node, range)
     }
 
@@ -128,7 +129,7 @@ impl Node {
         self.store.commit(&inbox(name), version, commit).await.unwrap();
     }
 
-    fn told(&self) -> Vec<TestAnswer> {
+    pub(super) fn told(&self) -> Vec<TestAnswer> {
         std::mem::take(&mut *self.listener.0.lock())
     }
 
