@@ -18,7 +18,8 @@ pub struct Client<S = TcpStream> {
     messages: VecDeque<Message>,
     last_packet_id: u16,
     session_present: bool,
-    silent: bool,
+    /// Selects the packets that the client answers.
+    answers: fn(&Incoming<'_>) -> bool,
 }
 
 /// Message that a client received.
@@ -79,7 +80,13 @@ impl<S: Read + Write> Client<S> {
 
     /// Stops acknowledging the messages that the broker sends.
     pub fn be_silent(&mut self) {
-        self.silent = true;
+        self.answers = |_| false;
+    }
+
+    /// Stops acknowledging messages, so that they stay queued. The client still answers PUBREL, which the broker sends
+    /// before the first QoS 2 message of a restored session.
+    pub fn leave_messages_queued(&mut self) {
+        self.answers = |incoming| !matches!(incoming, Incoming::Publish(_));
     }
 
     /// Sends bytes as they are.
@@ -222,7 +229,7 @@ impl<S: Read + Write> Client<S> {
             messages: VecDeque::new(),
             last_packet_id: 0,
             session_present: false,
-            silent: false,
+            answers: |_| true,
         }
     }
 
@@ -274,7 +281,7 @@ impl<S: Read + Write> Client<S> {
                 });
             }
             let mut out = Vec::new();
-            if !self.silent {
+            if (self.answers)(&incoming) {
                 answer(&incoming, &mut out);
             }
             self.unread.drain(..length);

@@ -79,7 +79,7 @@ pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
             let found = site.retry(move |mqtt, _| {
                 let mut client = login(mqtt, MOVED, Connect::persistent(Level::V5, &name))?;
                 // The message stays queued, in case this attempt fails.
-                client.be_silent();
+                client.leave_messages_queued();
                 Ok([vec![client.message()?], client.drain()?].concat())
             })?;
             if found.len() != 1 || found[0].payload != MOVED {
