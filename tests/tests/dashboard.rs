@@ -46,7 +46,7 @@ fn an_operator_solves_the_tasks_of_a_day_and_learns_of_a_dead_node() -> io::Resu
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         let press = scope.spawn(|| publish_until(cluster.mqtt(0), &is_done));
-        let done = browser.wait_for("tasks done");
+        let done = ["clients done", "messages done", "tasks done"].iter().try_for_each(|it| browser.wait_for(it));
         is_done.store(true, Ordering::Relaxed);
         done.and(press.join().map_err(|_| io::Error::other("the publisher panicked"))?)
     })?;
