@@ -24,7 +24,8 @@ use std::time::Duration;
 /// their commands, longer each time.
 pub struct Controller {
     policies: Vec<Policy>,
-    in_flight: Option<usize>,
+    /// Balancer that gave the command in progress, unless it has been replaced since.
+    asker: Option<usize>,
     refused: Backoff<String>,
     returns: PlacementHistory,
     decisions: VecDeque<Record>,
@@ -73,6 +74,12 @@ pub enum Outcome {
     Refused(Duration, String),
 }
 
+impl Record {
+    fn is_under_way(&self) -> bool {
+        self.outcome == Outcome::UnderWay
+    }
+}
+
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { balancer, command, why, outcome, .. } = self;
@@ -94,7 +101,7 @@ impl Controller {
     pub fn new(balancers: Vec<Box<dyn Balancer>>) -> Self {
         let mut controller = Self {
             policies: Vec::new(),
-            in_flight: None,
+            asker: None,
             refused: Backoff::default(),
             returns: PlacementHistory::default(),
             decisions: VecDeque::new(),
@@ -115,7 +122,7 @@ impl Controller {
         let decisions: Vec<Decision> =
             self.policies.iter_mut().map(|policy| policy.balancer.balance(now, landscape)).collect();
         self.returns.observe(now, landscape);
-        if self.in_flight.is_some() {
+        if self.decisions.back().is_some_and(Record::is_under_way) {
             return (Decision::Idle, None);
         }
         let mut rest = (Decision::Idle, None);
@@ -159,7 +166,7 @@ impl Controller {
     }
 
     fn begin(&mut self, now: Duration, index: usize, command: &Command) {
-        self.in_flight = Some(index);
+        self.asker = Some(index);
         self.count += 1;
         let policy = &self.policies[index];
         let record = Record {
@@ -179,11 +186,12 @@ impl Controller {
     /// Records the outcome of the last command that [`Controller::next`] returned, and reports the outcome to the
     /// balancer that wanted this command.
     pub fn settled(&mut self, now: Duration, outcome: Result<(), String>) {
-        let Some(index) = self.in_flight.take() else { return };
-        let Some(record) = self.decisions.back_mut() else { return };
+        let Some(record) = self.decisions.back_mut().filter(|record| record.is_under_way()) else { return };
         let key = key(&record.balancer, &record.command);
-        let told = outcome.as_ref().copied().map_err(String::as_str);
-        self.policies[index].balancer.settled(now, &record.command, told);
+        if let Some(index) = self.asker.take() {
+            let told = outcome.as_ref().copied().map_err(String::as_str);
+            self.policies[index].balancer.settled(now, &record.command, told);
+        }
         record.outcome = match outcome {
             Ok(()) => {
                 self.refused.accepted(&key);
@@ -236,7 +244,7 @@ impl Controller {
     /// options change while the node runs.
     pub fn replace(&mut self, other: Self) {
         self.policies = other.policies;
-        self.in_flight = None;
+        self.asker = None;
         self.refused = Backoff::default();
     }
 

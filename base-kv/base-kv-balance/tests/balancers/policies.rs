@@ -869,6 +869,17 @@ fn the_first_that_wants_something_gets_it_and_a_refusal_lets_others_try() {
     assert_eq!(controller.decisions().count(), 64);
 }
 
+#[test]
+fn a_command_gets_its_outcome_although_the_options_change_meanwhile() {
+    let mut controller = Controller::new(vec![Box::new(Stubborn("a", 1)), Box::new(Stubborn("b", 2))]);
+    controller.next(seconds(0), &nodes(1));
+    controller.replace(Controller::new(vec![Box::new(Stubborn("b", 2))]));
+    assert_eq!(controller.next(seconds(0), &nodes(1)), (Decision::Idle, None), "the command is still in progress");
+    controller.settled(seconds(1), Ok(()));
+    let outcomes: Vec<_> = controller.decisions().map(|record| record.outcome.clone()).collect();
+    assert_eq!(outcomes, [Outcome::Done(seconds(1))]);
+}
+
 /// A balancer that always wants node 2 to lead.
 struct Partisan;
 
