@@ -58,8 +58,9 @@ pub(super) async fn run(node: Arc<Node>, membership: Arc<Membership>, tables: Ar
         let mut term = status.host.term();
         loop {
             apply(&node, status);
-            // The sessions of the old term are gone, or marked as disconnected.
-            if std::mem::replace(&mut term, status.host.term()) != term {
+            // The sessions of the old term are gone, or marked as disconnected. A client that was logging in when the
+            // promotion began appears later.
+            if std::mem::replace(&mut term, status.host.term()) != term || node.conditions.has(Condition::Promoting) {
                 disconnect(&node, &node.directory.sessions(), MOVE_SECS);
             }
             // The settings of the balancers decide too.

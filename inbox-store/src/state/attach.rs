@@ -209,11 +209,20 @@ impl State {
 
     /// Notifies the connection that owns the session, if it is on this node, that it has lost the session.
     fn fence(&mut self, incarnation: u64) {
+        self.tell_owner(incarnation, Notice::Fenced);
+    }
+
+    /// Like [`Self::fence`], if no other connection has taken the session, so that the client should connect again.
+    pub(super) fn interrupt(&mut self, incarnation: u64) {
+        self.tell_owner(incarnation, Notice::Interrupted);
+    }
+
+    fn tell_owner(&mut self, incarnation: u64, notice: fn(Arc<ClientKey>, SessionVersion) -> Notice) {
         if let Some(inbox) = self.inboxes.get(&incarnation)
             && let Holder::Attached(run) = inbox.record.holder
             && run.node == self.config.node
         {
-            self.notices.push(Notice::Fenced(inbox.id.clone(), inbox.version()));
+            self.notices.push(notice(inbox.id.clone(), inbox.version()));
         }
     }
 

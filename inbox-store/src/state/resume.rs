@@ -1,4 +1,4 @@
-//! Gives clients time to connect again after a restart of their only node, before their wills are published.
+//! Gives clients time to connect again after a promotion or a restart of their only node, before their wills are published.
 
 use super::{State, Timer};
 use crate::corrupt;
@@ -13,7 +13,8 @@ use inbox_api::{SessionVersion, WillFate};
 impl State {
     /// Marks sessions as disconnected that were connected to any other process than `current`, and defers their wills
     /// and all waiting wills by `secs`. Begins with the session number `from`, and changes at most `max` sessions and
-    /// `max` wills.
+    /// `max` wills. Notifies the connections on this node: a CONNECT from before a promotion may have taken its session
+    /// in the promoted range.
     pub(super) fn resume(
         &mut self,
         cx: &ApplyCx,
@@ -35,6 +36,7 @@ impl State {
 
         let mut count = 0;
         for incarnation in stale.into_iter().filter(|&incarnation| last.is_none_or(|last| incarnation <= last)) {
+            self.interrupt(incarnation);
             self.leave(cx, incarnation, WillFate::Defer { secs }, space)?;
             count += 1;
         }

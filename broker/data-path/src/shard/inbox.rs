@@ -161,10 +161,21 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use crate::testing::{Cluster, clean, persistent, publish};
-    use base_types::{ClientId, ClientKey, PacketId, QoS, TenantId};
+    use base_types::{ClientId, ClientKey, Incarnation, NodeId, NodeRun, PacketId, QoS, TenantId};
     use inbox_store::{ImportedSession, ImportedState};
-    use mqtt_codec::{Packet, Version};
+    use mqtt_codec::{Packet, ReasonCode, Version};
     use mqtt_session::Settings;
+
+    /// A CONNECT from before a promotion can take its session in the promoted range, before that is prepared.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_connection_ends_when_a_promotion_marks_its_session_as_disconnected() {
+        let cluster = Cluster::start(1).await;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        let nobody = NodeRun { node: NodeId(u64::MAX), incarnation: Incarnation(0) };
+        assert_eq!(cluster.members[0].node.inbox.resume(nobody).await, Ok(1));
+        let end = device.answer().await;
+        assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restored_session_frees_a_packet_id_before_its_use_on_a_later_connection() {
