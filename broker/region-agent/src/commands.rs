@@ -17,6 +17,13 @@ pub enum CommandError {
     /// The promotion was refused. Nothing has changed.
     #[error(transparent)]
     Refused(#[from] Refusal),
+    /// The promotion would go back to the single range of the sessions, although a node that does not answer may have
+    /// the missing new ones. Nothing has changed.
+    #[error("the nodes that answer lack some session ranges")]
+    WouldFallBack {
+        /// The recovery point of the single range.
+        complete_before: Option<u64>,
+    },
     /// This node can't store the record.
     #[error(transparent)]
     Storage(#[from] KvError),
@@ -77,13 +84,8 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the promotion would be refused.
-    pub async fn pre_vote(&self, site: &impl Site, region: &str) -> Result<CompleteCopy, Refusal> {
-        let reports = self.call_region(site, region).await;
-        let copy = self.machine.borrow().pre_vote(region, &reports);
-        if let Err(Refusal::Incomplete(missing)) = &copy {
-            self.waiting.lock().missing.clone_from(missing);
-        }
-        copy
+    pub async fn pre_vote(&self, site: &impl Site, region: &str) -> Result<CompleteCopy, CommandError> {
+        Ok(self.survey(site, region).await?.0)
     }
 
     /// Begins the promotion of a region in a new term. The nodes of the region then complete it by themselves.
@@ -91,18 +93,35 @@ impl Agent {
     /// # Errors
     /// Fails if the promotion is refused, or this node can't store the record. Nothing has changed then.
     pub async fn promote(&self, site: &impl Site, region: &str) -> Result<(), CommandError> {
-        let reports = self.call_region(site, region).await;
+        let (_, reports) = self.survey(site, region).await?;
         self.apply(Event::Promote { region, at: self.parts.clock.wall().0, reports: &reports }).await?;
         *self.waiting.lock() = Waiting::default();
         Ok(())
     }
 
-    async fn call_region(&self, site: &impl Site, region: &str) -> Reports {
+    /// Calls the nodes of a region, and returns the copy that they have, with their answers.
+    async fn survey(&self, site: &impl Site, region: &str) -> Result<(CompleteCopy, Reports), CommandError> {
         let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
-        let nodes = site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes);
-        let labelled = nodes.filter(|(_, node)| node.liveness == Liveness::Alive && node.region_name() == Some(region));
-        members.extend(labelled.map(|(id, _)| Member(id.0)));
-        self.call(members).await
+        for (id, node) in site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes) {
+            match node.liveness {
+                Liveness::Alive if node.region_name() == Some(region) => members.insert(Member(id.0)),
+                Liveness::Removed(_) => members.remove(&Member(id.0)),
+                _ => false,
+            };
+        }
+        let reports = self.call(members.clone()).await;
+        let copy = self.machine.borrow().pre_vote(region, &reports);
+        if let Err(Refusal::Incomplete(missing)) = &copy {
+            self.waiting.lock().missing.clone_from(missing);
+        }
+        match copy? {
+            CompleteCopy { is_fallback: true, complete_before, .. }
+                if members.iter().any(|member| !reports.contains_key(member)) =>
+            {
+                Err(CommandError::WouldFallBack { complete_before })
+            }
+            copy => Ok((copy, reports)),
+        }
     }
 
     /// Returns the progress of the promotion.

@@ -5,7 +5,7 @@ use crate::cluster::Status;
 use crate::operators::Nodes;
 use crate::services::standby;
 use base_kv_api::balance::{Liveness, RegionState};
-use base_region::{CompleteCopy, Member, Needs, Obstacle, Refusal, Source};
+use base_region::{Member, Needs, Obstacle, Refusal, Source};
 use base_types::NodeId;
 use management::AskError;
 use management::model::{Promotion, RangeSurvey, Regions};
@@ -57,6 +57,18 @@ fn refused(name: &str, refusal: Refusal) -> AskError {
     }
 }
 
+fn not_begun(name: &str, error: CommandError) -> AskError {
+    match error {
+        CommandError::Refused(refusal) => refused(name, refusal),
+        CommandError::WouldFallBack { complete_before } => AskError::conflict(format!(
+            "the running nodes of {name} lack some session ranges; start the others. If they are gone for good, evict \
+             them: the sessions then return to their state before {}",
+            complete_before.map_or("an unknown time".to_owned(), instant)
+        )),
+        error => AskError::Failed(error.to_string()),
+    }
+}
+
 impl Nodes {
     /// Begins the promotion of a region unless it has begun, and returns what it still waits for.
     pub(crate) async fn promote_region(&self, name: &str, is_dry_run: bool) -> Result<Promotion, AskError> {
@@ -67,8 +79,7 @@ impl Nodes {
         let (agent, site) = (&status.active_region.agent, self.site(status));
         let mut promotion = Promotion { last_change_millis: self.metadata.last_change(), ..Promotion::default() };
         if self.has_to_begin(status, name)? {
-            let copy = agent.pre_vote(&site, name).await.map_err(|refusal| refused(name, refusal))?;
-            check_fallback(status, name, &copy)?;
+            let copy = agent.pre_vote(&site, name).await.map_err(|error| not_begun(name, error))?;
             if is_dry_run {
                 return Ok(Promotion { complete_before_millis: copy.complete_before, ..promotion });
             }
@@ -77,10 +88,7 @@ impl Nodes {
                 (agent.with_record(|it| it.promoting().is_some_and(|it| it.region == name)), agent.waiting().reports);
             let fails = |source: &Source| reports.get(&source.node).is_some_and(|report| report.trouble.is_some());
             if !is_repeat || !copy.sources.iter().any(fails) {
-                agent.promote(&site, name).await.map_err(|error| match error {
-                    CommandError::Refused(refusal) => refused(name, refusal),
-                    error => AskError::Failed(error.to_string()),
-                })?;
+                agent.promote(&site, name).await.map_err(|error| not_begun(name, error))?;
                 standby::apply(&self.node, status);
             }
         }
@@ -133,20 +141,6 @@ impl Nodes {
         };
         frozen.map(survey).collect()
     }
-}
-
-/// Refuses to go back to the single range of the sessions while a node is down that may have the missing new ones.
-fn check_fallback(status: &Status, name: &str, copy: &CompleteCopy) -> Result<(), AskError> {
-    let regions = status.regions();
-    let region = find(&regions, name)?;
-    if !copy.is_fallback || region.running == region.nodes {
-        return Ok(());
-    }
-    let before = copy.complete_before.map_or("an unknown time".to_owned(), instant);
-    Err(AskError::conflict(format!(
-        "the running nodes of {name} lack some session ranges; start the others. If they are gone for good, evict them: \
-         the sessions then return to their state before {before}"
-    )))
 }
 
 /// Returns whether the node of a source is down, and has not been evicted.
