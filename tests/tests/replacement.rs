@@ -47,6 +47,17 @@ fn a_node_with_a_new_name_and_address_is_ready_only_when_it_votes_even_after_a_r
     wait_until("nothing is wrong", LIMIT, || Ok(cluster.run(0, &["status"])?.0 == Some(0)))
 }
 
+#[test]
+fn a_node_that_restarts_alone_evicts_a_lost_one_by_its_name() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = three(&net, ClusterSetup::of(3)?, &scratch)?;
+    let is_remembered = || std::fs::read_to_string(cluster.data(0).join("nodes")).is_ok_and(|it| it.contains("hall-2"));
+    wait_until("the name is on disk", LIMIT, || Ok(is_remembered()))?;
+    (0..3).try_for_each(|node| cluster.kill(node))?;
+    launch(&mut cluster, 0, "hall-0")?;
+    wait_until("the node is evicted", LIMIT, || Ok(cluster.run(0, &["evict", "hall-2", "--force"])?.0 == Some(0)))
+}
+
 /// No running node has met the lost one, so only the data directories know its name.
 #[test]
 fn a_pod_without_its_volume_gets_its_votes_back_when_all_pods_restart() -> io::Result<()> {

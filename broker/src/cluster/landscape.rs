@@ -22,7 +22,7 @@ const SPREADING: [&str; 3] = ["inbox", "dist", "retain"];
 const EVICTED_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Time after the start of this node within which it finds all live nodes by gossip. A node that it knew before the
 /// restart and has not found by then counts as dead.
-const MEETING: Duration = Duration::from_secs(5);
+pub(super) const MEETING: Duration = Duration::from_secs(5);
 
 /// Everything that this node knows of the cluster at one moment.
 pub(crate) struct Picture<'a> {

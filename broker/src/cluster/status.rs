@@ -4,13 +4,13 @@
 use super::alarms::alarms_of;
 use super::control::Control;
 use super::facts::{self, About};
-use super::known_nodes::KnownNodesList;
-use super::landscape::evicted;
+use super::known_nodes::{KnownNode, KnownNodesList, LastSeen};
+use super::landscape::{MEETING, evicted};
 use super::log_format;
 use super::names::Names;
 use super::regions::ActiveRegion;
 use crate::cluster::STORES;
-use base_cluster::{Cluster, EvictError, MemberState, Problem};
+use base_cluster::{Cluster, EvictError, Member, MemberState, Members, Problem};
 use base_kv::Host;
 use base_kv_api::balance::{Liveness, RegionState};
 use base_kv_api::recovery::RecoveryReport;
@@ -228,6 +228,23 @@ impl Status {
         }
         self.declare_gone(run);
         Ok(())
+    }
+
+    /// Returns the nodes that have been down ever since this one started, and still have a replica or a region.
+    pub(crate) fn unmet_members(&self, members: &Members) -> Vec<Member> {
+        let is_unmet = |known: &&KnownNode| {
+            let node = known.run.node;
+            members.get(node).is_none() && (self.has_replicas(node) || self.active_region.knows(node))
+        };
+        let member = |known: &KnownNode| {
+            let state = match known.last_seen {
+                LastSeen::Met if self.started.elapsed() > MEETING => MemberState::Dead(self.started),
+                LastSeen::Stopped => MemberState::Left(self.started),
+                LastSeen::Met | LastSeen::Gone => return None,
+            };
+            Some(Member { run: known.run, addr: known.addr, state, rpc: None })
+        };
+        self.known_nodes.all().values().filter(is_unmet).filter_map(member).collect()
     }
 
     pub(super) fn last_run(&self, node: NodeId) -> NodeRun {

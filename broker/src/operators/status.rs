@@ -148,7 +148,7 @@ impl Nodes {
             }
         };
         let shown = members.nodes.values().filter(|it| !status.known_nodes.is_gone(it.run.node, &members));
-        shown.map(node).collect()
+        shown.chain(&status.unmet_members(&members)).map(node).collect()
     }
 
     /// Returns the controller of a store's replicas; `None` on a node without a cluster.

@@ -472,7 +472,9 @@ impl<'a> Cluster<'a> {
         Ok(None)
     }
 
-    pub(super) fn data(&self, node: usize) -> PathBuf {
+    /// Returns the data directory of a node.
+    #[must_use]
+    pub fn data(&self, node: usize) -> PathBuf {
         match &self.nodes[node].disk {
             Some(disk) => disk.path().join("data"),
             None => self.directory.join(format!("node{}", node + 1)),
