@@ -80,6 +80,15 @@ impl Node {
         self.wait_ready()
     }
 
+    /// Like [`Self::restart`], with another configuration.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn restart_with(&mut self, setup: NodeSetup) -> io::Result<()> {
+        self.setup = setup;
+        self.restart()
+    }
+
     /// Returns the process of the node.
     pub fn daemon(&mut self) -> &mut Daemon {
         &mut self.daemon

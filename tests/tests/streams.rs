@@ -311,6 +311,22 @@ fn a_stream_belongs_to_its_tenant_and_counts_for_its_storage() -> io::Result<()>
 }
 
 #[test]
+fn a_restart_with_a_quota_below_the_size_of_a_stream_removes_no_message() -> io::Result<()> {
+    let mut node = node()?;
+    let publish =
+        |node: &Node| Client::connect(node.mqtt(), &clean("c"))?.publish("dev/a", &"x".repeat(10_000), 1, false);
+    (0..30).try_for_each(|_| publish(&node).map(drop))?;
+    let top = "tenants: {default: {TotalPersistentSessionSpaceBytes: 100kB}}\n".to_owned();
+    node.restart_with(NodeSetup { top, ..NodeSetup::default() })?;
+    let is_warned = || node.log().contains("more than its quota");
+    wait_until("the node applies the quota", LIMIT, || Ok(is_warned() || show(&node)?["messages"] != 30))?;
+    assert_eq!(show(&node)?["messages"], 30);
+    run(&node, "stream change t --max-size 50kB --yes")?;
+    wait_until("the stream is shrunk", LIMIT, || Ok(show(&node)?["messages"].as_u64() < Some(6)))?;
+    wait_until("the tenant can publish", LIMIT, || Ok(publish(&node)? == 0))
+}
+
+#[test]
 fn a_group_continues_at_its_position_after_a_restore_into_five_nodes() -> io::Result<()> {
     let node = node()?;
     let mut worker = subscriber(node.mqtt(), &clean("worker"), GROUP)?;

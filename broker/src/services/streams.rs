@@ -3,7 +3,9 @@
 
 mod archived;
 pub(crate) mod declared;
+mod quotas;
 
+use self::quotas::SeenQuotas;
 use super::errors::{not_changed, refused};
 use super::peers;
 use crate::cluster::Membership;
@@ -21,7 +23,7 @@ use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name, stored_size};
+use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -42,6 +44,7 @@ const REPLICAS: u64 = 3;
 pub(crate) struct StreamService {
     node: Arc<Node>,
     membership: Option<Arc<Membership>>,
+    seen_quotas: Arc<SeenQuotas>,
 }
 
 /// Returns the stream with this name, unless it is deleted.
@@ -89,7 +92,7 @@ fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
 
 impl StreamService {
     pub(crate) fn new(node: &Arc<Node>, membership: Option<&Arc<Membership>>) -> Self {
-        Self { node: Arc::clone(node), membership: membership.cloned() }
+        Self { node: Arc::clone(node), membership: membership.cloned(), seen_quotas: Arc::default() }
     }
 
     /// Returns all streams as they are now. A change needs the answer of every range.
@@ -109,44 +112,6 @@ impl StreamService {
         // Otherwise the next change would give an emptied range the stream without its groups.
         self.node.inbox.streams().complete(&catalog).await.map_err(|error| not_changed(error.into()))?;
         Ok(catalog)
-    }
-
-    /// Limits the streams in a catalog to what the storage quotas of their tenants leave.
-    pub(crate) fn apply_quotas(&self, catalog: &mut Catalog) {
-        catalog.apply_quotas(|tenant| Quota::SessionBytes.limit(&self.node.tenants.settings(tenant)));
-    }
-
-    /// Refuses new storage quotas if they would make retention remove messages at once. `quota` returns `None` for a
-    /// tenant that needs no check.
-    pub(crate) fn check_quotas(&self, quota: impl Fn(&TenantId) -> Option<u64>) -> Result<(), AskError> {
-        let mut catalog = Catalog::clone(&self.node.streams.catalog.load());
-        let before: Vec<_> = catalog.streams.values().map(StreamView::max_bytes).collect();
-        catalog.apply_quotas(quota);
-        match catalog.streams.values().zip(before).find(|(view, before)| view.max_bytes() < view.bytes.min(*before)) {
-            Some((view, _)) => Err(AskError::conflict(format!(
-                "the new storage quota would remove messages from the stream {:?} of the tenant {:?}, because it \
-                 leaves only {} for it; shrink the stream first with `hermod stream change --max-size`, or delete it",
-                view.stream.name,
-                view.stream.tenant.as_str(),
-                size(view.max_bytes())
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    /// Refuses to add pieces to the copy of a stream if the storage quota of its tenant has no room for them.
-    pub(super) async fn check_copy(&self, copy: &Stream, pieces: &[Piece]) -> Result<(), AskError> {
-        let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&copy.tenant)) else { return Ok(()) };
-        let added: u64 = pieces.iter().flat_map(|piece| &piece.records).map(|it| stored_size(&it.message)).sum();
-        if added <= self.catalog().await?.room_left(&copy.tenant, quota) {
-            return Ok(());
-        }
-        Err(AskError::conflict(format!(
-            "the copy {:?} does not fit the quota TotalPersistentSessionSpaceBytes of the tenant {:?}; raise the \
-             quota, or shrink or delete another stream, and repeat the command",
-            copy.name,
-            copy.tenant.as_str()
-        )))
     }
 
     /// Creates a stream. A repetition with the same settings has no further effect.
@@ -370,22 +335,6 @@ fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Str
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_copy_takes_no_room_from_a_live_stream() {
-        let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
-        let filters = vec![base_types::TopicFilter::new("a/#".to_owned()).unwrap()];
-        for (name, filters, bytes, room) in [("t", filters, 700, 200), ("t-restored", Vec::new(), 600, 0)] {
-            let settings = Settings { filters, max_bytes: 800, ..Settings::default() };
-            let stream = successor(&catalog, (&tenant, name), StreamId::new(bytes), settings);
-            let (groups, details) = Default::default();
-            let view = StreamView { stream, partitions: 0, messages: 0, bytes, oldest: None, groups, details };
-            catalog.streams.insert((tenant.clone(), name.to_owned()), view);
-            assert_eq!(catalog.room_left(&tenant, 1000), room);
-        }
-        catalog.apply_quotas(|_| Some(1000));
-        assert_eq!(catalog.streams.values().map(StreamView::max_bytes).collect::<Vec<_>>(), [800, 200]);
-    }
 
     #[test]
     fn deleted_streams_count_only_against_their_own_tenant() {

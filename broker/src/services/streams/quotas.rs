@@ -1,0 +1,126 @@
+//! Applies the storage quotas of tenants to their streams, without letting a lowered quota remove messages.
+
+use super::StreamService;
+use base_types::TenantId;
+use hermod_data_path::tenants::quotas::Quota;
+use inbox_store::Catalog;
+use management::AskError;
+use management::words::size;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use stream_api::{Piece, Stage, Stream, StreamView, stored_size};
+use tracing::warn;
+
+/// The last storage quota of each tenant that this process has compared with its streams.
+#[derive(Default)]
+pub(super) struct SeenQuotas(Mutex<BTreeMap<TenantId, (u64, Fit)>>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    /// The streams have fitted the quota once, so retention keeps them within it.
+    Enforced,
+    /// The quota was lowered below the size of the streams, for example in the configuration of a stopped node.
+    TooLow,
+}
+
+impl SeenQuotas {
+    /// Returns whether retention may remove messages of a tenant to keep its streams within `quota`.
+    fn is_enforced(&self, catalog: &Catalog, tenant: &TenantId, quota: u64) -> bool {
+        let own =
+            || catalog.streams.values().filter(|it| it.stream.tenant == *tenant && it.stream.stage != Stage::Deleted);
+        let (allowed, used) = own().fold((0_u64, 0_u64), |(allowed, used), view| {
+            (allowed.saturating_add(view.stream.settings.max_bytes), used + view.bytes)
+        });
+        let mut seen = self.0.lock();
+        let before = seen.get(tenant).copied();
+        let fit = match before {
+            Some((enforced, Fit::Enforced)) if enforced <= quota => Fit::Enforced,
+            _ if allowed <= quota => Fit::Enforced,
+            _ if used > quota => Fit::TooLow,
+            // The ranges that don't answer may have the rest.
+            _ if !catalog.silent.is_empty() => return false,
+            _ => Fit::Enforced,
+        };
+        if fit == Fit::TooLow && before != Some((quota, fit)) {
+            warn!(
+                "the streams of the tenant {:?} have {}, more than its quota TotalPersistentSessionSpaceBytes of {}, so \
+                 its new messages are refused; raise the quota, or run `hermod stream change --max-size`",
+                tenant.as_str(),
+                size(used),
+                size(quota)
+            );
+        }
+        seen.insert(tenant.clone(), (quota, fit));
+        fit == Fit::Enforced
+    }
+}
+
+impl StreamService {
+    /// Limits the streams in a catalog to what the storage quotas of their tenants leave.
+    pub(crate) fn apply_quotas(&self, catalog: &mut Catalog) {
+        let enforced = |(tenant, _): &(TenantId, String)| {
+            let quota = Quota::SessionBytes.limit(&self.node.tenants.settings(tenant))?;
+            self.seen_quotas.is_enforced(catalog, tenant, quota).then(|| (tenant.clone(), quota))
+        };
+        let mut tenants: Vec<_> = catalog.streams.keys().collect();
+        tenants.dedup_by_key(|(tenant, _)| tenant.clone());
+        let quotas: BTreeMap<_, _> = tenants.into_iter().filter_map(enforced).collect();
+        catalog.apply_quotas(|tenant| quotas.get(tenant).copied());
+    }
+
+    /// Refuses new storage quotas if they would make retention remove messages at once. `quota` returns `None` for a
+    /// tenant that needs no check.
+    pub(crate) fn check_quotas(&self, quota: impl Fn(&TenantId) -> Option<u64>) -> Result<(), AskError> {
+        let mut catalog = Catalog::clone(&self.node.streams.catalog.load());
+        let before: Vec<_> = catalog.streams.values().map(StreamView::max_bytes).collect();
+        catalog.apply_quotas(quota);
+        match catalog.streams.values().zip(before).find(|(view, before)| view.max_bytes() < view.bytes.min(*before)) {
+            Some((view, _)) => Err(AskError::conflict(format!(
+                "the new storage quota would remove messages from the stream {:?} of the tenant {:?}, because it \
+                 leaves only {} for it; shrink the stream first with `hermod stream change --max-size`, or delete it",
+                view.stream.name,
+                view.stream.tenant.as_str(),
+                size(view.max_bytes())
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses to add pieces to the copy of a stream if the storage quota of its tenant has no room for them.
+    pub(in crate::services) async fn check_copy(&self, copy: &Stream, pieces: &[Piece]) -> Result<(), AskError> {
+        let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&copy.tenant)) else { return Ok(()) };
+        let added: u64 = pieces.iter().flat_map(|piece| &piece.records).map(|it| stored_size(&it.message)).sum();
+        if added <= self.catalog().await?.room_left(&copy.tenant, quota) {
+            return Ok(());
+        }
+        Err(AskError::conflict(format!(
+            "the copy {:?} does not fit the quota TotalPersistentSessionSpaceBytes of the tenant {:?}; raise the \
+             quota, or shrink or delete another stream, and repeat the command",
+            copy.name,
+            copy.tenant.as_str()
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::successor;
+    use super::*;
+    use stream_api::{Settings, StreamId};
+
+    #[test]
+    fn a_copy_takes_no_room_from_a_live_stream() {
+        let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
+        let filters = vec![base_types::TopicFilter::new("a/#".to_owned()).unwrap()];
+        for (name, filters, bytes, room) in [("t", filters, 700, 200), ("t-restored", Vec::new(), 600, 0)] {
+            let settings = Settings { filters, max_bytes: 800, ..Settings::default() };
+            let stream = successor(&catalog, (&tenant, name), StreamId::new(bytes), settings);
+            let (groups, details) = Default::default();
+            let view = StreamView { stream, partitions: 0, messages: 0, bytes, oldest: None, groups, details };
+            catalog.streams.insert((tenant.clone(), name.to_owned()), view);
+            assert_eq!(catalog.room_left(&tenant, 1000), room);
+        }
+        catalog.apply_quotas(|_| Some(1000));
+        assert_eq!(catalog.streams.values().map(StreamView::max_bytes).collect::<Vec<_>>(), [800, 200]);
+    }
+}
