@@ -28,6 +28,11 @@ fn rules_of_the_cluster_apply_at_once_survive_a_restart_and_are_explained() -> i
         assert!(done.status.code() == Some(code) && done.stdout.starts_with(start.as_bytes()), "{done:?}");
     }
 
+    let check = |filter| node.run(&["acl", "check", "subscribe", filter, "--client", "pump"]);
+    assert!(check("site/pump/a")?.0);
+    let (is_allowed, text) = check("$share/stream:data/site/pump/a")?;
+    assert!(!is_allowed && text.contains("$stream/NAME"), "{text}");
+
     node.restart()?;
     let mut pump = connect(&node, "pump")?;
     assert_eq!(pump.publish("other", "x", 1, false)?, 0x87);

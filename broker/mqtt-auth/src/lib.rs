@@ -50,7 +50,7 @@ pub use cluster_users::{Account, ClusterUsers, UserSource, UsersUnavailable};
 pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;
 pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, is_slow_hash, random_password};
-pub use permissions::{Permissions, Source, Subscribing};
+pub use permissions::{Permissions, Source, StreamDenial, StreamReading, Subscribing};
 pub use provider::{
     Acceptance, Answer, ConnectInfo, Decision, Exchange, Grant, Principal, Provider, ProviderError, Refusal, Rights,
     Standing,

@@ -1,7 +1,7 @@
 //! Permissions of one client: the compiled access rules, and the checks for publishing, subscribing and receiving.
 
 use crate::pattern::Pattern;
-use base_types::{QoS, SubscriptionFilter, TopicName};
+use base_types::{QoS, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
 use std::sync::Arc;
 
@@ -318,6 +318,37 @@ impl Permissions {
         let Some(rules) = &self.rules else { return Subscribing::Allowed { check_each: false } };
         rules.subscribing(filter, qos).0
     }
+
+    /// Returns why the client may not read a stream with this filter, if it may not.
+    #[must_use]
+    pub fn stream_denial(&self, stream: &StreamReading, filter: &SubscriptionFilter, qos: QoS) -> Option<StreamDenial> {
+        let right = TopicFilter::new(stream.right.clone()).map(SubscriptionFilter::Normal);
+        if !right.is_ok_and(|right| self.may_subscribe(&right, qos) == Subscribing::Allowed { check_each: false }) {
+            return Some(StreamDenial::Stream);
+        }
+        match self.may_subscribe(filter, qos) {
+            Subscribing::Allowed { check_each } if !check_each || !stream.is_worker => None,
+            _ => Some(StreamDenial::Filter),
+        }
+    }
+}
+
+/// The part of a subscription to a stream that needs permissions besides its filter.
+#[derive(Clone, Debug)]
+pub struct StreamReading {
+    /// Topic that stands for the stream in access rules.
+    pub right: String,
+    /// Whether the client belongs to a consumer group.
+    pub is_worker: bool,
+}
+
+/// Reason why a client may not read a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamDenial {
+    /// The client may not subscribe to [`StreamReading::right`].
+    Stream,
+    /// The client may not subscribe to the filter, or is a worker and may not receive all of its topics.
+    Filter,
 }
 
 impl Compiled {

@@ -2,28 +2,41 @@
 
 use super::Nodes;
 use crate::services::errors::refused;
-use base_types::{ClientId, QoS, SubscriptionFilter, TenantId, TopicName};
+use base_types::{ClientId, QoS, SubscriptionFilter, TenantId, TopicName, WallMs};
 use management::AskError;
 use management::model::{AclAction, AclDecision, AclQuery, AclSource};
-use mqtt_auth::{Attempt, Explanation, Principal, RuleText, Source, UserName};
+use mqtt_auth::{Access, Attempt, ClusterUsers, Explanation, Principal, RuleText, Source, StreamReading, UserName};
+use stream_api::Subscription;
 
 fn attempt(query: &AclQuery) -> Result<Attempt, AskError> {
     let qos = QoS::try_from(query.qos).map_err(|_| refused("qos must be 0, 1 or 2"))?;
-    let topic = &query.topic;
-    let attempt = match query.action {
-        AclAction::Publish => TopicName::new(topic.clone()).map(|topic| Attempt::Publish(topic, qos, query.retain)),
-        AclAction::Subscribe if query.retain => return Err(refused("retain applies only to publishing")),
-        AclAction::Subscribe => SubscriptionFilter::parse(&topic.clone().into()).map(|it| Attempt::Subscribe(it, qos)),
-    };
-    attempt.map_err(|error| refused(format!("topic {topic:?}: {error}")))
+    let (topic, invalid) = (query.topic.clone(), |error| refused(format!("topic {:?}: {error}", query.topic)));
+    match query.action {
+        AclAction::Publish => Ok(Attempt::Publish(TopicName::new(topic).map_err(invalid)?, qos, query.retain)),
+        AclAction::Subscribe if query.retain => Err(refused("retain applies only to publishing")),
+        AclAction::Subscribe => {
+            let filter = SubscriptionFilter::parse(&topic.into()).map_err(invalid)?;
+            Ok(match Subscription::parse(&filter, WallMs(u64::MAX)).transpose().map_err(refused)? {
+                Some(it) => {
+                    Attempt::Read(StreamReading { right: it.right(), is_worker: it.group.is_some() }, filter, qos)
+                }
+                None => Attempt::Subscribe(filter, qos),
+            })
+        }
+    }
 }
 
-fn principal(query: &AclQuery) -> Result<Principal, AskError> {
+fn principal(query: &AclQuery, access: &Access) -> Result<Principal, AskError> {
     let user = |name: &str| UserName::new(name).ok_or_else(|| refused(format!("{name:?} is not a valid username")));
-    let id = query.client_id.as_deref().or(query.user.as_deref()).unwrap_or("anonymous");
+    let is_login = |name: &&str| query.tenant.is_none() && access.tenant_of_login(name).is_some();
+    let (tenant, name) = match query.user.as_deref().filter(is_login).and_then(ClusterUsers::split_login) {
+        Some((tenant, name)) => (Some(tenant), Some(name)),
+        None => (query.tenant.clone().map(TenantId::new).transpose().map_err(refused)?, query.user.as_deref()),
+    };
+    let id = query.client_id.as_deref().or(name).unwrap_or("anonymous");
     Ok(Principal {
-        tenant: query.tenant.clone().map(TenantId::new).transpose().map_err(refused)?.unwrap_or_default(),
-        user: query.user.as_deref().map(user).transpose()?,
+        tenant: tenant.unwrap_or_default(),
+        user: name.map(user).transpose()?,
         client: ClientId::new(id.to_owned()).map_err(refused)?,
         accepted: None,
     })
@@ -31,7 +44,7 @@ fn principal(query: &AclQuery) -> Result<Principal, AskError> {
 
 impl Nodes {
     pub(super) fn check_acl(&self, query: &AclQuery) -> Result<AclDecision, AskError> {
-        let (client, attempt) = (principal(query)?, attempt(query)?);
+        let (client, attempt) = (principal(query, &self.node.access)?, attempt(query)?);
         let access = match &query.listener {
             Some(name) if self.listeners.iter().any(|listener| listener.name == *name) => self.node.access.at(name),
             Some(name) => {

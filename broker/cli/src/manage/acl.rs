@@ -42,7 +42,7 @@ enum AclCommand {
     /// Check whether a client may publish or subscribe, and print the deciding rule
     ///
     /// Exits with 0 if the action is allowed, 5 if it is denied, and 6 if a JWT or an HTTP service decides. Bans and
-    /// tenant settings are not checked. For a stream, check both `$stream/NAME` and the reader's filter.
+    /// tenant settings are not checked.
     Check(Check),
 }
 
@@ -53,7 +53,7 @@ struct Check {
     action: String,
     /// Topic, or topic filter
     topic: String,
-    /// Username, without the tenant. Default: an anonymous client
+    /// Username, or TENANT/USER. Default: an anonymous client
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Client id. Default: the username, or `anonymous`

@@ -13,11 +13,11 @@ use super::deliver::Frames;
 use super::{Moment, Shard};
 use crate::records::counters;
 use crate::records::events::EventClient;
-use base_types::{QoS, SubscriptionFilter, TopicFilter};
+use base_types::{QoS, SubscriptionFilter};
 use follow::Follower;
 use management::model::EventKind;
 use metadata::with_place;
-use mqtt_auth::{Permissions, Subscribing};
+use mqtt_auth::{Permissions, StreamDenial, StreamReading};
 use mqtt_codec::{ReasonCode, Version};
 use mqtt_session::{Delivery, SubscribeEntry, SubscribeOutcome};
 use reader::Reader;
@@ -122,15 +122,13 @@ impl Conn {
 
 /// Returns why the access rules don't let a client read a stream, if they don't.
 fn denial(permissions: &Permissions, subscription: &Subscription, entry: &SubscribeEntry) -> Option<String> {
-    let (whole, right) = (Subscribing::Allowed { check_each: false }, subscription.right());
-    let topic = TopicFilter::new(right.clone()).map(SubscriptionFilter::Normal);
-    if !topic.is_ok_and(|topic| permissions.may_subscribe(&topic, entry.options.qos) == whole) {
-        return Some(format!("the access rules don't let the client subscribe to {right}"));
-    }
-    match permissions.may_subscribe(&entry.filter, entry.options.qos) {
-        Subscribing::Allowed { check_each } if !check_each || subscription.group.is_none() => None,
-        _ => Some("the access rules deny topics that match the filter, and a worker must get all of them".to_owned()),
-    }
+    let stream = StreamReading { right: subscription.right(), is_worker: subscription.group.is_some() };
+    Some(match permissions.stream_denial(&stream, &entry.filter, entry.options.qos)? {
+        StreamDenial::Stream => format!("the access rules don't let the client subscribe to {}", stream.right),
+        StreamDenial::Filter => {
+            "the access rules deny topics that match the filter, and a worker must get all of them".to_owned()
+        }
+    })
 }
 
 impl Shard {

@@ -3,7 +3,9 @@
 use super::{Access, Anonymous};
 use crate::certificate::Certificate;
 use crate::permissions::{Entry, Origin, is_reserved};
-use crate::{Permissions, Principal, ProviderKind, Rights, RuleText, Source, Standing, Subscribing};
+use crate::{
+    Permissions, Principal, ProviderKind, Rights, RuleText, Source, Standing, StreamDenial, StreamReading, Subscribing,
+};
 use base_types::{ClientId, QoS, SubscriptionFilter, TenantId, TopicName};
 
 /// Action that a client might try.
@@ -13,6 +15,8 @@ pub enum Attempt {
     Publish(TopicName, QoS, bool),
     /// A subscription, with its QoS.
     Subscribe(SubscriptionFilter, QoS),
+    /// A subscription to a stream, with its QoS.
+    Read(StreamReading, SubscriptionFilter, QoS),
 }
 
 /// Decision about an [`Attempt`], with its reason.
@@ -125,6 +129,15 @@ fn decide(permissions: &Permissions, attempt: &Attempt, notes: &mut Vec<&'static
             let entry = rules.filter(|_| !is_reserved(topic)).and_then(|rules| rules.publishing(topic, *qos, *retain));
             (permissions.may_publish(topic, *qos, *retain), entry.map(Entry::origin))
         }
+        Attempt::Read(stream, filter, qos) => {
+            let (is_allowed, origin) = decide(permissions, &Attempt::Subscribe(filter.clone(), *qos), notes);
+            notes.push(match permissions.stream_denial(stream, filter, *qos).filter(|_| is_allowed) {
+                None => return (is_allowed, origin),
+                Some(StreamDenial::Stream) => "the client also needs permission to subscribe to $stream/NAME",
+                Some(StreamDenial::Filter) => "a worker needs permission for every topic that its filter matches",
+            });
+            (false, None)
+        }
         Attempt::Subscribe(filter, qos) => {
             let Some(rules) = rules else { return (true, None) };
             let (subscribing, origin) = rules.subscribing(filter, *qos);
@@ -152,5 +165,6 @@ fn default(attempt: &Attempt, is_allowed: bool, rights: &Rights) -> &'static str
         (Attempt::Publish(_, _, true), _) => "no rules allow both publishing to this topic and retaining",
         (Attempt::Publish(..), _) => "no rule allows publishing to this topic",
         (Attempt::Subscribe(..), _) => "no rule allows subscribing to the whole filter",
+        (Attempt::Read(..), _) => "no rules allow reading this stream with this filter",
     }
 }
