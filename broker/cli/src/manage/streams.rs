@@ -353,7 +353,7 @@ impl StreamArgs {
         let (partition, offset) = (partition.to_string(), offset.to_string());
         let parameters = [("partition", Some(&*partition)), ("offset", Some(&*offset)), ("filter", filter.as_deref())];
         let answer = node.post(&path(&format!("{}/skip", group_path(name, group)), &parameters), &json!(null))?;
-        output::note(format_args!("skipped the message at {what}"));
+        output::note(format_args!("the group {group} continues after the message at {what}"));
         self.access.print(answer, show)
     }
 

@@ -51,7 +51,7 @@ pub(super) async fn show(
     frame.report("create", |_| "The stream was created.".to_owned());
     frame.report("change", |_| "The settings were saved.".to_owned());
     frame.report("seek", |group| format!("The group {group} was moved."));
-    frame.report("skip", |group| format!("The group {group} has skipped the message."));
+    frame.report("skip", |group| format!("The group {group} continues after the message."));
     frame.report("delete-group", |group| format!("The group {group} was deleted."));
     let stream = management.ask_here(ask::Stream { name }).await?;
     frame.missing.clone_from(&stream.missing);
