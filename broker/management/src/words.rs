@@ -78,7 +78,8 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// Formats a size for the field of a form, from which it is read again without rounding: `1500MB`, `1GiB`.
-pub(crate) fn exact_size(bytes: u64) -> String {
+#[must_use]
+pub fn exact_size(bytes: u64) -> String {
     const UNITS: [(u64, &str); 6] = [
         (1_000_000_000_000, "TB"),
         (1 << 30, "GiB"),

@@ -8,7 +8,7 @@ use crate::node::{CommitArgs, Node};
 use base_types::shell;
 use clap::{Args, Subcommand};
 use management::model::{DeletedTenant, Tenant};
-use management::words::{count, grouped, size};
+use management::words::{count, exact_size, grouped, size};
 use node_config::nearest;
 use serde_json::{Map, Value, json};
 use std::time::{Duration, Instant};
@@ -55,11 +55,12 @@ fn usage(tenants: &[Tenant]) -> String {
 fn settings(tenant: &Tenant) -> String {
     let mut table = Table::new(["setting", "value", "used"]);
     for quota in &tenant.quotas {
-        table.row([
-            quota.name.clone(),
-            grouped(quota.limit),
-            format!("{} ({} %)", grouped(quota.used), quota.percent()),
-        ]);
+        // `hermod tenant set` accepts the limit as it is printed.
+        let (limit, used) = match quota.is_in_bytes() {
+            true => (exact_size(quota.limit), size(quota.used)),
+            false => (quota.limit.to_string(), quota.used.to_string()),
+        };
+        table.row([quota.name.clone(), limit, format!("{used} ({} %)", quota.percent())]);
     }
     for (name, value) in tenant.settings.iter().filter(|(name, _)| tenant.quotas.iter().all(|it| it.name != **name)) {
         table.row([name.clone(), value.clone(), String::new()]);
@@ -101,7 +102,7 @@ enum TenantCommand {
     Set {
         /// Name of the tenant
         name: String,
-        /// A tenantSettings key and its new value
+        /// A tenantSettings key and its new value. A quota of 0 means no limit
         #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
         values: Vec<(String, String)>,
     },

@@ -45,6 +45,12 @@ pub struct QuotaUse {
 }
 
 impl QuotaUse {
+    /// Returns whether the quota limits bytes rather than a count.
+    #[must_use]
+    pub fn is_in_bytes(&self) -> bool {
+        self.name.contains("Bytes")
+    }
+
     /// Returns the used part in percent. It can be above 100, for example after the quota was lowered.
     #[must_use]
     pub fn percent(&self) -> u64 {

@@ -65,7 +65,7 @@ pub(super) struct QuotaRow {
 pub(super) fn quota_rows(tenant: &Tenant, frame: &Frame) -> Vec<QuotaRow> {
     let row = |quota: &QuotaUse| {
         let key = quota.name.clone();
-        let shown = if key.contains("Bytes") { size } else { grouped };
+        let shown = if quota.is_in_bytes() { size } else { grouped };
         let is_known = (frame.knows_sessions || !key.starts_with("TotalPersistent"))
             && (frame.knows_retained || !key.starts_with("TotalRetain"));
         let label = QUOTAS.iter().find(|quota| quota.0 == key).map_or("", |quota| quota.1);
