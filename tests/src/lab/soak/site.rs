@@ -5,7 +5,7 @@ use super::access::Model;
 use super::bridge::Remote;
 use super::faults::FaultKind;
 use super::honesty::{self, Watch};
-use super::steps::Step;
+use super::steps::{Step, StepList};
 use super::{Soak, SoakPlan, accounting, setup};
 use crate::lab::cluster::Cluster;
 use crate::lab::findings::Breach;
@@ -74,6 +74,7 @@ pub(super) struct Site<'n> {
     pub(super) regions: Vec<&'static str>,
     pub(super) remote: Option<Remote>,
     pub(super) arguments: Vec<String>,
+    list: StepList,
     due: Option<Due>,
     fault: Option<Lasting>,
     /// Last moment at which a fault lasted.
@@ -129,6 +130,7 @@ impl<'n> Site<'n> {
             regions: vec![FIRST_REGION; net.hosts()],
             remote: None,
             arguments: plan.arguments.clone(),
+            list: plan.list.clone(),
             due: None,
             fault: None,
             disturbed: None,
@@ -196,7 +198,7 @@ impl<'n> Site<'n> {
         if self.setup.is("balancers", "bifromq") { time.min(Duration::from_secs(5)) } else { time }
     }
 
-    /// Runs the clients for a moment, and begins or ends the fault. Fails as soon as there is a violation.
+    /// Runs the clients for a moment, and begins or ends the fault. Fails as soon as a violation decides the run.
     pub(super) fn turn(&mut self) -> io::Result<()> {
         match self.fault {
             Some(Lasting { until, .. }) if until <= Instant::now() => self.end_fault()?,
@@ -208,7 +210,7 @@ impl<'n> Site<'n> {
         }
         honesty::watch(self)?;
         self.load.play(Duration::from_millis(50))?;
-        if self.load.findings().violations() > 0 { Err(io::Error::other("there is a violation")) } else { Ok(()) }
+        if self.list.is_decided(self.load.findings()) { Err(io::Error::other("there is a violation")) } else { Ok(()) }
     }
 
     fn begin_fault(&mut self) -> io::Result<()> {

@@ -132,6 +132,16 @@ impl StepList {
         Self { steps: steps.map(|(step, _)| step.clone()).collect(), ..self.clone() }
     }
 
+    /// Returns whether a run with these findings can end early. A planted bug may cause other violations before the
+    /// expected one.
+    pub(super) fn is_decided(&self, findings: &Findings) -> bool {
+        match self.judge(findings) {
+            Verdict::FailedAsExpected => true,
+            Verdict::Failed => self.expected.is_none(),
+            Verdict::Passed | Verdict::PassedUnexpectedly => false,
+        }
+    }
+
     /// Compares the findings of a run with the expectation of the list.
     #[must_use]
     pub fn judge(&self, findings: &Findings) -> Verdict {
