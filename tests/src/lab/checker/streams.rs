@@ -286,10 +286,19 @@ impl Streams {
         });
         let shared =
             self.missing_in_groups().into_iter().map(|(group, message)| (format!("shared group {group}"), message));
-        for (who, message) in own.chain(shared) {
+        let missing: Vec<_> = own.chain(shared).collect();
+        let time = |at: Option<u64>| at.map_or("never".to_owned(), |at| format!("at {:.3} s", at as f64 / 1e9));
+        for (who, message) in &missing {
             findings.lost += 1;
-            let acked = self.fate_of(message).acked.unwrap_or(0) as f64 / 1e9;
-            findings.example("lost", || format!("{who} never received {message:?}, acknowledged at {acked:.3} s"));
+            findings.example("lost", || {
+                let Fate { sent, retried, acked, .. } = *self.fate_of(*message);
+                let ([sent, retried, acked], all) = ([Some(sent), retried, acked].map(time), missing.len());
+                let same = missing.iter().filter(|(_, other)| other == message).count();
+                format!(
+                    "{who} never received {message:?}: sent {sent}, retried {retried}, acknowledged {acked}; {same} of \
+                     the {all} missing deliveries are of this message"
+                )
+            });
         }
     }
 
