@@ -194,6 +194,8 @@ impl Coproc for InboxCoproc {
 
     fn on_removed(&mut self) {
         self.shared.state.lock().set_removed();
+        // A promotion may have abandoned the move that this replica has seen.
+        self.shared.tell_spreading(None);
     }
 
     /// Ends the connections of this node. If the group has lost the end of a queue, new messages get numbers that a

@@ -435,7 +435,11 @@ async fn a_promotion_takes_the_sessions_back_to_the_single_range_although_a_repl
     other.follow_promotion(true, Some(CREATION));
     settle().await;
     other.enter_term(single);
-    cluster.groups[1..].iter().for_each(|group| group.remove(1));
+    for group in &cluster.groups[1..] {
+        // The replica is archived, and no other node has one to use instead.
+        group.remove(1);
+        group.set_remote(1, false);
+    }
     other.follow_promotion(false, Some(CREATION));
     settle().await;
     assert!(!other.is_spread() && !other.is_division_outdated());
