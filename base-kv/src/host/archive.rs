@@ -72,6 +72,27 @@ impl Host {
         replica: ReplicaId,
         after: Vec<u8>,
     ) -> Result<(usize, Option<Vec<u8>>), ExecuteError> {
+        self.import(replica, after, false).await
+    }
+
+    /// Like [`Self::import_archive`], into a range that [`Self::recreate`] has emptied since the replica belonged to it.
+    ///
+    /// # Errors
+    /// As [`Self::import_archive`], except that the replica may belong to the same cluster.
+    pub async fn import_into_recreated(
+        &self,
+        replica: ReplicaId,
+        after: Vec<u8>,
+    ) -> Result<(usize, Option<Vec<u8>>), ExecuteError> {
+        self.import(replica, after, true).await
+    }
+
+    async fn import(
+        &self,
+        replica: ReplicaId,
+        after: Vec<u8>,
+        is_recreated: bool,
+    ) -> Result<(usize, Option<Vec<u8>>), ExecuteError> {
         if after.is_empty() {
             self.check_archive(replica).await?;
         }
@@ -81,7 +102,7 @@ impl Host {
         let client = inner.registered(&record.store, record.range.id).ok_or(ExecuteError::NoReplica(record.range))?;
         let coproc = client.coproc().ok_or(ExecuteError::NoReplica(record.range))?;
         let live = client.replica().ok_or(unfit("can't be imported: this node has no replica of the range yet"))?;
-        if live.range.lineage == record.range.lineage {
+        if live.range.lineage == record.range.lineage && !is_recreated {
             let why = "has its first log entries in common with the range that this node uses now, so an import would duplicate most data: use `hermod archive export`";
             return Err(unfit(why));
         }

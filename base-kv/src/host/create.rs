@@ -7,6 +7,7 @@ use super::record::{Record, State};
 use super::{Host, Inner};
 use crate::raft::Slot;
 use crate::random::random;
+use crate::range::Replica;
 use base_kv_api::recovery::{Member, RecoveryReport};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_task::critical;
@@ -54,6 +55,13 @@ impl Inner {
         let mut slots = self.slots.lock().await;
         if slots.closed {
             return Err(refused("this node is shutting down"));
+        }
+        // A learner whose leader has failed before sending anything can never join its range.
+        let is_blank = |it: &&Arc<Replica>| it.store == store && it.range.id == before.id && it.last().is_none();
+        let blank = self.replicas.read().values().find(is_blank).map(|replica| replica.id.counter);
+        if let Some(counter) = blank {
+            self.end(&mut slots, counter, State::Retired).await?;
+            self.forget(&mut slots, counter).await?;
         }
         if slots.records.iter().any(|record| record.is_live() && record.store == store && record.range.id == before.id)
         {

@@ -81,6 +81,13 @@ impl Host {
         self.inner.term()
     }
 
+    /// Returns the Raft groups of a store that a promotion has created in `term`.
+    #[must_use]
+    pub fn promoted_ranges(store: &str, promotion: &Promotion, term: Term) -> Vec<RangeId> {
+        let sources = promotion.copy.sources.iter().filter(|source| source.holding.store == store);
+        sources.map(|source| promoted(source, promotion, term)).collect()
+    }
+
     /// Returns the `state` from the last call of [`Self::store_term`], also from before a restart.
     ///
     /// # Errors

@@ -260,7 +260,9 @@ fn render_surveys(surveys: &Surveys) -> String {
         if range.has_no_replica {
             line(
                 &mut out,
-                format_args!("  no running node has a replica; the range can continue only without its data"),
+                format_args!(
+                    "  no running node has a replica; the range can continue only without its data. If `hermod archive list` shows an older copy, import it afterward"
+                ),
             );
             continue;
         }

@@ -112,9 +112,14 @@ impl Nodes {
             return self.import_streams(&found, after.to_vec(), 0).await;
         }
         let is_spread = found.store == SESSIONS && (self.node.inbox.is_spread() || found.range.id != 0);
-        let (parts, next) = match is_spread {
-            true => self.import_sessions(&found, after).await?,
-            false => self.host.import_archive(found.replica, after).await.map_err(AskError::conflict)?,
+        // A range that began anew without a replica has no log entry in common with the archive.
+        let began_anew =
+            is_spread && found.fork.is_none() && found.successor.is_some_and(|it| it.succeeds(&found.range))
+                || self.began_empty(&found.store, found.range.id).await;
+        let (parts, next) = match (is_spread, began_anew) {
+            (true, _) => self.import_sessions(&found, after, began_anew).await?,
+            (false, true) => self.host.import_into_recreated(found.replica, after).await.map_err(AskError::conflict)?,
+            (false, false) => self.host.import_archive(found.replica, after).await.map_err(AskError::conflict)?,
         };
         // The imported sessions get new messages only once they have routes, which are added after the last part.
         if next.is_none()
@@ -151,10 +156,12 @@ impl Nodes {
 
     /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, and the
     /// position after them.
-    async fn import_sessions(&self, archive: &Archive, after: Vec<u8>) -> Result<(usize, Option<Vec<u8>>), AskError> {
-        // A range that began anew without a replica has no log entry in common with the archive.
-        let began_anew =
-            archive.fork.is_none() && archive.successor.is_some_and(|later| later.succeeds(&archive.range));
+    async fn import_sessions(
+        &self,
+        archive: &Archive,
+        after: Vec<u8>,
+        began_anew: bool,
+    ) -> Result<(usize, Option<Vec<u8>>), AskError> {
         if !began_anew && self.node.inbox.lineages().iter().any(|range| range.lineage == archive.range.lineage) {
             let why = "the archive has its first log entries in common with the present data, so an import would duplicate \
                        most of them: use `hermod archive export`";

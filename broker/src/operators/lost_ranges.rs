@@ -2,7 +2,7 @@
 //! range can continue only without its data.
 
 use base_kv_api::RangeId;
-use base_kv_api::balance::{Landscape, Liveness};
+use base_kv_api::balance::{Landscape, Liveness, ReplicaView};
 use base_kv_api::recovery::{Answer, Member};
 use base_kv_balance::{ProblemKind, diagnose};
 use base_types::NodeId;
@@ -26,8 +26,14 @@ pub(super) enum Remains {
     Nothing,
 }
 
-/// Returns the ranges of a store that have no majority, and no replica on this node.
-pub(super) fn lost_ranges(landscape: &Landscape) -> Vec<LostRange> {
+/// Returns whether a replica has received anything from its leader. One that has not counts as no replica.
+pub(super) fn has_log(replica: &&ReplicaView) -> bool {
+    !replica.voters.is_empty()
+}
+
+/// Returns the ranges of a store that have no majority, and no replica on this node. `promoted` are the ranges of the
+/// last promotion, which gossip doesn't show if their only node failed before it had replicated them.
+pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<LostRange> {
     // The wanted number of voters does not matter for these problems.
     let diagnosis = diagnose(landscape, 1);
     let part = diagnosis.ranges.iter().map(|health| health.range).find(|range| range.id != 0);
@@ -41,13 +47,22 @@ pub(super) fn lost_ranges(landscape: &Landscape) -> Vec<LostRange> {
         let missing = missing.into_iter().map(member).collect();
         Some(LostRange { range, missing, remains: remains(landscape, range) })
     });
+    let is_unseen = landscape.nodes.values().all(|node| !node.replicas.iter().any(|replica| has_log(&replica)));
+    let mut lost: Vec<_> = lost.collect();
+    for &range in promoted.iter().filter(|_| is_unseen) {
+        if lost.iter().all(|lost| lost.range.id != range.id) {
+            lost.push(LostRange { range, missing: Vec::new(), remains: remains(landscape, range) });
+        }
+    }
     let own = landscape.nodes.get(&landscape.me).map(|me| &me.replicas[..]).unwrap_or_default();
-    lost.filter(|lost| own.iter().all(|replica| replica.range.id != lost.range.id)).collect()
+    lost.retain(|lost| own.iter().filter(has_log).all(|replica| replica.range.id != lost.range.id));
+    lost
 }
 
 fn remains(landscape: &Landscape, range: RangeId) -> Remains {
     let running = || landscape.nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
-    let replicas = running().flat_map(|(id, node)| node.replicas.iter().map(move |replica| (*id, replica)));
+    let replicas =
+        running().flat_map(|(id, node)| node.replicas.iter().filter(has_log).map(move |replica| (*id, replica)));
     let best = replicas.filter(|(_, it)| it.range.id == range.id).max_by_key(|(_, it)| (it.range.epoch, it.last));
     let silent = || running().find(|(_, node)| !node.known).map(|(id, _)| Remains::MaybeOn(*id));
     best.map(|(node, _)| Remains::On(node)).or_else(silent).unwrap_or(Remains::Nothing)

@@ -2,17 +2,19 @@
 //! the answers of all members of a range about their state.
 
 use super::Nodes;
-use super::lost_ranges::{LostRange, Remains, lost_ranges};
+use super::lost_ranges::{LostRange, Remains, has_log, lost_ranges};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
 use crate::metadata;
 use crate::services::peers::{self, node_id};
 use axum::http::StatusCode;
-use base_kv::ExecuteError;
+use base_kv::{ExecuteError, Host};
 use base_kv_api::RangeId;
 use base_kv_api::balance::{Landscape, Liveness};
 use base_kv_api::recovery::{Answer, Member, Recovery, RecoveryReport, Standing, Survey};
 use base_kv_balance::{doubt, known};
+use base_region::Record;
 use base_types::{NodeId, WallMs};
+use futures_util::future::join_all;
 use inbox_api::InboxSummary;
 use management::AskError;
 use management::model::{EventKind, Named, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover};
@@ -48,7 +50,7 @@ impl Nodes {
         for store in STORES.into_iter().filter(|store| named.selects(store)) {
             let landscape = self.landscape(store);
             let mut answers = BTreeMap::new();
-            for lost in lost_ranges(&landscape) {
+            for lost in self.lost_ranges(store) {
                 let mut elsewhere = None;
                 if let Remains::On(node) = lost.remains {
                     if let Entry::Vacant(unasked) = answers.entry(node) {
@@ -125,7 +127,7 @@ impl Nodes {
 
     /// Returns the node with the most advanced replica of a range of which this node has none.
     async fn best_elsewhere(&self, store: &str, name: &str) -> Option<NodeId> {
-        let lost = lost_ranges(&self.landscape(store)).into_iter().find(|lost| lost.range.to_string() == name)?;
+        let lost = self.lost_ranges(store).into_iter().find(|lost| lost.range.to_string() == name)?;
         let Remains::On(node) = lost.remains else { return None };
         let survey = self.surveys_of(node, store).await.into_iter().find(|survey| survey.range == name)?;
         node_id(&survey.survivor_node?).ok()
@@ -192,7 +194,7 @@ impl Nodes {
 
     /// Continues a range without its data, because no running node has a replica of it. Refuses unless `force` is true.
     async fn recreate(&self, store: &'static str, name: &str, force: bool) -> Result<Recovered, AskError> {
-        let lost = lost_ranges(&self.landscape(store)).into_iter().find(|lost| lost.range.to_string() == name);
+        let lost = self.lost_ranges(store).into_iter().find(|lost| lost.range.to_string() == name);
         let lost = lost.ok_or_else(|| AskError::absent(format!("this node has no range {name:?} of store {store}")))?;
         if let Some(refusal) = self.refusal_for(&lost) {
             return Err(AskError::conflict(refusal));
@@ -255,7 +257,31 @@ impl Nodes {
     }
 
     fn own_ranges(&self, store: &str) -> BTreeSet<RangeId> {
-        self.host.replicas(store).into_iter().map(|replica| replica.range).collect()
+        self.host.replicas(store).iter().filter(has_log).map(|replica| replica.range).collect()
+    }
+
+    fn lost_ranges(&self, store: &str) -> Vec<LostRange> {
+        let promoted = |record: &Record| match &record.promotion {
+            Some(promotion) if promotion.is_complete => Host::promoted_ranges(store, promotion, record.term),
+            _ => Vec::new(),
+        };
+        let promoted = self.status.as_ref().map(|status| status.active_region.agent.with_record(promoted));
+        lost_ranges(&self.landscape(store), &promoted.unwrap_or_default())
+    }
+
+    /// Returns whether an operator has let the current Raft group of a range begin without any data. Only the node that
+    /// has created it knows that, as long as it keeps its replica.
+    pub(super) async fn began_empty(&self, store: &str, id: u64) -> bool {
+        let nodes = self.landscape(store).nodes;
+        let running = || nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
+        let groups = running().flat_map(|(_, node)| &node.replicas).map(|it| it.range).filter(|range| range.id == id);
+        let Some(current) = groups.max_by_key(|range| range.epoch).map(|range| range.to_string()) else { return false };
+        let reports = async |(node, _): (&NodeId, _)| match *node == self.node.run.node {
+            true => self.recoveries().await,
+            false => self.ask_other(*node, ask::Recoveries).await,
+        };
+        let mut reports = join_all(running().map(reports)).await.into_iter().flatten().flat_map(|it| it.recoveries);
+        reports.any(|it| it.store == store && it.range == current && it.last_index == 0)
     }
 
     /// Returns the name of a node for messages to operators, with its address.

@@ -12,6 +12,21 @@ fn now_millis() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Sends 6 MB that a slow link needs some time for. Returns the beginning of each message.
+fn send_megabytes(sites: &Sites<'_>) -> io::Result<Vec<String>> {
+    // Hexadecimal digits of a simple generator, which compression halves at best.
+    let mut state = 1u64;
+    let mut noise = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        format!("{:08x}", state >> 32)
+    };
+    let names: Vec<String> = (0..60).map(|number| format!("{number:020}")).collect();
+    names
+        .iter()
+        .try_for_each(|name| sites.send(0, &(name.clone() + &(0..12_500).map(|_| noise()).collect::<String>())))?;
+    Ok(names)
+}
+
 /// The drill of the manual, with a device that takes two minutes to return.
 pub(super) fn drill(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.set_up(&[WEST], None)?;
@@ -60,16 +75,7 @@ pub(super) fn move_behind_cut(sites: &mut Sites<'_>) -> io::Result<()> {
 /// East is lost right after the move to eight ranges, which west follows over a slow link.
 pub(super) fn lost_after_move(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.set_up(&[WEST], None)?;
-    // Hexadecimal digits of a simple generator, which compression halves at best.
-    let mut state = 1u64;
-    let mut noise = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        format!("{:08x}", state >> 32)
-    };
-    let names: Vec<String> = (0..60).map(|number| format!("{number:020}")).collect();
-    names
-        .iter()
-        .try_for_each(|name| sites.send(0, &(name.clone() + &(0..12_500).map(|_| noise()).collect::<String>())))?;
+    let names = send_megabytes(sites)?;
     let sent = now_millis();
     sites.until_caught_up(&[WEST])?;
     sites.cluster.net().delay_between(&[0, 1, 2, 4], &[WEST], Duration::from_millis(20), Some(500_000));
@@ -221,6 +227,26 @@ pub(super) fn source_dies(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.insist(other, &format!("evict west{source} --force"))?;
     sites.promote(other)?;
     sites.expect(other, &["before"])
+}
+
+/// The node that has promoted the sessions is lost before the other one of west has copied them.
+pub(super) fn source_dies_afterward(sites: &mut Sites<'_>) -> io::Result<()> {
+    sites.set_up(&[WEST, 4], None)?;
+    let names = send_megabytes(sites)?;
+    sites.until_caught_up(&[WEST, 4])?;
+    sites.kill(&EAST)?;
+    sites.cluster.net().delay_between(&[WEST], &[4], Duration::from_millis(5), Some(200_000));
+    sites.promote(WEST)?;
+    let has_promoted = |node| sites.cluster.events(node, "rangeRecovered").iter().any(|it| it["store"] == "inbox");
+    let (source, other) = if has_promoted(WEST) { (WEST, 4) } else { (4, WEST) };
+    let archive_of_sessions =
+        |list: String| list.lines().find(|it| it.contains("inbox"))?.split(' ').next().map(str::to_owned);
+    let archive = archive_of_sessions(sites.until_says(other, "archive list", true, "inbox")?).unwrap_or_default();
+    sites.kill(&[source])?;
+    sites.until_says(other, "recover --dry-run", true, "only without its data")?;
+    sites.insist(other, "recover --yes --force")?;
+    sites.insist(other, &format!("archive import {archive}"))?;
+    sites.expect(other, &names.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// East loses two nodes despite a limit, recovers, and grows to four.
