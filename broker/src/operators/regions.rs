@@ -47,6 +47,7 @@ fn unavailable(status: &Status) -> Vec<String> {
         let diagnosis = status.diagnosis(control);
         let ranges = diagnosis.ranges.iter().filter(|range| !is_available(range, &diagnosis));
         all.extend(ranges.map(|range| format!("{} {}", control.store(), range.range.id)));
+        all.extend(diagnosis.ranges.is_empty().then(|| format!("{} 0", control.store())));
     }
     all
 }

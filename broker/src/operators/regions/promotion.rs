@@ -93,6 +93,9 @@ impl Nodes {
             }
         }
         promotion.complete_before_millis = status.active_region.get().and_then(|it| it.complete_before_millis);
+        // Changes that were pending have been committed since, but the lost ones are older.
+        let last_kept = |last: u64| promotion.complete_before_millis.map_or(last, |before| before.min(last));
+        promotion.last_change_millis = promotion.last_change_millis.map(last_kept);
         promotion.obstacles = if is_dry_run { Vec::new() } else { obstacles(status, name) };
         Ok(promotion)
     }
@@ -117,7 +120,9 @@ impl Nodes {
             () => {
                 let is_recent =
                     active.is_frozen() || waiting.entered_at.is_some_and(|at| at.elapsed() < SETTLES_WITHIN);
-                let was_promoted = last_promotion.as_ref().is_some_and(|last| last.region == name);
+                // A promotion lifts the lag limit, so one that is set belongs to a later state of the regions.
+                let was_promoted =
+                    last_promotion.as_ref().is_some_and(|last| last.region == name) && active.max_lag().is_none();
                 if was_promoted && (works || is_recent) { Ok(false) } else { Err(is_active(name)) }
             }
         }
