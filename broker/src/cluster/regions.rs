@@ -146,17 +146,20 @@ impl Status {
 
     /// Returns how many standby nodes can fail before the limit for the lag stops the active region, if there is one.
     pub(crate) fn spare_standby_nodes(&self) -> Option<usize> {
-        self.active_region.max_lag()?;
-        let standbys = self.regions().regions.into_iter().filter(|it| it.state == RegionState::Standby.name());
+        let Regions { active, regions, .. } = self.active_region.max_lag().map(|_| self.regions())?;
+        let standbys = regions.into_iter().filter(|it| Some(&it.name) != active.as_ref());
         standbys.map(|it| usize::try_from(it.running.saturating_sub(it.nodes / 2 + 1)).unwrap_or(usize::MAX)).min()
     }
 
     /// Returns why the limit for the lag would stop the active region without `node` and the drained nodes.
     pub(crate) fn lacks_lease_without(&self, node: NodeId) -> Option<String> {
         let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
-        let own = self.nodes_of_regions(RegionState::Standby).into_iter().find(|nodes| nodes.contains(&node))?;
+        // The limit applies to every other region, even if it votes because of `spreadVotersOver`.
+        let regions = [RegionState::Standby, RegionState::Active].map(|state| self.nodes_of_regions(state));
+        let own = regions.into_iter().flatten().find(|nodes| nodes.contains(&node))?;
         let stays = |id: &&NodeId| **id != node && all.nodes.get(id).is_some_and(|it| is_running(it) && !it.draining);
         let name = all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?;
+        self.active_region.get().filter(|active| active.name != name)?;
         (own.iter().filter(stays).count() * 2 <= own.len()).then(|| {
             format!(
                 "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; start \
