@@ -21,11 +21,11 @@ use mqtt_auth::{Permissions, StreamDenial, StreamReading};
 use mqtt_codec::{ReasonCode, Version};
 use mqtt_session::{Delivery, SubscribeEntry, SubscribeOutcome};
 use reader::Reader;
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
-use stream_api::Subscription;
+use stream_api::{Start, Subscription};
 use tokio::sync::{Notify, oneshot};
 use tracing::info;
 
@@ -161,7 +161,9 @@ impl Shard {
         readings.all.push(Reading { number, entry, shared: Rc::clone(&shared), is_paused: false });
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
-            Follower { shard: Rc::clone(&shard), me, client, shared, since: wall }.run(outcome).await;
+            Follower { shard: Rc::clone(&shard), me, client, shared, since: Cell::new(Start::At(wall)) }
+                .run(outcome)
+                .await;
             if let Some(conn) = shard.find(me) {
                 let mut conn_ref = conn.borrow_mut();
                 conn_ref.rare().streams.all.retain(|reading| reading.number != number);

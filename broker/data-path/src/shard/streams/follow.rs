@@ -7,7 +7,7 @@ use crate::delivery::live::SessionRef;
 use crate::delivery::streams::LocalWorker;
 use crate::records::counters;
 use crate::shard::Shard;
-use base_types::{ClientKey, WallMs};
+use base_types::ClientKey;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -15,7 +15,7 @@ use inbox_api::{DEFERRED_SECS, WillFate};
 use inbox_store::{StreamError, Streams};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeOutcome};
-use std::cell::RefMut;
+use std::cell::{Cell, RefMut};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -38,8 +38,8 @@ pub(super) struct Follower {
     pub(super) me: SessionRef,
     pub(super) client: ClientKey,
     pub(super) shared: Rc<Shared>,
-    /// Time of the SUBSCRIBE, which stands for `now` in a range that answers only later.
-    pub(super) since: WallMs,
+    /// Place that stands for `now` in a range that answers only later. At first, the time of the SUBSCRIBE.
+    pub(super) since: Cell<Start>,
 }
 
 /// Stream that is being read, and the worker that reads it.
@@ -63,7 +63,7 @@ impl Follower {
 
     /// Returns the start for a range that did not answer before SUBACK.
     fn late_start(&self) -> Start {
-        Some(self.shared.subscription.start).filter(|start| *start != Start::Now).unwrap_or(Start::At(self.since))
+        Some(self.shared.subscription.start).filter(|start| *start != Start::Now).unwrap_or(self.since.get())
     }
 
     /// Follows the stream until the subscription ends. While the stream does not exist, waits for it. `outcome` gets
@@ -100,6 +100,13 @@ impl Follower {
         let group = subscription.group.clone().map(|name| Group { name, filter: subscription.filter.clone() });
         let opened = Opened { stream, worker: group.map(|group| (group, worker)) };
         if let Some((group, worker)) = &opened.worker {
+            // A range may have missed the creation of the group, so `now` would skip its messages since then.
+            let start = if start == Start::Now && self.is_idle(&opened.stream, group).await {
+                self.since.set(Start::First);
+                Start::First
+            } else {
+                start
+            };
             let joined = self.streams().join(&opened.stream, group, (*worker, &self.client.client), start, None);
             return match timeout(OPENS_WITHIN, joined).await {
                 Ok(Err(StreamError::Refused(why @ (Refusal::TooManyGroups | Refusal::TooManyWorkers)))) => {
@@ -119,6 +126,13 @@ impl Follower {
         };
         join_all(reads.into_iter().map(find_start)).await;
         Ok(opened)
+    }
+
+    /// Returns whether a group exists in some range, and has no worker that would create it in the others.
+    async fn is_idle(&self, stream: &Stream, group: &Group) -> bool {
+        let catalog = self.streams().catalog(Some(&stream.tenant), true).await;
+        let view = catalog.streams.values().find(|view| view.stream.id == stream.id);
+        view.and_then(|view| view.groups.get(group)).is_some_and(|group| group.workers.is_empty())
     }
 
     fn request(&self, opened: &Opened, cursors: &[Cursor], has_room: bool) -> Read {

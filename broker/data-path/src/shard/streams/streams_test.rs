@@ -3,13 +3,13 @@
 use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, clean, persistent, publish};
-use base_types::{QoS, TenantId, TopicFilter};
+use base_types::{ClientId, QoS, TenantId, TopicFilter};
 use inbox_store::{Catalog, TenantLimits};
 use mqtt_codec::{Ack, ForwardedProperties, ForwardedProperty, Packet, Publish, ReasonCode, Version};
 use mqtt_session::Settings;
 use std::num::NonZeroU32;
 use std::time::Duration;
-use stream_api::{Stage, Stream, StreamId, StreamView};
+use stream_api::{Group, Stage, Start, Stream, StreamId, StreamView, WorkerId};
 
 const GROUP: &str = "$share/stream:t:g/#";
 
@@ -182,4 +182,21 @@ async fn retention_removes_the_old_messages_of_all_ranges_before_the_new_ones_of
         new += usize::from(worker.payload().await.len() == 500);
     }
     assert_eq!(new, 30);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_that_began_now_skips_nothing_in_the_ranges_that_missed_its_creation() {
+    let (cluster, stream) = (Cluster::start_spread(1).await, stream());
+    let node = &cluster.members[0].node;
+    define(node, &stream).await;
+    let group = Group { name: "g".to_owned(), filter: TopicFilter::new("#").unwrap() };
+    let (first, client) = (WorkerId { run: node.run, number: u64::MAX }, ClientId::new("first").unwrap());
+    node.inbox.streams().join(&stream, &group, (first, &client), Start::Now, Some(0)).await.unwrap();
+    node.inbox.streams().advance(&stream, &group, first, &[], true).await.unwrap();
+    for client in ["a", "b", "c", "d", "e", "f"] {
+        cluster.connect(0, clean(Version::V5, client)).await.publish(sized(1, QoS::AtLeastOnce)).await;
+    }
+    let mut worker = cluster.connect(0, clean(Version::V5, "second")).await;
+    worker.subscribe("$share/stream:t:g@now/#", QoS::AtLeastOnce).await;
+    assert_eq!(view(node).await.groups[&group].waiting, 6);
 }
