@@ -314,15 +314,15 @@ fn a_stream_belongs_to_its_tenant_and_counts_for_its_storage() -> io::Result<()>
 fn a_restart_with_a_quota_below_the_size_of_a_stream_removes_no_message() -> io::Result<()> {
     let mut node = node()?;
     let publish =
-        |node: &Node| Client::connect(node.mqtt(), &clean("c"))?.publish("dev/a", &"x".repeat(10_000), 1, false);
+        |node: &Node| Client::connect(node.mqtt(), &clean("c"))?.publish("dev/a", &"x".repeat(100_000), 1, false);
     (0..30).try_for_each(|_| publish(&node).map(drop))?;
-    let top = "tenants: {default: {TotalPersistentSessionSpaceBytes: 100kB}}\n".to_owned();
+    let top = "tenants: {default: {TotalPersistentSessionSpaceBytes: 2MB}}\n".to_owned();
     node.restart_with(NodeSetup { top, ..NodeSetup::default() })?;
     let is_warned = || node.log().contains("more than its quota");
     wait_until("the node applies the quota", LIMIT, || Ok(is_warned() || show(&node)?["messages"] != 30))?;
     assert_eq!(show(&node)?["messages"], 30);
-    run(&node, "stream change t --max-size 50kB --yes")?;
-    wait_until("the stream is shrunk", LIMIT, || Ok(show(&node)?["messages"].as_u64() < Some(6)))?;
+    run(&node, "stream change t --max-size 1MB --yes")?;
+    wait_until("the stream is shrunk", LIMIT, || Ok(show(&node)?["messages"].as_u64() < Some(11)))?;
     wait_until("the tenant can publish", LIMIT, || Ok(publish(&node)? == 0))
 }
 
@@ -365,6 +365,31 @@ fn a_restore_keeps_a_stream_and_its_restored_copy_apart_and_can_be_repeated() ->
             all.iter().map(|it| (it["name"].as_str().unwrap(), it["messages"].as_u64().unwrap())).collect();
         assert_eq!(found, [("t", 40), ("t-restored", 20)]);
     }
+    Ok(())
+}
+
+#[test]
+fn a_restore_keeps_the_topics_of_the_new_cluster_and_takes_no_room_from_its_streams() -> io::Result<()> {
+    let (old, new) = (node()?, Node::start_default()?);
+    let fill = |node: &Node, topic: &str| {
+        let mut client = Client::connect(node.mqtt(), &clean("c"))?;
+        (0..7).try_for_each(|_| client.publish(topic, &"x".repeat(100_000), 1, false).map(drop))
+    };
+    fill(&old, "dev/a")?;
+    let file = old.scratch().join("backup").display().to_string();
+    run(&old, &format!("backup create {file}"))?;
+    run(&new, "stream create t orders/#")?;
+    run(&new, &format!("restore {file}"))?;
+    fill(&new, "orders/a")?;
+    assert_eq!(show(&new)?["messages"], 14);
+
+    run(&old, "stream delete t --yes")?;
+    run(&old, "tenant set default TotalPersistentSessionSpaceBytes=1200kB")?;
+    run(&old, "stream create live live/# --max-size 1MB")?;
+    fill(&old, "live/a")?;
+    wait_until("the node knows the stream", LIMIT, || Ok(old.get("/metrics")?.1.contains("stream=\"live\"")))?;
+    let (is_done, why) = old.run(&["restore", &file, "--only", "streams:t"])?;
+    assert!(!is_done && why.contains("does not fit the quota"), "{why}");
     Ok(())
 }
 

@@ -39,7 +39,7 @@ impl Backups {
             if target.stage == Stage::Open {
                 continue;
             }
-            if target.name != of_stream[0].stream.name {
+            if target.name != of_stream[0].stream.name || !is_whole && self.has_live_stream(&target) {
                 self.streams.check_copy(&target, of_stream).await?;
             }
             let of_partitions = of_stream.chunk_by(|a, b| a.partition == b.partition);
@@ -60,6 +60,12 @@ impl Backups {
             Ok(())
         };
         try_join_all(partitions.into_iter().map(import)).await.map(|_| added)
+    }
+
+    /// Returns whether the tenant of a stream has another one, from which retention could take the room for it.
+    fn has_live_stream(&self, restored: &Stream) -> bool {
+        let is_live = |it: &StreamView| it.stream.tenant == restored.tenant && it.stream.stage == Stage::Open;
+        self.node.streams.catalog.load().streams.values().any(is_live)
     }
 
     /// Returns the stream that gets the messages of one in the backup, and creates it if necessary.
@@ -101,6 +107,9 @@ impl Backups {
         if let Some(replaced) = found(free).map(|view| &view.stream.settings) {
             settings.keep_secs = settings.keep_secs.max(replaced.keep_secs);
             settings.max_bytes = settings.max_bytes.max(replaced.max_bytes);
+            // So must its topics, or their messages would be acknowledged and not stored.
+            let added: Vec<_> = replaced.filters.iter().filter(|it| !settings.filters.contains(it)).cloned().collect();
+            settings.filters.extend(added);
         }
         let new = successor(&catalog, (&free.tenant, &free.name), free.id, settings);
         let new = Stream { stage: Stage::Restoring, ..new };

@@ -1,4 +1,4 @@
-//! Applies the storage quotas of tenants to their streams, without letting a lowered quota remove messages.
+//! Applies the storage quotas of tenants to their streams, without letting a lowered quota or a restore remove messages.
 
 use super::StreamService;
 use base_types::TenantId;
@@ -13,14 +13,16 @@ use tracing::warn;
 
 /// The last storage quota of each tenant that this process has compared with its streams.
 #[derive(Default)]
-pub(super) struct SeenQuotas(Mutex<BTreeMap<TenantId, (u64, Fit)>>);
+pub(super) struct SeenQuotas(Mutex<BTreeMap<TenantId, Seen>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fit {
-    /// The streams have fitted the quota once, so retention keeps them within it.
-    Enforced,
-    /// The quota was lowered below the size of the streams, for example in the configuration of a stopped node.
-    TooLow,
+struct Seen {
+    quota: u64,
+    /// Sum of the size limits of the tenant's streams.
+    allowed: u64,
+    /// Whether the streams have fitted the quota once, so that retention keeps them within it. They don't if a node
+    /// starts with a lower quota, or a restore brings more messages.
+    fits: bool,
 }
 
 impl SeenQuotas {
@@ -31,17 +33,18 @@ impl SeenQuotas {
         let (allowed, used) = own().fold((0_u64, 0_u64), |(allowed, used), view| {
             (allowed.saturating_add(view.stream.settings.max_bytes), used + view.bytes)
         });
+        let is_restoring = own().any(|view| view.stream.stage == Stage::Restoring);
         let mut seen = self.0.lock();
         let before = seen.get(tenant).copied();
-        let fit = match before {
-            Some((enforced, Fit::Enforced)) if enforced <= quota => Fit::Enforced,
-            _ if allowed <= quota => Fit::Enforced,
-            _ if used > quota => Fit::TooLow,
-            // The ranges that don't answer may have the rest.
-            _ if !catalog.silent.is_empty() => return false,
-            _ => Fit::Enforced,
-        };
-        if fit == Fit::TooLow && before != Some((quota, fit)) {
+        if before.is_some_and(|it| it.fits && it.quota <= quota && (allowed <= it.allowed || is_restoring)) {
+            return true;
+        }
+        let now = Seen { quota, allowed, fits: allowed <= quota || used <= quota };
+        // The rest of the messages may be in a range that does not answer, or still in the backup.
+        if now.fits && allowed > quota && (is_restoring || !catalog.silent.is_empty()) {
+            return false;
+        }
+        if !now.fits && before != Some(now) {
             warn!(
                 "the streams of the tenant {:?} have {}, more than its quota TotalPersistentSessionSpaceBytes of {}, so \
                  its new messages are refused; raise the quota, or run `hermod stream change --max-size`",
@@ -50,8 +53,8 @@ impl SeenQuotas {
                 size(quota)
             );
         }
-        seen.insert(tenant.clone(), (quota, fit));
-        fit == Fit::Enforced
+        seen.insert(tenant.clone(), now);
+        now.fits
     }
 }
 
@@ -86,7 +89,7 @@ impl StreamService {
         }
     }
 
-    /// Refuses to add pieces to the copy of a stream if the storage quota of its tenant has no room for them.
+    /// Refuses to add pieces to a restored or imported stream if the storage quota of its tenant has no room for them.
     pub(in crate::services) async fn check_copy(&self, copy: &Stream, pieces: &[Piece]) -> Result<(), AskError> {
         let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&copy.tenant)) else { return Ok(()) };
         let added: u64 = pieces.iter().flat_map(|piece| &piece.records).map(|it| stored_size(&it.message)).sum();
@@ -94,7 +97,7 @@ impl StreamService {
             return Ok(());
         }
         Err(AskError::conflict(format!(
-            "the copy {:?} does not fit the quota TotalPersistentSessionSpaceBytes of the tenant {:?}; raise the \
+            "the stream {:?} does not fit the quota TotalPersistentSessionSpaceBytes of the tenant {:?}; raise the \
              quota, or shrink or delete another stream, and repeat the command",
             copy.name,
             copy.tenant.as_str()
