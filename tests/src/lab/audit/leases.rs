@@ -67,7 +67,7 @@ pub(super) fn promoted_region_dies(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.expect(0, &["before"])
 }
 
-/// West was promoted once. Later, east is lost right after a switch back to west, with a limit.
+/// West was promoted once. Later, east is lost after a switch back to west, with a limit.
 pub(super) fn lost_after_switch_back(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.set_up(&[WEST], None)?;
     sites.kill(&EAST)?;
@@ -77,12 +77,11 @@ pub(super) fn lost_after_switch_back(sites: &mut Sites<'_>) -> io::Result<()> {
     for command in ["region switch east", "region max-lag 10s", "region switch west"] {
         sites.insist(0, command)?;
     }
+    sites.until_rejoined(&EAST, WEST)?;
     sites.kill(&EAST)?;
     sites.until_says(WEST, "status", false, "hermod region max-lag off")?;
-    // The promotion is needed only if the switch has not ended. Otherwise it must not claim to have helped.
-    if !sites.run(WEST, "region promote west --yes")?.0 {
-        sites.insist(WEST, "region max-lag off")?;
-    }
+    check(!sites.run(WEST, "region promote west --yes")?.0, "the command claims a promotion that changes nothing")?;
+    sites.insist(WEST, "region max-lag off")?;
     sites.expect(WEST, &[])
 }
 

@@ -243,7 +243,7 @@ pub(super) fn source_dies_afterward(sites: &mut Sites<'_>) -> io::Result<()> {
         |list: String| list.lines().find(|it| it.contains("inbox"))?.split(' ').next().map(str::to_owned);
     let archive = archive_of_sessions(sites.until_says(other, "archive list", true, "inbox")?).unwrap_or_default();
     sites.kill(&[source])?;
-    sites.until_says(other, "recover --dry-run", true, "only without its data")?;
+    sites.until_says(other, "recover --dry-run", false, "only without its data")?;
     sites.insist(other, "recover --yes --force")?;
     sites.insist(other, &format!("archive import {archive}"))?;
     sites.expect(other, &names.iter().map(String::as_str).collect::<Vec<_>>())
