@@ -155,11 +155,10 @@ impl Status {
     pub(crate) fn lacks_lease_without(&self, node: NodeId) -> Option<String> {
         let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
         // The limit applies to every other region, even if it votes because of `spreadVotersOver`.
-        let regions = [RegionState::Standby, RegionState::Active].map(|state| self.nodes_of_regions(state));
+        let regions = [RegionState::Standby, RegionState::Voting].map(|state| self.nodes_of_regions(state));
         let own = regions.into_iter().flatten().find(|nodes| nodes.contains(&node))?;
         let stays = |id: &&NodeId| **id != node && all.nodes.get(id).is_some_and(|it| is_running(it) && !it.draining);
         let name = all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?;
-        self.active_region.get().filter(|active| active.name != name)?;
         (own.iter().filter(stays).count() * 2 <= own.len()).then(|| {
             format!(
                 "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; start \

@@ -44,6 +44,7 @@ pub const AUDITS: &[Audit] = &[
     audit("lone-standby-node", "eeewww", leases::lone_standby_node),
     audit("promoted-region-dies", "eeew", leases::promoted_region_dies),
     audit("lost-after-switch-back", "eeew", leases::lost_after_switch_back),
+    audit("limit-with-three-sites", "eeewn", leases::limit_with_three_sites),
     audit("growth-behind-cut", "eeewww", leases::growth_behind_cut),
     audit("bridge-with-limit", "eeewr", leases::bridge_with_limit),
     audit("bridge-without-limit", "eeewr", leases::bridge_without_limit),

@@ -85,6 +85,14 @@ pub(super) fn lost_after_switch_back(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.expect(WEST, &[])
 }
 
+/// A limit remains when the voters are spread over three regions.
+pub(super) fn limit_with_three_sites(sites: &mut Sites<'_>) -> io::Result<()> {
+    sites.set_up(&[WEST, 4], Some("10s"))?;
+    sites.insist(0, "balancer set ReplicaCntBalancer spreadVotersOver=region")?;
+    sites.until_says(0, "region", true, "north: voting")?;
+    sites.until_says(0, "can-stop north4", false, "hermod region max-lag off").map(drop)
+}
+
 /// West gets two more nodes while its only one is cut off, which may be promoted.
 pub(super) fn growth_behind_cut(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.set_up(&[WEST], Some("10s"))?;
