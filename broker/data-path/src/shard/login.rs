@@ -14,7 +14,7 @@ use management::Activity;
 use management::model::BanKind;
 use mqtt_auth::{Acceptance, Access, ConnectInfo, Decision, Exchange, Grant, Permissions, Principal};
 use mqtt_codec::{Connect, ReasonCode};
-use mqtt_session::{AuthOutcome, AuthRequest, Event};
+use mqtt_session::{AuthOutcome, AuthRequest, Event, Settings};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -118,6 +118,13 @@ impl Identity {
     }
 }
 
+/// Returns a tenant's settings without those that would end the session of a bridge when it restarts.
+fn for_bridge(settings: &Settings) -> Arc<Settings> {
+    let max_session_expiry_seconds =
+        settings.max_session_expiry_seconds.max(Settings::default().max_session_expiry_seconds);
+    Arc::new(Settings { force_transient: false, max_session_expiry_seconds, ..settings.clone() })
+}
+
 impl Shard {
     /// Authenticates a client after CONNECT or AUTH. Returns the outcome for the session if it is there at once, for
     /// example because the client needs no password. Otherwise passes it to the session later.
@@ -196,7 +203,8 @@ impl Shard {
         } else {
             conn.identity.tenant = self.node.tenants.find(&tenant);
             conn.turn.share = self.shares.of(&conn.identity.tenant);
-            conn.session.use_settings(Arc::clone(&conn.identity.tenant.settings()));
+            let settings = Arc::clone(&conn.identity.tenant.settings());
+            conn.session.use_settings(if conn.identity.bridge.is_some() { for_bridge(&settings) } else { settings });
             conn.input.set_max_packet_size(conn.session.settings().max_packet_size());
             conn.identity.user = user.map_or_else(ByteString::new, |user| user.as_bytestring().clone());
             conn.identity.accepted = Some(acceptance);

@@ -67,7 +67,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use crate::tenants::quotas::Quota;
-    use crate::testing::{Cluster, persistent};
+    use crate::testing::{Cluster, persistent, until};
     use base_types::{QoS, TenantId};
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
     use mqtt_session::Settings;
@@ -89,5 +89,17 @@ mod tests {
         let Some(Packet::SubAck(ack)) = meter.answer().await else { panic!("no SUBACK") };
         let refused: Vec<_> = ack.reason_codes.iter().map(|code| *code == ReasonCode::QuotaExceeded).collect();
         assert_eq!(refused, [false, false, true]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_session_of_a_bridge_is_persistent_whatever_its_tenant_allows() {
+        let cluster = Cluster::start(1).await;
+        let settings = Settings { force_transient: true, max_session_expiry_seconds: 1, ..Settings::default() };
+        let node = &cluster.members[0].node;
+        node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+        let _bridge = cluster.connect_bridge(0, "$bridge/centre").await;
+        let sessions = || node.inbox.list(&TenantId::default(), None, 1);
+        until("the session is stored", || !sessions().is_empty()).await;
+        assert!(node.inbox.view(&sessions()[0].inbox, 0, 0).unwrap().unwrap().expiry_secs > 1);
     }
 }
