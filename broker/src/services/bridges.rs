@@ -3,6 +3,7 @@
 //! The messages of a bridge wait in its persistent session `$bridge/NAME`. The leader of that session runs the bridge,
 //! so it moves with the leadership, also to a promoted region. A stale one loses the session, like any client (P4).
 
+mod queue;
 mod running;
 
 use super::Parts;
@@ -21,6 +22,7 @@ use management::words::count;
 use metadata_store::{Key, Scope, Table, View};
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
+use queue::Queue;
 use running::Running;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +50,7 @@ pub(crate) struct Bridges {
     name: String,
     view: Arc<View>,
     in_file: Vec<Definition>,
+    queues: Mutex<BTreeMap<String, Arc<Queue>>>,
     running: Mutex<BTreeMap<String, Running>>,
 }
 
@@ -69,6 +72,7 @@ impl Bridges {
             name: parts.name.to_owned(),
             view,
             in_file,
+            queues: Mutex::default(),
             running: Mutex::default(),
         })
     }
@@ -82,9 +86,9 @@ impl Bridges {
     }
 
     pub(crate) fn list(&self) -> Vec<Bridge> {
-        let mut running = self.running.lock();
+        let running = self.running.lock();
         // The number of waiting messages decides whether a topic may be removed.
-        running.values_mut().for_each(|bridge| bridge.look_at_queue(&self.node));
+        running.values().for_each(|bridge| bridge.queue.look());
         let describe = |(name, definition): (String, Definition)| {
             let (tenant, remote) = (other_tenant(&definition.session.tenant), definition.urls().to_vec());
             let why = "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge";
@@ -214,11 +218,15 @@ impl Bridges {
             };
         }
         running.retain(|name, bridge| definitions.get(name).filter(is_here) == Some(&bridge.definition));
-        for bridge in definitions.values().filter(is_here) {
-            running
-                .entry(bridge.name.clone())
-                .or_insert_with(|| Running::start(node, bridge, limit, faults.get(&bridge.name).map(|it| it.0)))
-                .look_at_queue(node);
+        let mut queues = self.queues.lock();
+        queues.retain(|name, queue| definitions.get(name).is_some_and(|bridge| queue.is_for(bridge)));
+        for (name, bridge) in definitions {
+            let queue = queues.entry(name.clone()).or_insert_with(|| Queue::new(node, bridge));
+            queue.look();
+            if is_here(&bridge) && !running.contains_key(name) {
+                let failed_since = faults.get(name).map(|it| it.0);
+                running.insert(name.clone(), Running::start(node, bridge, Arc::clone(queue), limit, failed_since));
+            }
         }
     }
 

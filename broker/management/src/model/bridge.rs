@@ -24,7 +24,7 @@ pub struct Bridge {
     pub messages: u64,
     /// Size of these messages.
     pub bytes: u64,
-    /// Seconds for which the oldest of them has waited, at most since this node began to run the bridge.
+    /// Seconds for which the oldest of them has waited, at most since this node started.
     pub oldest_seconds: Option<u64>,
     /// Keys of the bridge without its password; `null` if only nodes of release 0.3.0 know the bridge.
     pub keys: Option<Value>,

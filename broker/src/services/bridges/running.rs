@@ -1,5 +1,6 @@
-//! Bridge that this node runs: its task, its state, and the age of its queue.
+//! Bridge that this node runs: its task and its state.
 
+use super::queue::Queue;
 use hermod_data_path::delivery::arrival::{BridgeArrival, BridgeLogin, ConnectionLimit, ListenerConnections};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::counters::BRIDGE_LEFT_OUT;
@@ -7,7 +8,6 @@ use inbox_api::{FullPolicy, QueueLimits};
 use management::{Condition, model};
 use mqtt_bridge::{Bridge, BridgeError, Definition, Incident, Pipe, Report};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -18,8 +18,6 @@ use tracing::{info, warn};
 
 /// Pause after a bridge has ended, because a file can't be used or another client has taken its session.
 const START_AGAIN: Duration = Duration::from_secs(4);
-/// Maximum number of remembered ends of the queue. Beyond it, every second one is forgotten.
-const ENDS_MAX: usize = 4096;
 /// Age of the oldest waiting message at which a bridge is a problem.
 const BEHIND_AFTER: Duration = Duration::from_secs(300);
 /// Time for which an incident is a problem.
@@ -64,10 +62,7 @@ impl Health {
 pub(super) struct Running {
     pub(super) definition: Definition,
     health: Arc<Mutex<Health>>,
-    /// Number and size of the waiting messages.
-    queue: (u64, u64),
-    /// Numbers behind the last queued message, each with the time at which this node first saw it.
-    ends: VecDeque<(u64, Instant)>,
+    pub(super) queue: Arc<Queue>,
     _stop: DropGuard,
 }
 
@@ -76,6 +71,7 @@ impl Running {
     pub(super) fn start(
         node: &Arc<Node>,
         definition: &Definition,
+        queue: Arc<Queue>,
         limit: &ConnectionLimit,
         failed_since: Option<Instant>,
     ) -> Self {
@@ -87,25 +83,12 @@ impl Running {
         let runtime = node.bridge_runtime();
         let work = keep_running(Arc::clone(node), definition.clone(), limit.clone(), Arc::clone(&health), stop.clone());
         base_task::critical("bridge").long_lived().spawn_on(&runtime, work);
-        Self { definition: definition.clone(), health, queue: (0, 0), ends: VecDeque::new(), _stop: stop.drop_guard() }
-    }
-
-    pub(super) fn look_at_queue(&mut self, node: &Node) {
-        let Ok(Some(view)) = node.inbox.view(&self.definition.session, 0, 1) else { return };
-        self.queue = (view.summary.messages, view.summary.bytes);
-        let Some(first) = view.entries.first().map(|entry| entry.seq) else { return self.ends.clear() };
-        self.ends.retain(|(end, _)| *end > first);
-        if self.ends.len() >= ENDS_MAX {
-            self.ends = self.ends.iter().copied().step_by(2).collect();
-        }
-        let end = first + view.summary.messages;
-        if self.ends.back().is_none_or(|(last, _)| *last < end) {
-            self.ends.push_back((end, Instant::now()));
-        }
+        Self { definition: definition.clone(), health, queue, _stop: stop.drop_guard() }
     }
 
     pub(super) fn state(&self) -> model::Bridge {
-        let ((messages, bytes), oldest_seconds) = (self.queue, self.ends.front().map(|(_, at)| at.elapsed().as_secs()));
+        let ((messages, bytes), oldest_seconds) =
+            (self.queue.size(), self.queue.oldest().map(|at| at.elapsed().as_secs()));
         let fault = self.health.lock().fault.as_ref().map(|(why, _)| why.clone());
         let warning = self.warnings().next().map(|(_, text)| text.to_owned());
         model::Bridge { fault, warning, messages, bytes, oldest_seconds, ..model::Bridge::default() }
@@ -117,7 +100,8 @@ impl Running {
     }
 
     fn warnings(&self) -> impl Iterator<Item = (Condition, &'static str)> {
-        self.health.lock().warnings(self.ends.front().map(|(_, at)| *at), Instant::now())
+        let oldest = self.queue.oldest();
+        self.health.lock().warnings(oldest, Instant::now())
     }
 
     /// Returns whether the bridge has one of [`WARNINGS`].
