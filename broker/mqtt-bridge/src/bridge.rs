@@ -4,6 +4,7 @@ use crate::broker::{Broker, connect};
 use crate::catch_up::CatchUp;
 use crate::file::{BridgeFile, Definition, Topics};
 use crate::link::{Dial, Event, Link, connect_with_first};
+use crate::local_queue::LocalQueue;
 use crate::way::{Destination, Way};
 use base_types::QoS;
 use mqtt_client::{Client, ClientError, Incoming};
@@ -118,8 +119,7 @@ pub struct Bridge {
     /// Whether incoming retained messages can replace local ones that the bridge sends.
     shares_retained: bool,
     catch_up: Option<CatchUp>,
-    /// Returns the number of messages that wait at the local broker, if it is known.
-    queued: Box<dyn Fn() -> Option<u64> + Send>,
+    queue: Option<Arc<dyn LocalQueue>>,
     /// Last [`Report::Connected`] or [`Report::Blocked`] since a connection was lost.
     told: Option<Report>,
     report: Reporter,
@@ -158,7 +158,7 @@ impl Bridge {
             shares_retained: local.destination.retains && remote.destination.retains && topics.share_local_topics(),
             links: [local.link, remote.link],
             catch_up: None,
-            queued: Box::new(|| None),
+            queue: None,
             told: None,
             report,
         }
@@ -171,10 +171,10 @@ impl Bridge {
         self
     }
 
-    /// Lets the bridge look up the number of messages in its local session.
+    /// Lets the bridge look into the queue of its local session.
     #[must_use]
-    pub fn with_queue_length(self, queued: impl Fn() -> Option<u64> + Send + 'static) -> Self {
-        Self { queued: Box::new(queued), ..self }
+    pub fn with_queue(self, queue: Arc<dyn LocalQueue>) -> Self {
+        Self { queue: Some(queue), ..self }
     }
 
     /// Passes messages on, and connects again after each failure, until `stop` completes.
@@ -253,7 +253,7 @@ impl Bridge {
             self.catch_up = None;
             return !is_held;
         }
-        self.catch_up.get_or_insert_with(|| CatchUp::begin(now, progress)).is_done(now, progress, &self.queued)
+        self.catch_up.get_or_insert_with(|| CatchUp::begin(now, progress)).is_done(now, progress, self.queue.as_deref())
     }
 
     /// Extends the deadlines for the responses of a broker by a time in which the bridge did not read from it.
@@ -287,8 +287,10 @@ impl Bridge {
     fn received(&mut self, broker: usize, incoming: Incoming) {
         let [out, back] = &mut self.ways;
         match incoming {
-            Incoming::Message(message) if broker == LOCAL => out.add(message, None),
-            Incoming::Message(message) => back.add(message, self.shares_retained.then_some(out)),
+            Incoming::Message(message) if broker == LOCAL => out.add(message, |_| false),
+            Incoming::Message(message) => {
+                back.add(message, |topic| self.shares_retained && out.has_retained(topic, self.queue.as_deref()));
+            }
             Incoming::Acknowledged { packet_id, refusal, .. } => {
                 self.ways[1 - broker].answered(packet_id, refusal);
                 self.links.iter_mut().for_each(Link::has_worked);

@@ -399,10 +399,9 @@ async fn a_replayed_retained_message_does_not_replace_one_that_waits() {
         [(Version::V5, 3000, true), (Version::V4, 3000, true), (Version::V5, 90, true), (Version::V4, 500, false)]
     {
         let (mut rig, both) = (Rig::new(version), "{topic: '#', direction: both}");
-        let local = rig.local.clone();
-        let queued = move || is_known.then(|| local.state().queue.len() as u64);
+        let queue = Arc::new(rig.local.clone());
         rig.remote.state().is_down = true;
-        rig.start(both, "maxMessagesPerSec: 20", |bridge| bridge.with_queue_length(queued));
+        rig.start(both, "maxMessagesPerSec: 20", |bridge| if is_known { bridge.with_queue(queue) } else { bridge });
         rig.until("the bridge has subscribed", |rig| !rig.local.state().subscriptions.is_empty()).await;
         [retained("state", "old"), retained("other", "remote")].iter().for_each(|it| rig.remote.publish(it));
         rig.publish_numbers("a", backlog);
@@ -413,6 +412,39 @@ async fn a_replayed_retained_message_does_not_replace_one_that_waits() {
             assert_eq!(kept, ["remote", "new"], "{version:?} {backlog}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_bridge_subscribes_only_after_the_last_batch_of_local_retained_messages() {
+    let mut rig = Rig::new(Version::V5);
+    let (queue, topics) = (Arc::new(rig.local.clone()), Vec::from_iter((0..600).map(|number| number.to_string())));
+    topics.iter().for_each(|topic| rig.remote.publish(&retained(topic, "remote")));
+    rig.local.state().is_copying = true;
+    rig.start("{topic: '#', direction: both}", "maxMessagesPerSec: 90", |bridge| bridge.with_queue(queue));
+    rig.until("the bridge has subscribed", |rig| !rig.local.state().subscriptions.is_empty()).await;
+    for batch in topics.chunks(200) {
+        batch.iter().for_each(|topic| rig.local.publish(&retained(topic, "local")));
+        rig.until("the batch has passed", |rig| rig.local.state().queue.is_empty()).await;
+    }
+    assert!(rig.remote.state().subscriptions.is_empty());
+    rig.local.state().is_copying = false;
+    rig.drain().await;
+    assert!([&rig.local, &rig.remote].iter().all(|it| it.state().retained.values().all(|it| it.payload == "local")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retained_message_from_an_outage_does_not_replace_one_deep_in_the_queue() {
+    let mut rig = Rig::new(Version::V5);
+    let queue = Arc::new(rig.local.clone());
+    rig.start("{topic: '#', direction: both}", "", |bridge| bridge.with_queue(queue));
+    rig.until("the bridge is connected", Rig::is_connected).await;
+    rig.remote.state().is_down = true;
+    rig.remote.kick();
+    rig.remote.publish(&retained("state", "remote"));
+    rig.publish_numbers("a", 500);
+    rig.local.publish(&retained("state", "local"));
+    rig.drain().await;
+    assert_eq!([&rig.local, &rig.remote].map(|it| it.state().retained["state"].payload.clone()), ["local"; 2]);
 }
 
 #[tokio::test(start_paused = true)]

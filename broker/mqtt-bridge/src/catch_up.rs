@@ -3,6 +3,7 @@
 //! A new subscription brings the remote broker's retained messages. On topics that are bridged in both directions, they
 //! would replace newer local ones that still wait in the queue.
 
+use crate::local_queue::LocalQueue;
 use crate::pace::WINDOW_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,15 +46,19 @@ impl CatchUp {
         !self.is_done && self.round.is_some()
     }
 
-    /// Returns whether the SUBSCRIBEs may be sent. `queued` returns the length of the queue, if it is known.
-    pub(crate) fn is_done(&mut self, now: Instant, progress: Progress, queued: impl FnOnce() -> Option<u64>) -> bool {
+    /// Returns whether the SUBSCRIBEs may be sent.
+    pub(crate) fn is_done(&mut self, now: Instant, progress: Progress, queue: Option<&dyn LocalQueue>) -> bool {
         if self.is_done || now < self.look_at {
             return self.is_done;
         }
         let was_idle = progress.is_idle && progress.finished == self.finished;
         (self.look_at, self.finished) = (now + LOOK_EVERY, progress.finished);
-        self.is_done = match (queued(), self.round) {
+        self.is_done = match (queue.and_then(LocalQueue::length), self.round) {
             (None, _) => was_idle || now >= self.began + UNKNOWN_MAX,
+            (Some(queued), _) if queue.is_some_and(LocalQueue::is_copying) => {
+                self.round = Some((u64::MAX, progress.finished + queued));
+                false
+            }
             // The bridge holds all of these messages, so it can compare the retained ones with them.
             (Some(queued), _) if queued <= WINDOW_MAX as u64 => true,
             (Some(_), Some((_, end))) if progress.finished < end => false,

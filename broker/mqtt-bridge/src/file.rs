@@ -93,6 +93,12 @@ impl Definition {
         self.topics.passed_from(true).into_iter().map(|topic| topic.filter).collect()
     }
 
+    /// Returns whether incoming messages can have a local topic that the bridge also sends.
+    #[must_use]
+    pub fn shares_local_topics(&self) -> bool {
+        self.topics.share_local_topics()
+    }
+
     /// Returns whether both bridges have the same client id at the same URL, and would take each other's session.
     #[must_use]
     pub fn competes_with(&self, other: &Self) -> bool {

@@ -8,6 +8,7 @@ mod broker;
 mod catch_up;
 mod file;
 mod link;
+mod local_queue;
 mod loops;
 mod outbox;
 mod overlap;
@@ -19,3 +20,4 @@ mod way;
 
 pub use bridge::{Bridge, BridgeError, Incident, Pipe, Report};
 pub use file::{BridgeFile, Definition, yaml_as_json};
+pub use local_queue::LocalQueue;

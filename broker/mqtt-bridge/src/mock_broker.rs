@@ -1,6 +1,7 @@
 //! In-memory broker with one persistent session, which misbehaves as a test tells it to. It works on paused time.
 
 use crate::link::Dial;
+use crate::local_queue::LocalQueue;
 use base_types::{PacketId, QoS, TopicName};
 use bytes::BytesMut;
 use mqtt_client::{Client, ClientError};
@@ -36,6 +37,7 @@ pub(super) struct State {
     pub(super) version: Version,
     pub(super) connack: ConnAck,
     pub(super) is_down: bool,
+    pub(super) is_copying: bool,
     pub(super) react: Box<dyn FnMut(&Publish) -> Reaction + Send>,
     pub(super) grant: Grant,
     /// Broker to which another bridge forwards the accepted messages.
@@ -73,6 +75,7 @@ impl Mock {
             version,
             connack,
             is_down: false,
+            is_copying: false,
             react: Box::new(|_| Reaction::Accept),
             grant: Box::new(|_| Some(ReasonCode::GrantedQoS1)),
             forwards_to: None,
@@ -212,6 +215,20 @@ impl Mock {
             _ => return false,
         }
         true
+    }
+}
+
+impl LocalQueue for Mock {
+    fn length(&self) -> Option<u64> {
+        Some(self.state().queue.len() as u64)
+    }
+
+    fn is_copying(&self) -> bool {
+        self.state().is_copying
+    }
+
+    fn has_retained(&self, name: &TopicName, last_received: Option<PacketId>) -> bool {
+        self.state().queue.iter().any(|it| it.retain && topic(it) == name.as_str() && it.packet_id > last_received)
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::bridge::{Incident, NAMES, Report, Reporter};
 use crate::catch_up::Progress;
 use crate::file::PassedTopic;
+use crate::local_queue::LocalQueue;
 use crate::loops::{self, Checked, Loops};
 use crate::outbox::{Entry, Outbox, Turn};
 use crate::overlap::Copies;
@@ -46,6 +47,8 @@ pub(crate) struct Way {
     retains: bool,
     pub(crate) subscriptions: Subscriptions,
     outbox: Outbox,
+    /// Packet id of the last message on the current connection to the sending broker.
+    last_received: Option<PacketId>,
     copies: Copies,
     loops: Loops,
     /// The receiving broker accepts topics up to this size.
@@ -66,6 +69,7 @@ impl Way {
             topics,
             retains: to.retains,
             outbox: Outbox::new(Pace::new(to.messages_per_sec)),
+            last_received: None,
             copies: Copies::default(),
             loops: Loops::default(),
             accepted: TopicSize::USUAL,
@@ -131,7 +135,7 @@ impl Way {
     pub(crate) fn lost_sender(&mut self) {
         self.subscriptions.disconnected();
         self.outbox.lost_sender();
-        self.copies = Copies::default();
+        (self.last_received, self.copies) = Default::default();
     }
 
     /// Learns from the end of the connection to the receiving broker. `is_quiet` says whether that broker had responded
@@ -157,9 +161,15 @@ impl Way {
         }
     }
 
-    /// Adds a message that the sending broker has delivered. `opposite` is the other direction, if it has priority for
-    /// retained messages.
-    pub(crate) fn add(&mut self, mut message: Publish, opposite: Option<&Self>) {
+    /// Returns whether a retained message with this topic at the sending broker has yet to pass.
+    pub(crate) fn has_retained(&self, topic: &TopicName, queue: Option<&dyn LocalQueue>) -> bool {
+        self.outbox.holds_retained(topic) || queue.is_some_and(|queue| queue.has_retained(topic, self.last_received))
+    }
+
+    /// Adds a message that the sending broker has delivered. `is_taken` returns whether the receiving broker has a
+    /// retained message on a topic that must not be replaced.
+    pub(crate) fn add(&mut self, mut message: Publish, is_taken: impl FnOnce(&TopicName) -> bool) {
+        self.last_received = message.packet_id.or(self.last_received);
         if self.copies.is_copy(&message) {
             return self.outbox.push_skipped(message);
         }
@@ -182,8 +192,7 @@ impl Way {
             return self.left_out_often(Frequent::Overflow, &message, why);
         }
         // Otherwise the two brokers would swap their retained messages.
-        message.retain =
-            message.retain && self.retains && !opposite.is_some_and(|it| it.outbox.holds_retained(&target));
+        message.retain = message.retain && self.retains && !is_taken(&target);
         let source = message.topic.replace(target);
         self.outbox.push(Entry::new(message, source, loop_mark));
     }

@@ -224,6 +224,8 @@ impl Bridges {
             let queue = queues.entry(name.clone()).or_insert_with(|| Queue::new(node, bridge));
             queue.look();
             if is_here(&bridge) && !running.contains_key(name) {
+                queue.adapt_to(bridge);
+                queue.look();
                 let failed_since = faults.get(name).map(|it| it.0);
                 running.insert(name.clone(), Running::start(node, bridge, Arc::clone(queue), limit, failed_since));
             }

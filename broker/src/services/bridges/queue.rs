@@ -1,19 +1,29 @@
 //! Watches the queue of a bridge. Each node with a replica does, so that the queue keeps its age in a failover.
 
-use base_types::ClientKey;
+use base_types::{ClientKey, PacketId, TopicName};
 use hermod_data_path::delivery::node::Node;
-use mqtt_bridge::Definition;
+use inbox_api::{Entry, PACKET_IDS, packet_id_of};
+use mqtt_bridge::{Definition, LocalQueue};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 /// Maximum number of remembered ends of the queue. Beyond it, every second one is forgotten.
 const ENDS_MAX: usize = 4096;
+/// Maximum number of new messages that one look searches for retained ones.
+const SEARCHED_MAX: usize = 4096;
+/// Maximum number of topics whose waiting retained messages are remembered.
+const TOPICS_MAX: usize = 100_000;
+/// Time after a batch of copied retained messages in which the next one is expected.
+const NEXT_BATCH_WITHIN: Duration = Duration::from_millis(1500);
 
 pub(super) struct Queue {
     node: Arc<Node>,
     session: ClientKey,
+    /// Whether incoming messages can replace the retained ones in the queue.
+    is_searched: AtomicBool,
     seen: Mutex<Seen>,
 }
 
@@ -25,11 +35,25 @@ struct Seen {
     size: (u64, u64),
     /// Numbers behind the last queued message, each with the time at which this node first saw it.
     ends: VecDeque<(u64, Instant)>,
+    /// Number of the first waiting message.
+    first: Option<u64>,
+    /// Number of the first message that was not searched yet.
+    searched_upto: u64,
+    /// Number of the newest waiting retained message of each topic.
+    retained: HashMap<TopicName, u64>,
+    /// Number of the last retained message copied for a new subscription, and the last time at which it waited.
+    copied: Option<(u64, Instant)>,
 }
 
 impl Queue {
     pub(super) fn new(node: &Arc<Node>, bridge: &Definition) -> Arc<Self> {
-        Arc::new(Self { node: Arc::clone(node), session: bridge.session.clone(), seen: Mutex::default() })
+        let (session, is_searched) = (bridge.session.clone(), bridge.shares_local_topics().into());
+        Arc::new(Self { node: Arc::clone(node), session, is_searched, seen: Mutex::default() })
+    }
+
+    /// Follows a change of the bridge, which keeps its queue.
+    pub(super) fn adapt_to(&self, bridge: &Definition) {
+        self.is_searched.store(bridge.shares_local_topics(), Relaxed);
     }
 
     pub(super) fn is_for(&self, bridge: &Definition) -> bool {
@@ -44,6 +68,12 @@ impl Queue {
             *seen = Seen { incarnation, ..Seen::default() };
         }
         seen.update(first, (view.summary.messages, view.summary.bytes), Instant::now());
+        if self.is_searched.load(Relaxed)
+            && first.is_some()
+            && let Ok(Some(view)) = self.node.inbox.view(&self.session, seen.searched_upto, SEARCHED_MAX)
+        {
+            seen.search(&view.entries, Instant::now());
+        }
     }
 
     /// Returns the number and size of the waiting messages.
@@ -57,10 +87,54 @@ impl Queue {
     }
 }
 
+impl LocalQueue for Queue {
+    fn length(&self) -> Option<u64> {
+        Some(self.node.inbox.view(&self.session, 0, 0).ok()??.summary.messages)
+    }
+
+    fn is_copying(&self) -> bool {
+        self.look();
+        self.seen.lock().is_copying(Instant::now())
+    }
+
+    fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool {
+        self.seen.lock().has_retained(topic, last_received)
+    }
+}
+
 impl Seen {
+    fn search(&mut self, entries: &[Entry], now: Instant) {
+        for Entry { seq, message, .. } in entries.iter().filter(|entry| entry.retain) {
+            if self.retained.len() < TOPICS_MAX || self.retained.contains_key(&message.topic) {
+                self.retained.insert(message.topic.detached(), *seq);
+            }
+            // In a copy for a new subscription, only the entry has the flag.
+            if !message.retain {
+                self.copied = Some((*seq, now));
+            }
+        }
+        self.searched_upto = entries.last().map_or(self.searched_upto, |last| last.seq + 1);
+    }
+
+    fn is_copying(&self, now: Instant) -> bool {
+        self.copied.is_some_and(|(_, at)| now < at + NEXT_BATCH_WITHIN)
+    }
+
+    fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool {
+        let Some((first, seq)) = self.first.zip(self.retained.get(topic)) else { return false };
+        // The bridge may have received messages that the last look still found in the queue.
+        let number = |id: PacketId| u64::from(id.get());
+        let received =
+            last_received.map_or(0, |id| (number(id) + 1 + PACKET_IDS - number(packet_id_of(first))) % PACKET_IDS);
+        *seq >= first + received
+    }
+
     /// Records the size of the queue, and the number of its first message.
     fn update(&mut self, first: Option<u64>, size: (u64, u64), now: Instant) {
-        self.size = size;
+        (self.first, self.size) = (first, size);
+        let is_waiting = |seq: u64| first.is_some_and(|first| seq >= first);
+        self.retained.retain(|_, seq| is_waiting(*seq));
+        self.copied = self.copied.map(|(seq, at)| (seq, if is_waiting(seq) { now } else { at }));
         let Some(first) = first else { return self.ends.clear() };
         self.ends.retain(|(end, _)| *end > first);
         if self.ends.len() >= ENDS_MAX {
@@ -76,9 +150,39 @@ impl Seen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base_types::QoS;
+    use base_types::{Message, QoS};
     use hermod_data_path::testing::{Cluster, clean, publish, until};
     use mqtt_codec::Version;
+
+    fn retained(seq: u64, is_copy: bool) -> Entry {
+        let (topic, qos, (payload, properties)) = (TopicName::new("t").unwrap(), QoS::AtLeastOnce, Default::default());
+        let message = Message { topic, payload, qos, retain: !is_copy, properties, expires_at: None, publisher: None };
+        Entry { seq, message: Arc::new(message), qos, retain: true, subscription_identifiers: Vec::new() }
+    }
+
+    #[test]
+    fn a_retained_message_waits_until_the_bridge_has_received_it() {
+        for first in [2, PACKET_IDS - 10, PACKET_IDS + 1] {
+            let (mut seen, entry, now) = (Seen::default(), retained(first + 500, false), Instant::now());
+            seen.update(Some(first), (501, 0), now);
+            seen.search(std::slice::from_ref(&entry), now);
+            let waits = |last: Option<u64>| seen.has_retained(&entry.message.topic, last.map(packet_id_of));
+            assert!([None, Some(first - 1), Some(first), Some(first + 499)].into_iter().all(waits));
+            assert!(!waits(Some(first + 500)) && !waits(Some(first + 900)) && !seen.is_copying(now));
+            seen.update(None, (0, 0), now);
+            assert!(seen.retained.is_empty());
+        }
+    }
+
+    #[test]
+    fn copying_lasts_until_no_further_batch_has_come() {
+        let (mut seen, now) = (Seen::default(), Instant::now());
+        let later = now + 10 * NEXT_BATCH_WITHIN;
+        seen.search(&[retained(7, true)], now);
+        seen.update(Some(7), (1, 0), later);
+        seen.update(None, (0, 0), later);
+        assert!(seen.is_copying(later) && !seen.is_copying(later + NEXT_BATCH_WITHIN));
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_that_does_not_run_the_bridge_knows_the_age_of_its_queue() {

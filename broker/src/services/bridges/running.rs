@@ -81,7 +81,14 @@ impl Running {
         };
         let (stop, health) = (CancellationToken::new(), Arc::new(Mutex::new(health)));
         let runtime = node.bridge_runtime();
-        let work = keep_running(Arc::clone(node), definition.clone(), limit.clone(), Arc::clone(&health), stop.clone());
+        let work = keep_running(
+            Arc::clone(node),
+            definition.clone(),
+            Arc::clone(&queue),
+            limit.clone(),
+            Arc::clone(&health),
+            stop.clone(),
+        );
         base_task::critical("bridge").long_lived().spawn_on(&runtime, work);
         Self { definition: definition.clone(), health, queue, _stop: stop.drop_guard() }
     }
@@ -121,6 +128,7 @@ impl Running {
 async fn keep_running(
     node: Arc<Node>,
     definition: Definition,
+    queue: Arc<Queue>,
     limit: ConnectionLimit,
     health: Arc<Mutex<Health>>,
     stop: CancellationToken,
@@ -131,8 +139,7 @@ async fn keep_running(
         let (own_node, own_name, own_health) = (Arc::clone(&node), name.clone(), Arc::clone(&health));
         let report = move |report| record(&own_node, &own_name, &own_health, report);
         let bridge = Bridge::in_node(definition.clone(), pipe(&node, &definition, &limit), report);
-        let (own_node, key) = (Arc::clone(&node), definition.session.clone());
-        let bridge = bridge.with_queue_length(move || Some(own_node.inbox.view(&key, 0, 0).ok()??.summary.messages));
+        let bridge = bridge.with_queue(Arc::<Queue>::clone(&queue));
         let session = node.inbox.view(&definition.session, 0, 0).ok().flatten();
         let subscriptions = session.into_iter().flat_map(|it| it.subscriptions).map(|(filter, _)| filter.to_text());
         if let Err(error) = bridge.with_subscriptions(subscriptions).run(Box::pin(stop.cancelled())).await {
