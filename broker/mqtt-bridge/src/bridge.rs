@@ -171,6 +171,13 @@ impl Bridge {
         self
     }
 
+    /// Like [`Self::with_subscriptions`], for those that its remote session may have.
+    #[must_use]
+    pub fn with_remote_subscriptions(mut self, subscriptions: impl IntoIterator<Item = String>) -> Self {
+        self.ways[REMOTE].subscriptions.found(subscriptions);
+        self
+    }
+
     /// Lets the bridge look into the queue of its local session.
     #[must_use]
     pub fn with_queue(self, queue: Arc<dyn LocalQueue>) -> Self {

@@ -375,6 +375,13 @@ async fn an_outdated_subscription_ends_only_when_the_new_ones_are_granted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_outdated_remote_subscription_ends() {
+    let mut rig = Rig::connected(Version::V4, "{topic: 'a/+', direction: in}").await;
+    rig.start("{topic: 'a/#', direction: in}", "", |it| it.with_remote_subscriptions(["a/#", "a/+"].map(String::from)));
+    rig.until("only the new one is left", |rig| rig.remote.state().subscriptions.keys().eq(["a/#"])).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn thousands_of_topics_are_subscribed() {
     let topics: String = (0..5000).map(|number| format!("{{topic: 't/{number}/#', direction: both}},")).collect();
     let rig = Rig::connected(Version::V4, &topics).await;

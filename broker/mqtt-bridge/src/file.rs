@@ -93,6 +93,12 @@ impl Definition {
         self.topics.passed_from(true).into_iter().map(|topic| topic.filter).collect()
     }
 
+    /// Returns the filters of the remote topics that the bridge passes on.
+    #[must_use]
+    pub fn remote_filters(&self) -> Vec<TopicFilter> {
+        self.topics.passed_from(false).into_iter().map(|topic| topic.filter).collect()
+    }
+
     /// Returns whether incoming messages can have a local topic that the bridge also sends.
     #[must_use]
     pub fn shares_local_topics(&self) -> bool {

@@ -3,6 +3,7 @@
 //! The messages of a bridge wait in its persistent session `$bridge/NAME`. The leader of that session runs the bridge,
 //! so it moves with the leadership, also to a promoted region. A stale one loses the session, like any client (P4).
 
+mod filters;
 mod queue;
 mod running;
 
@@ -11,6 +12,7 @@ use super::editor::{Editor, refuse_if_deleted};
 use super::errors::refused;
 use base_kv::Host;
 use base_types::{TenantId, TopicFilter, filter_covers};
+use filters::RemoteFilters;
 use hermod_data_path::delivery::arrival::ConnectionLimit;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::machine::output::OutputMemory;
@@ -25,6 +27,7 @@ use parking_lot::Mutex;
 use queue::Queue;
 use running::Running;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -50,6 +53,7 @@ pub(crate) struct Bridges {
     name: String,
     view: Arc<View>,
     in_file: Vec<Definition>,
+    data_dir: PathBuf,
     queues: Mutex<BTreeMap<String, Arc<Queue>>>,
     running: Mutex<BTreeMap<String, Running>>,
 }
@@ -72,6 +76,7 @@ impl Bridges {
             name: parts.name.to_owned(),
             view,
             in_file,
+            data_dir: parts.loaded.config.data_dir.clone(),
             queues: Mutex::default(),
             running: Mutex::default(),
         })
@@ -191,13 +196,16 @@ impl Bridges {
         self.view.watch(Table::Bridges, move |_| notifier.notify_one());
         let follow = async {
             let (mut unattended_since, mut faults) = (None, Faults::new());
+            let mut filters = RemoteFilters::open(&self.data_dir);
+            filters.record(&definitions).await;
             loop {
-                self.start_and_stop(&definitions, &limit, &mut faults);
+                self.start_and_stop(&definitions, &filters, &limit, &mut faults);
                 let is_unattended = self.in_file.iter().any(|bridge| self.is_unattended(bridge));
                 unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
                 self.update_alarm(unattended_since);
                 if timeout(LOOK_EVERY, changed.notified()).await.is_ok() {
                     definitions = self.definitions();
+                    filters.record(&definitions).await;
                 }
             }
         };
@@ -205,7 +213,13 @@ impl Bridges {
         self.running.lock().clear();
     }
 
-    fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, limit: &ConnectionLimit, faults: &mut Faults) {
+    fn start_and_stop(
+        &self,
+        definitions: &BTreeMap<String, Definition>,
+        filters: &RemoteFilters,
+        limit: &ConnectionLimit,
+        faults: &mut Faults,
+    ) {
         let (node, mut running) = (&self.node, self.running.lock());
         // During a restore, incoming messages would miss the sessions that have no routes yet.
         let is_restoring = node.conditions.has(Condition::Restoring);
@@ -227,7 +241,8 @@ impl Bridges {
                 queue.adapt_to(bridge);
                 queue.look();
                 let failed_since = faults.get(name).map(|it| it.0);
-                running.insert(name.clone(), Running::start(node, bridge, Arc::clone(queue), limit, failed_since));
+                let started = Running::start(node, bridge, Arc::clone(queue), filters.of(name), limit, failed_since);
+                running.insert(name.clone(), started);
             }
         }
     }

@@ -72,6 +72,7 @@ impl Running {
         node: &Arc<Node>,
         definition: &Definition,
         queue: Arc<Queue>,
+        remote_filters: Vec<String>,
         limit: &ConnectionLimit,
         failed_since: Option<Instant>,
     ) -> Self {
@@ -85,6 +86,7 @@ impl Running {
             Arc::clone(node),
             definition.clone(),
             Arc::clone(&queue),
+            remote_filters,
             limit.clone(),
             Arc::clone(&health),
             stop.clone(),
@@ -129,6 +131,7 @@ async fn keep_running(
     node: Arc<Node>,
     definition: Definition,
     queue: Arc<Queue>,
+    remote_filters: Vec<String>,
     limit: ConnectionLimit,
     health: Arc<Mutex<Health>>,
     stop: CancellationToken,
@@ -139,7 +142,7 @@ async fn keep_running(
         let (own_node, own_name, own_health) = (Arc::clone(&node), name.clone(), Arc::clone(&health));
         let report = move |report| record(&own_node, &own_name, &own_health, report);
         let bridge = Bridge::in_node(definition.clone(), pipe(&node, &definition, &limit), report);
-        let bridge = bridge.with_queue(Arc::<Queue>::clone(&queue));
+        let bridge = bridge.with_queue(Arc::<Queue>::clone(&queue)).with_remote_subscriptions(remote_filters.clone());
         let session = node.inbox.view(&definition.session, 0, 0).ok().flatten();
         let subscriptions = session.into_iter().flat_map(|it| it.subscriptions).map(|(filter, _)| filter.to_text());
         if let Err(error) = bridge.with_subscriptions(subscriptions).run(Box::pin(stop.cancelled())).await {
