@@ -126,7 +126,7 @@ fn a_bridge_is_deleted_with_its_tenant() -> io::Result<()> {
 }
 
 #[test]
-fn a_removed_topic_is_unsubscribed_and_its_waiting_messages_count_as_dropped() -> io::Result<()> {
+fn a_removed_topic_counts_its_messages_as_dropped_and_a_removed_bridge_shows_its_queue() -> io::Result<()> {
     let (mut centre, data) = (Node::start_default()?, TempDir::new()?);
     let [old, new] = ["sensors/#", "meters/#"].map(|topic| keys(&centre).replace("sensors/#", topic));
     let start = |keys: String| {
@@ -147,7 +147,16 @@ fn a_removed_topic_is_unsubscribed_and_its_waiting_messages_count_as_dropped() -
     wait_until("the bridge has unsubscribed", LIMIT, || Ok(!is_subscribed(&hall)?))?;
     let dropped = || hall.metric("hermod_messages_dropped_total{cause=\"bridge_left_out\"}");
     wait_until("the message is counted", LIMIT, || Ok(dropped()? == 1.0))?;
-    wait_until("the log names it", LIMIT, || Ok(hall.log().contains("\"sensors/1\", which is no longer in `topics`")))
+    wait_until("the log names it", LIMIT, || Ok(hall.log().contains("\"sensors/1\", which is no longer in `topics`")))?;
+    drop(hall);
+
+    let hall = Node::start(NodeSetup { data_dir: Some(data.path().join("data")), ..NodeSetup::default() })?;
+    wait_until("the queue is listed", LIMIT, || Ok(hall.run(&["bridges"])?.1.contains("no longer configured")))?;
+    let (is_done, why) = hall.run(&["bridges", "remove", "centre"])?;
+    assert!(is_done, "{why}");
+    wait_until("the session has ended", LIMIT, || {
+        Ok(!hall.get("/api/v1/clients?search=bridge")?.1.contains("$bridge/"))
+    })
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! so it moves with the leadership, also to a promoted region. A stale one loses the session, like any client (P4).
 
 mod filters;
+mod orphans;
 mod queue;
 mod running;
 
@@ -11,7 +12,7 @@ use super::Parts;
 use super::editor::{Editor, refuse_if_deleted};
 use super::errors::refused;
 use base_kv::Host;
-use base_types::{TenantId, TopicFilter, filter_covers};
+use base_types::{ClientKey, TenantId, TopicFilter, filter_covers};
 use filters::RemoteFilters;
 use hermod_data_path::delivery::arrival::ConnectionLimit;
 use hermod_data_path::delivery::node::Node;
@@ -35,6 +36,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Time between two searches for the sessions of removed bridges.
+const SEARCH_EVERY: Duration = Duration::from_secs(5);
 /// Time for which a bridge must be disconnected or blocked to be a problem.
 const ALARM_AFTER: Duration = Duration::from_secs(30);
 /// Log format of the first release that knows [`Definition::new_key`].
@@ -54,6 +57,8 @@ pub(crate) struct Bridges {
     view: Arc<View>,
     in_file: Vec<Definition>,
     data_dir: PathBuf,
+    /// Sessions without a bridge that this node leads, and the times at which it found them.
+    orphans: Mutex<BTreeMap<ClientKey, Instant>>,
     queues: Mutex<BTreeMap<String, Arc<Queue>>>,
     running: Mutex<BTreeMap<String, Running>>,
 }
@@ -77,6 +82,7 @@ impl Bridges {
             view,
             in_file,
             data_dir: parts.loaded.config.data_dir.clone(),
+            orphans: Mutex::default(),
             queues: Mutex::default(),
             running: Mutex::default(),
         })
@@ -106,7 +112,31 @@ impl Bridges {
             let has_password = password.is_some_and(|password| !password.is_null());
             Bridge { name, tenant, remote, keys: Some(keys), has_password, is_in_file, ..state }
         };
-        self.definitions().into_iter().map(describe).collect()
+        let definitions = self.definitions();
+        self.forget_former_orphans(&definitions);
+        let orphans: Vec<_> = self.orphans.lock().keys().map(describe_orphan).collect();
+        definitions.into_iter().map(describe).chain(orphans).collect()
+    }
+
+    async fn find_orphans(&self, definitions: &BTreeMap<String, Definition>) {
+        for session in orphans::led_sessions(&self.node).await {
+            if self.is_orphan(&session, definitions) {
+                self.orphans.lock().entry(session).or_insert_with(Instant::now);
+            }
+        }
+    }
+
+    fn forget_former_orphans(&self, definitions: &BTreeMap<String, Definition>) {
+        self.orphans.lock().retain(|session, _| self.is_orphan(session, definitions));
+    }
+
+    fn is_orphan(&self, session: &ClientKey, definitions: &BTreeMap<String, Definition>) -> bool {
+        let Node { inbox, conditions, .. } = &*self.node;
+        definitions.get(orphans::name(session)).is_none_or(|bridge| bridge.session != *session)
+            // A restore adds the bridges after their sessions.
+            && !conditions.has(Condition::Restoring)
+            && inbox.leads_session(session)
+            && inbox.view(session, 0, 0).is_ok_and(|view| view.is_some())
     }
 
     fn check_not_in_file(&self, name: &str) -> Result<(), AskError> {
@@ -198,11 +228,18 @@ impl Bridges {
             let (mut unattended_since, mut faults) = (None, Faults::new());
             let mut filters = RemoteFilters::open(&self.data_dir);
             filters.record(&definitions).await;
+            let mut search_at = Instant::now();
             loop {
                 self.start_and_stop(&definitions, &filters, &limit, &mut faults);
                 let is_unattended = self.in_file.iter().any(|bridge| self.is_unattended(bridge));
                 unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
-                self.update_alarm(unattended_since);
+                if Instant::now() >= search_at {
+                    self.find_orphans(&definitions).await;
+                    search_at = Instant::now() + SEARCH_EVERY;
+                }
+                self.forget_former_orphans(&definitions);
+                let orphaned_since = self.orphans.lock().values().min().copied();
+                self.update_alarm(unattended_since.into_iter().chain(orphaned_since).min());
                 if timeout(LOOK_EVERY, changed.notified()).await.is_ok() {
                     definitions = self.definitions();
                     filters.record(&definitions).await;
@@ -263,6 +300,13 @@ impl Bridges {
             self.node.conditions.set(warning, holds);
         }
     }
+}
+
+fn describe_orphan(session: &ClientKey) -> Bridge {
+    let name = orphans::name(session).to_owned();
+    let fault =
+        format!("no longer configured, but its queue still grows; delete it with `hermod bridges remove {name}`");
+    Bridge { name, tenant: other_tenant(&session.tenant), fault: Some(fault), ..Bridge::default() }
 }
 
 /// Refuses a change of a bridge after which its `waiting` messages would not reach the remote broker.

@@ -12,7 +12,7 @@ pub struct Bridge {
     pub name: String,
     /// Tenant of the local topics; `null` for the default tenant.
     pub tenant: Option<String>,
-    /// URLs of the remote broker.
+    /// URLs of the remote broker; empty if only the queue of a removed bridge is left.
     pub remote: Vec<String>,
     /// Name of the node that runs the bridge; `null` if none does.
     pub node: Option<String>,
@@ -40,6 +40,11 @@ impl Bridge {
     pub fn state(&self) -> String {
         let warning = || self.warning.as_ref().map(|warning| format!("connected, but {warning}"));
         self.fault.clone().or_else(warning).unwrap_or_else(|| "connected".to_owned())
+    }
+
+    /// Returns whether only the queue of the bridge is left.
+    pub(crate) fn is_orphan(&self) -> bool {
+        self.remote.is_empty()
     }
 
     /// Returns the number of waiting messages. Only the node that runs the bridge knows it.
