@@ -495,7 +495,9 @@ fn fill_meters(cluster: &Cluster<'_>) -> io::Result<Vec<String>> {
     let names: Vec<String> = (0..8).map(|number| format!("meter-{number}")).collect();
     for name in &names {
         let subscribe = || persistent(cluster.mqtt(0), name)?.subscribe("orders", 1);
-        wait_until("the client has a session", LIMIT, || Ok(subscribe().is_ok_and(|code| code == 1)))?;
+        wait_until("the client has a session", Duration::from_secs(300), || {
+            Ok(subscribe().is_ok_and(|code| code == 1))
+        })?;
     }
     assert_eq!(guest(cluster.mqtt(0))?.publish("orders", "waiting", 1, true)?, 0);
     Ok(names)
@@ -566,6 +568,9 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     assert!(fs::read(path("plain"))?.starts_with(b"hermod backup 1\n"));
     fs::write(path("up.yml"), format!("remote: {{url: 'mqtt://{}'}}\ntopics: [{{topic: 'up/#'}}]\n", remote.mqtt()))?;
     run(&old, &["bridges", "set", "up", &path("up.yml")])?;
+    let has_session =
+        |node: &Node| -> io::Result<bool> { Ok(node.get("/api/v1/clients?search=bridge")?.1.contains("$bridge/up")) };
+    wait_until("the bridge has a session", Duration::from_secs(300), || has_session(&old))?;
     run(&old, &["tenant", "set", "gone", "Enabled=false"])?;
     run(&old, &["tenant", "delete", "gone", "--yes"])?;
     run(&old, &["backup", "create", &path("all"), "--since", &path("plain")])?;
@@ -575,6 +580,7 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     let new = Node::start_default()?;
     assert!(!run(&new, &["restore", &path("all"), "--no-bridges"])?.contains("bridge"));
     assert_eq!(new.ask("GET /api/v1/bridges", &[], "")?.1, "[]");
+    assert!(!has_session(&new)?);
     let (_, answer) = new.ask("POST /api/v1/tokens?tenant=gone", &[], r#"{"name": "a", "role": "view"}"#)?;
     assert!(answer.contains("was deleted"), "{answer}");
     let text = run(&new, &["restore", &path("all"), "--only", "bridges"])?;

@@ -85,7 +85,7 @@ impl RestoreArgs {
         let (_, mut all) = read_all(&self.file, "restored", |block| {
             match block {
                 Block::Head(head) => {
-                    is_copied = self.is_whole() && !head.is_extended;
+                    is_copied = self.is_whole() && !head.is_extended && !self.no_bridges;
                     run = self.begin(&node, head)?;
                 }
                 Block::Records(block) if is_copied => part.extend_from_slice(&block),
@@ -113,6 +113,9 @@ impl RestoreArgs {
             output::note("the node is still connecting the sessions with their topics");
         }
         all.bridges = sent.bridges;
+        if self.no_bridges {
+            (all.sessions, all.messages) = (sent.sessions, sent.messages);
+        }
         output::line(if self.is_whole() {
             format!("restored {}", content(&all))
         } else {
@@ -173,6 +176,7 @@ impl RestoreArgs {
     fn is_wanted(&self, record: &Record) -> bool {
         match record {
             Record::Setting { kind: SettingKind::Bridge, .. } if self.no_bridges => false,
+            Record::Session(part) if self.no_bridges && part.client.client.is_bridge() => false,
             _ if !self.only.is_empty() => self.only.iter().any(|only| only.selects(record)),
             // These would affect other tenants, or mark a tenant that is in use as deleted.
             Record::Setting { kind: SettingKind::Acl | SettingKind::Balancer | SettingKind::Deletion, .. } => {
