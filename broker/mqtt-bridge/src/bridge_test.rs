@@ -245,6 +245,20 @@ async fn an_oversized_message_is_left_out_although_all_others_have_its_topic() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn oversized_messages_that_fill_the_window_are_left_out() {
+    let rig = Rig::connected(Version::V4, ALL).await;
+    rig.remote.react(except(|message| message.payload.len() > 10, Reaction::Close));
+    rig.local.publish(&message("a", "first"));
+    (0..120).for_each(|_| rig.local.publish(&message("b", "x".repeat(11))));
+    rig.local.publish(&message("a", "last"));
+    let took = rig.drain().await;
+    assert!(took < 10 * MINUTE, "{took:?}");
+    let mut payloads = rig.remote.payloads();
+    payloads.dedup();
+    assert!(payloads == ["first", "last"] && rig.left_out() == 120, "{payloads:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_denied_topic_needs_only_one_trial_and_passes_again_once_it_is_allowed() {
     for (version, reaction) in [
         (Version::V4, Reaction::Close),

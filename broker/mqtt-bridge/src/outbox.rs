@@ -41,12 +41,23 @@ pub(crate) struct Entry {
     is_retry: bool,
     /// Number of failures as a control.
     failures: u32,
+    /// Whether this is a copy of a finished message, which only serves as a control.
+    is_spare: bool,
 }
 
 impl Entry {
     pub(crate) fn new(message: Publish, source: Option<TopicName>, loop_mark: Option<u64>) -> Self {
         let received = Instant::now();
-        Self { message, source, loop_mark, received, state: State::Waiting, is_retry: false, failures: 0 }
+        Self {
+            message,
+            source,
+            loop_mark,
+            received,
+            state: State::Waiting,
+            is_retry: false,
+            failures: 0,
+            is_spare: false,
+        }
     }
 
     fn is_in_flight(&self) -> bool {
@@ -80,6 +91,8 @@ pub(crate) struct Outbox {
     /// Last message that was given up after a trial. Its acknowledgement may not have reached the sending broker.
     culprit: Option<Publish>,
     precedents: Precedents,
+    /// Last accepted message that has left the outbox.
+    last_accepted: Option<Publish>,
     /// Size of the largest message that the broker has accepted.
     largest: usize,
     /// Number of messages that have left the outbox.
@@ -99,6 +112,7 @@ impl Outbox {
             adjourned,
             culprit,
             precedents,
+            last_accepted: None,
             largest: 0,
             finished: 0,
             pace,
@@ -152,9 +166,32 @@ impl Outbox {
 
     /// Removes the oldest message if it can be acknowledged to the sending broker.
     pub(crate) fn pop_finished(&mut self) -> Option<Publish> {
-        self.entries.front().filter(|oldest| oldest.is_finished())?;
+        let is_accepted = self.entries.front().filter(|oldest| oldest.is_finished())?.state == State::Accepted;
         self.trial = Trial::default();
-        self.remove(0)
+        let message = self.remove(0)?;
+        if is_accepted {
+            self.last_accepted = Some(message.clone());
+        }
+        if self.entries.front().is_some_and(|next| next.is_spare && !next.is_in_flight()) {
+            self.remove(0);
+        }
+        Some(message)
+    }
+
+    /// Adds the last accepted message as a control if oversized messages may fill the whole window, because the sending
+    /// broker then delivers no other one.
+    fn add_spare_control(&mut self) {
+        let is_needed = self.trial.takes_any_control()
+            && self.entries.len() >= WINDOW_MAX
+            && size(&self.entries[0].message) > self.largest
+            && !self.entries.iter().any(|entry| entry.state == State::Accepted || entry.is_spare);
+        let Some(last) = self.last_accepted.as_ref().filter(|_| is_needed) else { return };
+        // It must neither replace a newer retained message, nor outlive its expiry.
+        if last.message_expiry_interval.is_none() {
+            let message = Publish { packet_id: None, retain: false, ..last.clone() };
+            self.bytes += size(&message);
+            self.entries.insert(1, Entry { state: State::Accepted, is_spare: true, ..Entry::new(message, None, None) });
+        }
     }
 
     fn remove(&mut self, at: usize) -> Option<Publish> {
@@ -283,7 +320,7 @@ impl Outbox {
     /// Lets a message wait for another attempt. Returns `true` if it is given up instead.
     fn failed(&mut self, Turn { at, is_alone }: Turn, blame: Blame) -> bool {
         let entry = &mut self.entries[at];
-        (entry.state, entry.is_retry) = (State::Waiting, true);
+        (entry.state, entry.is_retry) = (if entry.is_spare { State::Accepted } else { State::Waiting }, true);
         if is_alone && at > 0 {
             entry.failures = entry.failures.saturating_add(1);
             self.trial.control_ended(false);
@@ -298,6 +335,8 @@ impl Outbox {
             self.precedents.add(&entry.message);
             self.culprit = Some(entry.message.clone());
             self.skip(at);
+        } else if is_alone && at == 0 && blame == Blame::Unclear {
+            self.add_spare_control();
         }
         is_hopeless
     }
