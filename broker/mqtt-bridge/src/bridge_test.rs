@@ -494,6 +494,19 @@ async fn a_loop_is_reported_and_stopped() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_loop_of_many_messages_is_stopped() {
+    for count in [60, 1000] {
+        let mut rig = Rig::new(Version::V5);
+        rig.start(ALL, "maxMessagesPerSec: 90", |bridge| bridge);
+        rig.until("the bridge is connected", Rig::is_connected).await;
+        rig.remote.state().forwards_to = Some(rig.local.clone());
+        rig.publish_numbers("a", count);
+        rig.drain().await;
+        assert_eq!(rig.left_out(), count);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_device_that_repeats_itself_is_no_loop() {
     let rig = Rig::connected(Version::V5, ALL).await;
     (0..1000).for_each(|_| rig.local.publish(&message("a", "on")));

@@ -12,9 +12,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const PROPERTY: &str = "hermod-loop-check";
-/// Time for which one message is watched, and the number of its repetitions in that time at which it is marked.
-const WATCHED_FOR: Duration = Duration::from_secs(10);
-const REPETITIONS: u32 = 20;
+/// Times for which one message each is watched. The more messages are in a loop, the longer each takes to return.
+const WATCHED_FOR: [Duration; 3] = [Duration::from_secs(10), Duration::from_secs(100), Duration::from_secs(1000)];
+/// Number of repetitions of a watched message at which it is marked.
+const REPETITIONS: u32 = 5;
 /// Time for which all messages are marked after one has returned.
 const MARKS_ALL_FOR: Duration = Duration::from_secs(600);
 
@@ -37,7 +38,7 @@ struct Watched {
 pub(crate) struct Loops {
     /// Makes the marks of this direction of this bridge differ from all others.
     secret: RandomState,
-    watched: Option<Watched>,
+    watched: [Option<Watched>; WATCHED_FOR.len()],
     has_marked: bool,
     marks_all_until: Option<Instant>,
 }
@@ -67,14 +68,19 @@ impl Loops {
     }
 
     fn is_suspicious(&mut self, Publish { topic, payload, .. }: &Publish, now: Instant) -> bool {
-        let Some(watched) = self.watched.as_mut().filter(|watched| now < watched.until) else {
-            let (topic, payload) = (topic.clone(), payload.clone());
-            self.watched = Some(Watched { topic, payload, until: now + WATCHED_FOR, repetitions: 0 });
-            return false;
-        };
-        let is_repeated = (&watched.topic, &watched.payload) == (topic, payload);
-        watched.repetitions += u32::from(is_repeated);
-        is_repeated && watched.repetitions == REPETITIONS
+        let mut is_suspicious = false;
+        for (slot, time) in self.watched.iter_mut().zip(WATCHED_FOR) {
+            let Some(watched) = slot.as_mut().filter(|watched| now < watched.until) else {
+                let (topic, payload) = (topic.clone(), payload.clone());
+                *slot = Some(Watched { topic, payload, until: now + time, repetitions: 0 });
+                continue;
+            };
+            if (&watched.topic, &watched.payload) == (topic, payload) {
+                watched.repetitions = watched.repetitions.saturating_add(1);
+                is_suspicious |= watched.repetitions == REPETITIONS;
+            }
+        }
+        is_suspicious
     }
 }
 
