@@ -165,6 +165,7 @@ async fn a_quota_blocks_the_bridge_visibly_and_drops_nothing_although_other_topi
     let wanted = [rig.publish_numbers("a", 20), rig.publish_numbers("b", 20)].concat();
     sleep(30 * MINUTE).await;
     assert!(rig.is_blocked_by("Quota Exceeded"), "{:?}", rig.state());
+    assert!(rig.count(|it| matches!(it, Report::Warning(text) if text.contains("raise the quota"))) > 0);
     rig.remote.react(|_| Reaction::Accept);
     rig.drain().await;
     assert_eq!((rig.remote.payloads(), rig.left_out()), (wanted, 0));

@@ -289,7 +289,13 @@ impl Way {
             return self.left_out(&message, format_args!("the {name} broker refused it: {why}"));
         }
         let count = self.refusals.take().map_or(0, |(count, _)| count).saturating_add(u32::from(turn.is_alone));
-        let advice = "If the broker limits the rate, set `maxMessagesPerSec`";
+        let advice = match refusal.code {
+            ReasonCode::QuotaExceeded => {
+                "If its storage quota or disk is full, raise the quota or free space; if it limits the rate, set \
+                 `maxMessagesPerSec`"
+            }
+            _ => "See the log of that broker",
+        };
         let text = format_args!("the {name} broker refused a message for now, so it is sent again: {why}. {advice}");
         if let Some(text) = self.sometimes(Frequent::Retry, text) {
             (self.report)(Report::Warning(text));
