@@ -75,7 +75,8 @@ impl Host {
         self.import(replica, after, false).await
     }
 
-    /// Like [`Self::import_archive`], into a range that [`Self::recreate`] has emptied since the replica belonged to it.
+    /// Like [`Self::import_archive`], into a range that [`Self::recreate`] has emptied since the replica belonged to
+    /// it.
     ///
     /// # Errors
     /// As [`Self::import_archive`], except that the replica may belong to the same cluster.

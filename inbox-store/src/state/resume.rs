@@ -1,4 +1,4 @@
-//! Gives clients time to connect again after a promotion or a restart of their only node, before their wills are published.
+//! Gives clients time to reconnect after a promotion or a restart of their only node, before their wills are published.
 
 use super::{State, Timer};
 use crate::corrupt;

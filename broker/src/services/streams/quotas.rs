@@ -1,4 +1,5 @@
-//! Applies the storage quotas of tenants to their streams, without letting a lowered quota or a restore remove messages.
+//! Applies the storage quotas of tenants to their streams, without letting a lowered quota or a restore remove
+//! messages.
 
 use super::StreamService;
 use base_types::TenantId;
