@@ -495,9 +495,7 @@ fn fill_meters(cluster: &Cluster<'_>) -> io::Result<Vec<String>> {
     let names: Vec<String> = (0..8).map(|number| format!("meter-{number}")).collect();
     for name in &names {
         let subscribe = || persistent(cluster.mqtt(0), name)?.subscribe("orders", 1);
-        wait_until("the client has a session", Duration::from_secs(300), || {
-            Ok(subscribe().is_ok_and(|code| code == 1))
-        })?;
+        wait_until("the client has a session", LIMIT, || Ok(subscribe().is_ok_and(|code| code == 1)))?;
     }
     assert_eq!(guest(cluster.mqtt(0))?.publish("orders", "waiting", 1, true)?, 0);
     Ok(names)
