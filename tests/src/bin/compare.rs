@@ -3,6 +3,8 @@
 
 #[path = "compare/chart.rs"]
 mod chart;
+#[path = "compare/spread.rs"]
+mod spread;
 
 use chart::Chart;
 use clap::Parser;
@@ -10,6 +12,7 @@ use clap::builder::RangedU64ValueParser;
 use hermod_tests::load::{DurableBroker, Figures, LOGIN, RuleKind, SCENARIOS, Scenario, Target};
 use hermod_tests::wire::Level;
 use hermod_tests::{Listener, Node, NodeSetup, Peer, Usage, Watchers, raise_file_limit};
+use spread::Spread;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -158,6 +161,7 @@ fn run_on_hermod(
 ) -> io::Result<Figures> {
     let listener = scenario.listener()?;
     setup.arguments.extend(listener.iter().flat_map(Listener::hermod));
+    setup.arguments.extend(scenario.hermod_argument().map(str::to_owned));
     let node = Node::start(setup)?;
     let _watchers = is_watched.then(|| Watchers::open(node.http())).transpose()?;
     let target = target(arguments, node.mqtt(), node.pid(), Some(node.scratch().to_owned()));
@@ -278,6 +282,8 @@ fn compare(
     let with_rules = rules.map_or_else(String::new, |rules| format!(", {}", rules.name()));
     let label = format!("{}{with_rules}", scenario.title);
     print!("{label:<42} ");
+    let spreads = [("CPU time", (|it| it.cpu_per_million) as fn(&Figures) -> f64), ("rate", Figures::rate)]
+        .map(|(name, of)| (name, Spread::of(ours.iter().zip(&theirs).map(|(ours, theirs)| of(ours) / of(theirs)))));
     let faulty = ours.iter().find(|figures| figures.is_faulty()).map(|figures| figures.found);
     let Some(median) = median(&mut ours) else {
         println!("failed: {}", failed.map_or_else(String::new, |error| error.to_string()));
@@ -306,6 +312,9 @@ fn compare(
             |found| { format!("lost {}, reordered {}, duplicates {}", found.lost, found.reordered, found.duplicates) }
         ),
     );
+    for (name, spread) in spreads.iter().filter(|_| matches!(rival, Rival::Baseline(_))) {
+        spread.iter().for_each(|spread| println!("    ratio of the {name} within a round: {spread}"));
+    }
     for (name, value) in &median.more {
         let same = of_peer.and_then(|figures| figures.more.iter().find(|(other, _)| other == name));
         println!("    {name}: {value:.1}{}", same.map(|(_, value)| format!("; peer {value:.1}")).unwrap_or_default());

@@ -157,7 +157,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
         for scenario in all {
             if !scenario.is_plain() {
                 return Err(io::Error::other(format!(
-                    "{name} needs a listener of its own: `hermod-compare --alone {name}`"
+                    "{name} needs a node of its own: `hermod-compare --alone {name}`"
                 )));
             }
             let figures = scenario.run(&target)?;

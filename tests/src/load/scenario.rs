@@ -2,7 +2,7 @@
 
 use super::flow::{Flow, PAYLOAD, Route};
 use super::queued::Queued;
-use super::{Figures, Target, connects, durable, fleet, memory, queued, retained, subscribes};
+use super::{Figures, Target, connects, durable, fleet, memory, queued, retained, streams, subscribes};
 use crate::Listener;
 use std::io;
 
@@ -39,6 +39,7 @@ enum Kind {
     Subscribes { clients: usize, each: usize },
     Queued(Queued),
     FullQueues,
+    Stream { read: bool },
     Idle { connections: usize, subscribed: bool },
     Subscriptions,
     Durable,
@@ -84,6 +85,8 @@ pub const SCENARIOS: &[Scenario] = &[
         ..other("ws-pairs", "WebSocket, 500 pairs QoS 1, window 1", Some((1.0, 1.0)), Kind::Flow(single_messages(500)))
     },
     other("full-queues", "queues that are full drop their oldest", None, Kind::FullQueues),
+    other("stream-write", "300,000 messages stored in a stream", None, Kind::Stream { read: false }),
+    other("stream-read", "the same, read by four workers", None, Kind::Stream { read: true }),
     other("crowd", "20,000 clients connect at the same moment", None, Kind::Connects { at_once: true }),
     other("idle", "5,000 idle connections", None, Kind::Idle { connections: 5_000, subscribed: false }),
     other(
@@ -121,10 +124,16 @@ impl Scenario {
         matches!(self.kind, Kind::Flow(flow) if flow.payload > PAYLOAD).then_some(0.7)
     }
 
-    /// Returns whether the clients of the scenario use plain TCP.
+    /// Returns whether the scenario works with the default configuration of any broker.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        matches!(self.over, Over::Tcp)
+        matches!(self.over, Over::Tcp) && self.hermod_argument().is_none()
+    }
+
+    /// Returns the argument of `hermod start` that the scenario needs besides those of its listener.
+    #[must_use]
+    pub fn hermod_argument(&self) -> Option<&'static str> {
+        matches!(self.kind, Kind::Stream { .. }).then_some(streams::DECLARATION)
     }
 
     /// Returns the listener that a broker needs for the scenario, unless its clients use plain TCP.
@@ -153,6 +162,8 @@ impl Scenario {
             Kind::Subscribes { clients, each } => subscribes::run(target, clients, each),
             Kind::Queued(queued) => queued.run(target),
             Kind::FullQueues => queued::full(target),
+            Kind::Stream { read } => streams::write_and_read(target, 300_000)
+                .map(|[written, all_read]| if read { all_read } else { written }),
             Kind::Idle { connections, subscribed } => memory::idle(target, connections, subscribed),
             Kind::Subscriptions => memory::subscriptions(target, 5_000),
             Kind::Durable => durable::run(target, 100, 10, 900),

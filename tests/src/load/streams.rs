@@ -19,6 +19,8 @@ pub use cluster::streams_in_cluster;
 const PUBLISHERS: usize = 200;
 const WINDOW: u64 = 20;
 const GROUP: &str = "$share/stream:t:g/#";
+/// Argument of `hermod start` that creates the stream for [`write_and_read`].
+pub(super) const DECLARATION: &str = "-Dstreams={t: {topics: 'durable/#', maxSize: 110MB}}";
 /// Bytes that a message of the load takes in a stream, about.
 const STORED: usize = PAYLOAD + 70;
 
@@ -28,11 +30,29 @@ fn target(address: SocketAddr, pid: u32) -> Target {
 
 /// Publishes about this number of messages with QoS 1, and returns their cost.
 fn write(target: &Target, messages: usize) -> io::Result<Figures> {
-    let (mut swarm, mut figures, each) = (Swarm::new(true)?, Figures::default(), (messages / PUBLISHERS) as u64);
+    let (mut swarm, each) = (Swarm::new(true)?, (messages / PUBLISHERS) as u64);
+    let mut figures = Figures { unit: "stored", ..Figures::default() };
     let (clients, _) = connect(&mut swarm, target, "load-publisher", PUBLISHERS, true)?;
     let span = Span::start(target)?;
     publish(&mut swarm, clients.start, PUBLISHERS, WINDOW, each)?;
     span.end(&mut figures, each * PUBLISHERS as u64).map(|()| figures)
+}
+
+/// Lets four workers read the messages of [`write`], and returns their cost.
+fn read(target: &Target, messages: u64) -> io::Result<Figures> {
+    let (mut workers, span) = (Workers::new(Duration::ZERO)?, Span::start(target)?);
+    let mut figures = Figures { unit: "read", ..Figures::default() };
+    (0..4).try_for_each(|_| workers.add(target.address, GROUP))?;
+    workers.read(messages)?;
+    span.end(&mut figures, messages)?;
+    workers.finish(messages).map(|_| figures)
+}
+
+/// Returns the cost of storing messages in the stream of [`DECLARATION`], and that of reading them.
+pub(super) fn write_and_read(broker: &Target, messages: usize) -> io::Result<[Figures; 2]> {
+    let to = target(broker.address, broker.pid);
+    let written = write(&to, messages)?;
+    read(&to, written.messages).map(|read| [written, read])
 }
 
 /// Workers of one group, which check the messages of [`write`].
@@ -131,12 +151,7 @@ pub fn streams_on_one_node(messages: usize, say: &mut dyn FnMut(String)) -> io::
     let middle = began.elapsed() / 2;
     say(line("stored in a stream", &written));
 
-    let (mut workers, mut read, span) = (Workers::new(Duration::ZERO)?, Figures::default(), Span::start(&to)?);
-    (0..4).try_for_each(|_| workers.add(node.mqtt(), GROUP))?;
-    workers.read(written.messages)?;
-    span.end(&mut read, written.messages)?;
-    say(line("read by four workers", &read));
-    workers.finish(written.messages)?;
+    say(line("read by four workers", &read(&to, written.messages)?));
     let ago = (began.elapsed() - middle).as_secs();
     say(format!(
         "`hermod stream seek` to the middle takes {:.0?}",
