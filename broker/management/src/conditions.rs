@@ -81,6 +81,8 @@ pub struct Row {
     /// Whether the node closes the connection without sending this CONNACK. Some clients never retry after a refusal,
     /// but all of them retry after a closed connection.
     pub omits_connack: bool,
+    /// Whether the condition usually ends within milliseconds, so that a CONNECT or an HTTP publish waits for that.
+    pub is_brief: bool,
     /// Cause and consequence. The code that detects the condition may have a more specific text.
     pub text: &'static str,
     /// Remedy without its full stop; empty if it depends on the cause.
@@ -90,8 +92,8 @@ pub struct Row {
 }
 
 const fn row(subject: &'static str, severity: Severity, scope: Scope, text: &'static str) -> Row {
-    let reason_code = ReasonCode::ServerUnavailable;
-    Row { subject, severity, scope, blocks: &[], reason_code, omits_connack: false, text, remedy: "", alert: None }
+    let (reason_code, omits_connack, is_brief) = (ReasonCode::ServerUnavailable, false, false);
+    Row { subject, severity, scope, blocks: &[], reason_code, omits_connack, is_brief, text, remedy: "", alert: None }
 }
 
 impl Row {
@@ -105,6 +107,10 @@ impl Row {
 
     const fn omits_connack(self) -> Self {
         Self { omits_connack: true, ..self }
+    }
+
+    const fn brief(self) -> Self {
+        Self { is_brief: true, ..self }
     }
 
     const fn remedy(self, remedy: &'static str) -> Self {
@@ -178,6 +184,7 @@ conditions! {
     AccessUnknown "access_unknown" =>
         row("access", Warning, Local, "this node accepts no clients until it has copied the users and bans again")
         .blocks(&[Ready, Connect, Publish, Will])
+        .brief()
         .omits_connack();
     AccessDamaged "access_damaged" =>
         row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")

@@ -141,6 +141,23 @@ async fn each_condition_gives_its_answer_to_connect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connect_and_a_request_outlast_a_brief_condition() {
+    let (cluster, node, mut subscriber) = begin().await;
+    set(&node, Condition::AccessUnknown, true);
+    let mut device = Device::begin(cluster.members[0].at, clean(Version::V5, "device")).await;
+    let mut request = Box::pin(by_request(&node, Entrance::Http, "x"));
+    tokio::select! {
+        early = device.answer() => panic!("{early:?}"),
+        early = &mut request => panic!("{early:?}"),
+        () = tokio::time::sleep(Duration::from_millis(500)) => set(&node, Condition::AccessUnknown, false),
+    }
+    let answer = device.answer().await;
+    assert!(matches!(&answer, Some(Packet::ConnAck(ack)) if !ack.reason_code.is_error()), "{answer:?}");
+    assert!(request.await.unwrap());
+    assert_eq!(subscriber.next_message().await.unwrap().payload, "x");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_waits_until_the_routes_are_confirmed() {
     let cluster = Cluster::start(2).await;
     let member = &cluster.members[0];

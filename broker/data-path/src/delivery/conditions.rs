@@ -88,6 +88,11 @@ impl Conditions {
         None
     }
 
+    /// Returns whether the first condition that blocks an activity is about to end.
+    pub(crate) fn blocks_briefly(&self, activity: Activity) -> bool {
+        self.blocking(activity).is_some_and(|condition| condition.row().is_brief)
+    }
+
     /// Waits until `is_true` returns true for this set.
     pub(crate) async fn until(&self, is_true: impl Fn(&Self) -> bool) {
         let mut changes = self.causes.subscribe();

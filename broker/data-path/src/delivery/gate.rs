@@ -3,6 +3,7 @@
 //! A publisher first takes a [`Pass`], which checks the node's conditions and that its routes are up to date. One pass
 //! serves a batch of messages. [`Pass::admit`] then checks the quotas and streams for each message.
 
+use super::conditions::Conditions;
 use super::confirmation::FRESH_WAIT;
 use super::node::Node;
 use super::streams::StreamRefusal;
@@ -119,11 +120,12 @@ impl Node {
         self.confirmation.wait(&*self.clock, since).await;
     }
 
-    /// Fails if a condition blocks an entrance. Waits up to [`FRESH_WAIT`] for a node that is starting.
+    /// Fails if a condition blocks an entrance. Waits up to [`FRESH_WAIT`] if it is brief, or the node is starting.
     pub async fn check_conditions(&self, entrance: Entrance) -> Result<(), Closed> {
         let activity = entrance.activity();
-        let started = self.conditions.until(|conditions| conditions.blocking(activity) != Some(Condition::Starting));
-        drop(timeout(FRESH_WAIT, started).await);
+        let is_decided =
+            |it: &Conditions| it.blocking(activity) != Some(Condition::Starting) && !it.blocks_briefly(activity);
+        drop(timeout(FRESH_WAIT, self.conditions.until(is_decided)).await);
         self.conditions.blocking(activity).map_or(Ok(()), |condition| Err(Closed::Condition(condition)))
     }
 

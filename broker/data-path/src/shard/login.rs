@@ -3,6 +3,7 @@
 use super::Shard;
 use super::connection::Conn;
 use crate::delivery::arrival::BridgeLogin;
+use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::live::SessionRef;
 use crate::records::refusals::Reason;
 use crate::tenants::Tenant;
@@ -129,6 +130,25 @@ impl Shard {
     /// Authenticates a client after CONNECT or AUTH. Returns the outcome for the session if it is there at once, for
     /// example because the client needs no password. Otherwise passes it to the session later.
     pub(super) fn authenticate(self: &Rc<Self>, conn: &mut Conn, request: AuthRequest) -> Option<Event> {
+        if !matches!(request, AuthRequest::Connect(_)) || !self.node.conditions.blocks_briefly(Activity::Connect) {
+            return self.log_in(conn, request);
+        }
+        let (me, shard) = (conn.me, Rc::clone(self));
+        self.spawn_for(me, async move {
+            let has_ended = shard.node.conditions.until(|conditions| !conditions.blocks_briefly(Activity::Connect));
+            tokio::select! {
+                _ = tokio::time::timeout(FRESH_WAIT, has_ended) => {}
+                () = shard.client_has_left(me) => return,
+            }
+            let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_open()) else { return };
+            let event = shard.log_in(&mut conn.borrow_mut(), request);
+            event.into_iter().for_each(|event| shard.dispatch_to(&conn, event));
+        });
+        None
+    }
+
+    /// Like [`Self::authenticate`], without waiting for the end of a brief condition.
+    fn log_in(self: &Rc<Self>, conn: &mut Conn, request: AuthRequest) -> Option<Event> {
         let info = match request {
             AuthRequest::Connect(connect) => {
                 let info = connect_info(conn, connect, self.node.calendar.wall());
