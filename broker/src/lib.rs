@@ -13,7 +13,7 @@ pub mod balancer;
 pub mod cli;
 pub mod events;
 pub mod login;
+pub mod malloc;
 
 pub use cli::{Extensions, run, start};
-pub use hermod_data_path::machine::malloc;
 pub use hermod_version::VERSION;

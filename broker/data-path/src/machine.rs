@@ -3,6 +3,5 @@
 pub mod certificates;
 pub mod clock;
 pub mod disk;
-pub mod malloc;
 pub mod memory;
 pub mod output;

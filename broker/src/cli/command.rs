@@ -7,7 +7,6 @@ use crate::login;
 use base_kv_balance::Registry;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use hermod_data_path::machine::malloc;
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::Path;
@@ -143,10 +142,7 @@ pub fn run(extensions: impl Into<Extensions>) -> ExitCode {
     let args = parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let result = match args.command {
         Command::Init(args) => args.run(super::config::check_files),
-        Command::Start(args) => {
-            malloc::map_large_blocks();
-            start::run(&args)
-        }
+        Command::Start(args) => start::run(&args),
         Command::Status(args) => match cli::run_status(&args) {
             Ok(false) => return ExitCode::from(2),
             result => result.map(|_| ()),
