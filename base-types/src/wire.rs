@@ -46,6 +46,7 @@ impl From<InvalidQoS> for WireError {
 }
 
 /// Appends a number as a varint: one byte up to 127, at most ten bytes.
+#[inline]
 pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
     while value >= 0x80 {
         out.put_u8(value as u8 | 0x80);
@@ -67,6 +68,7 @@ pub struct Reader(Bytes);
 impl Reader {
     /// Creates a reader at the start of `bytes`.
     #[must_use]
+    #[inline]
     pub fn new(bytes: Bytes) -> Self {
         Self(bytes)
     }
@@ -81,6 +83,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails when the buffer ends too early.
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, WireError> {
         let byte = *self.0.first().ok_or(WireError::Truncated)?;
         self.0.advance(1);
@@ -99,7 +102,15 @@ impl Reader {
     ///
     /// # Errors
     /// Fails when the buffer ends too early, or the number has more than 64 bits.
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, WireError> {
+        match self.0.first() {
+            Some(0..0x80) => self.u8().map(u64::from),
+            _ => self.long_varint(),
+        }
+    }
+
+    fn long_varint(&mut self) -> Result<u64, WireError> {
         let mut value = 0u64;
         for (i, &byte) in self.0.iter().take(10).enumerate() {
             if i == 9 && byte > 1 {
@@ -118,6 +129,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails when fewer bytes are left.
+    #[inline]
     pub fn bytes(&mut self, len: usize) -> Result<Bytes, WireError> {
         if len > self.0.len() {
             return Err(WireError::Truncated);
@@ -129,6 +141,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails when the buffer ends too early.
+    #[inline]
     pub fn prefixed(&mut self) -> Result<Bytes, WireError> {
         let len = usize::try_from(self.varint()?).map_err(|_| WireError::Truncated)?;
         self.bytes(len)
@@ -138,12 +151,14 @@ impl Reader {
     ///
     /// # Errors
     /// Fails when the buffer ends too early, or the text is not UTF-8.
+    #[inline]
     pub fn text(&mut self, what: &'static str) -> Result<ByteString, WireError> {
         ByteString::try_from(self.prefixed()?).map_err(|_| WireError::Text(what))
     }
 
     /// Returns all bytes that are left.
     #[must_use]
+    #[inline]
     pub fn rest(self) -> Bytes {
         self.0
     }

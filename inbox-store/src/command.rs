@@ -26,7 +26,7 @@ use crate::streams::StreamCommand;
 use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use inbox_api::{Attach, Commit, Detach, Freeing, InboxReceiver, SessionVersion, WillFate};
 
 const FORMAT: u8 = 1;
@@ -225,14 +225,15 @@ pub(crate) enum Command {
     Stream(StreamCommand),
 }
 
-fn begin(kind: u8, capacity: usize) -> BytesMut {
-    let mut out = BytesMut::with_capacity(2 + capacity);
+/// Begins a command. It is a `Vec`, because `BytesMut` calls `memcpy` for every single byte.
+fn begin(kind: u8, capacity: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(2 + capacity);
     out.put_u8(FORMAT);
     out.put_u8(kind);
     out
 }
 
-pub(crate) fn put_version(out: &mut BytesMut, version: SessionVersion) {
+pub(crate) fn put_version(out: &mut impl BufMut, version: SessionVersion) {
     put_varint(out, version.incarnation);
     put_varint(out, version.attach);
 }
@@ -241,7 +242,7 @@ pub(crate) fn read_version(r: &mut Reader) -> Result<SessionVersion, WireError> 
     Ok(SessionVersion { incarnation: r.varint()?, attach: r.varint()? })
 }
 
-fn put_numbers(out: &mut BytesMut, numbers: impl ExactSizeIterator<Item = u64>) {
+fn put_numbers(out: &mut impl BufMut, numbers: impl ExactSizeIterator<Item = u64>) {
     put_varint(out, numbers.len() as u64);
     for number in numbers {
         put_varint(out, number);
@@ -267,7 +268,7 @@ pub(crate) fn read_packet_id(r: &mut Reader) -> Result<PacketId, WireError> {
     id.ok_or(WireError::Invalid { what: "a packet id", value })
 }
 
-pub(crate) fn put_inbox(out: &mut BytesMut, inbox: &ClientKey) {
+pub(crate) fn put_inbox(out: &mut impl BufMut, inbox: &ClientKey) {
     put_prefixed(out, inbox.tenant.as_str().as_bytes());
     put_prefixed(out, inbox.client.as_str().as_bytes());
 }
@@ -276,7 +277,7 @@ pub(crate) fn read_inbox(r: &mut Reader) -> Result<ClientKey, WireError> {
     Ok(ClientKey { tenant: tenant_id(r.prefixed()?)?, client: client_id(r.prefixed()?)? })
 }
 
-pub(crate) fn put_run(out: &mut BytesMut, run: NodeRun) {
+pub(crate) fn put_run(out: &mut impl BufMut, run: NodeRun) {
     out.put_u64(run.node.0);
     put_varint(out, run.incarnation.0);
 }
@@ -300,7 +301,7 @@ pub(crate) fn detach(detach: &Detach, has_secs: bool) -> Bytes {
         }
     }
     put_varint(&mut out, detach.expiry_secs.map_or(0, |secs| u64::from(secs) + 1));
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn retained_queued(version: SessionVersion, filter: &SubscriptionFilter, due: &Due) -> Bytes {
@@ -308,7 +309,7 @@ pub(crate) fn retained_queued(version: SessionVersion, filter: &SubscriptionFilt
     put_version(&mut out, version);
     filter.encode_to(&mut out);
     subscription::put_due(&mut out, due);
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn subscribe(
@@ -323,7 +324,7 @@ pub(crate) fn subscribe(
         filter.encode_to(&mut out);
         options.encode_to(&mut out);
     }
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn unsubscribe(version: SessionVersion, filters: &[SubscriptionFilter]) -> Bytes {
@@ -333,7 +334,7 @@ pub(crate) fn unsubscribe(version: SessionVersion, filters: &[SubscriptionFilter
     for filter in filters {
         filter.encode_to(&mut out);
     }
-    out.freeze()
+    out.into()
 }
 
 /// Encodes the command that stores which messages a connection has sent or acknowledged. `mark` numbers these commands
@@ -352,7 +353,7 @@ pub(crate) fn commit(version: SessionVersion, mark: u64, commit: &Commit) -> Byt
         Some(Freeing::Asked) => put_varint(&mut out, 0),
         Some(Freeing::Upto(upto)) => put_varint(&mut out, upto),
     }
-    out.freeze()
+    out.into()
 }
 
 fn read_commit(r: &mut Reader) -> Result<Commit, WireError> {
@@ -374,27 +375,27 @@ pub(crate) fn detach_runs(current: NodeRun, from: u64, max: u64, defer_secs: Opt
     put_varint(&mut out, from);
     put_varint(&mut out, max);
     defer_secs.into_iter().for_each(|secs| put_varint(&mut out, secs.into()));
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn resume(current: NodeRun, secs: u32, from: u64, max: u64) -> Bytes {
     let mut out = begin(RESUME, 40);
     put_run(&mut out, current);
     [u64::from(secs), from, max].into_iter().for_each(|number| put_varint(&mut out, number));
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn expire(incarnations: &[u64]) -> Bytes {
     let mut out = begin(EXPIRE, 10 + 5 * incarnations.len());
     put_numbers(&mut out, incarnations.iter().copied());
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn discard(version: SessionVersion, seqs: &[u64]) -> Bytes {
     let mut out = begin(DISCARD, 24 + 5 * seqs.len());
     put_version(&mut out, version);
     put_numbers(&mut out, seqs.iter().copied());
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn abandon(inbox: &ClientKey, run: NodeRun, token: u64) -> Bytes {
@@ -402,13 +403,13 @@ pub(crate) fn abandon(inbox: &ClientKey, run: NodeRun, token: u64) -> Bytes {
     put_inbox(&mut out, inbox);
     put_run(&mut out, run);
     put_varint(&mut out, token);
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn settle_ended(incarnations: &[u64]) -> Bytes {
     let mut out = begin(SETTLE_ENDED, 10 + 5 * incarnations.len());
     put_numbers(&mut out, incarnations.iter().copied());
-    out.freeze()
+    out.into()
 }
 
 /// Encodes the command that imports a part of a session. `hands_on` may be true only if all nodes can read
@@ -424,14 +425,14 @@ pub(crate) fn adopt(lineage: u64, incarnation: u64, part: &Part, range: Option<u
     out.put_u64(lineage);
     put_varint(&mut out, incarnation);
     part.encode_to(&mut out);
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn sweep(incarnation: u64, max: u64) -> Bytes {
     let mut out = begin(SWEEP, 20);
     put_varint(&mut out, incarnation);
     put_varint(&mut out, max);
-    out.freeze()
+    out.into()
 }
 
 pub(crate) fn stream(command: &StreamCommand) -> Bytes {

@@ -41,14 +41,14 @@ const HEADER: usize = 37;
 
 /// Proposal that is being filled with commands.
 pub(crate) struct Gathering {
-    bytes: BytesMut,
+    bytes: Vec<u8>,
     count: u32,
 }
 
 impl Gathering {
     /// Creates an empty proposal with room for about `expected` bytes of commands.
     pub(crate) fn new(expected: usize) -> Self {
-        let mut bytes = BytesMut::with_capacity((HEADER + expected + expected / 8 + 10).max(512));
+        let mut bytes = Vec::with_capacity((HEADER + expected + expected / 8 + 10).max(512));
         bytes.put_bytes(FORMAT, HEADER);
         Self { bytes, count: 0 }
     }
@@ -74,7 +74,7 @@ impl Gathering {
             header.put_u64(n);
         }
         header.put_u32(self.count);
-        Proposal(self.bytes.freeze())
+        Proposal(self.bytes.into())
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>, is_stamped:
         put_version(&mut out, version);
     }
     range.into_iter().for_each(|range| out.put_u8(range));
-    out.freeze()
+    out.into()
 }
 
 /// Adds the time of the range's last recovery to an encoded command that connects a client.

@@ -73,7 +73,7 @@ pub(crate) fn step(attempt: u64, step: Step, value: u64) -> Bytes {
     out.put_u8(step as u8);
     put_varint(&mut out, attempt);
     put_varint(&mut out, value);
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_step(r: &mut Reader) -> Result<(u64, Step, u64), WireError> {
@@ -120,7 +120,7 @@ pub(crate) fn copy(attempt: u64, number: u64, copies: &Copies) -> Bytes {
         put_prefixed(&mut out, first);
         second.into_iter().for_each(|second| put_prefixed(&mut out, second));
     }
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_copy(r: &mut Reader) -> Result<(u64, u64, Copies), WireError> {
@@ -145,7 +145,7 @@ pub(crate) fn insert_during(attempt: u64, insert: &Bytes) -> Bytes {
     put_varint(&mut out, attempt);
     // The insert has a format version and a kind too.
     out.put_slice(insert.get(2..).unwrap_or_default());
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_insert_during(mut r: Reader) -> Result<(u64, InsertCommand), WireError> {

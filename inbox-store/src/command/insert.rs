@@ -5,7 +5,7 @@ use super::{INSERT, begin, put_numbers, put_version, read_list, read_packet_id, 
 use crate::schema::inbox::{decode_policy, encode_policy, read_u32, tenant_id};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{Message, PacketId, QoS, TenantId, WallMs};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use inbox_api::{InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
 
 /// Decoded command that queues a message for persistent sessions ([`Insert`]).
@@ -181,7 +181,7 @@ pub(crate) fn insert_from(
     finish_insert(out, insert, receivers, true)
 }
 
-fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], context: InsertContext) -> BytesMut {
+fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], context: InsertContext) -> Vec<u8> {
     let mut out = begin(INSERT, 300 + 24 * receivers.len() + insert.message.encoded_len_max());
     put_prefixed(&mut out, insert.tenant.as_str().as_bytes());
     if let Some(limits) = context.limits {
@@ -197,7 +197,7 @@ fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], context: InsertCon
     out
 }
 
-fn put_span(out: &mut BytesMut, span: Span) {
+fn put_span(out: &mut impl BufMut, span: Span) {
     put_varint(out, span.after);
     put_varint(out, span.upto.unwrap_or(0));
 }
@@ -206,7 +206,7 @@ fn read_span(r: &mut Reader) -> Result<Span, WireError> {
     Ok(Span { after: r.varint()?, upto: Some(r.varint()?).filter(|&upto| upto > 0) })
 }
 
-fn finish_insert(mut out: BytesMut, insert: &Insert, receivers: &[InboxReceiver], spares: bool) -> Bytes {
+fn finish_insert(mut out: Vec<u8>, insert: &Insert, receivers: &[InboxReceiver], spares: bool) -> Bytes {
     let message = &insert.message;
     put_varint(&mut out, receivers.len() as u64);
     for receiver in receivers {
@@ -226,7 +226,7 @@ fn finish_insert(mut out: BytesMut, insert: &Insert, receivers: &[InboxReceiver]
     put_varint(&mut out, message.cost() as u64);
     put_varint(&mut out, message.expires_at.map_or(0, |at| at.0.max(1)));
     message.encode_to(&mut out);
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {

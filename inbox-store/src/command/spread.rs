@@ -6,7 +6,7 @@ use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_r
 use crate::schema::source::SourceKind;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{Message, PacketId};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use inbox_api::{InboxReceiver, SessionVersion};
 
 /// Messages from one session in another range: the number of the session, where the messages were before, and the
@@ -35,7 +35,7 @@ pub(crate) struct NumberCommand {
     pub(crate) members: Vec<InboxReceiver>,
 }
 
-pub(super) fn put_source(out: &mut BytesMut, source: &Source) {
+pub(super) fn put_source(out: &mut impl BufMut, source: &Source) {
     out.put_u8(source.kind as u8);
     [source.incarnation, source.number, source.settled].into_iter().for_each(|number| put_varint(out, number));
 }
@@ -58,7 +58,7 @@ pub(crate) fn number(
     put_varint(&mut out, u64::from(packet_id.get()));
     out.put_u32(content_tag(message));
     put_receivers(&mut out, members);
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_number(r: &mut Reader) -> Result<NumberCommand, WireError> {
@@ -73,7 +73,7 @@ pub(crate) fn assign(incarnation: u64, seq: u64, receiver: Option<&InboxReceiver
     let mut out = begin(ASSIGN, 64);
     [incarnation, seq, gone].into_iter().for_each(|number| put_varint(&mut out, number));
     receiver.into_iter().for_each(|receiver| put_receiver(&mut out, receiver));
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_assign(r: &mut Reader) -> Result<(u64, u64, u64, Option<InboxReceiver>), WireError> {
@@ -92,7 +92,7 @@ pub(crate) fn forget(sources: &[KnownSource]) -> Bytes {
         put_varint(&mut out, *incarnation);
         put_varint(&mut out, *last);
     }
-    out.freeze()
+    out.into()
 }
 
 pub(super) fn read_forget(r: &mut Reader) -> Result<Vec<KnownSource>, WireError> {

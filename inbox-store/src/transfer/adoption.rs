@@ -16,7 +16,7 @@ use crate::schema::{KeyKind, all_below, body, cursor, entry, inbox, released, su
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
 use inbox_api::QueueLimits;
 use std::collections::BTreeMap;
@@ -69,12 +69,12 @@ const RESTORED_INBOX: u8 = 5;
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
 
-fn put_will(out: &mut BytesMut, record: &WillRecord) {
+fn put_will(out: &mut impl BufMut, record: &WillRecord) {
     put_prefixed(out, &will::encode(&record.id, &record.will.owner, record.due, &record.will));
 }
 
 impl Part {
-    pub(crate) fn encode_to(&self, out: &mut BytesMut) {
+    pub(crate) fn encode_to(&self, out: &mut impl BufMut) {
         match self {
             Self::Inbox(inbox) => {
                 out.put_u8(if inbox.is_restored { RESTORED_INBOX } else { INBOX });

@@ -179,7 +179,7 @@ impl Node {
         let has_other_receivers = message.retain || count > receivers.inboxes.len();
 
         // Deliver the message to connected clients, and queue it for persistent sessions.
-        if reach != Reach::Queues {
+        if !matches!(reach, Reach::Queues) {
             courier.to_clients(message, &mut receivers.live, path.ordered);
             courier.to_nodes(tenant, message, &mut receivers.nodes);
         }
@@ -238,7 +238,7 @@ impl Node {
     /// Returns the number of all receivers.
     fn find_receivers(&self, publication: &Publication<'_>, receivers: &mut Receivers) -> usize {
         let Publication { tenant, message, publisher, path, reach, .. } = publication;
-        if *reach == Reach::All && *path == DeliveryPath::default() && receivers.repeats(message) {
+        if matches!(reach, Reach::All) && *path == DeliveryPath::default() && receivers.repeats(message) {
             return receivers.live.len();
         }
         let live = self.live_read();

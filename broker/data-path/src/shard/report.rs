@@ -44,10 +44,13 @@ impl Conn {
     }
 
     /// Returns whether packets of the client must be compared with the traces that operators watch.
+    #[inline]
     pub(super) fn is_traced(&self, trace: &Trace) -> bool {
-        if !trace.is_on() {
-            return false;
-        }
+        trace.is_on() && self.is_in(trace)
+    }
+
+    #[cold]
+    fn is_in(&self, trace: &Trace) -> bool {
         // The tenant of the client is known after the login.
         trace.concerns(&self.report.interest, self.identity.key().as_ref())
     }

@@ -22,7 +22,10 @@ impl Shard {
     pub(super) fn handle(self: &Rc<Self>, conn: &mut Conn, at: Moment, event: Event, published: &mut Vec<Published>) {
         let mut actions = self.actions.borrow_mut().pop().unwrap_or_default();
         conn.session.handle(at.now, at.wall, event, &mut actions);
-        self.perform(conn, at, &mut actions, published, &mut Frames::new(1));
+        // Most acknowledgments lead to no action.
+        if !actions.is_empty() {
+            self.perform(conn, at, &mut actions, published, &mut Frames::new(1));
+        }
         self.actions.borrow_mut().push(actions);
     }
 
