@@ -222,6 +222,28 @@ fn overlapping_topics_double_no_message_and_a_restart_of_mosquitto_is_a_lost_ses
 }
 
 #[test]
+fn a_remote_session_that_is_lost_while_the_bridge_is_down_raises_an_alarm() -> io::Result<()> {
+    if lacks(&[Program::Mosquitto]) {
+        return Ok(());
+    }
+    let port = free_port()?;
+    let start = || Peer::mosquitto(Path::new("/usr/sbin/mosquitto"), &format!("listener {port} 127.0.0.1"));
+    let keys = format!("{{remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: [{{topic: a, direction: in}}]}}");
+    let setup = NodeSetup { top: format!("bridges: {{centre: {keys}}}\n"), ..NodeSetup::default() };
+    let (centre, mut hall) = (start()?, Node::start(setup)?);
+    let is_recorded = || Ok(hall.run(&["client", "$bridge/centre"])?.1.contains("$bridge/remote-session/"));
+    wait_until("the bridge has recorded its remote session", LIMIT, is_recorded)?;
+    hall.daemon().kill()?;
+    hall.restart()?;
+    wait_until("the session is resumed", LIMIT, || Ok(hall.run(&["bridges"])?.1.ends_with(" connected\n")))?;
+    hall.daemon().kill()?;
+    drop(centre);
+    let _centre = start()?;
+    hall.restart()?;
+    until_warning(&hall, "bridge_session_lost", "connected, but the remote broker lost its session")
+}
+
+#[test]
 fn config_check_reads_the_files_of_a_bridge() -> io::Result<()> {
     let scratch = TempDir::new()?;
     let file = scratch.path().join("node.yml");

@@ -6,6 +6,7 @@ use crate::file::{BridgeFile, Definition, Topics};
 use crate::link::{Dial, Event, Link, connect_with_first};
 use crate::local_queue::LocalQueue;
 use crate::way::{Destination, Way};
+use crate::witness::Witness;
 use base_types::QoS;
 use mqtt_client::{Client, ClientError, Incoming};
 use mqtt_codec::{ConnAck, Version};
@@ -120,6 +121,8 @@ pub struct Bridge {
     shares_retained: bool,
     catch_up: Option<CatchUp>,
     queue: Option<Arc<dyn LocalQueue>>,
+    /// Set if the bridge runs in a node, and messages wait for it at the remote broker.
+    witness: Option<Witness>,
     /// Last [`Report::Connected`] or [`Report::Blocked`] since a connection was lost.
     told: Option<Report>,
     report: Reporter,
@@ -143,8 +146,11 @@ impl Bridge {
         let link = Link::new(vec!["this node".to_owned()], dial, PAUSE_IN_NODE_MAX);
         let local =
             End { link, destination: Destination { retains: true, messages_per_sec: None }, is_persistent: true };
+        let is_queued_remotely = remote.is_persistent() && !topics.passed_from(false).is_empty();
+        let witness = remote.urls().first().filter(|_| is_queued_remotely);
+        let witness = witness.map(|url| Witness::new(remote.client_id(&name), url));
         let remote = End::of(remote, &name, false, PAUSE_IN_NODE_MAX);
-        Self::new(name, [local, remote], &topics, Arc::new(report))
+        Self { witness, ..Self::new(name, [local, remote], &topics, Arc::new(report)) }
     }
 
     fn new(name: String, [local, remote]: [End; 2], topics: &Topics, report: Reporter) -> Self {
@@ -159,6 +165,7 @@ impl Bridge {
             links: [local.link, remote.link],
             catch_up: None,
             queue: None,
+            witness: None,
             told: None,
             report,
         }
@@ -167,6 +174,8 @@ impl Bridge {
     /// Lets the bridge end those of the `subscriptions` of its local session that its topics no longer have.
     #[must_use]
     pub fn with_subscriptions(mut self, subscriptions: impl IntoIterator<Item = String>) -> Self {
+        let mut subscriptions = Vec::from_iter(subscriptions);
+        self.witness.iter_mut().for_each(|witness| witness.find(&mut subscriptions));
         self.ways[LOCAL].subscriptions.found(subscriptions);
         self
     }
@@ -238,6 +247,11 @@ impl Bridge {
                     subscriptions.request(client, now).await.map_err(|error| (from, error))?;
                 }
             }
+        }
+        if let (Some(witness), Some(local)) = (&mut self.witness, self.links[LOCAL].client())
+            && self.ways[REMOTE].subscriptions.has_any()
+        {
+            witness.record(local).await.map_err(|error| (LOCAL, error))?;
         }
         for (from, to) in [(LOCAL, REMOTE), (REMOTE, LOCAL)] {
             let is_quiet = self.ways[to].subscriptions.is_quiet();
@@ -312,8 +326,11 @@ impl Bridge {
         let Some(version) = self.links[broker].client().map(|client| client.version()) else { return };
         let (name, warn) = (NAMES[broker], |text| (self.report)(Report::Warning(text)));
         let subscriptions = &mut self.ways[broker].subscriptions;
+        let is_witnessed = broker == REMOTE && self.witness.as_ref().is_some_and(Witness::has_seen_session);
+        let had_session = subscriptions.has_any() || is_witnessed;
+        self.witness.iter_mut().for_each(|witness| witness.connected(broker, connack.session_present));
         // The CONNACK of MQTT 3.1 does not say whether the session was kept.
-        if subscriptions.has_any() && self.is_persistent[broker] && !connack.session_present && version != Version::V3 {
+        if had_session && self.is_persistent[broker] && !connack.session_present && version != Version::V3 {
             warn(format!(
                 "the {name} broker has lost the session of the bridge, with the messages that waited in it; check its \
                  persistence, and its limits for the age and size of sessions"

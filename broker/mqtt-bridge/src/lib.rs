@@ -17,6 +17,7 @@ mod subscriptions;
 mod suspects;
 mod topic_size;
 mod way;
+mod witness;
 
 pub use bridge::{Bridge, BridgeError, Incident, Pipe, Report};
 pub use file::{BridgeFile, Definition, yaml_as_json};
