@@ -235,6 +235,7 @@ impl Bridges {
                 unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
                 if Instant::now() >= search_at {
                     self.find_orphans(&definitions).await;
+                    filters.retry().await;
                     search_at = Instant::now() + SEARCH_EVERY;
                 }
                 self.forget_former_orphans(&definitions);
