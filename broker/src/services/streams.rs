@@ -258,6 +258,7 @@ impl StreamService {
         // A quota that an operator has raised meanwhile must not remove messages.
         if !node.conditions.has(Condition::Starting) && !node.conditions.has(Condition::AccessUnknown) {
             self.apply_quotas(&mut catalog);
+            self.seen_quotas.forget_absent(&catalog);
         }
         let catalog = Arc::new(catalog);
         node.streams.catalog.store(Arc::clone(&catalog));

@@ -8,7 +8,7 @@ use inbox_store::Catalog;
 use management::AskError;
 use management::words::size;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use stream_api::{Piece, Stage, Stream, StreamView, stored_size};
 use tracing::warn;
 
@@ -27,6 +27,12 @@ struct Seen {
 }
 
 impl SeenQuotas {
+    /// Forgets the tenants that have no streams in a catalog of all tenants.
+    pub(super) fn forget_absent(&self, catalog: &Catalog) {
+        let tenants: BTreeSet<_> = catalog.streams.keys().map(|(tenant, _)| tenant).collect();
+        self.0.lock().retain(|tenant, _| tenants.contains(tenant) || !catalog.silent.is_empty());
+    }
+
     /// Returns whether retention may remove messages of a tenant to keep its streams within `quota`.
     fn is_enforced(&self, catalog: &Catalog, tenant: &TenantId, quota: u64) -> bool {
         let own =
