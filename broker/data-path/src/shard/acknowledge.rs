@@ -10,8 +10,10 @@ use crate::delivery::publish::Dispatched;
 use crate::records::counters;
 use crate::tenants::backlog::Load;
 use base_types::Message;
+use futures_util::FutureExt;
 use mqtt_session::{Event, OpId, PublishOutcome};
 use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -59,10 +61,19 @@ impl Shard {
     }
 
     async fn acknowledge_in_order(self: Rc<Self>, conn: Rc<RefCell<Conn>>) {
-        let mut owner_checked = None;
+        // The session gets the outcomes of a log entry's messages together, before this task waits for anything.
+        let (mut owner_checked, mut done) = (None, Vec::new());
+        let pass_on = |done: &mut Vec<_>| {
+            let (me, outcomes) = (conn.borrow().me, std::mem::take(done));
+            self.find(me).inspect(|conn| self.acknowledge_now(conn, self.moment(), outcomes));
+        };
         loop {
             let next = conn.borrow_mut().rare().publishing.committing.pop_front();
             let Some(Committing { op, bytes, dispatched, deferred, traced, load }) = next else {
+                if !done.is_empty() {
+                    pass_on(&mut done);
+                    continue;
+                }
                 let mut conn = conn.borrow_mut();
                 conn.rare().publishing.end_committing();
                 // A SUBSCRIBE may have waited for these messages.
@@ -71,7 +82,13 @@ impl Shard {
             };
             let client = || conn.borrow().session.client_id().cloned();
             let mut outcome = Outcome::new(dispatched.receivers, dispatched.has_other_receivers);
-            outcome.wait_for(dispatched.commits, client).await;
+            {
+                let mut committed = pin!(outcome.wait_for(dispatched.commits, client));
+                if deferred.is_some() || committed.as_mut().now_or_never().is_none() {
+                    pass_on(&mut done);
+                    committed.await;
+                }
+            }
             if let Some(deferred) = deferred {
                 let stored_id = deferred.retained_id();
                 let rest = match outcome.known {
@@ -109,8 +126,10 @@ impl Shard {
                     if outcome.for_publisher == NO_SPACE {
                         self.lacks_space_for(&conn, None);
                     }
-                    let me = conn.borrow().me;
-                    self.dispatch(me, Event::PublishDone(op, outcome.for_publisher));
+                    done.push((op, outcome.for_publisher));
+                    if !outcome.is_accepted() {
+                        pass_on(&mut done);
+                    }
                 }
                 None if !outcome.is_counted && !outcome.is_accepted() => self.count_dropped(counters::UNAVAILABLE, 1),
                 None => {}
