@@ -327,7 +327,7 @@ impl Shard {
                     end = end.or_else(|| has_withdrawn.then(|| conn.subscription_is_withdrawn()));
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
-                    attached.subscriptions.iter().for_each(|(filter, options)| conn.keep_for_review(filter, *options));
+                    attached.subscriptions.iter().for_each(|(filter, options)| conn.remember_options(filter, *options));
                     self.resume_retained(conn, &mut attached);
                     for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
                         self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });

@@ -9,7 +9,7 @@ use super::publish::Publishing;
 use super::read::Input;
 use super::report::Report;
 use super::retained::Cursor;
-use super::review::Reviewed;
+use super::review::Remembered;
 use super::streams::Readings;
 use super::subscribe::Subscriptions;
 use super::turns::{Share, Turn};
@@ -63,7 +63,7 @@ pub(super) struct Rare {
     /// Time until which the tenant's bandwidth quota holds back all packets except pings and acknowledgments.
     pub(super) over_quota_until: Option<Instant>,
     pub(super) asking: Asking,
-    pub(super) reviewed: Reviewed,
+    pub(super) remembered: Remembered,
     pub(super) streams: Readings,
     /// Last message that the client got on each topic with recent messages. It is compared with the retained message of
     /// the topic, to find out whether the client missed the newest one.

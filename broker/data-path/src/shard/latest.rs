@@ -226,6 +226,11 @@ impl Shard {
         let silent: Vec<_> = latest.topics.extract_if(is_silent).collect();
         for (topic, sent) in silent.into_iter().filter(|(_, sent)| sent.value.is_some()) {
             let Ok(retained) = self.retained_message(&id, &topic) else { continue };
+            let is_own = retained.as_ref().is_some_and(|retained| retained.publisher.as_ref() == Some(&id.client));
+            if is_own && !conn.receives_own(&topic) {
+                continue;
+            }
+            let latest = &mut conn.rare().latest;
             let Some(message) = latest.correction(topic.clone(), sent, retained.as_deref()) else { continue };
             if sent.check == Check::Last {
                 self.queue_correction(me, &id, version, message, sent, retained.is_some());
@@ -233,6 +238,7 @@ impl Shard {
                 latest.topics.insert(topic, Sent { check: Check::Differed, ..sent });
             }
         }
+        let latest = &mut conn.rare().latest;
         latest.has_task = !latest.topics.is_empty();
         latest.has_task
     }
@@ -281,9 +287,9 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, Device, Fate, persistent, until};
+    use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use base_types::{ClientId, ConnectionOrder, TenantId};
-    use mqtt_codec::Version;
+    use mqtt_codec::{Publish, Version};
     use std::sync::atomic::Ordering;
 
     fn message(topic: &str, payload: &'static str, retain: bool) -> Message {
@@ -366,6 +372,23 @@ mod tests {
         retain(&cluster, "newest").await;
         range.is_electing.store(false, Ordering::Relaxed);
         assert_eq!(subscriber.payload().await, "newest");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_subscriber_with_no_local_does_not_get_its_own_retained_message_as_a_correction() {
+        let cluster = Cluster::start(1).await;
+        let mut subscriber = subscriber(&cluster, "newest").await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        subscriber.subscribe_without_own("own").await;
+        let retained = |payload| Publish { retain: true, ..publish("own", payload, QoS::AtLeastOnce, 1) };
+        other.publish(retained("foreign")).await;
+        assert_eq!(subscriber.payload().await, "foreign");
+        subscriber.publish(retained("mine")).await;
+        // A correction on the other topic follows those that are due earlier.
+        for _ in 0..2 {
+            queue(&cluster, "older").await;
+            assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
+        }
     }
 
     #[test]

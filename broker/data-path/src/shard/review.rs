@@ -28,11 +28,12 @@ const REVIEW_EVERY: Duration = if cfg!(test) { Duration::from_millis(100) } else
 const PAGE: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
 
-/// The subscriptions of a connection that a service decides about, by their text.
+/// The subscriptions of a connection whose options are needed later, by their text: those that a service decides about,
+/// and stored ones with No Local.
 #[derive(Default)]
-pub(super) struct Reviewed(HashMap<Box<str>, SubscribeEntry>);
+pub(super) struct Remembered(HashMap<Box<str>, SubscribeEntry>);
 
-impl Reviewed {
+impl Remembered {
     pub(super) fn remove(&mut self, filter: &SubscriptionFilter) {
         if !self.0.is_empty() {
             self.0.remove(&*filter.to_text());
@@ -41,12 +42,28 @@ impl Reviewed {
 }
 
 impl Conn {
-    /// Records a subscription for later reviews, if a service decides about this client.
-    pub(super) fn keep_for_review(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
-        if self.identity.principal.as_ref().is_some_and(|client| client.answers().is_some()) {
+    fn has_service(&self) -> bool {
+        self.identity.principal.as_ref().is_some_and(|client| client.answers().is_some())
+    }
+
+    /// Records the options of a subscription, if they are needed later.
+    pub(super) fn remember_options(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
+        if self.has_service() || options.no_local && self.attachment.inbox.is_some() {
             let entry = SubscribeEntry { filter: filter.detached(), options };
-            self.rare().reviewed.0.insert(filter.to_text().into(), entry);
+            self.rare().remembered.0.insert(filter.to_text().into(), entry);
+        } else if let Some(rare) = &mut self.rare {
+            rare.remembered.remove(filter);
         }
+    }
+
+    /// Returns whether a persistent session gets the messages that its own client publishes to a topic.
+    pub(super) fn receives_own(&self, topic: &TopicName) -> bool {
+        let has_no_local = |text: &str| {
+            self.rare.as_ref().and_then(|rare| rare.remembered.0.get(text)).is_some_and(|it| it.options.no_local)
+        };
+        let others = self.subscriptions.filters.iter().filter(|text| !has_no_local(text));
+        let mut others = others.filter_map(|text| SubscriptionFilter::parse(&(**text).into()).ok());
+        others.any(|filter| filter.topic_filter().matches(topic))
     }
 
     /// Returns the event that disconnects a client which has lost a subscription. MQTT has no other way to tell it.
@@ -58,8 +75,8 @@ impl Conn {
     /// Forgets the subscriptions that were refused after the service had allowed them, such as by a quota.
     pub(super) fn forget_refused(&mut self) {
         let filters = &self.subscriptions.filters;
-        if let Some(rare) = self.rare.as_mut().filter(|rare| rare.reviewed.0.len() > filters.len()) {
-            rare.reviewed.0.retain(|text, _| filters.contains(text));
+        if let Some(rare) = self.rare.as_mut().filter(|rare| rare.remembered.0.len() > filters.len()) {
+            rare.remembered.0.retain(|text, _| filters.contains(text));
         }
     }
 }
@@ -69,7 +86,9 @@ impl Shard {
     pub(super) async fn review_loop(self: Rc<Self>) {
         loop {
             tokio::time::sleep(REVIEW_EVERY).await;
-            let has_any = |conn: &Conn| conn.rare.as_ref().is_some_and(|rare| !rare.reviewed.0.is_empty());
+            let has_any = |conn: &Conn| {
+                conn.has_service() && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty())
+            };
             let conns = self.connections().into_iter().filter(|conn| has_any(&conn.borrow()));
             for me in conns.map(|conn| conn.borrow().me).collect::<Vec<_>>() {
                 self.review(me).await;
@@ -82,7 +101,7 @@ impl Shard {
     async fn review(self: &Rc<Self>, me: SessionRef) {
         let found = self.find(me).and_then(|conn| {
             let conn = conn.borrow();
-            let entries: Vec<_> = conn.rare.as_ref()?.reviewed.0.values().cloned().collect();
+            let entries: Vec<_> = conn.rare.as_ref()?.remembered.0.values().cloned().collect();
             Some((conn.identity.principal.clone()?, entries))
         });
         let Some((client, entries)) = found else { return };

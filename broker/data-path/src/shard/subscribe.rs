@@ -120,7 +120,7 @@ impl Shard {
     ) {
         let (granted, outcomes) = self.check_filters(conn, entries, allowed);
         for (_, entry) in &granted {
-            conn.keep_for_review(&entry.filter, entry.options);
+            conn.remember_options(&entry.filter, entry.options);
         }
         let is_stored = conn.session.has_inbox();
         let stored = granted.iter().filter(|_| is_stored).map(|(_, entry)| &entry.filter);

@@ -39,7 +39,7 @@ impl Shard {
         let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
         let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();
         if let Some(rare) = &mut conn.rare {
-            filters.iter().for_each(|filter| rare.reviewed.remove(filter));
+            filters.iter().for_each(|filter| rare.remembered.remove(filter));
         }
         conn.stop_unsubscribed(self.node.clock.now());
         if conn.session.has_inbox()

@@ -45,6 +45,11 @@ pub struct Device {
     pub session_present: bool,
 }
 
+fn plain_filter(filter: &'static str, qos: QoS) -> SubscribeFilter {
+    let retain_handling = RetainHandling::Send;
+    SubscribeFilter { filter: filter.into(), qos, no_local: false, retain_as_published: false, retain_handling }
+}
+
 impl Device {
     /// Connects to a node and sends a CONNECT without waiting for the CONNACK.
     pub async fn begin(to: SocketAddr, connect: Connect) -> Self {
@@ -123,6 +128,12 @@ impl Device {
         }
     }
 
+    /// Subscribes with QoS 1 and No Local, and waits for the SUBACK.
+    pub async fn subscribe_without_own(&mut self, filter: &'static str) {
+        self.send_filters(vec![SubscribeFilter { no_local: true, ..plain_filter(filter, QoS::AtLeastOnce) }]).await;
+        assert!(matches!(self.answer().await, Some(Packet::SubAck(_))));
+    }
+
     /// Sends a SUBSCRIBE without waiting for the SUBACK.
     pub async fn ask_for(&mut self, filter: &'static str, qos: QoS) {
         self.send_subscribe([filter], qos).await;
@@ -130,15 +141,11 @@ impl Device {
 
     /// Sends one SUBSCRIBE with several topic filters, without waiting for the SUBACK.
     pub async fn send_subscribe(&mut self, filters: impl IntoIterator<Item = &'static str>, qos: QoS) {
-        let filter = |filter: &'static str| SubscribeFilter {
-            filter: filter.into(),
-            qos,
-            no_local: false,
-            retain_as_published: false,
-            retain_handling: RetainHandling::Send,
-        };
-        let (packet_id, filters) = (PacketId::MIN, filters.into_iter().map(filter).collect());
-        let (subscription_identifier, user_properties) = Default::default();
+        self.send_filters(filters.into_iter().map(|filter| plain_filter(filter, qos)).collect()).await;
+    }
+
+    async fn send_filters(&mut self, filters: Vec<SubscribeFilter>) {
+        let (packet_id, (subscription_identifier, user_properties)) = (PacketId::MIN, Default::default());
         self.send(Packet::Subscribe(Subscribe { packet_id, subscription_identifier, user_properties, filters })).await;
     }
 
