@@ -326,7 +326,7 @@ impl Replica {
         let last = self.last().map_or(0, |last| last.index);
         matches!(*self.phase.borrow(), Phase::Leading)
             && self.machine.has_reached(last)
-            && self.membership().voter_ids().eq([self.id])
+            && self.membership().membership().get_joint_config().iter().flatten().eq([&self.id])
     }
 
     /// Returns the leader and its node, as far as this replica knows them.

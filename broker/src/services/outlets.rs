@@ -47,7 +47,8 @@ pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
             match next {
                 // Such an event can name the clients of any tenant.
                 Ok(event) if !event.has_tenant && node.tenants.are_several() => {}
-                Ok(event) if unheard.as_ref() == Some(&(event.tenant.clone(), event.event)) => {}
+                Ok(event) if matches!(&unheard, Some((tenant, kind)) if *kind == event.event && *tenant == event.tenant) =>
+                    {}
                 Ok(event) => {
                     if !publish(&node, &event) {
                         unheard = Some((event.tenant.clone(), event.event));
