@@ -56,7 +56,7 @@ section! {
         /// RangeSplitBalancer *   inboxStoreConfig only: splits the sessions into eight ranges, so that each
         ///                        node stores only some of them. The split cannot be undone
         ///   fromNodes: 4                  cluster size that triggers the split, 1 to 1000; unset: one more
-        ///                                 than votersPerRange, but never with a single voter
+        ///                                 than votersPerRange, but never below three voters
         ///   fromBytes: 1000000000         size on disk that triggers the split; unset: only a note, from 1 GB
         ///   fromBusy: 50                  the same for the range's busy time, in percent of the last minute
         /// RecoveryBalancer       recovers from quorum loss; may lose acknowledged messages (docs/recovery.md)
