@@ -12,8 +12,10 @@ use clap::builder::RangedU64ValueParser;
 use hermod_tests::load::{DurableBroker, Figures, LOGIN, RuleKind, SCENARIOS, Scenario, Target};
 use hermod_tests::wire::Level;
 use hermod_tests::{Listener, Node, NodeSetup, Peer, Usage, Watchers, raise_file_limit};
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 use spread::Spread;
 use std::io::{self, Write};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread;
@@ -32,6 +34,10 @@ struct Arguments {
     /// Path of the program `hermod` of another version. Compares Hermod with it instead of Mosquitto.
     #[arg(long, conflicts_with_all = ["flashmq", "alone", "watched"])]
     baseline: Option<PathBuf>,
+    /// Runs both versions at the same time on one core, instead of in turns. A busy host then slows both alike, so a
+    /// difference in CPU time of 3 % is measurable. Rates and latencies are much worse than usual.
+    #[arg(long, requires = "baseline")]
+    together: bool,
     /// Path of the program `nats-server`, version 2.10 or later. Compares only the rates at which Hermod and NATS store
     /// messages, on one node and on three.
     #[arg(long, conflicts_with_all = ["flashmq", "baseline", "alone", "watched", "rules", "shards", "scenarios"])]
@@ -187,6 +193,12 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     }
     let cpu = format!("CPU: {}, {} cores", cpu_model(), thread::available_parallelism()?);
     println!("{cpu}");
+    if arguments.together {
+        // Threads and processes inherit this.
+        let mut core = CpuSet::new();
+        core.set(sched_getcpu());
+        sched_setaffinity(None, &core)?;
+    }
     if let Some(nats) = &arguments.nats {
         return compare_with_nats(nats, arguments.rounds);
     }
@@ -256,12 +268,21 @@ fn compare(
     let (mut ours, mut theirs, folder) = (Vec::new(), Vec::new(), tempfile::tempdir()?);
     let mut failed = None;
     for _ in 0..arguments.rounds {
-        theirs.extend(rival.run(arguments, scenario)?);
         let setup = match rules {
             Some(rules) => rules.setup(folder.path())?,
             None => arguments.shards.map(with_shards).unwrap_or_default(),
         };
-        match run_on_hermod(setup, arguments.watched, arguments, scenario) {
+        let run_ours = || run_on_hermod(setup, arguments.watched, arguments, scenario);
+        let (of_rival, own) = if arguments.together {
+            thread::scope(|scope| {
+                let (of_rival, own) = (scope.spawn(|| rival.run(arguments, scenario)), run_ours());
+                (of_rival.join().unwrap_or_else(|panic| resume_unwind(panic)), own)
+            })
+        } else {
+            (rival.run(arguments, scenario), run_ours())
+        };
+        theirs.extend(of_rival?);
+        match own {
             Ok(figures) => ours.push(figures),
             Err(error) => failed = Some(error),
         }
