@@ -1,11 +1,12 @@
 //! Measures what a large fleet of offline devices costs a node. Each device has a persistent session, a subscription
-//! and a waiting message.
+//! of its own, one for the whole fleet, and waiting messages.
 
+use super::bystanders::store_meanwhile;
 use super::figures::Span;
 use super::flow::PAYLOAD;
 use super::{Figures, TIMEOUT, Target, connect};
 use crate::wire::{self, AckKind, Connect, Incoming, Level, Publish};
-use crate::{Event, Node, Swarm, Usage, bytes_in, http_get};
+use crate::{Client, Event, Node, Swarm, Usage, bytes_in, http_get};
 use serde_json::Value;
 use std::cell::Cell;
 use std::io;
@@ -13,12 +14,14 @@ use std::time::{Duration, Instant};
 
 /// Number of clients that are connected at the same time while sessions are created, and of open messages.
 const AT_ONCE: usize = 500;
+/// Topic to which all devices subscribe.
+const FLEET: &str = "fleet/commands";
 
 /// Work for each of a number of sessions.
 type Step = fn(&Target, usize) -> io::Result<()>;
 
-/// Starts a node, creates a number of persistent sessions there, queues a message for each, lists them over HTTP, and
-/// restarts the node. Passes each result to `say`.
+/// Starts a node, creates a number of persistent sessions there, queues a message for each and one for all, lists them
+/// over HTTP, and restarts the node. Passes each result to `say`.
 ///
 /// # Errors
 /// The node does not start, refuses a client or a message, or omits a session from the list.
@@ -32,6 +35,7 @@ pub fn sleepers(sessions: usize, say: &mut dyn FnMut(String)) -> io::Result<()> 
         span.end(&mut figures, sessions as u64)?;
         say(format!("{name}: {:.1} s, {:.0} us each; {}", figures.seconds, figures.cpu_per_million, size(&node)?));
     }
+    say(broadcast(&node)?);
     let began = Instant::now();
     let slowest = list(&node, sessions)?;
     say(format!("list: {:.1?}, up to {slowest:.0?} for a page of 1,000; {}", began.elapsed(), size(&node)?));
@@ -68,9 +72,11 @@ fn create(target: &Target, sessions: usize) -> io::Result<()> {
         for client in 0..count {
             let client_id = format!("sleeper-{}", first + client);
             swarm.dial(client, target.address, &Connect::persistent(target.level, &client_id))?;
-            wire::subscribe(swarm.out(client), target.level, 1, &[(topic(first + client), 1)]);
+            wire::subscribe(swarm.out(client), target.level, 1, &[(topic(first + client), 1), (FLEET.to_owned(), 1)]);
         }
-        wait_for(&mut swarm, count, "each client is subscribed", |packet| matches!(packet, Incoming::SubAck(_, [1])))?;
+        wait_for(&mut swarm, count, "each client is subscribed", |packet| {
+            matches!(packet, Incoming::SubAck(_, [1, 1]))
+        })?;
         (0..count).for_each(|client| swarm.close(client));
     }
     Ok(())
@@ -92,6 +98,19 @@ fn queue(target: &Target, sessions: usize) -> io::Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Queues one message for all sessions, and says how long that delays the messages of another client.
+fn broadcast(node: &Node) -> io::Result<String> {
+    let mut took = Duration::ZERO;
+    let waits = store_meanwhile(node.mqtt(), &mut || {
+        let mut publisher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "broadcaster"))?;
+        let began = Instant::now();
+        publisher.publish(FLEET, "update", 1, false)?;
+        took = began.elapsed();
+        Ok(())
+    })?;
+    Ok(format!("queue one message for all: {took:.1?}; another publisher waits up to {:.0?}", waits.quantile(1.0)))
 }
 
 /// Lists the sessions page by page. Returns the time for the slowest page.
