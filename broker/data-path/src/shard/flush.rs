@@ -15,7 +15,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 /// Maximum time for which the output of a busy tenant waits for more, while tenants compete.
-const COLLECTING_MAX: Duration = Duration::from_millis(20);
+const COLLECTING_MAX: Duration = Duration::from_millis(7);
 /// Minimum duration of a flush after which the tenant's next one waits, if that is due already.
 const LONG_FLUSH: Duration = Duration::from_millis(1);
 

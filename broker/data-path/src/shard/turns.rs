@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time that a tenant gets in each round.
-pub(super) const TURN: Duration = Duration::from_micros(100);
+pub(super) const TURN: Duration = Duration::from_micros(300);
 /// Maximum time that a tenant has to make up for. A longer step usually means that the thread was not running.
 const DEBT_MAX: Duration = Duration::from_millis(2);
 /// Number of waiting connections that are called in each round while tenants don't compete.
@@ -36,8 +36,8 @@ const STALL_CHECK: Duration = Duration::from_millis(1);
 const BATCH_WEIGHT: u64 = 16 * 1024;
 /// The same while tenants compete, and the maximum number of these messages. The weight of a message is known only
 /// afterwards, so that of the connection's last messages counts.
-const SHORT_BATCH_WEIGHT: u64 = 512;
-const SHORT_BATCH: u64 = 64;
+const SHORT_BATCH_WEIGHT: u64 = 1536;
+const SHORT_BATCH: u64 = 192;
 
 /// Work that a shard has for one tenant.
 pub(super) struct Share {

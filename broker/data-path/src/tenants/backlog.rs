@@ -19,11 +19,12 @@ pub(super) const DELIVERIES_MIN: u64 = 2;
 /// Limit that a tenant gets without using it, as a multiple of the smallest one.
 const UNUSED_FACTOR: u64 = 16;
 const LIMIT_MAX: u64 = 16 * 1024;
-/// Messages pass quickly if they need less than three times the shortest recent time, and this.
-const SLACK: Duration = Duration::from_micros(700);
+/// Messages pass quickly if they need less than three times the shortest recent time, plus this. It is about
+/// as long as a thread waits for a core on a busy machine, which a smaller backlog would not shorten.
+const SLACK: Duration = Duration::from_millis(4);
 /// Maximum growth of the limit while one backlog passes. It is the same for all tenants, and so two that flood get
 /// equal limits (additive increase, multiplicative decrease).
-const GROWTH: u64 = 32;
+const GROWTH: u64 = 96;
 /// Period after which the shortest time is measured again.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Time after which messages no longer count. A node that hangs, or a store without a leader, must not stop the other
