@@ -297,14 +297,14 @@ impl Shard {
     fn send_stream(self: &Rc<Self>, conn: &mut Conn, at: Moment, reading: &Reading, permissions: &Permissions) {
         let (mut reader, options) = (reading.shared.reader.borrow_mut(), reading.entry.options);
         let (had_room, qos) = (reader.has_room(), options.qos.min(QoS::AtLeastOnce));
-        let (mut actions, mut text) = (Vec::new(), String::new());
+        let mut actions = Vec::new();
         while reader.can_send()
             && conn.session.has_room_for_stream(qos)
             && let Some((number, partition, record)) = reader.send()
         {
             let is_sent = permissions.may_receive(&record.message.topic) && {
                 let is_v5 = conn.session.version() == Some(Version::V5);
-                let message = Arc::new(if is_v5 { with_place(partition, record, &mut text) } else { record.message });
+                let message = Arc::new(if is_v5 { with_place(partition, record) } else { record.message });
                 let (retain, subscription_identifiers) =
                     (options.retain_as_published && message.retain, options.identifier.into_iter().collect());
                 let ticket = u64::from(reading.number) << MESSAGE_BITS | number;

@@ -5,7 +5,6 @@
 use base_types::Message;
 use mqtt_codec::{ForwardedBuilder, ForwardedProperties, ForwardedProperty, has_discouraged_characters};
 use std::borrow::Cow;
-use std::fmt::Write;
 use stream_api::Record;
 
 /// Paho Python takes a property with this character for malformed.
@@ -35,12 +34,12 @@ fn escaped(text: &str) -> Cow<'_, str> {
     safe.into()
 }
 
-/// Returns the message of a record with safe properties, followed by its place. `text` is a buffer.
-pub(super) fn with_place(partition: u8, Record { offset, time, message }: Record, text: &mut String) -> Message {
+/// Returns the message of a record with safe properties, followed by its place.
+pub(super) fn with_place(partition: u8, Record { offset, time, message }: Record) -> Message {
     use ForwardedProperty::{ContentType, ResponseTopic, UserProperty};
     let publisher = escaped(message.publisher.as_ref().map_or("", |publisher| publisher.as_str()));
     let mut properties = ForwardedBuilder::after(&[], message.properties.len() + 80 + publisher.len());
-    // Neither writing to a string nor a property with at most 65,535 bytes can fail.
+    // A property with at most 65,535 bytes can't fail.
     for property in ForwardedProperties::new(&message.properties).flatten() {
         let _ = match property {
             ContentType(text) => properties.push(ContentType(&escaped(text))),
@@ -50,9 +49,7 @@ pub(super) fn with_place(partition: u8, Record { offset, time, message }: Record
         };
     }
     for (name, number) in [("partition", partition.into()), ("offset", offset), ("time", time.0)] {
-        text.clear();
-        let _ = write!(text, "{number}");
-        let _ = properties.push(UserProperty(name, text));
+        let _ = properties.push(UserProperty(name, itoa::Buffer::new().format(number)));
     }
     let _ = properties.push(UserProperty("publisher", &publisher));
     Message { properties: properties.build(), ..message }
@@ -79,7 +76,7 @@ mod tests {
             expires_at: None,
             publisher: ClientId::new("\u{feff}zähler\r\n").ok(),
         };
-        let sent = with_place(1, Record { offset: 2, time: WallMs(3), message }, &mut String::new());
+        let sent = with_place(1, Record { offset: 2, time: WallMs(3), message });
         let expected = [
             ContentType("\\u{feff}json"),
             CorrelationData(b"\n"),
