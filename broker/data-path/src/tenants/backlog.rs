@@ -131,7 +131,7 @@ impl State {
         if self.period_ends.is_none_or(|end| end <= now) {
             // A full queue would hide how fast an empty one is.
             if self.period_ends.is_some() && tests_limit {
-                self.lower_to(self.limit / 4);
+                self.lower_to(self.limit / 8);
             }
             (self.shortest, self.period_ends) = ([COUNTS_FOR, self.shortest[0]], Some(now + PERIOD));
         }
