@@ -14,8 +14,9 @@ pub(crate) const SHARE_FROM: usize = 16 * 1024;
 /// Maximum number of empty buffers that a shard keeps for the next output.
 const SPARE: usize = 16;
 
-/// Maximum size of an empty buffer that a shard keeps for the next output, in bytes.
-const SPARE_BYTES: usize = 64 * 1024;
+/// Maximum size of an empty buffer that a shard keeps for the next output, in bytes. A buffer doubles as it grows, so
+/// this is more than twice the size at which it is written.
+const SPARE_BYTES: usize = 128 * 1024;
 
 /// Maximum number of slices in one vectored write.
 const SLICES: usize = 32;
