@@ -15,6 +15,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+/// Number of bytes of a payload that are copied at once. For more, glibc uses `rep movsb`, which is slow on AMD CPUs
+/// unless the source and the destination happen to be aligned alike.
+const COPY_STEP: usize = 2048;
+
 /// Encoded forms of one message that its receivers share.
 pub(super) struct Frames {
     receivers: usize,
@@ -85,6 +89,11 @@ impl Conn {
         if message.payload.len() >= SHARE_FROM {
             outbox.append(|out| parts.encode_head(version, out));
             outbox.push_shared(message.payload.clone(), frames.receivers);
+        } else if message.payload.len() > COPY_STEP {
+            outbox.append(|out| {
+                parts.encode_head(version, out);
+                message.payload.chunks(COPY_STEP).for_each(|chunk| out.extend_from_slice(chunk));
+            });
         } else {
             outbox.append(|out| parts.encode(version, out));
         }
