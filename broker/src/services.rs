@@ -97,6 +97,7 @@ impl Services {
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));
         service("history", stop, Arc::clone(&history).run(own(), stopped()));
         service("queue watch", stop, losses::watch_queues(own(), stopped()));
+        service("memory release", stop, crate::malloc::release_freed_memory(stopped()));
         service("stall watch", stop, stalls::run(own(), stopped()));
         let drain = Arc::new(Drain::new(own(), Arc::clone(host), membership.cloned()));
         let rebalance = Arc::new(Rebalance::new(own(), membership.cloned()));

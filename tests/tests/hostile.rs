@@ -619,3 +619,21 @@ fn a_client_id_in_a_rule_does_not_become_a_wildcard() -> io::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn an_idle_node_returns_the_memory_of_stalled_subscribers() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let rss = || Usage::of(node.pid()).map(|usage| usage.rss);
+    let mut publisher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "publisher"))?;
+    let (before, payload, mut stalled) = (rss()?, "x".repeat(1 << 20), Vec::new());
+    for name in (0..20).map(|number| format!("stalled-{number}")) {
+        let mut subscriber = Client::connect(node.mqtt(), &Connect::clean(Level::V5, &name))?;
+        subscriber.subscribe(&name, 0)?;
+        (0..14).try_for_each(|_| publisher.publish(&name, &payload, 1, false).map(drop))?;
+        stalled.push(subscriber);
+    }
+    let grown = rss()?.saturating_sub(before);
+    assert!(grown > 100 << 20, "the subscribers hold only {grown} bytes");
+    drop(stalled);
+    wait_until("the memory is returned", LIMIT, || Ok(rss()? < before + grown / 2))
+}
