@@ -136,6 +136,8 @@ impl Node {
         let (since, needs_routes) = (self.clock.now(), message.qos > QoS::AtMostOnce || entrance == Entrance::Will);
         if needs_routes {
             drop(timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, since)).await);
+            // The recovery that ends this wait also makes the node reload its users.
+            self.check_conditions(entrance).await.map_err(NotAdmitted::Closed)?;
         }
         let pass = self.pass(entrance, tenant, self.clock.now(), since);
         match pass.closed {
