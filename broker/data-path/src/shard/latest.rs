@@ -104,6 +104,14 @@ impl Latest {
         }
     }
 
+    /// Records that the client itself deletes the retained message of a topic. It then needs no correction for that: it
+    /// gets the deletion like any other message, unless it has subscribed with No Local.
+    pub(super) fn record_own_deletion(&mut self, topic: &TopicName) {
+        if let Some(sent) = self.topics.get_mut(topic) {
+            sent.may_be_cleared = false;
+        }
+    }
+
     /// Records a retained message that answers a SUBSCRIBE. Returns false if it must not be sent, because the client
     /// has received a message on its topic since the SUBSCRIBE.
     pub(super) fn record_answer(&mut self, now: Instant, message: &Message, qos: QoS) -> bool {
@@ -226,16 +234,16 @@ impl Shard {
         let silent: Vec<_> = latest.topics.extract_if(is_silent).collect();
         for (topic, sent) in silent.into_iter().filter(|(_, sent)| sent.value.is_some()) {
             let Ok(retained) = self.retained_message(&id, &topic) else { continue };
-            let is_own = retained.as_ref().is_some_and(|retained| retained.publisher.as_ref() == Some(&id.client));
-            if is_own && !conn.receives_own(&topic) {
+            let Some(message) = conn.rare().latest.correction(topic.clone(), sent, retained.as_deref()) else {
+                continue;
+            };
+            if !conn.receives_all(&topic, message.publisher.as_ref() == Some(&id.client)) {
                 continue;
             }
-            let latest = &mut conn.rare().latest;
-            let Some(message) = latest.correction(topic.clone(), sent, retained.as_deref()) else { continue };
             if sent.check == Check::Last {
                 self.queue_correction(me, &id, version, message, sent, retained.is_some());
             } else {
-                latest.topics.insert(topic, Sent { check: Check::Differed, ..sent });
+                conn.rare().latest.topics.insert(topic, Sent { check: Check::Differed, ..sent });
             }
         }
         let latest = &mut conn.rare().latest;
@@ -289,7 +297,7 @@ mod tests {
     use super::*;
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use base_types::{ClientId, ConnectionOrder, TenantId};
-    use mqtt_codec::{Publish, Version};
+    use mqtt_codec::{Packet, Publish, Version};
     use std::sync::atomic::Ordering;
 
     fn message(topic: &str, payload: &'static str, retain: bool) -> Message {
@@ -374,21 +382,57 @@ mod tests {
         assert_eq!(subscriber.payload().await, "newest");
     }
 
+    fn retained(topic: &'static str, payload: &'static str) -> Publish {
+        Publish { retain: true, ..publish(topic, payload, QoS::AtLeastOnce, 1) }
+    }
+
+    /// Checks that no correction is due, by causing two on the topic `t`. They follow those that are due earlier.
+    async fn gets_no_correction(cluster: &Cluster, subscriber: &mut Device) {
+        for _ in 0..2 {
+            queue(cluster, "older").await;
+            assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_subscriber_with_no_local_does_not_get_its_own_retained_message_as_a_correction() {
+    async fn a_subscriber_with_no_local_does_not_get_its_own_message_or_deletion_as_a_correction() {
+        for own in ["mine", ""] {
+            let cluster = Cluster::start(1).await;
+            let mut subscriber = subscriber(&cluster, "newest").await;
+            cluster.connect(0, clean(Version::V5, "other")).await.publish(retained("own", "foreign")).await;
+            subscriber.subscribe_without_own("own").await;
+            assert_eq!(subscriber.payload().await, "foreign");
+            subscriber.publish(retained("own", own)).await;
+            gets_no_correction(&cluster, &mut subscriber).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_ended_subscription_gets_no_correction() {
         let cluster = Cluster::start(1).await;
         let mut subscriber = subscriber(&cluster, "newest").await;
         let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
-        subscriber.subscribe_without_own("own").await;
-        let retained = |payload| Publish { retain: true, ..publish("own", payload, QoS::AtLeastOnce, 1) };
-        other.publish(retained("foreign")).await;
-        assert_eq!(subscriber.payload().await, "foreign");
-        subscriber.publish(retained("mine")).await;
-        // A correction on the other topic follows those that are due earlier.
-        for _ in 0..2 {
-            queue(&cluster, "older").await;
-            assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
-        }
+        other.publish(retained("ended", "before")).await;
+        subscriber.subscribe("ended", QoS::AtLeastOnce).await;
+        assert_eq!(subscriber.payload().await, "before");
+        subscriber.ask_to_unsubscribe("ended").await;
+        assert!(matches!(subscriber.answer().await, Some(Packet::UnsubAck(_))));
+        other.publish(retained("ended", "after")).await;
+        gets_no_correction(&cluster, &mut subscriber).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_of_a_shared_subscription_gets_no_correction() {
+        let cluster = Cluster::start(1).await;
+        let mut subscriber = subscriber(&cluster, "newest").await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        subscriber.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        other.publish(retained("jobs", "first")).await;
+        assert_eq!(subscriber.payload().await, "first");
+        // The next job is retained, but goes to another member.
+        let (node, next) = (&cluster.members[0].node, Arc::new(message("jobs", "second", true)));
+        node.retain.retain(&TenantId::default(), next, ConnectionOrder::default()).await.unwrap();
+        gets_no_correction(&cluster, &mut subscriber).await;
     }
 
     #[test]

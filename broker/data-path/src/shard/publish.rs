@@ -236,6 +236,9 @@ impl Shard {
                 None => return,
             },
         };
+        if message.retain && message.payload.is_empty() {
+            batch.conn.borrow_mut().rare().latest.record_own_deletion(&message.topic);
+        }
         let path = self.choose_path(batch, &message);
         let is_deferred = Self::must_defer(batch, inbound);
         let bytes = message.cost();

@@ -56,14 +56,15 @@ impl Conn {
         }
     }
 
-    /// Returns whether a persistent session gets the messages that its own client publishes to a topic.
-    pub(super) fn receives_own(&self, topic: &TopicName) -> bool {
+    /// Returns whether a persistent session gets all messages on a topic, which a shared subscription doesn't ensure. If
+    /// `is_own`, asks about those that its own client publishes.
+    pub(super) fn receives_all(&self, topic: &TopicName, is_own: bool) -> bool {
         let has_no_local = |text: &str| {
             self.rare.as_ref().and_then(|rare| rare.remembered.0.get(text)).is_some_and(|it| it.options.no_local)
         };
-        let others = self.subscriptions.filters.iter().filter(|text| !has_no_local(text));
-        let mut others = others.filter_map(|text| SubscriptionFilter::parse(&(**text).into()).ok());
-        others.any(|filter| filter.topic_filter().matches(topic))
+        let texts = self.subscriptions.filters.iter().filter(|text| !(is_own && has_no_local(text)));
+        let mut filters = texts.filter_map(|text| SubscriptionFilter::parse(&(**text).into()).ok());
+        filters.any(|filter| matches!(filter, SubscriptionFilter::Normal(filter) if filter.matches(topic)))
     }
 
     /// Returns the event that disconnects a client which has lost a subscription. MQTT has no other way to tell it.
