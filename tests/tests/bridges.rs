@@ -231,7 +231,7 @@ fn a_remote_session_that_is_lost_while_the_bridge_is_down_raises_an_alarm() -> i
     let keys = format!("{{remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: [{{topic: a, direction: in}}]}}");
     let setup = NodeSetup { top: format!("bridges: {{centre: {keys}}}\n"), ..NodeSetup::default() };
     let (centre, mut hall) = (start()?, Node::start(setup)?);
-    let is_recorded = || Ok(hall.run(&["client", "$bridge/centre"])?.1.contains("$bridge/remote-session/"));
+    let is_recorded = || Ok(hall.run(&["client", "$bridge/centre"])?.1.contains("$remote-session-"));
     wait_until("the bridge has recorded its remote session", LIMIT, is_recorded)?;
     hall.daemon().kill()?;
     hall.restart()?;

@@ -316,7 +316,16 @@ impl Bridge {
                 self.ways[1 - broker].answered(packet_id, refusal);
                 self.links.iter_mut().for_each(Link::has_worked);
             }
-            Incoming::SubAck(suback) => self.ways[broker].subscribed(&suback),
+            Incoming::SubAck(suback) => {
+                let witness = self.witness.as_mut().filter(|_| broker == LOCAL);
+                if let Some(why) = witness.and_then(|witness| witness.answered(&suback)) {
+                    (self.report)(Report::Warning(format!(
+                        "a remote session that is lost during a failover will go unnoticed, because the subscription \
+                         that records it was refused: {why}; allow the tenant one more subscription"
+                    )));
+                }
+                self.ways[broker].subscribed(&suback);
+            }
             Incoming::UnsubAck | Incoming::Other => {}
         }
     }

@@ -3,8 +3,8 @@
 
 use crate::bridge::{LOCAL, REMOTE};
 use base_types::{PacketId, QoS, RetainHandling};
-use mqtt_client::{Client, ClientError};
-use mqtt_codec::{Subscribe, SubscribeFilter};
+use mqtt_client::{Client, ClientError, explain};
+use mqtt_codec::{SubAck, Subscribe, SubscribeFilter};
 
 pub(crate) struct Witness {
     filter: String,
@@ -17,15 +17,15 @@ enum State {
     Blank,
     /// The local session had the record when the bridge started.
     Found,
-    /// The record was sent over the current connection to the local broker.
-    Sent,
+    /// The record was sent over the current connection to the local broker, with this packet id until its SUBACK.
+    Sent(Option<PacketId>),
 }
 
 impl Witness {
     /// Creates the witness for one client id at one broker. A bridge that is moved elsewhere has lost no session.
     pub(crate) fn new(client_id: &str, url: &str) -> Self {
         let remote = crc32fast::hash(format!("{client_id}@{url}").as_bytes());
-        Self { filter: format!("$bridge/remote-session/{remote:08x}"), state: State::Blank }
+        Self { filter: format!("$remote-session-{remote:08x}"), state: State::Blank }
     }
 
     /// Takes the record out of the subscriptions of the local session.
@@ -43,14 +43,14 @@ impl Witness {
 
     /// Follows a CONNACK. The local broker gets the record again, and a lost remote session is reported only once.
     pub(crate) fn connected(&mut self, broker: usize, has_session: bool) {
-        if let (LOCAL, State::Sent, _) | (REMOTE, State::Found, false) = (broker, self.state, has_session) {
+        if let (LOCAL, State::Sent(_), _) | (REMOTE, State::Found, false) = (broker, self.state, has_session) {
             self.state = State::Blank;
         }
     }
 
     /// Records in the local session that the remote broker has granted a subscription.
     pub(crate) async fn record(&mut self, local: &mut Client) -> Result<(), ClientError> {
-        if std::mem::replace(&mut self.state, State::Sent) == State::Sent {
+        if matches!(self.state, State::Sent(_)) {
             return Ok(());
         }
         let filter = SubscribeFilter {
@@ -63,6 +63,16 @@ impl Witness {
         let (subscription_identifier, user_properties) = Default::default();
         let subscribe =
             Subscribe { packet_id: PacketId::MIN, subscription_identifier, user_properties, filters: vec![filter] };
-        local.subscribe(subscribe).await.map(drop)
+        self.state = State::Sent(Some(local.subscribe(subscribe).await?));
+        Ok(())
+    }
+
+    /// Handles a SUBACK of the local broker. Returns the reason if it refuses the record.
+    pub(crate) fn answered(&mut self, suback: &SubAck) -> Option<String> {
+        if self.state != State::Sent(Some(suback.packet_id)) {
+            return None;
+        }
+        self.state = State::Sent(None);
+        suback.reason_codes.first().filter(|code| code.is_error()).map(|code| explain(*code, None))
     }
 }
