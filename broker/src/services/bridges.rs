@@ -105,7 +105,11 @@ impl Bridges {
             let why = "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge";
             let state = match running.get(&name) {
                 Some(running) => Bridge { node: Some(self.name.clone()), ..running.state() },
-                None => Bridge { fault: Some(why.to_owned()), ..Bridge::default() },
+                None => {
+                    let session = self.node.inbox.view(&definition.session, 0, 0).ok().flatten();
+                    let (messages, bytes) = session.map_or((0, 0), |it| (it.summary.messages, it.summary.bytes));
+                    Bridge { fault: Some(why.to_owned()), messages, bytes, ..Bridge::default() }
+                }
             };
             let (is_in_file, mut keys) = (self.in_file.contains(&definition), definition.source);
             let password = keys["remote"].as_object_mut().and_then(|remote| remote.remove("password"));
