@@ -56,8 +56,8 @@ impl Conn {
         }
     }
 
-    /// Returns whether a persistent session gets all messages on a topic, which a shared subscription doesn't ensure. If
-    /// `is_own`, asks about those that its own client publishes.
+    /// Returns whether a persistent session gets all messages on a topic, which a shared subscription doesn't ensure.
+    /// If `is_own`, asks about those that its own client publishes.
     pub(super) fn receives_all(&self, topic: &TopicName, is_own: bool) -> bool {
         let has_no_local = |text: &str| {
             self.rare.as_ref().and_then(|rare| rare.remembered.0.get(text)).is_some_and(|it| it.options.no_local)

@@ -1,5 +1,5 @@
-//! Summarizes the ratios of alternating runs. The two runs of a round are close in time, so a machine whose speed drifts
-//! affects their ratio less than that of two medians.
+//! Summarizes the ratios of alternating runs. The two runs of a round are close in time, so a machine whose speed
+//! drifts affects their ratio less than that of two medians.
 
 use std::fmt;
 
