@@ -141,6 +141,10 @@ impl Shard {
                 () = shard.client_has_left(me) => return,
             }
             let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_open()) else { return };
+            // A client that has given up may be connected elsewhere by now, and must not lose its session there.
+            if conn.borrow().is_closed_by_client() {
+                return conn.borrow_mut().abort();
+            }
             let event = shard.log_in(&mut conn.borrow_mut(), request);
             event.into_iter().for_each(|event| shard.dispatch_to(&conn, event));
         });
