@@ -109,15 +109,17 @@ impl Wills {
                 findings.qos2_duplicates += 1;
                 findings.example("QoS 2 duplicates", || format!("will {number} {is} published {times} times"));
             }
+            let [from, to] = [will.set_at, will.ended_at].map(|at| at as f64 / 1e9);
             match will.ended {
                 _ if will.is_due() => {
                     findings.lost += 1;
-                    let [from, to] = [will.set_at, will.ended_at].map(|at| at as f64 / 1e9);
                     findings.example("lost", || format!("will {number} was never published ({from:.3} to {to:.3} s)"));
                 }
                 Some(Some(true)) | None if will.set && times > 0 => {
                     findings.phantom += 1;
-                    findings.example("phantom", || format!("will {number} {is} published without a cause"));
+                    findings.example("phantom", || {
+                        format!("will {number} {is} published without a cause ({from:.3} to {to:.3} s)")
+                    });
                 }
                 _ => {}
             }
