@@ -93,6 +93,15 @@ impl Receivers {
         self.previous.message = None;
     }
 
+    fn clear(&mut self) {
+        self.live.clear();
+        self.inboxes.clear();
+        self.nodes.clear();
+        self.ordered = 0;
+        self.members = None;
+        self.matches.clear();
+    }
+
     /// Returns whether a message has the same receivers as the previous one of its batch, and lists them again.
     pub(crate) fn repeats(&mut self, message: &Message) -> bool {
         let is_same = |(topic, qos, retain): &(TopicName, QoS, bool)| {
@@ -100,6 +109,8 @@ impl Receivers {
         };
         let repeats = self.previous.message.as_ref().is_some_and(is_same);
         if repeats {
+            // A message to another topic may have come in between.
+            self.clear();
             self.live.clone_from(&self.previous.live);
         }
         repeats
@@ -195,12 +206,7 @@ impl Node {
         live: &LiveTable,
         into: &mut Receivers,
     ) {
-        into.live.clear();
-        into.inboxes.clear();
-        into.nodes.clear();
-        into.ordered = 0;
-        into.members = None;
-        into.matches.clear();
+        into.clear();
         if !path.ordered {
             live.matches(tenant, message, from, Matching::Direct, &mut into.live);
         }

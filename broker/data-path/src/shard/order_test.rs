@@ -176,3 +176,15 @@ async fn messages_that_waited_when_the_connection_broke_are_published() {
     }
     assert_eq!(subscriber.payload().await, "3");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_does_not_reach_the_subscribers_of_the_one_before_it() {
+    let cluster = Cluster::start(1).await;
+    let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+    subscriber.subscribe("public", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    let messages = [("secret", "a", 1), ("public", "b", 2), ("secret", "c", 3), ("public", "d", 4)];
+    let packets = messages.map(|(topic, text, id)| Packet::Publish(publish(topic, text, QoS::AtLeastOnce, id)));
+    publisher.send_together(packets).await;
+    assert_eq!([subscriber.payload().await, subscriber.payload().await], ["b", "d"]);
+}
