@@ -12,7 +12,7 @@ pub(crate) use self::attach::{AttachForm, after_recovery, attach};
 pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert_during, step};
 pub(crate) use self::insert::{
     CommandOrigin, InboundOrigin, InsertCommand, InsertContext, LIMITS_FORMAT, Receiver, SPAN_FORMAT, Span,
-    WILL_PARTS_FORMAT, client_tag, insert, insert_from,
+    WILL_PARTS_FORMAT, client_tag, discard_will, insert, insert_from,
 };
 pub(crate) use self::spread::{KnownSource, NumberCommand, Source, assign, forget, number};
 

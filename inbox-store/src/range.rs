@@ -213,6 +213,10 @@ impl SessionRange {
         reply::read_done(self.change(command::detach(&detach, self.range.may_write(command::DEFERRING_FORMAT))).await?)
     }
 
+    pub(crate) async fn discard_will(&self, tenant: &TenantId, version: SessionVersion) -> Result<(), InboxError> {
+        reply::read_outcomes(self.change(command::discard_will(tenant, version)).await?, 0).map(drop)
+    }
+
     pub(crate) async fn subscribe(
         &self,
         version: SessionVersion,

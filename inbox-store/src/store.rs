@@ -226,6 +226,14 @@ impl InboxStore {
         self.range_of(&detach.inbox).detach(detach).await
     }
 
+    /// Discards the will that [`Self::detach`] has deferred, if it is still pending. The call may be repeated.
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer.
+    pub async fn discard_will(&self, inbox: &ClientKey, version: SessionVersion) -> Result<(), InboxError> {
+        self.dispatch((), |()| self.range_of(inbox).discard_will(&inbox.tenant, version)).await
+    }
+
     /// Adds or replaces subscriptions of a persistent session. Returns for each whether it existed before.
     ///
     /// # Errors

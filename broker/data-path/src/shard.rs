@@ -48,6 +48,8 @@ mod deadlines;
 mod deferred;
 mod deliver;
 mod detach;
+#[cfg(test)]
+mod detach_test;
 mod flush;
 mod hand_over;
 mod inbox;
@@ -103,6 +105,7 @@ use std::time::Instant;
 use telemetry::ShardMetrics;
 use timers::Timers;
 use tokio::task::LocalSet;
+use tokio_util::task::TaskTracker;
 use turns::Shares;
 
 /// Work that all connections of a shard depend on.
@@ -156,6 +159,8 @@ pub(crate) struct Shard {
     unheard: Sampler,
     traffic: Sampler,
     shutting_down: Cell<bool>,
+    /// Tasks that release the sessions of ended connections.
+    detaching: TaskTracker,
 }
 
 impl Shard {
@@ -177,6 +182,7 @@ impl Shard {
             unheard: Sampler::default(),
             traffic: Sampler::default(),
             shutting_down: Cell::new(false),
+            detaching: TaskTracker::new(),
             node,
         })
     }
@@ -197,6 +203,7 @@ impl Shard {
                 tokio::task::yield_now().await;
             }
         }
+        self.until_detached().await;
         self.send_batches();
         flusher.abort();
         timers.abort();

@@ -181,6 +181,18 @@ pub(crate) fn insert_from(
     finish_insert(out, insert, receivers, true)
 }
 
+/// Encodes a command that deletes the will of an ended connection. It queues the will for nobody, which all releases
+/// understand, and therefore needs no message.
+pub(crate) fn discard_will(tenant: &TenantId, version: SessionVersion) -> Bytes {
+    let mut out = begin(INSERT, 300);
+    put_prefixed(&mut out, tenant.as_str().as_bytes());
+    out.put_u8(2);
+    put_version(&mut out, version);
+    // No receivers, no cost and no expiry.
+    out.put_bytes(0, 3);
+    out.into()
+}
+
 fn begin_insert(insert: &Insert, receivers: &[InboxReceiver], context: InsertContext) -> Vec<u8> {
     let mut out = begin(INSERT, 300 + 24 * receivers.len() + insert.message.encoded_len_max());
     put_prefixed(&mut out, insert.tenant.as_str().as_bytes());

@@ -1,7 +1,8 @@
 //! Marks the persistent session of a client as disconnected.
 
 use crate::delivery::node::Node;
-use inbox_api::{Detach, InboxError};
+use base_types::ClientKey;
+use inbox_api::{Detach, InboxError, SessionVersion};
 use std::time::Duration;
 use tracing::warn;
 
@@ -27,5 +28,12 @@ pub async fn detach(node: &Node, detach: Detach, after_first: impl FnOnce()) {
     while !matches!(detached, Ok(()) | Err(InboxError::Fenced)) {
         tokio::time::sleep(DETACH_AGAIN).await;
         detached = node.inbox.detach(detach.clone()).await;
+    }
+}
+
+/// Discards the will that [`detach`] has deferred, and tries again until its store accepts the change.
+pub(crate) async fn discard_will(node: &Node, inbox: &ClientKey, version: SessionVersion) {
+    while node.inbox.discard_will(inbox, version).await.is_err() {
+        tokio::time::sleep(DETACH_AGAIN).await;
     }
 }

@@ -73,6 +73,8 @@ pub(super) struct Rare {
     pub(super) operators: VecDeque<oneshot::Sender<Result<(), ReasonCode>>>,
     /// Callers who wait until this connection has released its session.
     pub(super) waiting_for_end: Vec<oneshot::Sender<()>>,
+    /// Discards the deferred will of a connection that the node has ended, if the client's own DISCONNECT crossed that.
+    pub(super) discard_will: Option<oneshot::Sender<()>>,
     /// Undelivered messages of the ended session, for the other members of its shared subscriptions.
     pub(super) unfinished: Option<Unfinished>,
 }
@@ -83,7 +85,7 @@ pub(super) enum Phase {
     Open,
     /// The remaining output is written, then the transport is closed.
     Closing,
-    /// All output is written, and the broker sends nothing more. Until the given time, it reads and discards the last
+    /// All output is written, and the broker sends nothing more. Until the given time, it reads the last
     /// bytes of the client. Unread bytes would make the system reset the connection, and the client could lose the last
     /// output.
     Lingering(Instant),

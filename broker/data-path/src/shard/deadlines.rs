@@ -39,25 +39,24 @@ impl Conn {
     /// its login, the end of a pause by a bandwidth limit, or a WebSocket ping. The deadline for the rest of an
     /// incomplete packet has a timer of its own, see [`super::read::Input::next_packet_timer`].
     fn deadline(&self, now: Instant) -> Option<Instant> {
-        let stuck = self.output.blocked_since.map(|since| since + STUCK_AFTER);
-        let lingering = if let Phase::Lingering(until) = self.phase { Some(until) } else { None };
         let reading = self.input.throttle.next_start(now);
         let writing = if self.output.outbox.is_empty() { None } else { self.output.throttle.next_start(now) };
         let ping = self.output.ping_due.filter(|_| self.is_open());
         let login = self.identity.valid_until.filter(|_| self.is_open());
-        [self.session_deadline(), login, stuck, lingering, reading, writing, ping].into_iter().flatten().min()
+        [self.session_deadline(), login, self.stuck_at(), reading, writing, ping].into_iter().flatten().min()
     }
 
-    /// Returns whether the client has taken too long to read its output, or to close the connection.
-    fn is_stuck(&self, now: Instant) -> bool {
+    /// Returns when the client has taken too long to read its output, or the connection too long to end.
+    fn stuck_at(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Lingering(until) => until <= now,
-            _ => self.output.blocked_since.is_some_and(|since| since + STUCK_AFTER <= now),
+            Phase::Lingering(until) => Some(until),
+            Phase::Gone => None,
+            _ => self.output.broken_until.or(self.output.blocked_since.map(|since| since + STUCK_AFTER)),
         }
     }
 
     fn give_up(&mut self) {
-        if self.is_open() {
+        if self.is_open() && self.output.broken_until.is_none() {
             self.report.end_cause = Some(counters::NOT_READING);
         }
         self.abort();
@@ -93,7 +92,7 @@ impl Shard {
         let mut conn_ref = conn.borrow_mut();
         conn_ref.timer_fired(now);
         conn_ref.ping_if_due(now);
-        let is_stuck = conn_ref.is_stuck(now);
+        let is_stuck = conn_ref.stuck_at().is_some_and(|at| at <= now);
         let is_packet_late = conn_ref.is_packet_late(now);
         drop(conn_ref);
         if is_stuck {

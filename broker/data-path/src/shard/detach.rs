@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Maximum time for which a client that has to leave waits until its will is deferred.
+/// Maximum time for which a client that has to leave, or a node that stops, waits until sessions are released.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 
 impl Shard {
@@ -44,8 +44,14 @@ impl Shard {
         if let Some(id) = &claimed {
             node.registry.close(id, me);
         }
+        let has_disconnected = matches!(will, WillFate::Defer { .. }).then(|| {
+            let (discard_will, has_disconnected) = oneshot::channel();
+            conn.rare().discard_will = Some(discard_will);
+            has_disconnected
+        });
+        let detaching = self.detaching.token();
         super::SHARD.spawn_local(async move {
-            let detach = Detach { inbox, version, expiry_secs, will };
+            let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
             let after_first = || {
                 if let Some(id) = claimed {
                     node.release(&id, me);
@@ -54,7 +60,20 @@ impl Shard {
                 drop(waiting);
             };
             detach::detach(&node, detach, after_first).await;
+            if let Some(has_disconnected) = has_disconnected
+                && has_disconnected.await.is_ok()
+            {
+                detach::discard_will(&node, &inbox, version).await;
+            }
+            drop(detaching);
         });
+    }
+
+    /// Waits until the sessions of all ended connections are released. If the node stopped before that, the cluster
+    /// would publish even the wills of clients that have sent DISCONNECT.
+    pub(super) async fn until_detached(&self) {
+        self.detaching.close();
+        drop(tokio::time::timeout(HOLD_MAX, self.detaching.wait()).await);
     }
 
     /// Tells a client to leave only when its will is deferred. Otherwise its connection to another node could come
@@ -76,7 +95,8 @@ impl Shard {
     /// Marks a stored session as disconnected, because its connection ended before CONNACK.
     pub(super) fn detach_unused(&self, detach: Detach) {
         let node = Arc::clone(&self.node);
-        super::SHARD.spawn_local(async move { detach::detach(&node, detach, || ()).await });
+        super::SHARD
+            .spawn_local(self.detaching.track_future(async move { detach::detach(&node, detach, || ()).await }));
     }
 
     /// Removes the subscriptions and frees the client id of a connection whose transport is gone, unless

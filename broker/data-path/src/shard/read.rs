@@ -152,6 +152,27 @@ impl Conn {
         self.session.inbound_paused() || self.must_wait(self.input.bytes.first(), false)
     }
 
+    /// Drops the bytes that have arrived after the node ended the connection. Only a DISCONNECT still has an effect: it
+    /// discards a deferred will [MQTT-3.14.4-3].
+    pub(super) fn skim_input(&mut self) {
+        let Input { decoder, bytes, .. } = &mut self.input;
+        while let Some(rare) = &mut self.rare
+            && let Some(discard_will) = rare.discard_will.take()
+        {
+            match decoder.decode(bytes) {
+                Ok(Some(Packet::Disconnect(it))) if it.reason_code == ReasonCode::Success => _ = discard_will.send(()),
+                Ok(Some(Packet::Disconnect(_))) | Err(_) => {}
+                Ok(packet) => {
+                    rare.discard_will = Some(discard_will);
+                    if packet.is_none() {
+                        return;
+                    }
+                }
+            }
+        }
+        bytes.clear();
+    }
+
     pub(super) fn is_packet_late(&self, now: Instant) -> bool {
         self.is_open() && self.input.packet_due.is_some_and(|due| due <= now)
     }

@@ -6,7 +6,6 @@ use super::isolation::isolate;
 use super::read::Step;
 use super::turns::TURN;
 use crate::records::counters;
-use bytes::BytesMut;
 use mqtt_session::Event;
 use mqtt_transport::Transport;
 use std::cell::RefCell;
@@ -144,8 +143,9 @@ impl Shard {
                 self.schedule(conn, now);
             }
             Phase::Lingering(_) => {
-                let mut discarded = BytesMut::with_capacity(1024);
-                let read = ready!(poll_read_buf(Pin::new(&mut conn.transport), cx, &mut discarded));
+                conn.skim_input();
+                conn.input.bytes.reserve(1024);
+                let read = ready!(poll_read_buf(Pin::new(&mut conn.transport), cx, &mut conn.input.bytes));
                 if !read.is_ok_and(|count| count > 0) {
                     return Poll::Ready(ControlFlow::Break(()));
                 }
@@ -192,6 +192,9 @@ impl Shard {
         conn_ref.phase = Phase::Gone;
         let slot = conn_ref.me.slot as usize;
         self.release(&mut conn_ref);
+        if let Some(rare) = &mut conn_ref.rare {
+            rare.discard_will = None;
+        }
         drop(conn_ref);
         self.conns.borrow_mut().try_remove(slot);
         if self.shutting_down.get() {

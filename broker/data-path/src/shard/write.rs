@@ -7,6 +7,7 @@ use crate::machine::output::OutputShare;
 use bytes::BytesMut;
 use mqtt_codec::{Packet, Version, encode};
 use mqtt_transport::Transport;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -25,6 +26,9 @@ const WRITE_FROM: usize = 48 * 1024;
 /// Time without progress after which a client counts as one that has stopped reading.
 const STOPPED_AFTER: Duration = Duration::from_secs(5);
 
+/// Maximum time for which the last packets of a client are read after a write to it has failed.
+const LAST_READS: Duration = Duration::from_secs(2);
+
 /// Factor by which more output may wait for a client that still reads. A camera can send a burst of pictures within the
 /// time in which its subscriber reads one.
 const MORE_WHILE_READING: u64 = 8;
@@ -39,6 +43,8 @@ pub(super) struct Output {
     pub(super) throttle: Throttle,
     /// Time since which the transport has taken nothing.
     pub(super) blocked_since: Option<Instant>,
+    /// Time at which the connection ends at the latest, because a write has found it closed.
+    pub(super) broken_until: Option<Instant>,
     /// Time of the next WebSocket ping.
     pub(super) ping_due: Option<Instant>,
     /// Whether the last output and the end of the connection wait until the client's will is deferred.
@@ -53,6 +59,7 @@ impl Output {
             memory,
             throttle: Throttle::default(),
             blocked_since: None,
+            broken_until: None,
             is_held: false,
             // The client has just received the answer to its upgrade request, so the first ping can wait.
             ping_due: transport.ping_interval().and_then(|interval| now.checked_add(interval)),
@@ -73,6 +80,12 @@ impl Output {
     pub(super) fn fills_a_write(&self) -> bool {
         self.outbox.len() >= WRITE_FROM && self.blocked_since.is_none()
     }
+}
+
+/// Returns whether a write has failed because the client has closed its socket. Its last packets, such as DISCONNECT,
+/// may still be unread, so the connection ends when reading gets to the end, or after [`LAST_READS`].
+fn is_closed_by_client(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
 }
 
 impl Conn {
@@ -104,13 +117,17 @@ impl Conn {
         metrics.bytes_sent.add(written as u64);
         output.throttle.record(now, written, bytes_per_sec);
         match result {
-            Poll::Ready(Ok(())) => {
+            Poll::Ready(Err(error)) if !is_closed_by_client(&error) => self.abort(),
+            Poll::Ready(result) => {
+                if result.is_err() {
+                    output.outbox = Outbox::default();
+                    output.broken_until.get_or_insert(now + LAST_READS);
+                }
                 output.blocked_since = None;
                 output.left_to_write = 0;
                 output.memory.set(0);
                 output.outbox.give_back(spare);
             }
-            Poll::Ready(Err(_)) => self.abort(),
             Poll::Pending => {
                 if written > 0 || output.blocked_since.is_none() {
                     output.blocked_since = Some(now);
@@ -146,7 +163,9 @@ impl Conn {
 
     fn flush_transport(&mut self) {
         let waker = self.waker.clone().unwrap_or_else(|| Waker::noop().clone());
-        if let Poll::Ready(Err(_)) = Pin::new(&mut self.transport).poll_flush(&mut Context::from_waker(&waker)) {
+        if let Poll::Ready(Err(error)) = Pin::new(&mut self.transport).poll_flush(&mut Context::from_waker(&waker))
+            && !is_closed_by_client(&error)
+        {
             self.abort();
         }
     }

@@ -1,0 +1,78 @@
+//! Tests that a client's DISCONNECT discards its will, whatever else ends the connection at that moment.
+
+use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
+use base_types::{QoS, TopicName};
+use bytes::Bytes;
+use inbox_api::{DEFERRED_SECS, WillFate};
+use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version, Will};
+
+fn with_will(connect: Connect) -> Connect {
+    let will = Will {
+        topic: TopicName::new("state").unwrap(),
+        payload: Bytes::from_static(b"will"),
+        qos: QoS::AtLeastOnce,
+        retain: false,
+        delay_interval: 0,
+        message_expiry_interval: None,
+        forwarded: Bytes::new(),
+        payload_is_utf8: false,
+    };
+    Connect { will: Some(will), ..connect }
+}
+
+async fn watch(cluster: &Cluster) -> Device {
+    let mut watcher = cluster.connect(0, persistent(Version::V5, "watcher")).await;
+    watcher.subscribe("state", QoS::AtLeastOnce).await;
+    watcher
+}
+
+/// Returns whether the watcher has got a will by the time that it is the only client, and no will is pending.
+async fn gets_will(cluster: &Cluster, watcher: &mut Device) -> bool {
+    let stats = || cluster.members[0].node.inbox.stats();
+    until("the will is published or discarded", || stats().attached == 1 && stats().wills == 0).await;
+    watcher.publish(publish("state", "end", QoS::AtLeastOnce, 1)).await;
+    watcher.payload().await == "will"
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disconnect_that_crosses_a_drain_decides_the_fate_of_the_will() {
+    for (connect, reason_code, secs) in [
+        (clean(Version::V4, "meter"), ReasonCode::Success, DEFERRED_SECS),
+        (persistent(Version::V5, "meter"), ReasonCode::Success, DEFERRED_SECS),
+        (clean(Version::V5, "meter"), ReasonCode::DisconnectWithWill, 1),
+    ] {
+        let cluster = Cluster::start(2).await;
+        let (mut watcher, drained) = (watch(&cluster).await, &cluster.members[1].node);
+        let mut meter = cluster.connect(1, with_will(connect)).await;
+        drained.disconnect(drained.directory.sessions()[0], ReasonCode::UseAnotherServer, WillFate::Defer { secs });
+        drained.shards_have_delivered().await;
+        meter
+            .send_together([Packet::PingReq, Packet::Disconnect(Disconnect { reason_code, ..Disconnect::default() })])
+            .await;
+        drop(meter);
+        assert_eq!(gets_will(&cluster, &mut watcher).await, reason_code != ReasonCode::Success);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_write_does_not_hide_the_last_packets_of_a_client() {
+    let cluster = Cluster::start(1).await;
+    let (mut watcher, member) = (watch(&cluster).await, &cluster.members[0]);
+    let mut meter = cluster.connect(0, with_will(clean(Version::V4, "meter"))).await;
+    meter.subscribe("commands", QoS::AtMostOnce).await;
+    // SUBSCRIBE waits for the commit of the message, and so the node does not get to the DISCONNECT yet.
+    member.to_retained.doom("reading", Fate::Late);
+    let reading = mqtt_codec::Publish { retain: true, ..publish("readings", "reading", QoS::AtLeastOnce, 1) };
+    meter.send(Packet::Publish(reading)).await;
+    until("the message is being committed", || member.to_retained.has_come()).await;
+    meter.send_subscribe(["news"], QoS::AtMostOnce).await;
+    meter.send(Packet::Disconnect(Disconnect::default())).await;
+    drop(meter);
+    // The first write to the closed socket resets the connection, and the next one fails.
+    for id in 1..=10 {
+        watcher.publish(publish("commands", "read", QoS::AtLeastOnce, id)).await;
+        member.node.shards_have_delivered().await;
+    }
+    member.to_retained.release().await;
+    assert!(!gets_will(&cluster, &mut watcher).await);
+}
