@@ -4,7 +4,7 @@ use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{self, Connect, Level, Publish};
 use hermod_tests::{Client, wait_until};
 use std::io;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -143,17 +143,10 @@ fn who_publishes_with_qos_0_need_not_stay() -> io::Result<()> {
 #[test]
 fn a_client_id_has_one_owner_in_the_cluster() -> io::Result<()> {
     on_three(|cluster| {
-        // Connections in the same millisecond count as simultaneous, so either may stay (P4).
-        let millisecond = || UNIX_EPOCH.elapsed().map(|time| time.as_millis()).map_err(io::Error::other);
-        let connect_later = |node, connect: &Connect<'_>| {
-            let before = millisecond()?;
-            wait_until("the next millisecond begins", LIMIT, || Ok(millisecond()? > before))?;
-            Client::connect(cluster.mqtt(node), connect)
-        };
         for connect in [Connect::clean(Level::V5, "transient"), Connect::persistent(Level::V5, "persistent")] {
-            let mut old = connect_later(0, &connect)?;
+            let mut old = Client::connect(cluster.mqtt(0), &connect)?;
             for node in [1, 2, 0] {
-                let new = connect_later(node, &connect)?;
+                let new = Client::connect(cluster.mqtt(node), &connect)?;
                 // 0x8e is "Session taken over" (MQTT 5.0).
                 assert_eq!(old.closed()?, Some(0x8e), "{} at node {}", connect.client_id, node + 1);
                 old = new;

@@ -241,7 +241,7 @@ impl Membership {
     /// Keeps the list of live nodes in `node` up to date, until `stop` is cancelled. This node sends messages and
     /// announcements of client connections only to the nodes in this list.
     pub(crate) async fn follow_members(self: Arc<Self>, node: Arc<Node>, stop: CancellationToken) {
-        let mut members = self.cluster.members();
+        let (mut members, mut facts) = (self.cluster.members(), self.cluster.facts());
         let mut met: BTreeSet<NodeRun> = BTreeSet::new();
         loop {
             let live: BTreeSet<NodeRun> = members.borrow_and_update().live_peers().map(|member| member.run).collect();
@@ -249,10 +249,16 @@ impl Membership {
             for new in live.difference(&met) {
                 node.client_connections.meet(new.node);
             }
+            let known = facts.borrow_and_update().clone();
+            let region_of = |node| self.status.names.of(node, &known).labels.remove(REGION);
+            let region = region_of(node.run.node);
+            let distant = live.iter().map(|run| run.node).filter(|other| region_of(*other) != region);
+            node.client_connections.set_distant(distant.collect());
             met = live;
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = members.changed() => if changed.is_err() { return },
+                changed = facts.changed() => if changed.is_err() { return },
             }
         }
     }

@@ -5,8 +5,8 @@
 //! that sent the first announcement then ends its connection. If the user names differ, other rules apply ([`stays`]).
 //!
 //! Each connection has a number that shows which of two connections is newer. A new number exceeds all numbers that its
-//! node has assigned or received, so wrong clocks do no harm. Two connections to different nodes count as simultaneous
-//! until the announcement of the first one has arrived: either of them may stay.
+//! node has assigned or received, and CONNACK waits until the other nodes of the region have received the number. So a
+//! client's next connection is newer, whatever the clocks say. They decide only at nodes that did not answer in time.
 //!
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
 //! not confirm an announcement, gets the complete list of connections from each other node.
@@ -19,6 +19,7 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ClientKey, NodeId, NodeRun, TenantId, WallMs};
 use bytes::{BufMut, Bytes, BytesMut};
 use bytestring::ByteString;
+use futures_util::FutureExt;
 use inbox_api::WillFate;
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
@@ -40,6 +41,8 @@ const PER_CALL: usize = 1024;
 const QUEUE_MAX: usize = 256 * 1024;
 /// Time within which a node has to confirm an announcement of clients' connections.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum time for which CONNACK waits for these confirmations, so that a node that hangs keeps no client out.
+const CONNACK_WAITS: Duration = if cfg!(test) { DEADLINE } else { Duration::from_millis(50) };
 /// Time after which a node that did not confirm an announcement gets the complete list of clients' connections.
 const SEND_AGAIN: Duration = Duration::from_secs(1);
 
@@ -64,6 +67,8 @@ pub struct ClientConnections {
     newest: AtomicU64,
     queue: Mutex<Queue>,
     queued: Notify,
+    /// Nodes in other regions, which are too far away for CONNACK to wait for them.
+    distant: Mutex<BTreeSet<NodeId>>,
     node: OnceLock<Weak<Node>>,
 }
 
@@ -75,6 +80,18 @@ struct Queue {
     all_to: BTreeSet<NodeId>,
     /// Whether all nodes get the complete list of connections, because the queue was full.
     all_to_all: bool,
+    announcement: Announcement,
+}
+
+/// Announcement of connections on its way to the other nodes.
+#[derive(Clone, Default)]
+pub(crate) struct Announcement(CancellationToken);
+
+impl Announcement {
+    /// Waits until the reachable nodes of this region have the announcement, for at most [`CONNACK_WAITS`].
+    pub(crate) async fn arrived(self) {
+        drop(tokio::time::timeout(CONNACK_WAITS, self.0.cancelled()).await);
+    }
 }
 
 impl ClientConnections {
@@ -86,6 +103,7 @@ impl ClientConnections {
             newest: AtomicU64::new(0),
             queue: Mutex::default(),
             queued: Notify::new(),
+            distant: Mutex::default(),
             node: OnceLock::new(),
         });
         claims.mesh.serve(Service::CLAIMS, Arc::new(Receiver(Arc::downgrade(&claims))));
@@ -105,22 +123,23 @@ impl ClientConnections {
         ConnectionNumber(wall.0.max(before + 1))
     }
 
-    /// Returns the largest connection number that this node has assigned or received.
-    #[cfg(test)]
-    pub(crate) fn newest(&self) -> ConnectionNumber {
-        ConnectionNumber(self.newest.load(Ordering::Acquire))
-    }
-
     /// Queues the announcement of a connection to all other nodes.
-    pub(crate) fn tell(&self, connection: ClientConnection) {
+    pub(crate) fn tell(&self, connection: ClientConnection) -> Announcement {
         let mut queue = self.queue.lock();
         if queue.connections.len() < QUEUE_MAX {
             queue.connections.push(connection);
         } else {
             queue.all_to_all = true;
         }
+        let announcement = queue.announcement.clone();
         drop(queue);
         self.queued.notify_one();
+        announcement
+    }
+
+    /// Sets which nodes are in other regions.
+    pub fn set_distant(&self, nodes: BTreeSet<NodeId>) {
+        *self.distant.lock() = nodes;
     }
 
     /// Queues the complete list of connections for a node that has joined or returned.
@@ -148,22 +167,24 @@ impl ClientConnections {
                     continue;
                 }
             }
-            let Queue { connections, all_to, all_to_all } = std::mem::take(&mut *self.queue.lock());
-            let announcement = encode_all(&connections);
+            let Queue { connections, all_to, all_to_all, announcement } = std::mem::take(&mut *self.queue.lock());
+            // The announcement has arrived when the last task has dropped its guard.
+            let (bodies, in_flight) = (encode_all(&connections), Arc::new(announcement.0.drop_guard()));
             let (peers, now) = (node.other_nodes.peers(), Instant::now());
             // A dead node gets the complete list of connections when it returns.
             missed.retain(|peer, _| peers.contains(peer));
             let is_due = |peer: &NodeId| missed.get(peer).is_some_and(|at| *at <= now);
-            let (all_to, others): (Vec<_>, Vec<_>) =
-                peers.into_iter().partition(|peer| all_to_all || all_to.contains(peer) || is_due(peer));
+            let wants_all = |peer: &NodeId| all_to_all || all_to.contains(peer) || is_due(peer);
+            let all_to: Vec<_> = peers.iter().copied().filter(wants_all).collect();
+            for peer in peers.into_iter().filter(|peer| !bodies.is_empty() && !missed.contains_key(peer)) {
+                let guard = (!self.distant.lock().contains(&peer)).then(|| Arc::clone(&in_flight));
+                let sent = send(Arc::clone(&self.mesh), peer, bodies.clone()).inspect(|_| drop(guard));
+                base_task::critical("connection announcement").spawn_in(&mut sending, sent);
+            }
             for peer in all_to {
                 missed.remove(&peer);
                 base_task::critical("connection announcement")
                     .spawn_in(&mut sending, send_all(Arc::clone(&self.mesh), Arc::clone(&node), peer));
-            }
-            for peer in others.into_iter().filter(|peer| !announcement.is_empty() && !missed.contains_key(peer)) {
-                base_task::critical("connection announcement")
-                    .spawn_in(&mut sending, send(Arc::clone(&self.mesh), peer, announcement.clone()));
             }
         }
     }
@@ -314,8 +335,32 @@ impl Handler for Receiver {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{Cluster, clean, persistent};
     use base_rpc::MemHub;
     use base_types::Incarnation;
+    use mqtt_codec::{Packet, Version};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_reconnect_wins_although_the_first_node_is_ahead_and_its_link_is_slow() {
+        let cluster = Cluster::start(2).await;
+        let [first, second] = [0, 1].map(|at| &cluster.members[at].node.client_connections);
+        let receiver = Arc::downgrade(second);
+        let slow_link = move |from: NodeRun, body: Bytes, reply: Reply| {
+            std::thread::sleep(Duration::from_millis(30));
+            Receiver(receiver.clone()).handle(from, body, reply);
+        };
+        second.mesh.serve(Service::CLAIMS, Arc::new(slow_link));
+        for connect in [persistent(Version::V5, "stored"), clean(Version::V5, "clean")] {
+            let now = first.stamp(cluster.members[0].node.clock.wall());
+            first.stamp(WallMs(now.0).plus_secs(3600));
+            let mut old = cluster.connect(0, connect.clone()).await;
+            let mut new = cluster.connect(1, connect).await;
+            tokio::select! {
+                end = old.answer() => assert!(matches!(end, Some(Packet::Disconnect(_))), "{end:?}"),
+                end = new.answer() => panic!("the new connection ended with {end:?}"),
+            }
+        }
+    }
 
     #[test]
     fn both_nodes_agree_which_connection_stays() {

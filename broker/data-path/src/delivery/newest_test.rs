@@ -69,9 +69,6 @@ impl Publisher {
             payload_is_utf8: false,
         };
         let connect = if random.yes() { clean(Version::V5, name) } else { persistent(Version::V5, name) };
-        // Until a node has learned of the previous connection, it may take the new one for the older of the two.
-        let numbers = || cluster.members.iter().map(|member| member.node.client_connections.newest());
-        until("all nodes know the latest connection", || numbers().min() == numbers().max()).await;
         (cluster.connect(node, Connect { will: Some(will), ..connect }).await, (payload, retain))
     }
 

@@ -4,7 +4,7 @@ use super::Shard;
 use super::ask::{ask, publishing};
 use super::connection::Conn;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
-use crate::delivery::connections::{ClientConnection, ConnectionNumber};
+use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::DeliveryPath;
@@ -57,6 +57,8 @@ struct Claimed {
     owner: ByteString,
     adopts: Adopts,
     stamp: ConnectionNumber,
+    /// `None` on a node without a cluster.
+    announcement: Option<Announcement>,
     /// Older connection of the client on this node.
     older: Option<SessionRef>,
     /// The client, if a service decides what it may do.
@@ -202,7 +204,7 @@ impl Shard {
         claimed: Claimed,
         limits: QueueLimits,
     ) -> Result<Opened, AttachError> {
-        let Claimed { admission, owner, adopts, stamp, older, reviewed } = claimed;
+        let Claimed { admission, owner, adopts, stamp, announcement, older, reviewed } = claimed;
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
         }
@@ -221,6 +223,9 @@ impl Shard {
         let result = self.node.inbox.attach(attach).await;
         drop(admission);
         let mut attached = result?;
+        if let Some(announcement) = announcement {
+            announcement.arrived().await;
+        }
         // Wills of earlier connections are published before the messages of this one. A will that can't be published
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
@@ -283,15 +288,15 @@ impl Shard {
             conn.report.refusal = Some(Reason::OtherUser);
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         };
-        if self.node.other_nodes.is_in_cluster() {
-            self.node.client_connections.tell(ClientConnection { id: id.clone(), user: owner.clone(), stamp });
-        }
+        let announce =
+            || self.node.client_connections.tell(ClientConnection { id: id.clone(), user: owner.clone(), stamp });
+        let announcement = self.node.other_nodes.is_in_cluster().then(announce);
         conn.identity.is_claimed = true;
         self.node.tenants.enter(&conn.identity.tenant, self.index);
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
         conn.attachment.young_until = Some(now + SETTLES);
         let reviewed = conn.identity.principal.as_ref().filter(|client| client.answers().is_some()).cloned();
-        Ok(Claimed { admission, owner, adopts, stamp, older, reviewed })
+        Ok(Claimed { admission, owner, adopts, stamp, announcement, older, reviewed })
     }
 
     /// Releases a stored session whose connection ended before it had the session.
