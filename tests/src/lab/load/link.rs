@@ -126,10 +126,7 @@ impl Load {
             State::Down { retry } if link.wanted && now >= retry => self.dial(at, now),
             State::Connecting { since } if now > since + 2 * self.timeout || !link.wanted => self.cut(at, now),
             State::Leaving { since } if now > since + 2 * self.timeout => self.cut(at, now),
-            State::Up if !link.wanted => {
-                link.state = State::Leaving { since: now };
-                wire::disconnect(self.swarm.out(at));
-            }
+            State::Up if !link.wanted => self.leave(at, now),
             State::Up if now > link.heard + SILENCE => self.cut(at, now),
             State::Up if now > link.heard.max(link.pinged) + PING => {
                 link.pinged = now;
@@ -145,8 +142,15 @@ impl Load {
                 self.links[at].wanted = false;
                 self.cut(at, now);
             }
+            // The client believes that it has sent DISCONNECT, so the node must not close the connection before.
+            LinkRequest::Leave if self.links[at].state == State::Up => self.leave(at, now),
             wish => self.links[at].wish(wish),
         }
+    }
+
+    fn leave(&mut self, at: usize, now: u64) {
+        (self.links[at].state, self.links[at].wanted) = (State::Leaving { since: now }, false);
+        wire::disconnect(self.swarm.out(at));
     }
 
     /// Calls a function of a client with the state of the run, and returns the client's request to connect or
