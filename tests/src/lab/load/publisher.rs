@@ -83,6 +83,12 @@ impl Publisher {
     }
 }
 
+/// Publishes to a topic without subscribers. A subscriber that gets this message with its neighbor reports it.
+fn send_decoy(io: &mut Io<'_>) {
+    let decoy = wire::Publish { dup: false, qos: 0, retain: false, packet_id: 0, topic: b"decoy", payload: b"decoy" };
+    wire::publish(io.out, io.level, &decoy);
+}
+
 impl Actor for Publisher {
     fn identity(&mut self) -> Identity {
         let client_id = format!("lab-{}-publisher-{}", self.run, self.id);
@@ -188,7 +194,14 @@ impl Actor for Publisher {
             self.next += 1;
             io.see(Event::Sent(self.message(number)));
             let packet_id = if self.qos == 0 { 0 } else { self.packet_id() };
+            let has_decoys = io.is_hurried && number.is_multiple_of(8);
+            if has_decoys {
+                send_decoy(io);
+            }
             self.send(packet_id, number, false, io);
+            if has_decoys {
+                send_decoy(io);
+            }
             if self.qos > 0 {
                 if self.in_flight.is_empty() {
                     self.progress = io.at;
