@@ -30,6 +30,9 @@ impl Routes {
     }
 
     pub(crate) fn append_to(&self, clients: &Clients, into: &mut Matches) {
+        if let Inboxes::Many(inboxes) = &self.inboxes {
+            into.inboxes.reserve(inboxes.len());
+        }
         self.inboxes.for_each(|inbox| into.inboxes.extend(inbox.found(clients)));
         let Some(more) = &self.more else { return };
         for node in &more.nodes {

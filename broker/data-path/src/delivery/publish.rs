@@ -21,6 +21,7 @@ use inbox_api::{InboxError, Insert, Origin};
 use retain_store::api::{RetainError, RetainFuture};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use stream_api::StreamId;
 
 /// Message to publish, and all that its way to the receivers depends on.
 pub(crate) struct Publication<'a> {
@@ -75,6 +76,10 @@ pub(crate) struct Dispatched {
     /// Number of receivers. Each other node counts as one, and so do all subscribers on this node that get the message
     /// with the retained messages.
     pub(crate) receivers: usize,
+    /// Number of those receivers that are queues of persistent sessions or partitions of streams.
+    pub(crate) stored: usize,
+    /// Whether the queue of a persistent session gets the message.
+    pub(crate) has_queues: bool,
     /// Whether the message has receivers besides the queues of persistent sessions: connected clients, or future
     /// subscribers if it is retained. The publisher then gets no error if all these queues refuse the message.
     pub(crate) has_other_receivers: bool,
@@ -176,7 +181,9 @@ impl Node {
         if message.retain && !message.payload.is_empty() && self.other_nodes.is_in_cluster() {
             retained = retained.map(|retained| self.then_queue_for_late(retained, &publication, receivers));
         }
-        let has_other_receivers = message.retain || count > receivers.inboxes.len();
+        let stored = receivers.inboxes.len();
+        let has_other_receivers = message.retain || count > stored;
+        let has_queues = receivers.inboxes.first().is_some_and(|first| StreamId::split(first.incarnation).is_none());
 
         // Deliver the message to connected clients, and queue it for persistent sessions.
         if !matches!(reach, Reach::Queues) {
@@ -191,13 +198,18 @@ impl Node {
         if !receivers.inboxes.is_empty() || origin != Origin::None {
             // Nobody repeats a message with QoS 0.
             let chain = if message.qos > QoS::AtMostOnce { courier.chain() } else { None };
-            let (tenant, message, receivers) = (tenant.clone(), Arc::clone(message), receivers.inboxes.clone());
+            // A will is retried with the same receivers, so its caller keeps the list.
+            let receivers = match origin {
+                Origin::Will { .. } => receivers.inboxes.clone(),
+                _ => std::mem::take(&mut receivers.inboxes),
+            };
+            let (tenant, message) = (tenant.clone(), Arc::clone(message));
             commits.push(Commit::Queued(self.inbox.insert(Insert { tenant, message, receivers, origin, chain })));
         }
         if let Some(retained) = retained {
             commits.push(Commit::Retained(retained));
         }
-        Ok(Dispatched { receivers: count, has_other_receivers, commits })
+        Ok(Dispatched { receivers: count, stored, has_queues, has_other_receivers, commits })
     }
 
     /// Extends the commit of a retained message: afterwards, queues it for the persistent sessions that have subscribed

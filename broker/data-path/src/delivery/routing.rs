@@ -9,7 +9,7 @@ pub(crate) use groups::Picked;
 pub(crate) use redistribute::{Filters, Member, leave, pass_on};
 
 use crate::delivery::batch::BatchTarget;
-use crate::delivery::live::{LiveTable, Matching, SessionRef, Target, merge_overlapping};
+use crate::delivery::live::{LiveTable, Matching, SessionRef, Target};
 use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::RetainHandling;
@@ -18,7 +18,6 @@ use dist_worker::api::{InboxMatch, Matches};
 use inbox_api::{ChosenMembers, InboxReceiver};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use stream_api::StreamId;
 
 /// Path of a message to its receivers. Messages of one topic must not overtake each other, so a message may have to
 /// follow the path of an earlier one.
@@ -38,21 +37,13 @@ impl DeliveryPath {
     }
 }
 
-/// Persistent session as a receiver.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Inbox {
-    /// Number of the session, which changes when the session is created anew. It comes first, because receivers are
-    /// sorted, and numbers compare faster than client ids.
-    incarnation: u64,
-    client: ClientId,
-}
-
 /// Receivers of a message. Callers reuse the value, so that its lists keep their memory.
 #[derive(Default)]
 pub(crate) struct Receivers {
     /// Clients that are connected to this node and get the message directly.
     pub(crate) live: Vec<Target>,
-    /// Persistent sessions whose stored queue gets the message, and then the partitions of streams.
+    /// Persistent sessions whose stored queue gets the message, and then the partitions of streams. Before
+    /// [`Node::address`], it has all matching persistent sessions, each with the QoS of its subscription.
     pub(crate) inboxes: Vec<InboxReceiver>,
     /// Other nodes that get the message, each with its receivers there.
     pub(crate) nodes: Vec<(NodeId, BatchTarget)>,
@@ -64,9 +55,6 @@ pub(crate) struct Receivers {
     /// Members that shared subscriptions have chosen for a QoS 2 message, if one of these has persistent members.
     pub(crate) members: Option<ChosenMembers>,
     matches: Matches,
-    /// Persistent sessions for which [`Node::address`] has not chosen a path yet. Their QoS is that of the
-    /// subscription.
-    found: Vec<Target<Inbox>>,
     previous: Previous,
 }
 
@@ -127,12 +115,7 @@ impl Receivers {
 
     /// Writes the client ids of the matching persistent sessions into `known`. Call it before [`Node::address`].
     pub(crate) fn remember_found(&mut self) {
-        self.known = self.found.iter().map(|found| found.session.client.clone()).collect();
-    }
-
-    /// Returns whether the stored queue of a persistent session gets the message.
-    pub(crate) fn has_queues(&self) -> bool {
-        self.inboxes.first().is_some_and(|first| StreamId::split(first.incarnation).is_none())
+        self.known = self.inboxes.iter().map(|found| found.client.clone()).collect();
     }
 
     /// Returns the number of receivers that the publisher's node knows. Each other node counts as one.
@@ -143,16 +126,32 @@ impl Receivers {
 
 /// Turns a matching subscription of a persistent session into a receiver of the message. `qos` limits the QoS of the
 /// delivery.
-fn to_target(found: InboxMatch, message: &Message, qos: QoS) -> Target<Inbox> {
-    Target::new(Inbox { incarnation: found.incarnation, client: found.client }, found.options, qos, message.retain)
+fn to_receiver(found: InboxMatch, message: &Message, qos: QoS) -> InboxReceiver {
+    let InboxMatch { client, incarnation, options } = found;
+    let (qos, retain) = (options.qos.min(qos), message.retain && options.retain_as_published);
+    InboxReceiver { client, incarnation, qos, retain, subscription_identifiers: Vec::from_iter(options.identifier) }
+}
+
+/// Merges the receivers that are the same session, as [`merge_overlapping`](super::live::merge_overlapping) does for
+/// connections. Routes to an earlier session with the same client id may remain. They count as another session.
+fn merge_sessions(receivers: &mut Vec<InboxReceiver>) {
+    receivers.sort_unstable_by(|a, b| (a.incarnation, &a.client).cmp(&(b.incarnation, &b.client)));
+    receivers.dedup_by(|next, kept| {
+        let is_same = next.incarnation == kept.incarnation && next.client == kept.client;
+        if is_same {
+            (kept.qos, kept.retain) = (kept.qos.max(next.qos), kept.retain || next.retain);
+            kept.subscription_identifiers.append(&mut next.subscription_identifiers);
+        }
+        is_same
+    });
 }
 
 /// Records the member that a shared subscription has chosen. `subscribers` are the persistent sessions that get the
 /// message anyway.
-fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribers: &[Target<Inbox>]) {
+fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribers: &[InboxReceiver]) {
     match picked {
         Some(Picked::Inbox(member)) if member.options.qos > QoS::AtMostOnce => {
-            let is_subscriber = subscribers.iter().any(|other| other.session.incarnation == member.incarnation);
+            let is_subscriber = subscribers.iter().any(|other| other.incarnation == member.incarnation);
             members.sessions.extend((!is_subscriber).then_some(member.incarnation));
         }
         Some(_) => members.has_direct = true,
@@ -160,16 +159,10 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
     }
 }
 
-fn to_receiver(target: Target<Inbox>) -> InboxReceiver {
-    let Target { session: Inbox { incarnation, client }, qos, retain, identifiers } = target;
-    InboxReceiver { client, incarnation, qos, retain, subscription_identifiers: identifiers.into_vec() }
-}
-
 /// Makes a persistent session the receiver of a message from a shared subscription. Returns `None` if the QoS of the
 /// delivery is 0, because such messages are not queued.
 pub(crate) fn inbox_receiver(member: InboxMatch, message: &Message) -> Option<InboxReceiver> {
-    let target = to_target(member, message, message.qos);
-    (target.qos > QoS::AtMostOnce).then(|| to_receiver(target))
+    Some(to_receiver(member, message, message.qos)).filter(|receiver| receiver.qos > QoS::AtMostOnce)
 }
 
 impl Node {
@@ -223,8 +216,9 @@ impl Node {
             let alive = into.matches.nodes.iter().filter(|run| self.other_nodes.is_alive(**run));
             into.nodes.extend(alive.map(|run| (run.node, BatchTarget::Subscribers)));
         }
+        into.inboxes.reserve_exact(into.matches.inboxes.len() + into.matches.groups.len() + into.matches.streams.len());
         let found = into.matches.inboxes.drain(..).filter(|found| self.may_get(tenant, found, message));
-        into.found.extend(found.map(|found| to_target(found, message, QoS::ExactlyOnce)));
+        into.inboxes.extend(found.map(|found| to_receiver(found, message, QoS::ExactlyOnce)));
         if !into.matches.groups.is_empty() {
             let groups_max = usize::try_from(self.tenants.settings(tenant).max_group_fanout).unwrap_or(usize::MAX);
             if let Some(over @ 1..) = into.matches.groups.len().checked_sub(groups_max) {
@@ -232,16 +226,16 @@ impl Node {
                 into.matches.groups.truncate(groups_max);
             }
         }
-        let subscribers = into.found.len();
+        let subscribers = into.inboxes.len();
         for group in &into.matches.groups {
             let picked = self.pick(tenant, group, message, live, &[]);
             if message.qos == QoS::ExactlyOnce && !group.inboxes.is_empty() {
-                record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.found[..subscribers]);
+                record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.inboxes[..subscribers]);
             }
             match picked {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
-                Some(Picked::Inbox(inbox)) => into.found.push(to_target(inbox, message, QoS::ExactlyOnce)),
+                Some(Picked::Inbox(inbox)) => into.inboxes.push(to_receiver(inbox, message, QoS::ExactlyOnce)),
                 None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
                     self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
                 }
@@ -260,7 +254,7 @@ impl Node {
         into: &mut Receivers,
     ) {
         let found = self.unknown_matches(tenant, message, known, &mut into.matches);
-        into.found.extend(found.map(|found| to_target(found, message, QoS::ExactlyOnce)));
+        into.inboxes.extend(found.map(|found| to_receiver(found, message, QoS::ExactlyOnce)));
     }
 
     /// Returns the subscriptions of persistent sessions that match a message, except those of the `known` sessions.
@@ -290,14 +284,15 @@ impl Node {
         let mut matches = Matches::default();
         let late = self.unknown_matches(tenant, message, known, &mut matches);
         let late = late.filter(|found| found.options.retain_handling != RetainHandling::DontSend);
-        let mut late = late.map(|found| Target { retain: true, ..to_target(found, message, message.qos) }).collect();
-        merge_overlapping(&mut late, 0);
-        late.into_iter().map(to_receiver).collect()
+        let mut late =
+            late.map(|found| InboxReceiver { retain: true, ..to_receiver(found, message, message.qos) }).collect();
+        merge_sessions(&mut late);
+        late
     }
 
     /// Chooses the path of a message to each matching persistent session, and its partition in each matching stream.
     pub(crate) fn address(&self, tenant: &TenantId, message: &Message, path: DeliveryPath, into: &mut Receivers) {
-        if !into.found.is_empty() {
+        if !into.inboxes.is_empty() {
             self.address_sessions(tenant, message, path, into);
         }
         let streams = &mut into.matches.streams;
@@ -313,37 +308,36 @@ impl Node {
     /// Sends a message to each persistent session through its stored queue, or directly with QoS 0. Drops receivers
     /// beyond the limits of the fan-out.
     fn address_sessions(&self, tenant: &TenantId, message: &Message, path: DeliveryPath, into: &mut Receivers) {
-        // Routes to an earlier session with the same client id may remain. They count as another session.
-        merge_overlapping(&mut into.found, 0);
-        for mut target in into.found.drain(..) {
-            let subscribed = target.qos;
-            target.qos = subscribed.min(message.qos);
-            if target.qos > QoS::AtMostOnce {
-                into.inboxes.push(to_receiver(target));
-                continue;
+        merge_sessions(&mut into.inboxes);
+        // A message to a large fleet blocks its thread meanwhile, so the list is filtered in place.
+        into.inboxes.retain_mut(|receiver| {
+            let subscribed = receiver.qos;
+            receiver.qos = subscribed.min(message.qos);
+            if receiver.qos > QoS::AtMostOnce {
+                return true;
             }
             // A bridge queues messages with QoS 0 too, as far as there is room, like a stream.
-            if subscribed > QoS::AtMostOnce && target.session.client.is_bridge() {
-                match self.streams_lack_room(tenant) {
-                    Some(cause) => self.metrics.node().dropped.inc(cause),
-                    None => into.inboxes.push(to_receiver(Target { qos: QoS::AtLeastOnce, ..target })),
-                }
-                continue;
+            if subscribed > QoS::AtMostOnce && receiver.client.is_bridge() {
+                receiver.qos = QoS::AtLeastOnce;
+                return self
+                    .streams_lack_room(tenant)
+                    .inspect(|cause| self.metrics.node().dropped.inc(cause))
+                    .is_none();
             }
             // A message with QoS 0 reaches a persistent session only while that is connected.
-            let id = ClientKey { tenant: tenant.clone(), client: target.session.client.clone() };
-            if !self.inbox.may_live(&id, target.session.incarnation) {
-                continue;
+            let id = ClientKey { tenant: tenant.clone(), client: receiver.client.clone() };
+            if !self.inbox.may_live(&id, receiver.incarnation) {
+                return false;
             }
             // The stored queue has no message of a QoS 0 subscription that this one could overtake. In a cluster, there
             // is an exception: other nodes may queue messages with `DeliveryPath::ordered` for the session at the same
             // time.
             let overtakes = subscribed > QoS::AtMostOnce || path.ordered && self.other_nodes.is_in_cluster();
             if path.queued && overtakes && self.is_connected(tenant, &id.client) {
-                into.inboxes.push(to_receiver(target));
-                continue;
+                return true;
             }
-            let Target { qos, retain, identifiers, .. } = target;
+            let (qos, retain, identifiers) =
+                (receiver.qos, receiver.retain, receiver.subscription_identifiers[..].into());
             if let Some(session) = self.registry.find(&id) {
                 into.live.push(Target { session, qos, retain, identifiers });
             } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
@@ -352,7 +346,8 @@ impl Node {
                 self.metrics.node().dropped.inc(counters::OFFLINE);
                 self.events.dropped.add(&id, counters::OFFLINE, 1, "");
             }
-        }
+            false
+        });
         if into.inboxes.is_empty() {
             return;
         }

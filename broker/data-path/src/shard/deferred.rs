@@ -109,7 +109,7 @@ impl Shard {
             source: batch.source,
             live: std::mem::take(&mut batch.receivers.live),
             nodes: std::mem::take(&mut batch.receivers.nodes),
-            receivers: dispatched.receivers.saturating_sub(batch.receivers.inboxes.len()) as u64,
+            receivers: dispatched.receivers.saturating_sub(dispatched.stored) as u64,
             known: Arc::new(std::mem::take(&mut batch.receivers.known)),
             path,
             permit,

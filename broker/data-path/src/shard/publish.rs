@@ -274,7 +274,7 @@ impl Shard {
         }
         if path.ordered {
             batch.keep_path(&message, path);
-        } else if batch.receivers.has_queues() {
+        } else if dispatched.has_queues {
             batch.keep_path(&message, DeliveryPath { ordered: false, queued: true });
         }
         let is_done = dispatched.commits.is_empty();

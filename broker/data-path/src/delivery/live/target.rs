@@ -6,8 +6,8 @@ use smallvec::SmallVec;
 
 /// Session that gets one copy of a message, however many of its subscriptions match.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target<S = SessionRef> {
-    pub(crate) session: S,
+pub struct Target {
+    pub(crate) session: SessionRef,
     /// QoS of the delivery.
     pub(crate) qos: QoS,
     /// RETAIN flag of the delivery.
@@ -16,9 +16,9 @@ pub struct Target<S = SessionRef> {
     pub(crate) identifiers: SmallVec<[u32; 1]>,
 }
 
-impl<S> Target<S> {
+impl Target {
     /// Returns the target for one matching subscription. `qos` and `retain` belong to the published message.
-    pub(crate) fn new(session: S, options: SubscriptionOptions, qos: QoS, retain: bool) -> Self {
+    pub(crate) fn new(session: SessionRef, options: SubscriptionOptions, qos: QoS, retain: bool) -> Self {
         Self {
             session,
             qos: options.qos.min(qos),
@@ -30,11 +30,11 @@ impl<S> Target<S> {
 
 /// Merges the targets with the same session, from index `start` on, so that a client with overlapping subscriptions
 /// gets one copy of a message. The copy has the highest QoS and all subscription identifiers (MQTT 5.0 §3.3.4).
-pub(crate) fn merge_overlapping<S: Ord>(targets: &mut Vec<Target<S>>, start: usize) {
+pub(crate) fn merge_overlapping(targets: &mut Vec<Target>, start: usize) {
     if targets.len() - start < 2 {
         return;
     }
-    targets[start..].sort_by(|a, b| a.session.cmp(&b.session));
+    targets[start..].sort_by_key(|target| target.session);
     let mut kept = start;
     for at in start + 1..targets.len() {
         if targets[at].session == targets[kept].session {
