@@ -73,19 +73,6 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// All reasons for which packets are discarded.
-    pub const ALL: [Self; 9] = [
-        Self::Malformed,
-        Self::Version,
-        Self::Env,
-        Self::Secret,
-        Self::Forged,
-        Self::Replayed,
-        Self::Misdirected,
-        Self::Twin,
-        Self::Flood,
-    ];
-
     /// Returns the name of the reason in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -6,7 +6,7 @@ use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
-use base_types::{Incarnation, Message, NodeId, NodeRun, TenantId, TopicName};
+use base_types::{Message, NodeRun, TenantId, TopicName};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
@@ -50,22 +50,6 @@ impl DistWorker {
     /// Sets the listener that is notified when routes to this node were removed. Only the first call has an effect.
     pub fn listen(&self, listener: Arc<dyn DistListener>) {
         self.index.listen(listener);
-    }
-
-    /// Calls `dead` with the number of each process of a node, and removes the routes to those processes for which it
-    /// returns true.
-    async fn forget(
-        &self,
-        node: NodeId,
-        dead: impl Fn(Incarnation) -> bool + Copy + Send + Sync,
-    ) -> Result<u64, DistError> {
-        // Wait until the local replica has all routes that these processes wrote, since only this replica is searched.
-        patiently(|| self.range.linearize()).await?;
-        let is_dead = |run: &NodeRun| run.node == node && dead(run.incarnation);
-        if !self.index.runs().iter().any(|(run, _)| is_dead(run)) {
-            return Ok(0);
-        }
-        self.remove_where(Op::Forget, |route| matches!(&route.receiver, Receiver::Node(run) if is_dead(run))).await
     }
 
     async fn remove_where(&self, op: Op, mut unwanted: impl FnMut(&Route) -> bool + Send) -> Result<u64, DistError> {
@@ -226,16 +210,6 @@ impl DistWorker {
         self.change(Op::Remove, &routes).await
     }
 
-    /// Removes the routes to all runs of a node that were started before `current`. A crash of the node left them
-    /// behind. The node may be this one or another.
-    ///
-    /// # Errors
-    /// When the Raft group refuses the change or does not answer.
-    pub async fn forget_runs_before(&self, current: NodeRun) -> Result<(), DistError> {
-        // Compare with `<`, not `!=`: the cluster may already have routes of a later process than `current`.
-        self.forget(current.node, |incarnation| incarnation < current.incarnation).await.map(drop)
-    }
-
     /// Removes all routes to `run`, a node process that has crashed or was restarted, and to earlier processes of the
     /// same node. Returns how many routes there were. Any node may call this, also repeatedly: a command that the
     /// process sent before it died may be committed after this call, and add routes again. So check
@@ -246,7 +220,13 @@ impl DistWorker {
     /// When the Raft group refuses the change or does not answer. Routes that were removed before the error stay
     /// removed.
     pub async fn forget_run(&self, run: NodeRun) -> Result<u64, DistError> {
-        self.forget(run.node, |incarnation| incarnation <= run.incarnation).await
+        // Wait until the local replica has all routes that these processes wrote, since only this replica is searched.
+        patiently(|| self.range.linearize()).await?;
+        let is_dead = |other: &NodeRun| other.node == run.node && other.incarnation <= run.incarnation;
+        if !self.index.runs().iter().any(|(run, _)| is_dead(run)) {
+            return Ok(0);
+        }
+        self.remove_where(Op::Forget, |route| matches!(&route.receiver, Receiver::Node(run) if is_dead(run))).await
     }
 
     /// Returns the node processes that routes lead to, in order, each with the number of its routes. Reads only local

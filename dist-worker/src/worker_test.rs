@@ -90,7 +90,7 @@ async fn routes_of_earlier_runs_are_forgotten_and_no_others() {
         inbox_route("t", "a/1", "c", 1),
     ]);
     worker.add(routes).await.unwrap();
-    worker.forget_runs_before(OWN).await.unwrap();
+    worker.forget_run(run(OWN.node.0, 2)).await.unwrap();
     assert_eq!((worker.route_count(), range.space().len()), (4, 4));
     let mut found = Matches::default();
     worker.matches(&TenantId::new("t").unwrap(), &topic("a/1"), &mut found);
@@ -187,9 +187,8 @@ async fn a_later_run_than_the_one_that_is_known_keeps_its_routes() {
     let cluster = cluster();
     cluster.workers[2].add(vec![node_route("t", "a", run(2, 3)), node_route("t", "a", run(2, 2))]).await.unwrap();
     cluster.workers[0].forget_run(run(2, 1)).await.unwrap();
-    cluster.workers[0].forget_runs_before(run(2, 2)).await.unwrap();
     assert_eq!(cluster.nodes(0, "a"), [run(2, 2), run(2, 3)]);
-    cluster.workers[0].forget_runs_before(run(2, 3)).await.unwrap();
+    cluster.workers[0].forget_run(run(2, 2)).await.unwrap();
     assert_eq!(cluster.nodes(0, "a"), [run(2, 3)]);
     assert_eq!(cluster.lost(), [0, 0, 0]);
 }

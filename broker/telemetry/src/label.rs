@@ -56,34 +56,6 @@ labels! {
     }
 }
 
-impl PacketKind {
-    /// Returns the packet type for the number in the first four bits of a packet (MQTT 5.0 §2.1.2).
-    pub const fn from_number(number: u8) -> Option<Self> {
-        use PacketKind::*;
-        const ALL: [PacketKind; 15] = [
-            Connect,
-            ConnAck,
-            Publish,
-            PubAck,
-            PubRec,
-            PubRel,
-            PubComp,
-            Subscribe,
-            SubAck,
-            Unsubscribe,
-            UnsubAck,
-            PingReq,
-            PingResp,
-            Disconnect,
-            Auth,
-        ];
-        match number {
-            1..=15 => Some(ALL[number as usize - 1]),
-            _ => None,
-        }
-    }
-}
-
 impl Label for QoS {
     const NAME: &'static str = "qos";
     const VALUES: &'static [&'static str] = &["0", "1", "2"];

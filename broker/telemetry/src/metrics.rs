@@ -1,7 +1,6 @@
 //! Collects the metrics of a node: the counters of all shards (threads that serve connections), those of the whole
 //! node, and values that are read on request.
 
-use crate::encode::encode;
 use crate::table::{self, NodeMetrics, ShardCounters};
 use crate::{Samples, process};
 use parking_lot::Mutex;
@@ -133,11 +132,6 @@ impl Metrics {
         let private = self.private.lock().clone();
         private.iter().for_each(|read| read(out));
     }
-
-    /// Returns the current values of all metrics in Prometheus text format 0.0.4.
-    pub fn prometheus(&self) -> String {
-        encode(&self.samples())
-    }
 }
 
 impl fmt::Debug for Metrics {
@@ -149,7 +143,8 @@ impl fmt::Debug for Metrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Layer, PacketKind, ProtocolVersion};
+    use crate::encode::encode;
+    use crate::{Layer, ProtocolVersion};
     use base_types::QoS;
 
     fn metrics() -> Arc<Metrics> {
@@ -195,7 +190,7 @@ mod tests {
             out.add(&table::DROPPED, &["expired"], 2.0);
             out.add(&table::RANGE_LEADER, &["dist", "1"], 1.0);
         });
-        let text = metrics.prometheus();
+        let text = encode(&metrics.samples());
         for line in [
             "hermod_messages_dropped_total{cause=\"expired\"} 3",
             "hermod_range_leader{store=\"dist\",range=\"1\"} 1",
@@ -203,16 +198,5 @@ mod tests {
         ] {
             assert!(text.lines().any(|written| written == line), "{line} in\n{text}");
         }
-    }
-
-    #[test]
-    fn every_packet_type_is_counted_under_its_name() {
-        let shard = metrics().shard();
-        for number in 1..=15 {
-            shard.packets_sent[PacketKind::from_number(number).unwrap()].inc();
-        }
-        assert!(shard.packets_sent.iter().all(|(_, counter)| counter.get() == 1));
-        assert_eq!(PacketKind::from_number(14), Some(PacketKind::Disconnect));
-        assert_eq!((PacketKind::from_number(0), PacketKind::from_number(16)), (None, None));
     }
 }
