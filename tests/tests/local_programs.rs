@@ -77,6 +77,23 @@ fn clients_of_nginx_may_do_nothing_without_a_token() -> io::Result<()> {
 }
 
 #[test]
+fn the_nginx_recipe_of_the_manual_passes_a_client_id_with_a_slash() -> io::Result<()> {
+    if lacks(&[Program::Nginx]) {
+        return Ok(());
+    }
+    let node = Node::start_default()?;
+    let recipe = include_str!("../../docs/management.md").split("```").find_map(|it| it.strip_prefix("nginx\n"));
+    let recipe = recipe.ok_or_else(|| io::Error::other("the manual has no nginx recipe"))?;
+    let locations = recipe.replace("127.0.0.1:8091", &node.http().to_string());
+    let nginx = Nginx::start(&node.scratch().join("nginx"), "root", &locations, node.mqtt())?;
+    let _client = Client::connect(node.mqtt(), &Connect::clean(Level::V4, "pump 7/a"))?;
+    let bearer = format!("Bearer {}", fs::read_to_string(node.data_dir().join("api-token"))?.trim());
+    let request = "GET /broker/api/v1/clients/pump%207%2Fa";
+    assert_eq!(status(nginx.http, request, &[("Authorization", &bearer)], "")?, 200);
+    Ok(())
+}
+
+#[test]
 fn mqtt_clients_of_nginx_are_not_local() -> io::Result<()> {
     if lacks(&[Program::Nginx]) {
         return Ok(());
