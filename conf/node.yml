@@ -63,9 +63,9 @@ mqttServiceConfig:
       enable: false
       host: [127.0.0.1, "::1"]
       port: 8883
-      # TLS certificates. Changed files are reloaded every auth.reloadIntervalSec without affecting open connections. If
-      # a file is invalid, the previous certificates stay in use. Server and client keys can be RSA (at least 2048
-      # bits), P-256, P-384 or Ed25519, but not P-521.
+      # TLS certificates. Changed files are reloaded every auth.reloadIntervalSec. Connections stay open unless their
+      # client certificate is revoked or its CA removed. If a file is invalid, the previous certificates stay in use.
+      # Server and client keys can be RSA (at least 2048 bits), P-256, P-384 or Ed25519, but not P-521.
       sslConfig:
         # PEM file with the server's certificate chain, leaf certificate first. Required if the listener is enabled.
         certFile:
@@ -234,8 +234,9 @@ auth:
   # Whether to use the username as the client id, which limits each user to one connection and one session.
   # (true or false)
   userIsClientId: false
-  # File of ordered ACL rules for connecting, publishing, subscribing and retaining (see conf/acl.yml). Empty: clients
-  # may do anything except publish to topics that start with `$`.
+  # File of ordered ACL rules for connecting, publishing, subscribing and retaining (see conf/acl.yml). Empty: only the
+  # client's own rules and those from `hermod acl set` apply. Without any rules, clients may do anything except publish
+  # to topics that start with `$`.
   aclFile:
   # Renamed users, as a list of `old=new`. Each session belongs to a user, so a device needs an entry here to resume its
   # session under a new username. Otherwise it is refused until the session expires. See docs/access.md.

@@ -44,7 +44,7 @@ enum Action {
         #[arg(long)]
         yes: bool,
     },
-    /// Merge archived sessions, queued messages and retained messages into the current data
+    /// Merge archived sessions, queued messages, streams and retained messages into the current data
     ///
     /// Existing sessions keep their state and gain the archived subscriptions and messages. Existing retained messages
     /// are not replaced. Importing the same archive again has no effect.

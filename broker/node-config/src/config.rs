@@ -206,7 +206,8 @@ section! {
         /// Whether to use the username as the client id, which limits each user to one connection and one session.
         user_is_client_id: bool = false, "userIsClientId";
         /// File of ordered ACL rules for connecting, publishing, subscribing and retaining (see conf/acl.yml). Empty:
-        /// clients may do anything except publish to topics that start with `$`.
+        /// only the client's own rules and those from `hermod acl set` apply. Without any rules, clients may do
+        /// anything except publish to topics that start with `$`.
         acl_file: Option<PathBuf> = None, "aclFile";
         /// Renamed users, as a list of `old=new`. Each session belongs to a user, so a device needs an entry here to
         /// resume its session under a new username. Otherwise it is refused until the session expires. See

@@ -73,9 +73,9 @@ section! {
         ///
         /// Pings keep proxies from closing idle connections, which nginx does after 60 s.
         ping_interval_sec: u16 = 30, "pingIntervalSec" if kind.is_websocket in 0..=3600, "s";
-        /// TLS certificates. Changed files are reloaded every auth.reloadIntervalSec without affecting open
-        /// connections. If a file is invalid, the previous certificates stay in use. Server and client keys can be RSA
-        /// (at least 2048 bits), P-256, P-384 or Ed25519, but not P-521.
+        /// TLS certificates. Changed files are reloaded every auth.reloadIntervalSec. Connections stay open unless
+        /// their client certificate is revoked or its CA removed. If a file is invalid, the previous certificates stay
+        /// in use. Server and client keys can be RSA (at least 2048 bits), P-256, P-384 or Ed25519, but not P-521.
         ssl: SslConfig = SslConfig::default(), "sslConfig" if kind.is_tls;
         /// PROXY protocol (versions 1 and 2), which lets a proxy such as HAProxy pass on the client's address.
         proxy_protocol: ProxyProtocol = ProxyProtocol::default(), "proxyProtocol";
