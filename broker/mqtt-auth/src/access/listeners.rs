@@ -105,7 +105,7 @@ impl Access {
     /// allows; when it connects again, only the rules of its listener decide.
     #[must_use]
     pub fn of_stored(&self, client: &Principal) -> Vec<Permissions> {
-        if self.listeners.is_empty() {
+        if self.listeners.is_empty() || client.client.is_bridge() {
             return vec![self.permissions(client)];
         }
         let could_log_in = |access: &&Self| match &client.user {

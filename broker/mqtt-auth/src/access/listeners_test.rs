@@ -107,3 +107,10 @@ fn a_stored_session_has_the_rights_of_the_listeners_where_its_client_can_log_in(
     // A removed user has no rights, although another listener accepts everybody.
     assert_eq!([may(Some("eve"), "public/1"), may(Some("eve"), "plant/1")], [false, false]);
 }
+
+#[test]
+fn no_listener_restricts_the_stored_session_of_a_bridge() {
+    let (node, lan) = (Files::new(&[("ann", "a")], Some(READS)), Files::new(&[("bob", "b")], Some(WRITES)));
+    let stored = open(&node, &lan).of_stored(&principal(None, "$bridge/cloud"));
+    assert!(stored.iter().any(|rights| rights.may_receive(&topic("sensors/1"))));
+}
