@@ -6,6 +6,7 @@ mod listeners;
 
 use crate::account_files::DynamicSecurityFile;
 use crate::accounts::Passwords;
+use crate::certificate::Certificate;
 use crate::cluster_users::ClusterAccounts;
 use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::known_devices::KnownDevices;
@@ -474,7 +475,8 @@ impl Access {
             };
         }
         let mut has_list = true;
-        for (_, provider) in &self.providers {
+        // The certificate provider lists every name, and would hide the others. `of_stored` adds its rights.
+        for (_, provider) in self.providers.iter().filter(|(name, _)| name != Certificate::NAME) {
             match provider.standing(client) {
                 Standing::Listed(rights) => return Standing::Listed(rights),
                 Standing::NoList => has_list = false,

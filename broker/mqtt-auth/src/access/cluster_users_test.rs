@@ -160,3 +160,20 @@ async fn users_that_cannot_be_read_do_not_log_in_but_stay_connected() {
     assert!(!node.users.changed(None) && node.may_publish(&bob, "a"));
     assert_eq!(node.connect("bob", "x").await.err(), Some(Refusal::Unavailable));
 }
+
+#[test]
+fn the_certificate_provider_does_not_hide_other_rights_of_a_stored_session() {
+    let node = Node::new(None);
+    node.set("bob", "x", Some(json!({ "pub": ["own/bob"] })));
+    let mut files = Files::new(&[], Some("rules: [{allow: publish, topics: node}]"));
+    let spec = |name: &str| ProviderSpec { name: name.into(), options: json!({}) };
+    files.config.providers = vec![spec("certificate"), spec("clusterUsers")];
+    files.config.cluster_users = node.users.clone();
+    let may = |access: &Access, user: &str| {
+        let stored = access.of_stored(&principal(Some(user), "c"));
+        ["own/bob", "node"].map(|name| stored.iter().any(|rights| rights.may_publish(&topic(name), Q1, false)))
+    };
+    let access = files.open();
+    assert_eq!([may(&access, "bob"), may(&access, "device")], [[true, true], [false, true]]);
+    assert_eq!(may(&access.with_providers([Arc::new(ByName(OWN_RULES)) as _]), "key-1"), [true, true]);
+}

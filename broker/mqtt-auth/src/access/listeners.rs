@@ -1,9 +1,10 @@
 //! Users and access rules of single listeners, which apply there instead of those of the node.
 
 use super::{Access, AccessError, open_providers, open_rules};
+use crate::certificate::Certificate;
 use crate::known_devices::KnownDevices;
 use crate::registry::Setup;
-use crate::{Anonymous, Permissions, Principal, ProviderSpec};
+use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Standing};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -105,14 +106,27 @@ impl Access {
     /// allows; when it connects again, only the rules of its listener decide.
     #[must_use]
     pub fn of_stored(&self, client: &Principal) -> Vec<Permissions> {
-        if self.listeners.is_empty() || client.client.is_bridge() {
+        if client.client.is_bridge() {
             return vec![self.permissions(client)];
         }
         let could_log_in = |access: &&Self| match &client.user {
             Some(_) => !access.providers.is_empty() || !self.has_users(),
-            None => access.anonymous != Anonymous::Never,
+            None => access.anonymous != Anonymous::Never || self.listeners.is_empty(),
         };
-        self.everywhere().filter(could_log_in).map(|access| access.permissions_here(client)).collect()
+        let mut all = Vec::new();
+        for access in self.everywhere().filter(could_log_in) {
+            all.push(access.permissions_here(client));
+            all.extend(access.permissions_by_certificate(client));
+        }
+        all
+    }
+
+    /// Returns the permissions that a client would get with a certificate alone, if this listener accepts that.
+    fn permissions_by_certificate(&self, client: &Principal) -> Option<Permissions> {
+        let generation = self.generation();
+        let (_, provider) = self.providers.iter().find(|(name, _)| name == Certificate::NAME)?;
+        let Standing::Listed(rights) = provider.standing(client) else { return None };
+        Some(self.shared_rules()?.permissions(&rights, client, generation))
     }
 
     /// Returns whether a connected user may take over sessions that were created without a user name. It may not if
