@@ -39,6 +39,8 @@
 //! - `command` executes the commands of other threads, which arrive in the `Mailbox` of the shard.
 
 mod accept;
+#[cfg(test)]
+mod access_test;
 mod acknowledge;
 mod ask;
 mod attach;

@@ -31,14 +31,20 @@ impl Node {
         !self.is_banned(client, owner) && self.stored_rights(client, owner).iter().any(allows)
     }
 
-    /// Returns whether a client with a persistent session may receive messages of a topic.
+    /// Returns whether the client or the user of a persistent session is banned.
+    pub(crate) fn is_session_banned(&self, tenant: &TenantId, client: &ClientId) -> bool {
+        if self.bans.is_empty() {
+            return false;
+        }
+        let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
+        self.inbox.owner(&id).is_some_and(|owner| self.is_banned(&id, &owner))
+    }
+
+    /// Returns whether a client with a persistent session may receive messages of a topic. A ban only delays them.
     pub(crate) fn may_receive(&self, tenant: &TenantId, client: &ClientId, topic: &TopicName) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
         // A session that this node does not know yet has just been created.
         let Some(owner) = self.inbox.owner(&id) else { return true };
-        if self.is_banned(&id, &owner) {
-            return false;
-        }
         let allows = |rights: &[Permissions]| rights.iter().any(|rights| rights.may_receive(topic));
         let generation = self.access.generation_of_all();
         {

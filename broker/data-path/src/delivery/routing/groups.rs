@@ -40,7 +40,9 @@ impl Node {
         let shared: &SharedFilter = &group.filter;
         let members = live.member_count(tenant, shared);
         let pick_live = || live.pick(tenant, shared, message, &self.access).map(Picked::Live);
-        let may_receive = |member: &&InboxMatch| self.may_receive(tenant, &member.client, &message.topic);
+        let may_receive = |member: &&InboxMatch| {
+            !self.is_session_banned(tenant, &member.client) && self.may_receive(tenant, &member.client, &message.topic)
+        };
         let others = group.nodes.iter().filter(|run| **run != self.run && !tried.contains(&run.node));
         let nodes: SmallVec<[NodeRun; 8]> = others.filter(|run| self.other_nodes.is_alive(**run)).copied().collect();
         if group.inboxes.is_empty() && nodes.is_empty() {
