@@ -1,10 +1,10 @@
 //! Tests of bans and ACL rules that change while clients have sessions.
 
-use crate::testing::{Cluster, clean, persistent, publish};
+use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use base_types::{QoS, TenantId, WallMs};
 use management::model::BanKind;
 use mqtt_auth::ClusterRules;
-use mqtt_codec::{Packet, Version};
+use mqtt_codec::{Packet, ReasonCode, Version};
 
 /// Replaces the ACL rules without making the shards check their clients.
 fn set_rules(cluster: &Cluster, rules: &str) {
@@ -25,4 +25,32 @@ async fn a_banned_session_keeps_queuing_under_mosquitto_rules() {
         publisher.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
     }
     assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "during");
+}
+
+#[tokio::test]
+async fn a_client_that_loses_its_access_while_it_waits_for_its_session_is_refused() {
+    let cluster = Cluster::start(1).await;
+    let member = &cluster.members[0];
+    member.to_inboxes.doom("device", Fate::Late);
+    let mut device = Device::begin(member.at, persistent(Version::V5, "device")).await;
+    until("the client waits for its session", || member.to_inboxes.has_come()).await;
+    set_rules(&cluster, "rules: [{deny: connect, clients: device}]");
+    member.node.recheck_access();
+    member.node.shards_have_delivered().await;
+    member.to_inboxes.release().await;
+    let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::NotAuthorized);
+}
+
+#[tokio::test]
+async fn a_client_that_has_just_lost_its_access_keeps_its_queue() {
+    let cluster = Cluster::start(1).await;
+    let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+    device.subscribe("t", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    set_rules(&cluster, "rules: [{deny: connect, clients: device}, {allow: publish, topics: t}]");
+    publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(device.next_message().await, None);
+    set_rules(&cluster, "rules: [{allow: all, topics: t}]");
+    assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "kept");
 }

@@ -166,7 +166,8 @@ impl Shard {
             conn.report.refusal = Some(Reason::TenantDisabled);
             return Some(ReasonCode::NotAuthorized);
         }
-        if !conn.session.is_connected() {
+        // A client that is still waiting for its session has passed the check at CONNECT already.
+        if !(conn.session.is_connected() || conn.is_open() && conn.identity.is_claimed) {
             return None;
         }
         let may_connect = conn.identity.permissions(&self.node.access).may_connect();

@@ -6,6 +6,7 @@ use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, pass_on};
 use crate::records::counters;
+use crate::records::refusals::Reason;
 use base_types::ClientKey;
 use inbox_api::{Commit, Entry, InboxError, InboxFuture, SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
@@ -88,6 +89,12 @@ impl Shard {
         let Some(last) = entries.last().map(|entry| entry.seq) else {
             return ControlFlow::Break(Event::Fetched(entries));
         };
+        // A removed user may receive nothing, but its queue is kept.
+        if !conn.identity.permissions(&self.node.access).may_connect() {
+            conn.report.refusal = Some(Reason::RightsChanged);
+            let (reason, will) = (ReasonCode::NotAuthorized, WillFate::Discard);
+            return ControlFlow::Break(Event::Disconnect { reason, will });
+        }
         let latest = &mut conn.rare.get_or_insert_default().latest;
         latest.record_read(last);
         let (mut unwanted, mut denied) = (Vec::new(), Vec::new());
