@@ -50,6 +50,15 @@ impl UserSource for Source {
         self.read(|tables| Ok(tables.get(&Key::new(Table::Users, tenant, name))?.map(|row| row.value)))
     }
 
+    fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable> {
+        self.read(|tables| {
+            // Gossiped rows don't tell an edit from an addition.
+            let is_imported = tables.head()?.is_some();
+            let row = tables.get(&Key::new(Table::Users, tenant, name))?;
+            Ok(row.filter(|_| is_imported).map(|row| row.created.number))
+        })
+    }
+
     fn near(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable> {
         self.read(|tables| {
             let next = |after| Ok(tables.page(&Scope::Table(Table::Users), after, 1)?.pop().map(|(_, row)| row.value));

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 type Stored = BTreeMap<(TenantId, String), String>;
 
-/// Stored users; `None` while they can't be read.
+/// Stored users; `None` while they can't be read. The number is the incarnation of all of them.
 #[derive(Clone)]
-struct Source(Arc<Mutex<Option<Stored>>>);
+struct Source(Arc<Mutex<Option<Stored>>>, Arc<AtomicU64>);
 
 impl Source {
     fn read<T>(&self, with: impl FnOnce(&Stored) -> T) -> Result<T, UsersUnavailable> {
@@ -20,6 +20,10 @@ impl Source {
 impl UserSource for Source {
     fn get(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable> {
         self.read(|users| users.get(&(tenant.clone(), name.to_owned())).cloned())
+    }
+
+    fn incarnation(&self, _: &TenantId, _: &str) -> Result<Option<u64>, UsersUnavailable> {
+        self.read(|_| Some(self.1.load(Ordering::Relaxed)))
     }
 
     fn near(&self, _: &TenantId, _: &str) -> Result<Option<String>, UsersUnavailable> {
@@ -41,7 +45,8 @@ struct Node {
 
 impl Node {
     fn new(rules: Option<&str>) -> Self {
-        let (users, source) = (ClusterUsers::default(), Source(Arc::new(Mutex::new(Some(Stored::new())))));
+        let (users, source) =
+            (ClusterUsers::default(), Source(Arc::new(Mutex::new(Some(Stored::new()))), Arc::default()));
         users.read_from(source.clone());
         let mut files = Files::new(&[("ann", "file")], rules);
         files.config.providers.insert(0, ProviderSpec { name: "clusterUsers".into(), options: json!({}) });
@@ -176,4 +181,20 @@ fn the_certificate_provider_does_not_hide_other_rights_of_a_stored_session() {
     let access = files.open();
     assert_eq!([may(&access, "bob"), may(&access, "device")], [[true, true], [false, true]]);
     assert_eq!(may(&access.with_providers([Arc::new(ByName(OWN_RULES)) as _]), "key-1"), [true, true]);
+}
+
+#[tokio::test]
+async fn a_new_user_with_the_same_name_does_not_revive_the_clients_of_a_removed_one() {
+    let node = Node::new(None);
+    node.set("bob", "leaked", None);
+    let old = node.connect("bob", "leaked").await.unwrap();
+    node.store("bob", None);
+    node.set("bob", "new", None);
+    let new = node.connect("bob", "new").await.unwrap();
+    assert_eq!([&old, &new].map(|client| node.access.permissions(client).may_connect()), [false, true]);
+
+    // A node that was cut off learns of the removal and the addition at once.
+    drop(old);
+    node.source.1.fetch_add(1, Ordering::Relaxed);
+    assert!(node.set("bob", "newer", None) && !node.access.permissions(&new).may_connect());
 }

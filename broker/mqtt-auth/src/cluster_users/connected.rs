@@ -26,11 +26,12 @@ pub(crate) struct ConnectedUser {
 #[derive(Debug)]
 enum State {
     Unread,
-    /// The user was removed, or is unreadable.
+    /// The user was removed, or is unreadable. This is final: a new user with the same name gets a new entry.
     Gone,
     Present {
         rights: Rights,
         rules_digest: Option<String>,
+        incarnation: Option<u64>,
     },
 }
 
@@ -81,14 +82,28 @@ impl ConnectedUser {
 
     /// Updates `state`, and returns whether the rights have changed.
     fn read(&self, source: &dyn UserSource, state: &mut State) -> Result<bool, UsersUnavailable> {
-        let Some(account) = source.get(&self.id.0, &self.id.1)?.as_deref().and_then(Account::from_json) else {
+        let known = match &*state {
+            State::Unread => None,
+            State::Gone => return Ok(false),
+            State::Present { incarnation, .. } => *incarnation,
+        };
+        let (tenant, name) = &self.id;
+        let incarnation = source.incarnation(tenant, name)?.or(known);
+        let account = source.get(tenant, name)?.as_deref().and_then(Account::from_json);
+        let Some(account) = account.filter(|_| known.is_none() || known == incarnation) else {
+            if let Some(all) = self.all.upgrade() {
+                all.0.lock().remove(&self.id);
+            }
             return Ok(matches!(std::mem::replace(state, State::Gone), State::Present { .. }));
         };
         let digest = account.acl().map(|rules| digest(&rules.to_string()));
-        if matches!(state, State::Present { rules_digest, .. } if *rules_digest == digest) {
+        if let State::Present { rules_digest, incarnation: stored, .. } = &mut *state
+            && *rules_digest == digest
+        {
+            *stored = incarnation;
             return Ok(false);
         }
-        *state = State::Present { rights: account.rights(), rules_digest: digest };
+        *state = State::Present { rights: account.rights(), rules_digest: digest, incarnation };
         Ok(true)
     }
 }
