@@ -3,6 +3,7 @@
 pub(crate) mod client_hello;
 pub(crate) mod records;
 pub(crate) mod standing;
+mod tickets;
 
 use crate::TlsPeer;
 use ::ring::digest::{self, Digest};
@@ -231,7 +232,7 @@ fn build(files: &TlsFiles, previous: Option<&InForce>) -> Result<InForce, TlsErr
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_single_cert(chain, key).map_err(identity)?;
-    config.ticketer = ring::Ticketer::new().map_err(identity)?;
+    config.ticketer = Arc::new(tickets::Tickets(ring::Ticketer::new().map_err(identity)?));
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
     let generation = previous.map_or(0, |previous| previous.generation + 1);

@@ -440,6 +440,26 @@ mod tls {
         }
     }
 
+    #[tokio::test]
+    async fn a_ticket_does_not_outlive_the_client_certificate() {
+        let (pki, key) = (Pki::new(), KeyPair::generate().unwrap());
+        let server = Server::new(Kind::Tls(pki.server(ClientAuth::Require)));
+        let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let (mut params, end) = (CertificateParams::new(vec!["sensor-7.example".to_owned()]).unwrap(), now() + 2);
+        params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(end);
+        let certificate = params.signed_by(&key, &pki.authorities[0]).unwrap().der().clone();
+        let connector = pki.client(Some(&(certificate, key)));
+        loop {
+            let has_expired = now() > end;
+            if meet(&server, &connector).await.is_err() {
+                break;
+            }
+            assert!(!has_expired, "the expired certificate was accepted");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert!(now() >= end, "the valid certificate was refused");
+    }
+
     /// Completes a handshake with a client that also reads the ticket for resuming its session.
     async fn meet(server: &Server, connector: &TlsConnector) -> Result<(), AcceptError> {
         let stream = server.connect().await;
