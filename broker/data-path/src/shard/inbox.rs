@@ -96,12 +96,13 @@ impl Shard {
             return ControlFlow::Break(Event::Disconnect { reason, will });
         }
         let latest = &mut conn.rare.get_or_insert_default().latest;
-        latest.record_read(last);
+        let unread = latest.record_read(last);
         let (mut unwanted, mut denied) = (Vec::new(), Vec::new());
         entries.retain_mut(|entry| {
             let permissions = conn.identity.permissions(&self.node.access);
             let is_allowed = permissions.may_receive(&entry.message.topic);
-            if !is_allowed {
+            // A denied message is read again and again until its removal is committed.
+            if !is_allowed && entry.seq >= unread {
                 denied.push(Arc::clone(&entry.message));
                 let (wall, topic) = (self.node.clock.wall(), &entry.message.topic);
                 self.trace_denied(wall, &id.tenant, Some(&id.client), Some(topic), "delivery");

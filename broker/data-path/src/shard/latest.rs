@@ -93,8 +93,11 @@ impl Latest {
     }
 
     /// Records that the stored queue of the session was read up to the message with the sequence number `seq`.
-    pub(super) fn record_read(&mut self, seq: u64) {
-        self.read_upto = self.read_upto.max(seq + 1);
+    /// Returns the first number that was unread until now.
+    pub(super) fn record_read(&mut self, seq: u64) -> u64 {
+        let unread = self.read_upto;
+        self.read_upto = unread.max(seq + 1);
+        unread
     }
 
     /// Records a message that the client gets directly, not through the stored queue of its session.
