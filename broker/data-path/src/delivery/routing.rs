@@ -6,7 +6,7 @@ mod redistribute;
 mod send;
 
 pub(crate) use groups::Picked;
-pub(crate) use redistribute::{Filters, Member, leave, pass_on};
+pub(crate) use redistribute::{Filters, Member, leave, pass_on, pass_on_denied};
 
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Matching, SessionRef, Target};

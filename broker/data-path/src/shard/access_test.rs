@@ -1,10 +1,14 @@
 //! Tests of bans and ACL rules that change while clients have sessions.
 
+use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
+use async_trait::async_trait;
 use base_types::{QoS, TenantId, WallMs};
 use management::model::BanKind;
-use mqtt_auth::ClusterRules;
+use mqtt_auth::{Access, AccessConfig, Answer, ClusterRules, ConnectInfo, Grant, Provider, UserName};
 use mqtt_codec::{Packet, ReasonCode, Version};
+use retain_store::RetainConfig;
+use std::sync::Arc;
 
 /// Replaces the ACL rules without making the shards check their clients.
 fn set_rules(cluster: &Cluster, rules: &str) {
@@ -53,4 +57,37 @@ async fn a_client_that_has_just_lost_its_access_keeps_its_queue() {
     assert_eq!(device.next_message().await, None);
     set_rules(&cluster, "rules: [{allow: all, topics: t}]");
     assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "kept");
+}
+
+/// Provider without a list of users, like `jwt`.
+struct Unlisted;
+
+#[async_trait]
+impl Provider for Unlisted {
+    async fn login(&self, _: &ConnectInfo) -> Answer {
+        Answer::Accept(Grant::to(UserName::new("user").unwrap()))
+    }
+}
+
+#[tokio::test]
+async fn a_denied_message_of_a_shared_subscription_reaches_an_authorized_member_or_is_dropped() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    let rules = "rules: [{allow: subscribe, clients: b, topics: jobs/b}, \
+                 {deny: subscribe, topics: [jobs/b, jobs/nobody]}, {allow: all, topics: 'jobs/#'}]";
+    set_rules(&cluster, rules);
+    let mut members = Vec::new();
+    for id in ["a", "b", "c"] {
+        let mut member = cluster.connect(0, persistent(Version::V5, id)).await;
+        member.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+        members.push(member);
+    }
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    for payload in ["1", "2", "3"] {
+        publisher.publish(publish("jobs/b", payload, QoS::AtLeastOnce, 1)).await;
+        assert_eq!(members[1].payload().await, payload);
+    }
+    publisher.publish(publish("jobs/nobody", "4", QoS::AtLeastOnce, 1)).await;
+    let dropped = || cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED);
+    until("the message is dropped", || dropped() == 1).await;
 }

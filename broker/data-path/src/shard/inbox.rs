@@ -4,7 +4,7 @@ use super::Shard;
 use super::connection::Conn;
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::{Filters, pass_on};
+use crate::delivery::routing::{Filters, pass_on_denied};
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_types::ClientKey;
@@ -115,9 +115,8 @@ impl Shard {
             is_wanted
         });
         self.follow_latest(conn.me, latest);
-        let tenant = &id.tenant;
         let filters = if denied.is_empty() { None } else { Filters::parse(&conn.subscriptions.filters) };
-        denied.retain(|message| !filters.as_ref().is_some_and(|own| pass_on(&self.node, tenant, own, message)));
+        denied.retain(|message| !filters.as_ref().is_some_and(|own| pass_on_denied(&self.node, id, own, message)));
         self.count_dropped(counters::NOT_AUTHORIZED, denied.len() as u64);
         if !unwanted.is_empty() {
             self.remove_entries(id, version, unwanted);

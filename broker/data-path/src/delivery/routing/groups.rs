@@ -6,7 +6,7 @@ use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::inbox_receiver;
 use crate::records::counters;
-use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, SharedFilter, SharedMode, TenantId};
+use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
 use inbox_api::{Insert, Origin};
 use smallvec::SmallVec;
@@ -119,6 +119,33 @@ impl Node {
         self.pick(tenant, group, message, &self.live_read(), tried)
     }
 
+    /// Chooses the next member for a message that the session `denied` may not receive. After the first denial, that
+    /// is a clean session or the lowest client id, and later only a higher id. Disconnected sessions come last.
+    pub(super) fn pick_after_denial(
+        &self,
+        denied: &ClientKey,
+        shared: &SharedFilter,
+        message: &Message,
+        is_first: bool,
+    ) -> Option<Picked> {
+        let (tenant, mut matches) = (&denied.tenant, Matches::default());
+        self.dist.matches(tenant, &message.topic, &mut matches);
+        let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
+        let clean = GroupMatch { inboxes: Vec::new().into(), ..group.clone() };
+        if is_first && let Some(picked) = self.pick(tenant, &clean, message, &self.live_read(), &[]) {
+            return Some(picked);
+        }
+        let is_away = |member: &InboxMatch| !self.is_connected(tenant, &member.client);
+        let candidates = group.inboxes.iter().filter(|member| {
+            member.client != denied.client
+                && member.options.qos > QoS::AtMostOnce
+                && (is_first || member.client > denied.client || is_away(member))
+                && !self.is_session_banned(tenant, &member.client)
+                && self.may_receive(tenant, &member.client, &message.topic)
+        });
+        candidates.min_by_key(|member| (is_away(member), member.client.clone())).cloned().map(Picked::Inbox)
+    }
+
     /// Sends a message to another member of a shared subscription, because it could not be delivered to the member
     /// chosen before. Nodes in `tried` are left out. Returns whether there was a member.
     pub(crate) fn deliver_to_group(
@@ -128,7 +155,19 @@ impl Node {
         message: &Arc<Message>,
         tried: &[NodeId],
     ) -> bool {
-        match self.pick_member(tenant, shared, message, tried) {
+        self.deliver_to_member(self.pick_member(tenant, shared, message, tried), tenant, shared, message, tried)
+    }
+
+    /// Like [`Self::deliver_to_group`], for a member that is already chosen.
+    pub(super) fn deliver_to_member(
+        self: &Arc<Self>,
+        picked: Option<Picked>,
+        tenant: &TenantId,
+        shared: &SharedFilter,
+        message: &Arc<Message>,
+        tried: &[NodeId],
+    ) -> bool {
+        match picked {
             None => false,
             Some(Picked::Live(target)) => {
                 self.deliver_from_outside(message, &mut vec![target]);

@@ -9,7 +9,9 @@ use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
 use crate::delivery::routing::inbox_receiver;
 use crate::records::counters;
-use base_types::{ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName};
+use base_types::{
+    ClientId, ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName,
+};
 use bytestring::ByteString;
 use inbox_api::{Entry, InboxError, InboxReceiver, Insert, InsertOutcome, Origin};
 use mqtt_session::{Delivery, Unfinished};
@@ -19,6 +21,9 @@ use std::sync::Arc;
 /// Maximum number of further attempts to give a message to another member of a shared subscription, if the session of
 /// the chosen member no longer exists.
 const TRIES: usize = 8;
+/// Publisher that marks a message as passed on by [`pass_on_denied`]. Shared subscriptions have no No Local option, so
+/// they don't need the real one.
+const PASSED_ON: &str = "$passed-on";
 
 /// Topic filters of a session with at least one shared subscription.
 #[derive(Debug)]
@@ -58,6 +63,22 @@ impl Filters {
 pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, message: &Arc<Message>) -> bool {
     let group = filters.group_of(&message.topic).filter(|_| !message.is_expired(node.clock.wall()));
     group.is_some_and(|group| node.deliver_to_group(tenant, group, message, &[]))
+}
+
+/// Like [`pass_on`], for a queued message that the client of a persistent session may not receive.
+///
+/// Only the connection knows the rules of a client with a JWT, so routing could choose such members forever. The
+/// message therefore visits them in the order of their client ids.
+pub(crate) fn pass_on_denied(node: &Arc<Node>, id: &ClientKey, filters: &Filters, message: &Arc<Message>) -> bool {
+    if !node.may_receive(&id.tenant, &id.client, &message.topic) {
+        return pass_on(node, &id.tenant, filters, message);
+    }
+    let group = filters.group_of(&message.topic).filter(|_| !message.is_expired(node.clock.wall()));
+    let Some(group) = group else { return false };
+    let publisher = ClientId::new(PASSED_ON).ok();
+    let picked = node.pick_after_denial(id, group, message, message.publisher != publisher);
+    let marked = Arc::new(Message { publisher, ..Message::clone(message) });
+    node.deliver_to_member(picked, &id.tenant, group, &marked, &[])
 }
 
 /// Gives the undelivered messages of a disconnected client to other members of its shared subscriptions. Call it after
