@@ -264,7 +264,10 @@ fn describe(user: &UserView) -> String {
     let UserView { name, acl, .. } = user;
     let Some(acl) = acl else { return format!("{name:?} may do what the ACL allows\n") };
     let filters = |key: &str| -> String {
-        let of = |key: &str| acl[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
+        let of = |key: &str| -> Vec<&str> {
+            let listed = acl[key].as_array().into_iter().flatten().filter_map(Value::as_str);
+            listed.chain(acl[key].as_str()).collect()
+        };
         let all = [of(key), of("all")].concat();
         if all.is_empty() { "nothing".to_owned() } else { all.join(", ") }
     };
@@ -356,6 +359,7 @@ mod tests {
             describe(&UserView { name, is_in_cluster: true, is_in_file: false, changed_millis: None, acl })
         };
         assert_eq!(of(None), "\"ann\" may do what the ACL allows\n");
+        assert!(of(Some(json!({ "pub": "#" }))).contains("may publish to: #"));
         let own = OwnRules { publish: vec!["a/#".into(), "b".into()], subscribe: Vec::new() };
         assert_eq!(of(own.acl()), "\"ann\" may publish to: a/#, b\n\"ann\" may subscribe to: nothing\n");
     }
