@@ -106,8 +106,8 @@ pub struct Access {
     /// Whether rules in force let clients subscribe to more than they may receive.
     has_wide_filters: AtomicBool,
     generation: Arc<AtomicU64>,
-    /// Keeps two reloads from running at once.
-    reloading: Mutex<()>,
+    /// Keeps two reloads from running at once. Contains whether a file is invalid.
+    reloading: Mutex<bool>,
     limiter: Arc<Limiter>,
     known_devices: KnownDevices,
     fingerprints: Arc<Fingerprints>,
@@ -243,7 +243,19 @@ impl Access {
     }
 
     fn read_again(&self, force: bool) -> Result<bool, AccessError> {
-        let _alone = self.reloading.lock();
+        let mut is_invalid = self.reloading.lock();
+        let mut outcome = self.read_files(force);
+        // The file that has changed may not be the invalid one.
+        if *is_invalid && !force && matches!(outcome, Ok(true)) {
+            outcome = self.read_files(true).map(|_| true);
+        }
+        if !matches!(outcome, Ok(false)) {
+            *is_invalid = outcome.is_err();
+        }
+        outcome
+    }
+
+    fn read_files(&self, force: bool) -> Result<bool, AccessError> {
         let providers = self.all_providers().map(|(name, provider)| {
             provider.reload(force).map_err(|reason| AccessError::Provider { name: name.clone(), reason })
         });

@@ -422,6 +422,21 @@ async fn a_mistake_in_the_rules_does_not_keep_a_removed_user() {
     assert_eq!(ann, Err(Refusal::BadCredentials));
     assert_eq!(login(&access, &connect(Some("bob"), "b", THERE)).await, accepted(Some("bob")));
     assert!(access.permissions(&principal(Some("bob"), "c")).may_publish(&topic("a/1"), Q1, false), "the old rules");
+    files.write("users", "# nobody\n");
+    assert!(access.reload_if_changed().is_err(), "the rules are still invalid");
+}
+
+#[test]
+fn a_corrected_jwt_secret_counts_as_a_change() {
+    let mut files = Files::new(&[], None);
+    files.write("secret", &"a".repeat(32));
+    let options = json!({ "secret": files.path("secret") });
+    files.config.providers = vec![ProviderSpec { name: "jwt".into(), options }];
+    let access = files.open();
+    files.write("secret", "short");
+    assert!(access.reload_if_changed().is_err());
+    files.write("secret", &"b".repeat(32));
+    assert!(access.reload_if_changed().unwrap());
 }
 
 #[test]

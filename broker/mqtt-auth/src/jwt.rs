@@ -228,11 +228,9 @@ impl Provider for Jwt {
     }
 
     fn reload(&self, force: bool) -> Result<bool, ProviderError> {
-        if let KeySource::File(file) = &self.keys {
-            // Connected clients keep their rights until their tokens end.
-            file.reload(force)?;
-        }
-        Ok(false)
+        let KeySource::File(file) = &self.keys else { return Ok(false) };
+        // Connected clients keep their rights until their tokens end.
+        Ok(file.reload(force)?.is_some())
     }
 
     fn digest(&self) -> Option<String> {
