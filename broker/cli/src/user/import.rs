@@ -4,7 +4,7 @@ use super::{emqx, in_file};
 use crate::node::Node;
 use crate::{CliError, output};
 use base_files::FileError;
-use management::words::{count, grouped};
+use management::words::{PARTLY_IMPORTED, count, grouped};
 use mqtt_auth::{Users, UsersError};
 use serde_json::{Value, json};
 use std::collections::HashSet;
@@ -107,7 +107,7 @@ fn send(node: &Node, users: &[Entry<'_>], progress: &mut Progress) -> Result<(),
 fn in_doubt(request: &[Entry<'_>], error: &CliError) -> String {
     let (Some((first, _)), Some((last, _))) = (request.first(), request.last()) else { return String::new() };
     match error {
-        CliError::Answered { status: ..500, why, .. } if why.contains("were imported") => {
+        CliError::Answered { status: ..500, why, .. } if why.contains(PARTLY_IMPORTED) => {
             format!(" The failed request began with {first:?}; the error says how many of its users were imported.")
         }
         CliError::Answered { status: ..500, .. } => String::new(),
