@@ -327,6 +327,23 @@ async fn a_message_passes_without_what_the_receiver_excludes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_message_with_invalid_or_too_many_properties_is_left_out_and_blocks_nothing() {
+    // Overlapping filters make the broker add a subscription identifier to the properties.
+    let rig = Rig::connected(Version::V5, "{topic: 'a/+', direction: in}, {topic: '+/b', direction: in}").await;
+    let with = |block: &[u8], payload: &str| Publish { forwarded: block.to_vec().into(), ..message("a/a", payload) };
+    let [most, too_many] = [0, 1].map(|more| b"\x26\0\0\0\0".repeat(mqtt_codec::MAX_PROPERTIES + more));
+    let too_long = [b"\x09\xff\xff".to_vec(), vec![0; 0xffff]].concat();
+    // The first three have the response topics "+" and "", and the payload format 2.
+    let blocks: [&[u8]; 5] = [b"\x08\0\x01+", b"\x08\0\0", b"\x01\x02", &too_many, &too_long];
+    blocks.into_iter().for_each(|block| rig.remote.publish(&with(block, "bad")));
+    rig.remote.publish(&Publish { message_expiry_interval: Some(3600), ..with(&most, "bad") });
+    rig.remote.publish(&with(&most, "fine"));
+    rig.drain().await;
+    assert_eq!(rig.local.payloads(), ["fine"]);
+    assert_eq!((rig.left_out(), rig.remote.state().connections), (6, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_message_expires_while_the_bridge_holds_it() {
     let rig = Rig::offline(Version::V5, ALL).await;
     for seconds in [30, 100] {

@@ -13,7 +13,7 @@ use crate::suspects::Blame;
 use crate::topic_size::TopicSize;
 use base_types::{PacketId, QoS, TopicName};
 use mqtt_client::{Client, ClientError, Refusal};
-use mqtt_codec::{Publish, ReasonCode, SubAck};
+use mqtt_codec::{Publish, ReasonCode, SubAck, has_acceptable_properties};
 use std::fmt::Arguments;
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -34,6 +34,7 @@ pub(crate) struct Destination {
 #[derive(Clone, Copy)]
 enum Frequent {
     Unwanted,
+    Invalid,
     Overflow,
     Expired,
     Loop,
@@ -56,7 +57,7 @@ pub(crate) struct Way {
     /// Number of refusals since the last progress, and the reason of the latest.
     refusals: Option<(u32, String)>,
     /// Number of occurrences of each [`Frequent`].
-    counts: [u64; 5],
+    counts: [u64; 6],
     report: Reporter,
 }
 
@@ -74,7 +75,7 @@ impl Way {
             loops: Loops::default(),
             accepted: TopicSize::USUAL,
             refusals: None,
-            counts: [0; 5],
+            counts: [0; 6],
             report,
         }
     }
@@ -179,6 +180,11 @@ impl Way {
             self.left_out_often(Frequent::Unwanted, &message, format_args!("which is no longer in `topics`"));
             return self.outbox.push_skipped(message);
         };
+        if !has_acceptable_properties(&message) {
+            let why = "whose response topic or payload format is invalid, or whose properties are too many or too long";
+            self.left_out_often(Frequent::Invalid, &message, format_args!("{why}"));
+            return self.outbox.push_skipped(message);
+        }
         let Checked::Passes(loop_mark) = self.loops.check(&message) else {
             let why =
                 "which has come back in a loop. Remove one of the bridges that forward it, or change its `topics`";

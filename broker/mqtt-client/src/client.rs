@@ -544,7 +544,7 @@ impl Client {
     async fn read(&mut self) -> Result<Packet, ClientError> {
         loop {
             self.flush().await?;
-            if let Some(packet) = self.decoder.decode(&mut self.incoming)? {
+            if let Some(packet) = self.decoder.decode_leniently(&mut self.incoming)? {
                 if let Some(debug) = self.debug {
                     debug(&format!("received {}", name(&packet)));
                 }

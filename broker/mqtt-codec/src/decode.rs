@@ -10,7 +10,7 @@ mod publish;
 mod subscribe;
 
 pub(crate) use connect::connect;
-pub(crate) use publish::publish;
+pub(crate) use publish::{publish, with_properties};
 pub use subscribe::MAX_FILTERS;
 
 use crate::reader::{Frame, Reader};

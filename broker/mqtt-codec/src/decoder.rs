@@ -92,6 +92,19 @@ impl Decoder {
         }
     }
 
+    /// Like [`Self::decode`], but a PUBLISH may have properties of any number and size, any response topic and any
+    /// payload format. Brokers forward these unchecked, and redeliver the message to a client that disconnects.
+    ///
+    /// # Errors
+    /// Fails for the other reasons of [`Self::decode`].
+    pub fn decode_leniently(&mut self, buf: &mut BytesMut) -> Result<Option<Packet>, DecodeError> {
+        let (Some(first @ 0x30..0x40), Some(Version::V5)) = (buf.first().copied(), self.version) else {
+            return self.decode(buf);
+        };
+        let Some((header, size)) = self.frame(PacketType::Publish, buf)? else { return Ok(None) };
+        decode::with_properties(first, header, size, buf, self.role, true)
+    }
+
     /// Returns the length of the fixed header and of the whole packet at the front of `buf`, in bytes. Returns `None`
     /// while the packet is incomplete.
     #[inline(always)] // A call would return the result in memory, not in registers.

@@ -3,7 +3,7 @@
 use crate::encode::{Length, Sink};
 use crate::property::{Properties, Property, id, sets};
 use crate::reader::{Reader, has_discouraged_characters};
-use crate::{DecodeError, EncodeError, PacketType};
+use crate::{DecodeError, EncodeError, MAX_PROPERTIES, MAX_PROPERTY_BYTES, PacketType, Publish};
 use bytes::{Bytes, BytesMut};
 
 /// Property of a message that a server forwards unaltered to subscribers.
@@ -21,8 +21,8 @@ pub enum ForwardedProperty<'a> {
 /// Iterator over the properties in [`crate::Publish::forwarded`] or [`crate::Will::forwarded`], in the order in which
 /// the packet contains them.
 ///
-/// An item is an error if the property is invalid. This cannot happen with properties that a [`crate::Decoder`] has
-/// accepted. The iterator ends after an error.
+/// An item is an error if the property is invalid. This cannot happen with properties that [`crate::Decoder::decode`]
+/// has accepted. The iterator ends after an error.
 pub struct ForwardedProperties<'a>(Option<Properties<'a>>);
 
 impl<'a> ForwardedProperties<'a> {
@@ -71,6 +71,15 @@ pub fn has_discouraged_text(topic: &str, forwarded: &[u8]) -> bool {
                 }
                 ForwardedProperty::PayloadFormatIndicator(_) | ForwardedProperty::CorrelationData(_) => false,
             }))
+}
+
+/// Returns whether [`crate::Decoder::decode`] accepts the forwarded properties of a message together with its expiry
+/// interval.
+#[must_use]
+pub fn has_acceptable_properties(message: &Publish) -> bool {
+    let (count, bytes): (usize, usize) = if message.message_expiry_interval.is_some() { (1, 5) } else { (0, 0) };
+    let count = ForwardedProperties::new(&message.forwarded).try_fold(count, |count, it| it.map(|_| count + 1));
+    count.is_ok_and(|count| count <= MAX_PROPERTIES) && bytes + message.forwarded.len() <= MAX_PROPERTY_BYTES
 }
 
 /// Builder of a property block for [`crate::Publish::forwarded`], [`crate::Will::forwarded`] or

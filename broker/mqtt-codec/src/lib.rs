@@ -28,7 +28,9 @@ pub use decode::MAX_FILTERS;
 pub use decoder::{Decoder, Role};
 pub use encode::{encode, encoded_len};
 pub use error::{DecodeError, EncodeError, Flaw};
-pub use forwarded::{ForwardedBuilder, ForwardedProperties, ForwardedProperty, has_discouraged_text};
+pub use forwarded::{
+    ForwardedBuilder, ForwardedProperties, ForwardedProperty, has_acceptable_properties, has_discouraged_text,
+};
 pub use packet::*;
 pub use packet_type::PacketType;
 pub use property::{MAX_PROPERTIES, MAX_PROPERTY_BYTES, UserProperty};

@@ -184,11 +184,20 @@ pub(crate) struct Properties<'a> {
     allowed: Set,
     seen: Set,
     count: usize,
+    /// See [`crate::Decoder::decode_leniently`].
+    is_lenient: bool,
 }
 
 impl<'a> Properties<'a> {
     pub(crate) fn new(reader: Reader<'a>, allowed: Set) -> Self {
-        Self { reader, allowed, seen: Set::EMPTY, count: 0 }
+        Self { reader, allowed, seen: Set::EMPTY, count: 0, is_lenient: false }
+    }
+
+    /// Reads the property length of a PUBLISH, and returns a lenient reader for the properties after it.
+    pub(crate) fn lenient(r: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        let length = r.varint("property length")? as usize;
+        let block = r.take(length, "the property block")?;
+        Ok(Self { is_lenient: true, ..Self::new(Reader::new(r.packet, block), sets::PUBLISH) })
     }
 
     /// Returns the next property, or `None` at the end.
@@ -197,7 +206,7 @@ impl<'a> Properties<'a> {
             return Ok(None);
         }
         self.count += 1;
-        if self.count > MAX_PROPERTIES {
+        if self.count > MAX_PROPERTIES && !self.is_lenient {
             return Err(self.reader.error("the property block", Flaw::TooManyProperties));
         }
         // The identifier is a variable byte integer, but every known one takes a single byte. A longer one is therefore
@@ -208,7 +217,7 @@ impl<'a> Properties<'a> {
         }
         let again = self.seen.contains(id);
         self.seen.insert(id);
-        let (name, property) = read_value(&mut self.reader, id)?;
+        let (name, property) = read_value(&mut self.reader, id, self.is_lenient)?;
         // A PUBLISH may have one Subscription Identifier for each matching subscription (5.0 §3.3.2.3.8).
         let repeatable = id == id::USER_PROPERTY
             || (id == id::SUBSCRIPTION_IDENTIFIER && self.reader.packet == crate::PacketType::Publish);
@@ -219,7 +228,7 @@ impl<'a> Properties<'a> {
     }
 }
 
-fn read_value<'a>(r: &mut Reader<'a>, id: u8) -> Result<(&'static str, Property<'a>), DecodeError> {
+fn read_value<'a>(r: &mut Reader<'a>, id: u8, is_lenient: bool) -> Result<(&'static str, Property<'a>), DecodeError> {
     let nonzero_u16 =
         |r: &mut Reader<'a>, field, flaw| NonZeroU16::new(r.u16(field)?).ok_or_else(|| r.error(field, flaw));
     let nonzero_u32 = |r: &Reader<'a>, field, value| NonZeroU32::new(value).ok_or_else(|| r.error(field, Flaw::Zero));
@@ -230,6 +239,10 @@ fn read_value<'a>(r: &mut Reader<'a>, id: u8) -> Result<(&'static str, Property<
         };
     }
     Ok(match id {
+        id::PAYLOAD_FORMAT_INDICATOR if is_lenient => {
+            ("payload format indicator", Property::PayloadFormatIndicator(r.u8("payload format indicator")? == 1))
+        }
+        id::RESPONSE_TOPIC if is_lenient => plain!(ResponseTopic, text, "response topic"),
         id::PAYLOAD_FORMAT_INDICATOR => plain!(PayloadFormatIndicator, bool, "payload format indicator"),
         id::MESSAGE_EXPIRY_INTERVAL => plain!(MessageExpiryInterval, u32, "message expiry interval"),
         id::CONTENT_TYPE => plain!(ContentType, text, "content type"),

@@ -107,7 +107,7 @@ fn properties(r: &mut Reader<'_>, frame: &Frame) -> Result<ConnectProperties, De
 
 fn will(r: &mut Reader<'_>, frame: &Frame, flags: u8, version: Version) -> Result<Will, DecodeError> {
     let properties = match version {
-        Version::V5 => MessageProperties::read(r, sets::WILL)?,
+        Version::V5 => MessageProperties::read(r.properties(sets::WILL)?)?,
         _ => MessageProperties::default(),
     };
     let forwarded = match properties.forwarded {

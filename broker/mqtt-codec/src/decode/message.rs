@@ -1,8 +1,7 @@
 //! Reads the properties of application messages, which arrive in a PUBLISH or as the will in a CONNECT.
 
 use crate::DecodeError;
-use crate::property::{Property, Set};
-use crate::reader::Reader;
+use crate::property::{Properties, Property};
 use std::num::NonZeroU16;
 
 /// Properties of an application message, from a PUBLISH or a will.
@@ -35,9 +34,8 @@ impl Default for Forwarded {
 }
 
 impl MessageProperties {
-    pub(super) fn read(r: &mut Reader<'_>, allowed: Set) -> Result<Self, DecodeError> {
+    pub(super) fn read(mut properties: Properties<'_>) -> Result<Self, DecodeError> {
         let mut out = Self::default();
-        let mut properties = r.properties(allowed)?;
         let block = properties.reader.rest;
         // `start..end` is the range of adjacent forwarded properties, and `at` the end of the property that was read
         // last.

@@ -1,7 +1,7 @@
 //! Decodes PUBLISH without copying the topic and the payload.
 
 use super::message::{Forwarded, MessageProperties};
-use crate::property::sets;
+use crate::property::{Properties, sets};
 use crate::reader::{Reader, topic_name};
 use crate::{DecodeError, Flaw, Packet, PacketType, Publish, Role, Version};
 use base_types::{PacketId, QoS};
@@ -55,7 +55,7 @@ pub(crate) fn publish(
     if version == Version::V5 {
         match r.rest {
             [0, payload @ ..] => r.rest = payload,
-            _ => return with_properties(first, header, size, buf, role),
+            _ => return with_properties(first, header, size, buf, role, false),
         }
     }
     let payload_length = r.rest.len();
@@ -94,18 +94,20 @@ pub(crate) fn publish(
     })))
 }
 
-/// Decodes a PUBLISH of 5.0 that has properties.
+/// Decodes a PUBLISH of 5.0 that may have properties.
 #[inline(never)] // Most packets have no properties.
-fn with_properties(
+pub(crate) fn with_properties(
     first: u8,
     header: usize,
     size: usize,
     buf: &mut BytesMut,
     role: Role,
+    is_lenient: bool,
 ) -> Result<Option<Packet>, DecodeError> {
     let mut r = Reader::new(PACKET, &buf[header..size]);
     let head = Head::read(first, &mut r, Version::V5)?;
-    let properties = MessageProperties::read(&mut r, sets::PUBLISH)?;
+    let block = if is_lenient { Properties::lenient(&mut r)? } else { r.properties(sets::PUBLISH)? };
+    let properties = MessageProperties::read(block)?;
     if role == Role::Server && !properties.subscription_identifiers.is_empty() {
         // A client must not send subscription identifiers [MQTT-3.3.4-6].
         return Err(r.error("subscription identifier", Flaw::Unexpected));
