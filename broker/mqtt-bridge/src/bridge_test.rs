@@ -356,6 +356,18 @@ async fn a_message_expires_while_the_bridge_holds_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_message_never_leaves_with_an_expiry_interval_of_0() {
+    let rig = Rig::offline(Version::V5, ALL).await;
+    for seconds in 55..75 {
+        rig.local.publish(&Publish { message_expiry_interval: Some(seconds), ..message("a", seconds.to_string()) });
+    }
+    sleep(MINUTE).await;
+    rig.drain().await;
+    let least = rig.remote.state().accepted.iter().filter_map(|it| it.1.message_expiry_interval).min();
+    assert_eq!(least, Some(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refused_topic_of_a_message_with_qos_0_ends_at_most_one_connection() {
     // The first limit is one that the bridge does not expect.
     for (levels_max, connections) in [(2, 2), (20, 1)] {

@@ -259,7 +259,8 @@ impl Way {
         let Entry { message, received, .. } = self.outbox.entry(turn.at);
         let waited = u32::try_from(received.elapsed().as_secs()).unwrap_or(u32::MAX);
         let message_expiry_interval = match message.message_expiry_interval {
-            Some(seconds) => Some(seconds.checked_sub(waited)?),
+            // Mosquitto takes an interval of 0 for no expiry, so waiting must not produce one.
+            Some(seconds) => Some(seconds.checked_sub(waited).filter(|left| *left > 0 || waited == 0)?),
             None => None,
         };
         // If a broker refuses a topic, it refuses only the message with QoS 1, but ends the connection after one with
