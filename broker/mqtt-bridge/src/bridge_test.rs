@@ -282,6 +282,11 @@ async fn a_denied_topic_needs_only_one_trial_and_passes_again_once_it_is_allowed
         rig.publish_numbers("denied", 1);
         rig.drain().await;
         assert_eq!(rig.left_out(), 20);
+
+        // A redelivery passes although it equals the last message that was given up.
+        rig.local.publish(&Publish { dup: true, ..message("denied", format!("{:10}", "19")) });
+        rig.drain().await;
+        assert_eq!(rig.remote.payloads().last().map(String::as_str), Some("19"), "{reaction:?}");
     }
 }
 

@@ -148,7 +148,7 @@ impl Outbox {
     pub(crate) fn push(&mut self, mut entry: Entry) {
         let Publish { dup, topic, payload, .. } = &entry.message;
         let repeats = |earlier: &Publish| *dup && (&earlier.topic, &earlier.payload) == (topic, payload);
-        if self.culprit.as_ref().is_some_and(repeats) {
+        if self.culprit.as_ref().is_some_and(repeats) && self.precedents.cover(&entry.message) {
             entry.state = State::Skipped;
         } else if let Some((_, trial)) = self.adjourned.take().filter(|it| self.entries.is_empty() && repeats(&it.0)) {
             (entry.is_retry, self.trial) = (true, trial);
