@@ -10,9 +10,11 @@ use crate::witness::Witness;
 use base_types::QoS;
 use mqtt_client::{Client, ClientError, Incoming};
 use mqtt_codec::{ConnAck, Version};
+use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
@@ -97,13 +99,15 @@ impl End {
     fn of(broker: Broker, name: &str, is_local: bool, pause_max: Duration) -> Self {
         let (urls, destination, is_persistent) = (broker.urls().to_vec(), broker.destination(), broker.is_persistent());
         let name = name.to_owned();
+        let understood: HashMap<String, Arc<AtomicUsize>> =
+            urls.iter().map(|url| (url.clone(), Arc::default())).collect();
         let dial: Dial = Box::new(move |url| {
             let mut attempts = broker.attempts(url, &name)?;
             if is_local {
                 // One of the two brokers must know the option No Local, or messages could go in circles.
                 attempts.truncate(1);
             }
-            Ok(Box::pin(connect_with_first(attempts)))
+            Ok(Box::pin(connect_with_first(attempts, understood.get(url).cloned().unwrap_or_default())))
         });
         Self { link: Link::new(urls, dial, pause_max), destination, is_persistent }
     }

@@ -677,3 +677,13 @@ async fn a_broker_that_refuses_mqtt_5_gets_mqtt_3_1_1_with_and_without_the_bridg
         peer.say_bytes(&[0x20, 2, 0, 1]).await;
     }
 }
+
+#[tokio::test]
+async fn a_connection_that_closes_before_connack_does_not_downgrade_a_known_broker() {
+    let remote = bridge_over_tcp("mqtt", "").await;
+    Peer::accept(&remote).await.greet(ConnAck::default()).await;
+    for _ in 0..2 {
+        let Some(Packet::Connect(connect)) = Peer::accept(&remote).await.next().await else { panic!("no CONNECT") };
+        assert_eq!(connect.version, Version::V5);
+    }
+}

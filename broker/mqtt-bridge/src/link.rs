@@ -3,6 +3,8 @@
 use crate::bridge::Boxed;
 use mqtt_client::{Client, ClientError, Incoming, Options};
 use mqtt_codec::{ConnAck, ReasonCode};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -142,13 +144,22 @@ impl Link {
     }
 }
 
-/// Tries the options in turn, until the broker understands one.
-pub(crate) async fn connect_with_first(attempts: Vec<Options>) -> Result<Greeted, ClientError> {
+/// Tries the options in turn, until the broker understands one. `understood` holds the number of the option that last
+/// worked at this URL, counted from 1.
+pub(crate) async fn connect_with_first(
+    attempts: Vec<Options>,
+    understood: Arc<AtomicUsize>,
+) -> Result<Greeted, ClientError> {
     let mut error = ClientError::Closed;
-    for options in attempts {
+    for (number, options) in (1_usize..).zip(attempts) {
         let is_bridge = options.connect.is_bridge;
         error = match Client::connect(options).await {
-            Ok((client, connack)) => return Ok((client, connack, is_bridge)),
+            Ok((client, connack)) => {
+                understood.store(number, Relaxed);
+                return Ok((client, connack, is_bridge));
+            }
+            // This is an outage, and an older version would lose properties and refusals.
+            Err(ClientError::Closed) if understood.load(Relaxed) == number => return Err(ClientError::Closed),
             Err(error) => error,
         };
         if !may_be_about_version(&error) {
