@@ -371,6 +371,9 @@ impl Bridge {
     /// Handles and reports a lost or refused connection.
     fn lost(&mut self, broker: usize, error: &ClientError) {
         let (link, is_quiet) = (&mut self.links[broker], self.ways[broker].subscriptions.is_quiet());
+        if link.client().is_none() && matches!(error, ClientError::Closed | ClientError::Silent { .. }) {
+            self.ways[broker].subscriptions.missed_connack();
+        }
         self.ways[broker].lost_sender();
         if self.ways[1 - broker].lost_receiver(error, is_quiet) {
             link.has_worked();

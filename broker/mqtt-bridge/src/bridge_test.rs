@@ -516,6 +516,14 @@ async fn a_lost_session_is_reported_and_the_bridge_subscribes_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_bridge_subscribes_again_if_it_has_missed_the_connack_of_a_new_session() {
+    let rig = Rig::connected(Version::V4, "{topic: a, direction: in}").await;
+    rig.remote.state().loses_connack = true;
+    rig.remote.lose_session();
+    rig.until("the bridge has subscribed", |rig| !rig.remote.state().subscriptions.is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_loop_is_reported_and_stopped() {
     let rig = Rig::connected(Version::V5, ALL).await;
     rig.remote.state().forwards_to = Some(rig.local.clone());

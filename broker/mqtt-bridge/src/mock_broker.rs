@@ -37,6 +37,8 @@ pub(super) struct State {
     pub(super) version: Version,
     pub(super) connack: ConnAck,
     pub(super) is_down: bool,
+    /// Whether the next connection closes between CONNECT and CONNACK.
+    pub(super) loses_connack: bool,
     pub(super) is_copying: bool,
     pub(super) react: Box<dyn FnMut(&Publish) -> Reaction + Send>,
     pub(super) grant: Grant,
@@ -75,6 +77,7 @@ impl Mock {
             version,
             connack,
             is_down: false,
+            loses_connack: false,
             is_copying: false,
             react: Box::new(|_| Reaction::Accept),
             grant: Box::new(|_| Some(ReasonCode::GrantedQoS1)),
@@ -184,6 +187,9 @@ impl Mock {
         match packet {
             Packet::Connect(_) => {
                 let session_present = std::mem::replace(&mut state.has_session, true);
+                if std::mem::take(&mut state.loses_connack) {
+                    return false;
+                }
                 out.push(Packet::ConnAck(Box::new(ConnAck { session_present, ..state.connack.clone() })));
             }
             Packet::Subscribe(subscribe) => out.extend(state.subscribe(&subscribe)),

@@ -44,6 +44,7 @@ pub(crate) struct Subscriptions {
     backoff: Duration,
     has_identifiers: bool,
     has_resumed: bool,
+    has_missed_connack: bool,
 }
 
 impl Subscriptions {
@@ -81,6 +82,7 @@ impl Subscriptions {
             backoff: BACKOFF_MIN,
             has_identifiers: false,
             has_resumed: false,
+            has_missed_connack: false,
         };
         all.found(filters.into_iter().map(str::to_owned));
         all
@@ -92,8 +94,14 @@ impl Subscriptions {
         self.outdated = subscriptions.into_iter().filter(|filter| !wanted.contains(filter.as_str())).collect();
     }
 
+    /// Records that a CONNECT got no response. It may have replaced a lost session with an empty one.
+    pub(crate) fn missed_connack(&mut self) {
+        self.has_missed_connack = true;
+    }
+
     pub(crate) fn connected(&mut self, version: Version, connack: &ConnAck) {
-        self.wanted.iter_mut().for_each(|it| it.is_granted &= connack.session_present);
+        let is_in_doubt = std::mem::take(&mut self.has_missed_connack) && version < Version::V5;
+        self.wanted.iter_mut().for_each(|it| it.is_granted &= connack.session_present && !is_in_doubt);
         // Before MQTT 5.0, each SUBSCRIBE brings all retained messages again.
         self.due = (0..self.wanted.len()).filter(|at| version == Version::V5 || !self.wanted[*at].is_granted).collect();
         self.has_resumed = connack.session_present;
