@@ -29,7 +29,7 @@ use stream_api::{Start, Subscription};
 use tokio::sync::{Notify, oneshot};
 use tracing::info;
 
-/// Maximum number of subscriptions to streams on one connection, with those that still wait for acknowledgements.
+/// Maximum number of subscriptions to streams on one connection. As many ended ones may wait for acknowledgements.
 const READINGS_MAX: usize = 32;
 /// Number of low bits in a ticket that count the messages of a subscription. The others name the subscription.
 const MESSAGE_BITS: u32 = 48;
@@ -246,7 +246,9 @@ impl Shard {
                        group, or connect with a clean session";
             return Err(Refused::new(ReasonCode::ImplementationSpecificError, why));
         }
-        if conn.rare().streams.all.len() >= READINGS_MAX {
+        let all = &conn.rare().streams.all;
+        let others = all.iter().filter(|it| it.entry.filter != entry.filter && !it.shared.reader.borrow().is_stopped());
+        if others.count() >= READINGS_MAX || all.len() >= 2 * READINGS_MAX {
             let why = format!("a connection can have at most {READINGS_MAX} subscriptions to streams");
             return Err(Refused::new(ReasonCode::QuotaExceeded, why));
         }

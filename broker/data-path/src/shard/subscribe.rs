@@ -148,10 +148,15 @@ impl Shard {
         request: &mut Request,
         recount: Option<Recount>,
     ) -> Vec<ToStream> {
+        let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
         let mut streams = Vec::new();
         for (index, entry) in request.granted.extract_if(.., |(_, entry)| entry.filter.stream().is_some()) {
             let (tenant, text) = (&conn.identity.tenant, entry.filter.to_text().into_boxed_str());
             let is_new = !conn.subscriptions.filters.contains(&text);
+            if is_new && conn.subscriptions.filters.len() >= limit {
+                request.outcomes[index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
+                continue;
+            }
             let (quota, mut live) = (tenant.transient_subscriptions_max(recount), self.node.live_write());
             if is_new && live.subscriptions_of(&tenant.id) >= quota {
                 drop(live);

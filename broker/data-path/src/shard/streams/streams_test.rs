@@ -8,6 +8,7 @@ use inbox_store::{Catalog, TenantLimits};
 use mqtt_codec::{Ack, ForwardedProperties, ForwardedProperty, Packet, Publish, ReasonCode, Version};
 use mqtt_session::Settings;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{Group, Stage, Start, Stream, StreamId, StreamView, WorkerId};
 
@@ -199,4 +200,23 @@ async fn a_group_that_began_now_skips_nothing_in_the_ranges_that_missed_its_crea
     let mut worker = cluster.connect(0, clean(Version::V5, "second")).await;
     worker.subscribe("$share/stream:t:g@now/#", QoS::AtLeastOnce).await;
     assert_eq!(view(node).await.groups[&group].waiting, 6);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_can_repeat_its_subscriptions_but_not_exceed_their_limits() {
+    for (max_topic_filters_per_inbox, allowed) in [(100, super::READINGS_MAX), (2, 2)] {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let settings = Settings { max_topic_filters_per_inbox, ..Settings::default() };
+        node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+        define(node, &stream()).await;
+        let filter = |number: usize| -> &'static str { format!("$share/stream:t:g{number}/#").leak() };
+        let mut worker = cluster.connect(0, clean(Version::V5, "worker")).await;
+        for _ in 0..2 {
+            worker.subscribe_all((0..allowed).map(filter), QoS::AtLeastOnce).await;
+        }
+        worker.ask_for(GROUP, QoS::AtLeastOnce).await;
+        let Some(Packet::SubAck(ack)) = worker.answer().await else { panic!("no SUBACK") };
+        assert_eq!(ack.reason_codes[0], ReasonCode::QuotaExceeded);
+    }
 }
