@@ -281,7 +281,7 @@ impl Bridge {
         self.catch_up.get_or_insert_with(|| CatchUp::begin(now, progress)).is_done(now, progress, self.queue.as_deref())
     }
 
-    /// Extends the deadlines for the responses of a broker by a time in which the bridge did not read from it.
+    /// Extends the deadlines for the responses of a broker by a time in which the bridge could not read them.
     fn excuse(&mut self, broker: usize, time: Duration) {
         self.ways[broker].subscriptions.excuse(time);
         self.ways[1 - broker].excuse(time);
@@ -305,6 +305,10 @@ impl Bridge {
         };
         if !attends_remote {
             self.excuse(REMOTE, now.elapsed());
+        }
+        for broker in [LOCAL, REMOTE] {
+            let time = self.links[broker].client().map_or(Duration::ZERO, Client::take_transfer_time);
+            self.excuse(broker, time);
         }
         event
     }

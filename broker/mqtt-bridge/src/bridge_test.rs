@@ -220,6 +220,20 @@ async fn a_reconnect_does_not_end_a_fault_until_the_message_has_passed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_message_that_takes_minutes_to_arrive_ends_no_connection() {
+    let rig = Rig::connected(Version::V5, "{topic: out}, {topic: in, direction: in}").await;
+    rig.remote.state().connack.properties.server_keep_alive = Some(60);
+    rig.remote.state().is_slow = true;
+    rig.remote.kick();
+    // SUBACK, PUBACK and PINGRESP all wait behind this message.
+    rig.remote.publish(&message("in", format!("{:30000}", "firmware")));
+    rig.local.publish(&message("out", "x"));
+    rig.drain().await;
+    assert_eq!(rig.local.payloads(), ["firmware"]);
+    assert_eq!(rig.remote.state().connections, 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_rate_limit_spaces_messages_evenly() {
     let mut rig = Rig::new(Version::V4);
     rig.start(ALL, "maxMessagesPerSec: 90", |bridge| bridge);

@@ -37,6 +37,8 @@ pub(super) struct State {
     pub(super) version: Version,
     pub(super) connack: ConnAck,
     pub(super) is_down: bool,
+    /// Whether the broker sends only 100 bytes a second.
+    pub(super) is_slow: bool,
     /// Whether the next connection closes between CONNECT and CONNACK.
     pub(super) loses_connack: bool,
     pub(super) is_copying: bool,
@@ -77,6 +79,7 @@ impl Mock {
             version,
             connack,
             is_down: false,
+            is_slow: false,
             loses_connack: false,
             is_copying: false,
             react: Box::new(|_| Reaction::Accept),
@@ -169,6 +172,11 @@ impl Mock {
             if !is_open {
                 return writer.write_all(&output).await.ok();
             }
+            let is_slow = self.state().is_slow;
+            while is_slow && !output.is_empty() {
+                writer.write_all(&output.split_to(output.len().min(100))).await.ok()?;
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
             tokio::select! {
                 written = writer.write_buf(&mut output), if !output.is_empty() => { written.ok()?; }
                 read = reader.read_buf(&mut input) => {
@@ -194,6 +202,7 @@ impl Mock {
             }
             Packet::Subscribe(subscribe) => out.extend(state.subscribe(&subscribe)),
             Packet::Unsubscribe(ended) => ended.filters.iter().for_each(|it| _ = state.subscriptions.remove(&**it)),
+            Packet::PingReq => out.push(Packet::PingResp),
             Packet::PubAck(ack) => {
                 let oldest = state.queue.pop_front().and_then(|oldest| oldest.packet_id);
                 assert_eq!(oldest, Some(ack.packet_id), "PUBACKs must keep the order of the messages");

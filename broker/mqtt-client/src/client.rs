@@ -173,8 +173,12 @@ pub struct Client {
     keep_alive: Option<Duration>,
     /// Time at which the next PINGREQ is sent. If `ping_open` is true, the deadline for the PINGRESP instead.
     ping_at: Instant,
-    /// Whether a PINGREQ was sent, and its PINGRESP has not arrived yet.
+    /// Whether a PINGREQ was sent, and nothing has arrived since. Its PINGRESP may wait behind a large message.
     ping_open: bool,
+    /// Time at which data last arrived.
+    read_at: Instant,
+    /// See [`Self::take_transfer_time`].
+    transfer_time: Duration,
     /// Time until which the broker must accept some of the data that waits to be sent.
     write_until: Option<Instant>,
     debug: Option<fn(&str)>,
@@ -296,6 +300,8 @@ impl Client {
             keep_alive: None,
             ping_at: Instant::now(),
             ping_open: false,
+            read_at: Instant::now(),
+            transfer_time: Duration::ZERO,
             write_until: None,
             debug,
             window: WINDOW_MAX,
@@ -335,6 +341,11 @@ impl Client {
     /// Returns the number of unacknowledged messages with QoS 1 or 2.
     pub fn in_flight(&self) -> usize {
         self.open.len()
+    }
+
+    /// Returns how long incomplete packets have been arriving since the last call. No response can overtake them.
+    pub fn take_transfer_time(&mut self) -> Duration {
+        std::mem::take(&mut self.transfer_time)
     }
 
     /// Returns the MQTT version of the connection.
@@ -555,11 +566,16 @@ impl Client {
                 self.sent_something();
                 continue;
             }
+            let is_within_packet = !self.incoming.is_empty();
             tokio::select! {
                 read = self.stream.read_buf(&mut self.incoming) => {
                     if read? == 0 {
                         return Err(ClientError::Closed);
                     }
+                    if is_within_packet {
+                        self.transfer_time += self.read_at.elapsed();
+                    }
+                    (self.read_at, self.ping_open) = (Instant::now(), false);
                 }
                 () = sleep_until(self.ping_at), if self.keep_alive.is_some() => self.ping()?,
             }
