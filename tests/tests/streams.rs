@@ -515,6 +515,11 @@ fn one_bad_message_costs_one_message_and_commands_say_what_they_discard() -> io:
     wait_until("the status warns", LIMIT, || Ok(node.run(&["status"])?.1.contains("hermod stream skip t g")))?;
     let shown = run(&node, "stream show t")?;
     assert!(shown.contains("failed 2 times at offset 0") && shown.contains("dev/meter  bad"), "{shown}");
+    subscriber(node.mqtt(), &clean("namesake"), "$share/stream:t:g/other")?.disconnect()?;
+    let (is_done, why) = node.run(&["stream", "skip", "t", "g"])?;
+    assert!(!is_done && why.contains("--filter"), "{why}");
+    let delete = ["stream", "delete", "t", "--group", "g", "--filter", "other", "--yes"];
+    wait_until("the other group is deleted", LIMIT, || Ok(node.run(&delete)?.0))?;
     assert!(run(&node, "stream skip t g")?.contains("from client \"meter\""));
     let mut worker = subscriber(node.mqtt(), &clean("worker"), GROUP)?;
     Received::default().until(&mut [&mut worker], 0..2)?;

@@ -340,7 +340,10 @@ impl StreamArgs {
             (filter.clone(), partition, offset, format!("offset {offset} in partition {partition}"))
         } else {
             let mut groups = named(fetch(node, name)?, group, filter.as_deref());
-            let Some((message, filter)) = groups.find_map(|it| Some((it.blocked_by?.message, it.filter))) else {
+            let (only, None) = (groups.next(), groups.next()) else {
+                return Err(CliError::Usage(format!("several groups are named {group:?}; choose one with --filter")));
+            };
+            let Some((message, filter)) = only.and_then(|it| Some((it.blocked_by?.message, it.filter))) else {
                 return Err(CliError::NotFound(format!(
                     "no message blocks a group {group:?} of the stream {name:?}; `hermod stream show` lists the groups"
                 )));
