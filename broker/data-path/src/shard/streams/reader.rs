@@ -216,6 +216,9 @@ impl Reader {
         if let Some(sent) = self.sent(number) {
             *sent = None;
             self.acknowledged_at = Some(now);
+        } else {
+            // The worker is still processing earlier messages, such as those from before a seek.
+            self.oldest_since = None;
         }
         self.tidy(now);
     }
@@ -425,6 +428,17 @@ mod tests {
         assert!(reader.is_stalled(later));
         reader.acknowledge(0, later);
         assert!(!reader.is_stalled(later));
+    }
+
+    #[test]
+    fn a_worker_is_not_stalled_while_it_acknowledges_messages_from_before_a_seek() {
+        let now = Instant::now();
+        let (mut reader, later) = (worker(now), now + STALLED_AFTER);
+        answer(&mut reader, (2, false), 10..10, now);
+        answer(&mut reader, (2, false), 10..12, now);
+        reader.send();
+        reader.acknowledge(0, later);
+        assert!(!reader.is_stalled(later) && reader.is_stalled(later + STALLED_AFTER));
     }
 
     #[test]
