@@ -10,7 +10,7 @@ use crate::raft::{Keys, LogId, LogStore, Slot, applied_key, data_slot_span};
 use crate::range::{Replica, Shared};
 use base_kv_api::recovery::Archive;
 use base_kv_api::{KvError, KvRead, RangeId, ReplicaId, Visit};
-use base_types::WallMs;
+use base_types::{Chain, WallMs};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -124,7 +124,9 @@ impl Host {
         });
         read.await?;
         let (commands, _, last) = std::mem::take(&mut *page.lock());
-        let replies: Vec<_> = commands.iter().map(|command| client.mutate(command, false, None)).collect();
+        // A command that overtook a failed one would make a repeated import skip it.
+        let chain = Chain::default();
+        let replies: Vec<_> = commands.iter().map(|command| client.mutate(command, false, Some(&chain))).collect();
         let count = replies.len();
         for reply in replies {
             reply.await.map_err(|error| ExecuteError::Unknown(error.to_string()))?;

@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use base_kv_api::testing::MemRange;
 use base_kv_api::{KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId};
 use base_types::{
-    ClientKey, Clock, Incarnation, ManualClock, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, TenantId,
+    Chain, ClientKey, Clock, Incarnation, ManualClock, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions,
+    TenantId,
 };
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -370,7 +371,7 @@ pub(crate) struct Restricted {
     range: MemRange,
     log_format: u32,
     /// Next commands that don't reach the Raft group. Each command takes one bit, the lowest one first.
-    pub(super) lost: AtomicU64,
+    pub(crate) lost: AtomicU64,
     pub(super) id: Mutex<Option<RangeId>>,
     /// Sizes of all commands so far.
     pub(super) sizes: Mutex<Vec<usize>>,
@@ -386,6 +387,16 @@ impl RangeClient for Restricted {
             return Box::pin(std::future::ready(Err(MutateError::Unknown)));
         }
         self.range.mutate(command)
+    }
+
+    fn mutate_in_chain(&self, command: Bytes, chain: Chain) -> MutateFuture {
+        if chain.is_broken() {
+            return Box::pin(std::future::ready(Err(MutateError::ChainBroken)));
+        }
+        if self.lost.load(Ordering::Relaxed) & 1 != 0 {
+            chain.mark_broken();
+        }
+        self.mutate(command)
     }
 
     fn read(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {

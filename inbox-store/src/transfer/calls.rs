@@ -6,7 +6,7 @@ use crate::streams::transfer;
 use crate::transfer::export::{Exported, export_sessions};
 use crate::{Added, ArchivedPart, Division, ImportedSession};
 use base_kv_api::{KvError, KvRead, Visit};
-use base_types::ClientKey;
+use base_types::{Chain, ClientKey};
 use futures_util::future::join_all;
 use inbox_api::{InboxError, InboxFuture};
 use std::fmt;
@@ -134,7 +134,8 @@ impl InboxStore {
     /// When a Raft group refuses a change or does not answer. Some of the parts may have been imported.
     pub async fn adopt(&self, archived: &[ArchivedPart]) -> Result<(), InboxError> {
         let adopt = |()| {
-            let parts = archived.iter().map(|part| self.range_of(&part.client).adopt_archived(part));
+            let chain = Chain::default();
+            let parts = archived.iter().map(|part| self.range_of(&part.client).adopt_archived(part, chain.clone()));
             let adopted = join_all(parts.collect::<Vec<_>>());
             async { adopted.await.into_iter().collect() }
         };

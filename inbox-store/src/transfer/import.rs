@@ -9,7 +9,7 @@ use crate::schema::entry::EntryHead;
 use crate::schema::will::WillRecord;
 use crate::transfer::adoption::{self, Part};
 use base_kv_api::MutateError;
-use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
+use base_types::{Chain, ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 use inbox_api::{Entry, InboxError, InboxFuture, PendingWill, QueueLimits};
@@ -119,8 +119,11 @@ impl SessionRange {
 
     /// Sends the commands of one session, which have an effect only in their order. Returns that effect, if known.
     async fn adopt(&self, commands: Vec<Bytes>) -> Result<Option<Added>, InboxError> {
-        // All parts are on their way at the same time. They are applied in this order.
-        let attempts: Vec<_> = commands.iter().map(|command| self.range.mutate(command.clone())).collect();
+        // All parts are on their way at the same time. None may overtake one that fails, whose messages would then
+        // count as imported.
+        let chain = Chain::default();
+        let attempts: Vec<_> =
+            commands.iter().map(|command| self.range.mutate_in_chain(command.clone(), chain.clone())).collect();
         let (mut has_failed, mut sum) = (false, Some(Added::default()));
         for attempt in attempts {
             match attempt.await {
@@ -148,9 +151,9 @@ impl SessionRange {
 
 impl SessionRange {
     /// Adds a part of an archived session, which may come from another range.
-    pub(crate) fn adopt_archived(&self, archived: &ArchivedPart) -> InboxFuture<()> {
+    pub(crate) fn adopt_archived(&self, archived: &ArchivedPart, chain: Chain) -> InboxFuture<()> {
         let ArchivedPart { lineage, incarnation, part, .. } = archived;
-        let reply = self.range.mutate(self.adopt_command((*lineage, *incarnation), part));
+        let reply = self.range.mutate_in_chain(self.adopt_command((*lineage, *incarnation), part), chain);
         Box::pin(async move { reply::read_done(reply.await.map_err(refused)?) })
     }
 }

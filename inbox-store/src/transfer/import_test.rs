@@ -3,10 +3,11 @@
 use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
 use crate::{Added, DueWill, Exported, ImportedSession, ImportedState, RangeChoice};
-use base_kv_api::Visit;
+use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions};
 use inbox_api::{AttachError, Entry};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Returns a session with a subscription and the queued messages 7 to 11, of which 7 was received and 8 was sent.
@@ -88,6 +89,16 @@ async fn an_imported_session_that_expires_leaves_the_messages_of_its_shared_grou
     eventually(|| node.store.incarnation(&inbox("c")).is_none().then_some(())).await;
     let left = node.store.left_behind(&inbox("c"), incarnation, 0).await.unwrap();
     assert_eq!(left.entries, session().messages);
+}
+
+#[tokio::test]
+async fn an_import_loses_no_message_whichever_part_fails() {
+    for part in 0..4 {
+        let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+        range.lost.store(1 << part, Ordering::Relaxed);
+        node.store.import(session()).await.unwrap();
+        assert_eq!(node.store.stats().queued_messages, 4, "part {part}");
+    }
 }
 
 /// Returns all that a backup of a node contains.
