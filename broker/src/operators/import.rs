@@ -143,6 +143,7 @@ impl Nodes {
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
         Ok(ImportedState {
             is_restored: false,
+            has_empty_queue: false,
             owner: self.node.owners.owner(user.as_deref().and_then(UserName::new).as_ref()),
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),

@@ -31,8 +31,7 @@ fn read_adopted(key: &[u8], space: &dyn KvSpace) -> Result<Option<Adopted>, KvEr
 }
 
 /// Makes a restore skip the messages that a session has or had: all if it is the session `number` of the backup itself,
-/// and else those that an earlier restore has covered. The session had all messages below `next` at the time of the
-/// backup.
+/// and else those that an earlier restore has covered. Later restores also skip the messages below `next`.
 fn without_known(adopted: Adopted, number: u64, next: u64, space: &mut dyn KvSpace) -> Result<Adopted, KvError> {
     if adopted.target == number {
         return Ok(Adopted { next_seq: u64::MAX, ..adopted });
@@ -79,10 +78,19 @@ impl State {
             (Part::Inbox(inbox), None) => {
                 let adopted = self.adopt_inbox(cx, inbox, (range, hands_on), space)?;
                 if inbox.is_restored {
-                    without_known(adopted, incarnation, inbox.next.saturating_sub(EVERY), space)?
+                    let covered = inbox.covered.unwrap_or(inbox.next.saturating_sub(EVERY));
+                    without_known(adopted, incarnation, covered, space)?
                 } else {
                     adopted
                 }
+            }
+            // The session has ended while its restore was interrupted. The first attempt has imported its will.
+            (Part::Inbox(inbox), Some(Adopted { target, .. }))
+                if inbox.covered.is_some() && !self.inboxes.contains_key(&target) =>
+            {
+                let inbox = adoption::Inbox { will: None, ..(**inbox).clone() };
+                let adopted = self.adopt_inbox(cx, &inbox, (range, hands_on), space)?;
+                without_known(adopted, incarnation, inbox.covered.unwrap_or(0), space)?
             }
             (Part::Will { will, .. }, None) => {
                 self.adopt_will(cx, will, range, space)?;

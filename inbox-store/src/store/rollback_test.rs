@@ -28,6 +28,7 @@ async fn queue(node: &Node, version: SessionVersion) {
 async fn import(node: &Node, is_restored: bool) {
     let state = ImportedState {
         is_restored,
+        has_empty_queue: true,
         owner: "ann".into(),
         expiry_secs: 100,
         limits: LIMITS,

@@ -55,6 +55,9 @@ pub(crate) struct Inbox {
     pub(crate) inbound: Vec<PacketId>,
     /// Whether the session comes from a backup, so that its number may be that of a session in this cluster.
     pub(crate) is_restored: bool,
+    /// For a session from a backup: number below which later restores skip messages, even if this one is interrupted.
+    /// `None` before [`RESUMABLE_FORMAT`], where they skip the whole queue.
+    pub(crate) covered: Option<u64>,
     /// Will of the last connection.
     pub(crate) will: Option<WillRecord>,
 }
@@ -65,9 +68,12 @@ const SUBSCRIPTIONS: u8 = 2;
 const ENTRIES: u8 = 3;
 const WILL: u8 = 4;
 const RESTORED_INBOX: u8 = 5;
+const RESUMABLE_INBOX: u8 = 6;
 
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
+/// First format version of the Raft log with [`RESUMABLE_INBOX`].
+pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
     put_prefixed(out, &will::encode(&record.id, &record.will.owner, record.due, &record.will));
@@ -77,7 +83,12 @@ impl Part {
     pub(crate) fn encode_to(&self, out: &mut impl BufMut) {
         match self {
             Self::Inbox(inbox) => {
-                out.put_u8(if inbox.is_restored { RESTORED_INBOX } else { INBOX });
+                if let Some(covered) = inbox.covered {
+                    out.put_u8(RESUMABLE_INBOX);
+                    put_varint(out, covered);
+                } else {
+                    out.put_u8(if inbox.is_restored { RESTORED_INBOX } else { INBOX });
+                }
                 put_prefixed(out, &inbox::key(&inbox.id));
                 put_prefixed(out, inbox.owner.as_bytes());
                 put_varint(out, u64::from(inbox.expiry_secs));
@@ -122,7 +133,8 @@ impl Part {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
         Ok(match r.u8()? {
-            kind @ (INBOX | RESTORED_INBOX) => Self::Inbox(Box::new(Inbox {
+            kind @ (INBOX | RESTORED_INBOX | RESUMABLE_INBOX) => Self::Inbox(Box::new(Inbox {
+                covered: if kind == RESUMABLE_INBOX { Some(r.varint()?) } else { None },
                 id: inbox::decode_key(&r.prefixed()?)?,
                 owner: r.text("user name")?,
                 expiry_secs: read_u32(r, "a session expiry")?,
@@ -136,7 +148,7 @@ impl Part {
                 sent_upto: r.varint()?,
                 released: read_list(r, Reader::varint)?,
                 inbound: read_list(r, read_packet_id)?,
-                is_restored: kind == RESTORED_INBOX,
+                is_restored: kind != INBOX,
                 will: if r.u8()? == 0 { None } else { Some(will::decode(r.prefixed()?)?) },
             })),
             SUBSCRIPTIONS => Self::Subscriptions(read_list(r, |r| {
@@ -367,6 +379,7 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         // repetitions.
         inbound: Vec::new(),
         is_restored: false,
+        covered: None,
         will,
     })
 }

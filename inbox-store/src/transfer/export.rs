@@ -126,6 +126,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
                 released: from.released,
                 inbound: from.inbound,
                 is_restored: false,
+                has_empty_queue: false,
                 will: from.will.map(due),
             };
             ImportedSession { state: Some(state), ..of(from.id) }

@@ -5,6 +5,7 @@ use crate::command;
 use crate::range::SessionRange;
 use crate::range::retry::{refused, repeat};
 use crate::reply;
+use crate::schema::cursor::EVERY;
 use crate::schema::entry::EntryHead;
 use crate::schema::will::WillRecord;
 use crate::transfer::adoption::{self, Part};
@@ -54,6 +55,8 @@ pub struct ImportedState {
     pub inbound: Vec<PacketId>,
     /// Whether the session comes from a backup. If it still exists, or was restored before, it gets no message again.
     pub is_restored: bool,
+    /// Whether the queue in the backup is known to be empty, so that no later part has messages.
+    pub has_empty_queue: bool,
     /// Will of the last connection. It is cancelled if the client connects before the will is due.
     pub will: Option<DueWill>,
 }
@@ -82,6 +85,9 @@ impl SessionRange {
         let ImportedSession { inbox, source, number, state, subscriptions, messages } = session;
         let state = state.map(|state| {
             let will = state.will.map(|it| WillRecord { id: inbox.clone(), due: it.due, will: it.will });
+            // Otherwise each message covers the ones before it, once it is stored.
+            let covered = if state.has_empty_queue { state.next_seq.saturating_sub(EVERY) } else { 0 };
+            let is_resumable = state.is_restored && self.range.may_write(adoption::RESUMABLE_FORMAT);
             Part::Inbox(Box::new(adoption::Inbox {
                 id: inbox,
                 owner: state.owner,
@@ -93,6 +99,7 @@ impl SessionRange {
                 released: state.released,
                 inbound: state.inbound,
                 is_restored: state.is_restored && self.range.may_write(adoption::RESTORED_FORMAT),
+                covered: is_resumable.then_some(covered),
                 will,
             }))
         });

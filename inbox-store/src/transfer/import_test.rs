@@ -25,6 +25,7 @@ fn session() -> ImportedSession {
         number: 1,
         state: Some(ImportedState {
             is_restored: false,
+            has_empty_queue: false,
             owner: "ann".into(),
             expiry_secs: 100,
             limits: LIMITS,
@@ -99,6 +100,40 @@ async fn an_import_loses_no_message_whichever_part_fails() {
         node.store.import(session()).await.unwrap();
         assert_eq!(node.store.stats().queued_messages, 4, "part {part}");
     }
+}
+
+/// Returns [`session`] with its first `messages`, as the restore `source` sends it.
+fn restored(source: u64, messages: usize) -> ImportedSession {
+    let mut session = ImportedSession { source, number: u64::MAX, ..session() };
+    session.state = session.state.map(|state| ImportedState { is_restored: true, next_seq: 100, ..state });
+    session.messages.truncate(messages);
+    session
+}
+
+#[tokio::test]
+async fn another_restore_adds_the_messages_that_an_interrupted_one_did_not_reach() {
+    let node = Node::new();
+    for (source, messages) in [(1, 0), (2, 1), (3, 4), (4, 4)] {
+        node.store.import(restored(source, messages)).await.unwrap();
+        assert_eq!(node.store.stats().queued_messages, messages as u64);
+    }
+}
+
+#[tokio::test]
+async fn a_resumed_restore_brings_back_a_session_that_has_ended_meanwhile() {
+    let node = Node::new();
+    node.store.import(restored(1, 4)).await.unwrap();
+    node.pass(Duration::from_secs(100));
+    eventually(|| node.store.incarnation(&inbox("c")).is_none().then_some(())).await;
+    assert_eq!(node.store.import(restored(1, 4)).await, Ok(Some(Added { is_changed: true, messages: 4 })));
+}
+
+#[tokio::test]
+async fn an_older_backup_adds_no_messages_that_were_delivered_before_a_restored_one() {
+    let (node, mut newer) = (Node::new(), restored(1, 0));
+    newer.state.as_mut().unwrap().has_empty_queue = true;
+    node.store.import(newer).await.unwrap();
+    assert_eq!(node.store.import(restored(2, 4)).await, Ok(Some(Added::default())));
 }
 
 /// Returns all that a backup of a node contains.

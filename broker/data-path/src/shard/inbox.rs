@@ -189,6 +189,7 @@ mod tests {
         let cluster = Cluster::start(1).await;
         let state = ImportedState {
             is_restored: true,
+            has_empty_queue: true,
             owner: "".into(),
             expiry_secs: 3600,
             limits: Settings::default().queue_limits(),

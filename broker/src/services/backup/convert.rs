@@ -48,6 +48,7 @@ pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
         // Backups of release 0.2.0 have these. The client has probably used the packet ids again since.
         inbound: Vec::new(),
         is_restored: true,
+        has_empty_queue: false,
         will: state.will.map(|StoredWill { will, due }| DueWill { will, due }),
     });
     ImportedSession { inbox: client, source, number, state, subscriptions, messages }

@@ -149,6 +149,12 @@ impl Sorted {
                 }
             }
         }
+        // Only the last session can continue in the next request.
+        for session in sorted.sessions.iter_mut().rev().skip(1) {
+            if let Some(state) = &mut session.state {
+                state.has_empty_queue = session.messages.is_empty();
+            }
+        }
         Ok(sorted)
     }
 }
