@@ -331,6 +331,9 @@ fn clients_wait_until_a_backup_is_restored() -> io::Result<()> {
         let code = Client::refused(node.mqtt(), &Connect::clean(Level::V5, "early"));
         Ok(code.is_ok_and(|code| code == 0x88) && node.get("/ready")?.1.contains("until a backup is restored"))
     })?;
+    let (status, partial) = post("", r#"{ "backup": "1", "atMillis": 1, "only": ["tokens"] }"#)?;
+    assert_eq!(status, 200, "{partial}");
+    // The partial restore has not replaced the full one.
     let (status, ended) = post(&format!("/{run}/end"), "null")?;
     assert_eq!(status, 200, "{ended}");
     wait_until("the node accepts clients", LIMIT, || Ok(guest(node.mqtt()).is_ok()))
@@ -447,6 +450,28 @@ fn a_backup_goes_through_a_pipe_and_a_cut_one_fails_until_it_is_repeated_whole()
         }
     }
     assert_eq!(orders(&new)?, ["open"]);
+    Ok(())
+}
+
+#[test]
+fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::Result<()> {
+    let (node, large) = (Node::start_default()?, "x".repeat(100_000));
+    run(&node, &["stream", "create", "t", "data", "--max-size", "50MB"])?;
+    let mut client = guest(node.mqtt())?;
+    for _ in 0..30 {
+        assert!(client.publish("data", &large, 1, false)? < 0x80);
+    }
+    run(&node, &["backup", "create", "backup"])?;
+    run(&node, &["stream", "delete", "t", "--yes"])?;
+    let backup = fs::read(node.scratch().join("backup"))?;
+    let mut cut = node.command(&["restore", "-", "--only", "streams"])?.stdin(Stdio::piped()).spawn()?;
+    cut.stdin.take().map_or(Ok(()), |mut input| input.write_all(&backup[..backup.len() / 2]))?;
+    assert!(!cut.wait()?.success());
+    for part in ["users", "streams:other", "streams"] {
+        run(&node, &["restore", "backup", "--only", part])?;
+    }
+    let read = run(&node, &["stream", "read", "t", "--limit", "0"])?;
+    assert_eq!(read.lines().filter(|line| line.contains("xxx")).count(), 30);
     Ok(())
 }
 

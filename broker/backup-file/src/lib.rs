@@ -14,6 +14,7 @@
 mod earlier;
 mod error;
 mod parser;
+mod pattern;
 mod reader;
 mod record;
 mod writer;
@@ -24,6 +25,7 @@ mod file_test;
 pub use earlier::{Difference, Earlier, Needed, Place};
 pub use error::FileError;
 pub use parser::{Block, Parser};
+pub use pattern::fits;
 pub use reader::{Glance, Reader, glance};
 pub use record::{Record, SessionPart, SessionState, SettingKind, StoredWill, records};
 pub use writer::Writer;

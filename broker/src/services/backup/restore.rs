@@ -7,7 +7,7 @@ use super::convert::session;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::services::errors::{not_agreed, not_retained};
-use backup_file::{Record, SettingKind, StoredWill, records};
+use backup_file::{Record, SettingKind, StoredWill, fits, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
@@ -26,7 +26,7 @@ use std::time::Duration;
 use stream_api::Piece;
 use tokio_util::sync::CancellationToken;
 
-/// Name of the shared setting with the restore in progress. That of a tenant is named `restore/TENANT`.
+/// Name of the shared setting with the full restore in progress. A partial one is named `restore/TENANT`.
 const RESTORE: &str = "restore";
 /// Name of the shared setting with the number of the backup from which the whole cluster was restored.
 const RESTORED: &str = "restored";
@@ -68,14 +68,23 @@ impl Progress {
         restores.filter_map(|(_, entry)| serde_json::from_value(entry.value.clone()).ok()).collect()
     }
 
-    /// Returns the tenant that the restore names.
-    fn tenant(&self) -> Option<&str> {
-        self.wanted.only.iter().find_map(|part| part.strip_prefix("tenant:"))
+    /// Returns the tenant of a partial restore.
+    fn tenant(&self) -> String {
+        let named = self.wanted.only.iter().find_map(|part| part.strip_prefix("tenant:"));
+        named.map_or_else(|| TenantId::default().as_str().to_owned(), str::to_owned)
+    }
+
+    /// Returns whether the restore includes the stream with this name in the backup.
+    fn selects_stream(&self, tenant: &TenantId, name: &str) -> bool {
+        let parts = || self.wanted.only.iter().filter(|part| !part.starts_with("tenant:"));
+        let selects =
+            |part: &String| part == "streams" || part.strip_prefix("streams:").is_some_and(|it| fits(it, name));
+        self.is_whole() || self.tenant() == tenant.as_str() && (parts().next().is_none() || parts().any(selects))
     }
 
     /// Returns the name of the shared setting with this restore.
     fn name(&self) -> String {
-        if self.is_of_tenant { format!("{RESTORE}/{}", self.tenant().unwrap_or_default()) } else { RESTORE.to_owned() }
+        if self.is_of_tenant { format!("{RESTORE}/{}", self.tenant()) } else { RESTORE.to_owned() }
     }
 
     /// Returns whether the restore fills an empty cluster.
@@ -186,10 +195,8 @@ impl Backups {
         }
         let run = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
         let progress = Progress { run: run.clone(), wanted, active_millis: 0, is_of_tenant: false };
-        // The default tenant is also restored without being named.
-        let is_of_tenant = progress.tenant().is_some_and(|tenant| tenant != TenantId::default().as_str());
         // A later request of this restore may reach an older node.
-        let is_of_tenant = is_of_tenant && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
+        let is_of_tenant = !progress.is_whole() && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
         self.note_restore(Progress { is_of_tenant, ..progress }).await?;
         Ok(Restore { run, goes_on: false })
     }
@@ -309,10 +316,9 @@ impl Backups {
             return Ok(RestoreEnd { is_unfinished: true, ..RestoreEnd::default() });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
-        // Another restore of this backup may still be filling the streams of its own tenant.
-        let default = TenantId::default();
-        let tenant = (!progress.is_whole()).then(|| progress.tenant().unwrap_or(default.as_str()));
-        let end = self.open_streams(&progress.wanted.backup, tenant).await?;
+        // Another restore of this backup may have filled other streams only in part.
+        let selects = |tenant: &TenantId, name: &str| progress.selects_stream(tenant, name);
+        let end = self.open_streams(&progress.wanted.backup, &selects).await?;
         if progress.is_whole() {
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }

@@ -5,6 +5,7 @@
 
 use super::Backups;
 use crate::services::streams::{existing, number_from, successor};
+use base_types::TenantId;
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
 use management::AskError;
@@ -19,6 +20,10 @@ const BESIDE: &str = "-restored";
 /// stream `t-restored` in the backup.
 fn id(backup: &str, Stream { tenant, name, .. }: &Stream, is_beside: bool) -> StreamId {
     StreamId::new(number_from(&format!("{backup} {is_beside} {name} {}", tenant.as_str())))
+}
+
+fn name_of_copy(name: &str) -> String {
+    format!("{name:.55}{BESIDE}")
 }
 
 fn comes_from(backup: &str, stream: &Stream) -> bool {
@@ -72,8 +77,7 @@ impl Backups {
     async fn target(&self, saved: &Stream, backup: &str, is_whole: bool) -> Result<Stream, AskError> {
         let catalog = self.streams.catalog().await?;
         // A stream beside another one has no filters, so that new messages are not stored twice.
-        let (name, settings) =
-            (format!("{:.55}{BESIDE}", saved.name), Settings { filters: Vec::new(), ..saved.settings.clone() });
+        let (name, settings) = (name_of_copy(&saved.name), Settings { filters: Vec::new(), ..saved.settings.clone() });
         let candidates = [(saved.clone(), false), (Stream { name, settings, ..saved.clone() }, true)]
             .map(|(stream, is_beside)| Stream { id: id(backup, &stream, is_beside), ..stream });
         let found = |stream: &Stream| existing(&catalog, &stream.tenant, &stream.name).ok();
@@ -116,21 +120,29 @@ impl Backups {
         self.streams.define(&new).await.map(|()| new)
     }
 
-    /// Opens the streams that a restore has filled, and says which of them an operator has to know about.
-    pub(super) async fn open_streams(&self, backup: &str, tenant: Option<&str>) -> Result<RestoreEnd, AskError> {
+    /// Opens the streams that a restore has filled, and says which of them an operator has to know about. `selects`
+    /// returns whether the restore includes a stream of the backup.
+    pub(super) async fn open_streams(
+        &self,
+        backup: &str,
+        selects: &(dyn Fn(&TenantId, &str) -> bool + Sync),
+    ) -> Result<RestoreEnd, AskError> {
         let (streams, mut end) = (self.node.inbox.streams(), RestoreEnd::default());
-        let is_own = |stream: &Stream| {
-            stream.stage != Stage::Deleted
-                && comes_from(backup, stream)
-                && tenant.is_none_or(|it| it == stream.tenant.as_str())
-        };
+        let is_own = |stream: &Stream| stream.stage != Stage::Deleted && comes_from(backup, stream);
         let has_own = |catalog: Catalog| catalog.streams.values().any(|view| is_own(&view.stream));
         if !streams.are_known() || !has_own(streams.catalog(None, true).await) {
             return Ok(end);
         }
-        for StreamView { stream, oldest, .. } in
-            self.streams.catalog().await?.streams.into_values().filter(|it| is_own(&it.stream))
-        {
+        let mut views: Vec<StreamView> = self.streams.catalog().await?.streams.into_values().collect();
+        let names: Vec<String> = views.iter().map(|view| view.stream.name.clone()).collect();
+        views.retain(|StreamView { stream, .. }| {
+            let is_copy = stream.id == id(backup, stream, true);
+            let saved = stream.name.strip_suffix(BESIDE).filter(|_| is_copy).unwrap_or(&stream.name);
+            // The name of a copy has only the beginning of a long name.
+            let mut originals = names.iter().filter(|name| is_copy && name_of_copy(name) == stream.name);
+            is_own(stream) && (selects(&stream.tenant, saved) || originals.any(|name| selects(&stream.tenant, name)))
+        });
+        for StreamView { stream, oldest, .. } in views {
             if stream.stage == Stage::Restoring {
                 let is_outdated = |at| self.node.clock.wall().since(at) / 1000 >= stream.settings.keep_secs;
                 end.outdated_streams.extend(oldest.is_some_and(is_outdated).then(|| stream.name.clone()));
