@@ -70,6 +70,22 @@ fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
     until_says(&cluster, 2, "region promote west", false, "west has everything that was acknowledged before")
 }
 
+#[test]
+fn a_minority_of_the_standby_is_promoted_only_after_the_other_nodes_are_evicted() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    until_says(&cluster, 2, "region max-lag off", true, "")?;
+    launch(&mut cluster, 3, "region=west")?;
+    until_says(&cluster, 2, "status", true, "region west: standby, 2 nodes, ")?;
+    [0, 1, 3].into_iter().try_for_each(|node| cluster.kill(node))?;
+    until_says(&cluster, 2, "status", false, "run `hermod region promote west`")?;
+    until_says(&cluster, 2, "region", true, "region west: standby, 1 of 2 nodes")?;
+    let (code, why) = cluster.run(2, &["region", "promote", "west", "--yes"])?;
+    assert!(code != Some(0) && why.contains("needs a majority of the nodes of west"), "{why}");
+    until_says(&cluster, 2, "evict n3", true, "")?;
+    until_says(&cluster, 2, "region promote west --yes", true, "west is the active region now")
+}
+
 /// Starts two active nodes and a standby node, and limits the lag to 10 s.
 fn with_limited_lag<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
     let mut cluster = Cluster::prepare(net, ClusterSetup { voters: 3, ..ClusterSetup::of(2)? }, directory)?;

@@ -24,6 +24,10 @@ pub enum CommandError {
         /// The recovery point of the single range.
         complete_before: Option<u64>,
     },
+    /// The nodes that don't answer may have been promoted already, and a second promotion could archive their data.
+    /// Nothing has changed.
+    #[error("no majority of the region answers")]
+    Minority,
     /// This node can't store the record.
     #[error(transparent)]
     Storage(#[from] KvError),
@@ -104,12 +108,18 @@ impl Agent {
         let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
         for (id, node) in site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes) {
             match node.liveness {
-                Liveness::Alive if node.region_name() == Some(region) => members.insert(Member(id.0)),
                 Liveness::Removed(_) => members.remove(&Member(id.0)),
+                _ if node.region_name() == Some(region) => members.insert(Member(id.0)),
                 _ => false,
             };
         }
         let reports = self.call(members.clone()).await;
+        let answers = members.iter().filter(|member| reports.contains_key(*member)).count();
+        // A lag limit has a stricter quorum, and the caller decides when a stuck promotion may begin again.
+        let needs_majority = self.with_record(|record| record.limit().is_none() && record.promoting().is_none());
+        if needs_majority && answers * 2 <= members.len() {
+            return Err(CommandError::Minority);
+        }
         let copy = self.machine.borrow().pre_vote(region, &reports);
         if let Err(Refusal::Incomplete(missing)) = &copy {
             self.waiting.lock().missing.clone_from(missing);

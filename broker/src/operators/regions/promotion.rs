@@ -65,6 +65,10 @@ fn not_begun(name: &str, error: CommandError) -> AskError {
              them: the sessions then return to their state before {}",
             complete_before.map_or("an unknown time".to_owned(), instant)
         )),
+        CommandError::Minority => AskError::conflict(format!(
+            "a promotion needs a majority of the nodes of {name}, because those that don't answer may have been \
+             promoted already; run the command there, start them, or evict them if they are gone for good"
+        )),
         error => AskError::Failed(error.to_string()),
     }
 }
