@@ -584,6 +584,18 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
 }
 
 #[test]
+fn a_backup_has_bans_and_tenant_settings_before_the_logins_that_they_restrict() -> io::Result<()> {
+    let node = Node::start_default()?;
+    run(&node, &["token", "add", "some-token", "--role", "view"])?;
+    run(&node, &["ban", "add", "client", "some-client"])?;
+    run(&node, &["tenant", "set", "some-tenant", "Enabled=false"])?;
+    let backup = run(&node, &["backup", "create", "-"])?;
+    let [token, ban, setting] = ["some-token", "some-client", "some-tenant"].map(|name| backup.find(name).unwrap());
+    assert!(ban < token && setting < token, "{backup}");
+    Ok(())
+}
+
+#[test]
 fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     let (scratch, old, remote) = (TempDir::new()?, Node::start_default()?, Node::start_default()?);
     let path = |name: &str| scratch.path().join(name).display().to_string();

@@ -14,12 +14,12 @@ use mqtt_bridge::Definition;
 use serde_json::Value;
 use std::io;
 
-/// Tables that format 1 has.
+/// Tables that format 1 has. Restrictions come first, so that an interrupted restore admits no banned user.
 const BASIC: [(SettingKind, Table); 4] = [
-    (SettingKind::User, Table::Users),
     (SettingKind::Ban, Table::Bans),
-    (SettingKind::Token, Table::Tokens),
     (SettingKind::Tenant, Table::Settings),
+    (SettingKind::User, Table::Users),
+    (SettingKind::Token, Table::Tokens),
 ];
 const EXTENDED: [(SettingKind, Table); 3] =
     [(SettingKind::Acl, Table::Acl), (SettingKind::Deletion, Table::Deletions), (SettingKind::Bridge, Table::Bridges)];
