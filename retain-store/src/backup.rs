@@ -30,7 +30,7 @@ impl fmt::Debug for RetainedSnapshot<'_> {
 type EachStored<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Visit, WireError> + 'a;
 
 /// Decodes the tenant and the message that are stored under a key.
-fn decode(key: &[u8], value: &[u8]) -> Result<(TenantId, Message), WireError> {
+pub(crate) fn decode(key: &[u8], value: &[u8]) -> Result<(TenantId, Message), WireError> {
     let tenant = key.get(2..schema::tenant_prefix_len(key)).and_then(|name| std::str::from_utf8(name).ok());
     let tenant = tenant.and_then(|name| TenantId::new(name.to_owned()).ok()).ok_or(WireError::Text("tenant id"))?;
     Ok((tenant, Stored::decode(Bytes::copy_from_slice(value))?.message))

@@ -1,20 +1,20 @@
 //! Export of the retained messages, with which operators can read them.
 
+use crate::backup::decode;
 use crate::schema::{self, KeyKind};
-use crate::stored::{self, Stored};
+use crate::stored;
 use base_kv_api::{KvError, KvRead, Visit};
-use base_types::Message;
-use bytes::Bytes;
+use base_types::{Message, TenantId};
 
 /// Passes the retained messages of a replica to `each`, so that an operator can read them. Each message comes with its
-/// key. With this key as `after`, the export continues after the message. `b""` begins at the start.
+/// key and tenant. With this key as `after`, the export continues after the message. `b""` begins at the start.
 ///
 /// # Errors
 /// When the stored keys can't be read.
 pub fn export_retained(
     keys: &dyn KvRead,
     after: &[u8],
-    each: &mut dyn FnMut(&[u8], Message) -> Visit,
+    each: &mut dyn FnMut(&[u8], &TenantId, Message) -> Visit,
 ) -> Result<(), KvError> {
     let all = schema::keys(KeyKind::Retained);
     let start = if after.is_empty() { all.start.to_vec() } else { [after, &[0]].concat() };
@@ -23,8 +23,8 @@ pub fn export_retained(
         if stored::is_mark(value) {
             return Visit::More;
         }
-        match Stored::decode(Bytes::copy_from_slice(value)) {
-            Ok(stored) => each(key, stored.message),
+        match decode(key, value) {
+            Ok((tenant, message)) => each(key, &tenant, message),
             Err(error) => {
                 failed = Some(error);
                 Visit::Enough

@@ -26,6 +26,8 @@ fn the_last_of_three_goes_on_by_a_command_and_tells_who_may_miss_messages() -> i
         assert!(filter.map_or(Ok(0), |filter| client.subscribe(filter, 1))? < 0x80);
         client.disconnect()?;
     }
+    let retained = r#"{"topic": "meter", "payload": "x", "qos": 1, "retain": true}"#;
+    assert_eq!(cluster.ask(0, "POST /api/v1/publish?tenant=acme", retained)?.0, 200);
     cluster.kill(1)?;
     cluster.kill(2)?;
     // The surviving node had contact with the leaders a moment ago. The command must already report that they are lost.
@@ -40,6 +42,11 @@ fn the_last_of_three_goes_on_by_a_command_and_tells_who_may_miss_messages() -> i
     })?;
     let mut client = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "new"))?;
     assert_eq!(client.publish("a/b", "after", 1, true)?, 0);
+    let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
+    let archive =
+        archives.as_array().and_then(|all| all.iter().find(|it| it["store"] == "retain")?["replica"].as_str());
+    let (_, text) = cluster.run(0, &["archive", "export", archive.ok_or(io::ErrorKind::NotFound)?])?;
+    assert!(text.contains(r#""tenant":"acme""#), "{text}");
 
     cluster.launch(1)?;
     cluster.launch(2)?;

@@ -5,7 +5,7 @@ use super::Nodes;
 use base_kv_api::Visit;
 use base_kv_api::balance::{Liveness, Role};
 use base_kv_api::recovery::Archive;
-use base_types::{ClientKey, Message};
+use base_types::{ClientKey, Message, TenantId};
 use hermod_data_path::delivery::routes;
 use hermod_data_path::sessions::SESSIONS;
 use inbox_store::{archived_parts, export_queues, stream_pieces};
@@ -74,11 +74,11 @@ impl Nodes {
             let mut page = filled.lock();
             match store.as_str() {
                 "inbox" => export_queues(keys, &after, &mut |key, inbox, messages| {
-                    messages.iter().for_each(|message| page.add(message, Some(inbox)));
+                    messages.iter().for_each(|message| page.add(message, &inbox.tenant, Some(inbox)));
                     page.end_at(key)
                 }),
-                "retain" => export_retained(keys, &after, &mut |key, message| {
-                    page.add(&message, None);
+                "retain" => export_retained(keys, &after, &mut |key, tenant, message| {
+                    page.add(&message, tenant, None);
                     page.end_at(key)
                 }),
                 // The store `dist` contains no messages.
@@ -211,7 +211,7 @@ struct Page {
 }
 
 impl Page {
-    fn add(&mut self, message: &Message, inbox: Option<&ClientKey>) {
+    fn add(&mut self, message: &Message, tenant: &TenantId, inbox: Option<&ClientKey>) {
         let text = std::str::from_utf8(&message.payload).ok().map(str::to_owned);
         self.bytes += message.payload.len();
         self.content.messages.push(ArchivedMessage {
@@ -221,6 +221,7 @@ impl Page {
             qos: u8::from(message.qos),
             retain: message.retain,
             session: inbox.map(|inbox| inbox.client.as_str().to_owned()),
+            tenant: Some(tenant.as_str().to_owned()),
             topic: message.topic.as_str().to_owned(),
         });
     }

@@ -250,6 +250,9 @@ pub struct ArchivedMessage {
     /// Client in whose session the message waits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
+    /// Tenant of the message. Releases before 0.4.0 omit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// Topic of the message.
     pub topic: String,
 }
