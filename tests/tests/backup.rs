@@ -580,6 +580,18 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     let (code, text) = cluster.run(left[0], &["backup", "create", &file, "--without-quorum"])?;
     assert!(code == Some(0) && text.contains(&format!("backed up {kept} sessions")), "{kept}: {text}");
     assert!(text.contains(&format!("in {} session range", 8 - kept)) && text.contains(" (8"), "{text}");
+
+    // A recovery that was confirmed while the range still had a replica must not recreate it.
+    let mut range = String::new();
+    wait_until("a range has no replica", LIMIT, || {
+        let all = cluster.json(left[0], "/recovery?store=inbox").unwrap_or_default();
+        let empty = all["ranges"].as_array().into_iter().flatten().find(|it| it["hasNoReplica"] == true);
+        range = empty.and_then(|it| it["range"].as_str()).map(str::to_owned).unwrap_or_default();
+        Ok(!range.is_empty())
+    })?;
+    let request = format!("POST /recovery/run?store=inbox&range={range}&config=7&force=true");
+    let (status, why) = cluster.ask(left[0], &request, "")?;
+    assert_eq!(status, 409, "{why}");
     Ok(())
 }
 

@@ -15,6 +15,9 @@ use crate::{RangeId, ReplicaId};
 use base_types::{NodeId, WallMs};
 use std::collections::BTreeMap;
 
+/// Fault that a survivor reports while its copy replaces it. Nodes of all releases send this text.
+pub const BEING_RECOVERED: &str = "the range is being recovered";
+
 /// The state of each member of a range. One node finds it by asking all members. A survey changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {

@@ -28,7 +28,7 @@ use crate::raft::{
 };
 use crate::random::random;
 use crate::range::{Client, Replica, Shared};
-use base_kv_api::recovery::{Answer, Member, Recovery, RecoveryReport, Survey};
+use base_kv_api::recovery::{Answer, BEING_RECOVERED, Member, Recovery, RecoveryReport, Survey};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_types::WallMs;
 use std::cmp::{Ordering, Reverse};
@@ -319,7 +319,7 @@ impl Inner {
     ) -> Result<(), ExecuteError> {
         // Balancers have to see during the switch that this node has data of the range.
         let record = slots.records.iter().find(|record| record.counter == old.id.counter).cloned();
-        let waits = record.clone().map(|record| (record.counter, (record, "the range is being recovered".to_owned())));
+        let waits = record.clone().map(|record| (record.counter, (record, BEING_RECOVERED.to_owned())));
         self.broken.lock().extend(waits);
         self.replicas.write().remove(&old.id.counter);
         client.put(None);

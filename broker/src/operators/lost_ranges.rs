@@ -3,7 +3,7 @@
 
 use base_kv_api::RangeId;
 use base_kv_api::balance::{Landscape, Liveness, ReplicaView};
-use base_kv_api::recovery::{Answer, Member};
+use base_kv_api::recovery::{Answer, BEING_RECOVERED, Member};
 use base_kv_balance::{ProblemKind, diagnose};
 use base_types::NodeId;
 
@@ -21,7 +21,7 @@ pub(super) struct LostRange {
 pub(super) enum Remains {
     /// This node has a replica.
     On(NodeId),
-    /// This node has not reported its replicas yet.
+    /// This node has not reported its replicas yet, or is recovering the range.
     MaybeOn(NodeId),
     Nothing,
 }
@@ -64,6 +64,47 @@ fn remains(landscape: &Landscape, range: RangeId) -> Remains {
     let replicas =
         running().flat_map(|(id, node)| node.replicas.iter().filter(has_log).map(move |replica| (*id, replica)));
     let best = replicas.filter(|(_, it)| it.range.id == range.id).max_by_key(|(_, it)| (it.range.epoch, it.last));
-    let silent = || running().find(|(_, node)| !node.known).map(|(id, _)| Remains::MaybeOn(*id));
+    let recovers = |it: &ReplicaView| it.range.id == range.id && it.fault.as_deref() == Some(BEING_RECOVERED);
+    let silent = || {
+        running()
+            .find(|(_, node)| !node.known || node.replicas.iter().any(recovers))
+            .map(|(id, _)| Remains::MaybeOn(*id))
+    };
     best.map(|(node, _)| Remains::On(node)).or_else(silent).unwrap_or(Remains::Nothing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_kv_api::ReplicaId;
+    use base_kv_api::balance::Role;
+    use base_types::{Incarnation, NodeRun};
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_range_has_not_lost_its_data_while_a_node_recovers_it() {
+        let (node, range) = (NodeId(1), RangeId { id: 8, lineage: 1, epoch: 1 });
+        let with_fault = |fault: &str| {
+            let stopped = ReplicaView {
+                range,
+                replica: ReplicaId::default(),
+                role: Role::Stopped,
+                term: 0,
+                leader: None,
+                config: 0,
+                changing: false,
+                voters: BTreeMap::new(),
+                learners: BTreeMap::new(),
+                last: (0, 0),
+                committed: 0,
+                applied: 0,
+                matched: BTreeMap::new(),
+                working_since: None,
+                fault: Some(fault.to_owned()),
+            };
+            remains(&Landscape::alone(NodeRun { node, incarnation: Incarnation(1) }, "inbox", vec![stopped]), range)
+        };
+        assert_eq!(with_fault("the range is being recovered"), Remains::MaybeOn(node));
+        assert_eq!(with_fault("the log is damaged"), Remains::Nothing);
+    }
 }

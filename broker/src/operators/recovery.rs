@@ -144,7 +144,7 @@ impl Nodes {
         let range = self.own_ranges(store).into_iter().find(|range| range.to_string() == name);
         // A promotion never gives up the data of a range.
         let Some(range) = range else {
-            return self.recreate(store, &name, force && purpose == Purpose::Recovery).await;
+            return self.recreate(store, &name, config, force && purpose == Purpose::Recovery).await;
         };
         let survey = self.survey(store, range).await.map_err(AskError::conflict)?;
         if let Some(refusal) = survey.refusal {
@@ -193,11 +193,16 @@ impl Nodes {
     }
 
     /// Continues a range without its data, because no running node has a replica of it. Refuses unless `force` is true.
-    async fn recreate(&self, store: &'static str, name: &str, force: bool) -> Result<Recovered, AskError> {
+    async fn recreate(&self, store: &'static str, name: &str, config: u64, force: bool) -> Result<Recovered, AskError> {
         let lost = self.lost_ranges(store).into_iter().find(|lost| lost.range.to_string() == name);
         let lost = lost.ok_or_else(|| AskError::absent(format!("this node has no range {name:?} of store {store}")))?;
         if let Some(refusal) = self.refusal_for(&lost) {
             return Err(AskError::conflict(refusal));
+        }
+        // Only the survey of a replica has a configuration, and then `force` has only confirmed the stopped nodes.
+        if config != 0 {
+            let why = format!("the replica of range {name} that `hermod recover` showed is gone; run it again");
+            return Err(AskError::conflict(why));
         }
         if !force {
             let why = format!(
