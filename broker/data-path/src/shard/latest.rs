@@ -5,7 +5,8 @@
 //! rules prevent this:
 //!
 //! - After a SUBSCRIBE, a retained message is not sent if the client has received any message on the same topic since
-//!   then. That message is the same one or a newer one.
+//!   then. That message is the same one or a newer one. The same retained message is sent again only for a subscription
+//!   with another identifier, because clients choose their handlers by identifier.
 //! - If clients of several nodes publish to a topic at the same moment, the last message in the queue may be older than
 //!   the retained one. So once the queue is empty and the topic has had no message for a second, the connection
 //!   compares the two. If they differ, the retained message may be the older one instead, because its Raft group is
@@ -19,7 +20,7 @@ use crate::delivery::publish::as_answer;
 use base_types::{ClientKey, Message, QoS, TopicFilter, TopicName};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use inbox_api::{Entry, InboxReceiver, Insert, Origin, SessionVersion};
+use inbox_api::{Entry, InboxReceiver, Insert, Origin};
 use retain_store::api::{Position, RetainError};
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -64,6 +65,8 @@ struct Sent {
     value: Option<u64>,
     /// Serial number of the last SUBSCRIBE that arrived before the message was sent.
     subscribe: u32,
+    /// Hash of the subscription identifiers, if the message was the response to a SUBSCRIBE.
+    answered: Option<u64>,
     /// Reason why the topic has no retained message now, if it has none. True: a client has deleted the retained
     /// message. False: the message may also have expired, or the topic never had one.
     may_be_cleared: bool,
@@ -103,7 +106,7 @@ impl Latest {
     /// Records a message that the client gets directly, not through the stored queue of its session.
     pub(super) fn record_live(&mut self, now: Instant, message: &Message, qos: QoS) {
         if self.is_answering || !self.topics.is_empty() {
-            self.record(now, message, qos, message.retain, false);
+            self.record(now, message, qos, message.retain, None);
         }
     }
 
@@ -117,19 +120,29 @@ impl Latest {
 
     /// Records a retained message that answers a SUBSCRIBE. Returns false if it must not be sent, because the client
     /// has received a message on its topic since the SUBSCRIBE.
-    pub(super) fn record_answer(&mut self, now: Instant, message: &Message, qos: QoS) -> bool {
-        if self.topics.get(&message.topic).is_some_and(|sent| sent.subscribe == self.subscribe) {
+    pub(super) fn record_answer(&mut self, now: Instant, message: &Message, qos: QoS, identifiers: &[u32]) -> bool {
+        let answered = self.hasher.hash_one(identifiers);
+        let was_for_another = |sent: &Sent| {
+            sent.answered.is_some_and(|other| other != answered)
+                && sent.value.is_none_or(|value| value == self.hash(&message.payload))
+        };
+        if self
+            .topics
+            .get(&message.topic)
+            .is_some_and(|sent| sent.subscribe == self.subscribe && !was_for_another(sent))
+        {
             return false;
         }
         // The store of the retained messages does not contain `$SYS` topics.
-        self.record(now, message, qos, !message.topic.as_str().starts_with('$'), true);
+        self.record(now, message, qos, !message.topic.as_str().starts_with('$'), Some(answered));
         true
     }
 
-    fn record(&mut self, now: Instant, message: &Message, qos: QoS, is_retained: bool, is_answer: bool) {
+    fn record(&mut self, now: Instant, message: &Message, qos: QoS, is_retained: bool, answered: Option<u64>) {
         let value = is_retained.then(|| self.hash(&message.payload));
-        let may_be_cleared = (is_answer || message.payload.is_empty()) && message.expires_at.is_none();
-        let sent = Sent { at: now, qos, value, subscribe: self.subscribe, may_be_cleared, check: Check::First };
+        let may_be_cleared = (answered.is_some() || message.payload.is_empty()) && message.expires_at.is_none();
+        let sent =
+            Sent { at: now, qos, value, subscribe: self.subscribe, answered, may_be_cleared, check: Check::First };
         if let Some(last) = self.topics.get_mut(&message.topic) {
             *last = Sent { may_be_cleared: last.may_be_cleared || may_be_cleared, ..sent };
         } else if self.topics.len() < TOPICS && (is_retained || self.is_answering) {
@@ -177,9 +190,9 @@ impl Shard {
     pub(super) fn record_entry(&self, latest: &mut Latest, entry: &Entry) -> bool {
         let (now, message) = (self.node.clock.now(), &entry.message);
         if entry.retain && !message.retain {
-            return latest.record_answer(now, message, entry.qos);
+            return latest.record_answer(now, message, entry.qos, &entry.subscription_identifiers);
         }
-        latest.record(now, message, entry.qos, message.retain, false);
+        latest.record(now, message, entry.qos, message.retain, None);
         true
     }
 
@@ -240,11 +253,17 @@ impl Shard {
             let Some(message) = conn.rare().latest.correction(topic.clone(), sent, retained.as_deref()) else {
                 continue;
             };
-            if !conn.receives_all(&topic, message.publisher.as_ref() == Some(&id.client)) {
-                continue;
-            }
+            let is_own = message.publisher.as_ref() == Some(&id.client);
+            let Some(subscription_identifiers) = conn.identifiers_for(&topic, is_own) else { continue };
             if sent.check == Check::Last {
-                self.queue_correction(me, &id, version, message, sent, retained.is_some());
+                let receiver = InboxReceiver {
+                    client: id.client.clone(),
+                    incarnation: version.incarnation,
+                    qos: sent.qos.min(message.qos),
+                    retain: retained.is_some(),
+                    subscription_identifiers,
+                };
+                self.queue_correction(me, &id, receiver, message, sent);
             } else {
                 conn.rare().latest.topics.insert(topic, Sent { check: Check::Differed, ..sent });
             }
@@ -259,18 +278,10 @@ impl Shard {
         self: &Rc<Self>,
         me: SessionRef,
         id: &ClientKey,
-        version: SessionVersion,
+        receiver: InboxReceiver,
         message: Arc<Message>,
         sent: Sent,
-        retain: bool,
     ) {
-        let receiver = InboxReceiver {
-            client: id.client.clone(),
-            incarnation: version.incarnation,
-            qos: sent.qos,
-            retain,
-            subscription_identifiers: Vec::new(),
-        };
         let topic = message.topic.clone();
         let insert =
             Insert { tenant: id.tenant.clone(), message, receivers: vec![receiver], origin: Origin::None, chain: None };
@@ -314,14 +325,14 @@ mod tests {
         let (mut latest, now, qos) = (Latest::default(), Instant::now(), QoS::AtLeastOnce);
         latest.record_live(now, &message("a", "before", false), qos);
         latest.begin_subscribe();
-        assert!(latest.record_answer(now, &message("a", "1", true), qos));
+        assert!(latest.record_answer(now, &message("a", "1", true), qos, &[]));
         // These messages are newer than the retained ones, whether or not they are retained too.
         latest.record_live(now, &message("b", "2", false), qos);
         latest.record_live(now, &message("c", "2", true), qos);
-        assert!(!latest.record_answer(now, &message("b", "1", true), qos));
-        assert!(!latest.record_answer(now, &message("c", "1", true), qos));
+        assert!(!latest.record_answer(now, &message("b", "1", true), qos, &[]));
+        assert!(!latest.record_answer(now, &message("c", "1", true), qos, &[]));
         latest.begin_subscribe();
-        assert!(latest.record_answer(now, &message("b", "1", true), qos), "each SUBSCRIBE must be answered");
+        assert!(latest.record_answer(now, &message("b", "1", true), qos, &[]), "each SUBSCRIBE must be answered");
     }
 
     async fn retain(cluster: &Cluster, payload: &'static str) {
@@ -446,5 +457,27 @@ mod tests {
         latest.begin_subscribe();
         (0..2 * TOPICS).for_each(|n| latest.record_live(now, &message(&n.to_string(), "1", true), QoS::AtLeastOnce));
         assert_eq!(latest.topics.len(), TOPICS);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn each_subscription_identifier_gets_the_retained_message_and_its_correction() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let newest = Arc::new(Message { qos: QoS::AtMostOnce, ..message("t", "newest", true) });
+        node.retain.retain(&TenantId::default(), newest, ConnectionOrder::default()).await.unwrap();
+        let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+        subscriber.subscribe_with_identifiers(&[("t", 1), ("+", 2), ("other", 3)]).await;
+        let mut identifiers = Vec::new();
+        for _ in 0..2 {
+            identifiers.extend(subscriber.next_message().await.unwrap().subscription_identifiers);
+        }
+        identifiers.sort_unstable();
+        assert_eq!(identifiers, [1, 2]);
+
+        queue(&cluster, "older").await;
+        assert_eq!(subscriber.payload().await, "older");
+        let mut correction = subscriber.next_message().await.unwrap();
+        correction.subscription_identifiers.sort_unstable();
+        assert_eq!((correction.qos, correction.subscription_identifiers), (QoS::AtMostOnce, identifiers));
     }
 }

@@ -261,7 +261,9 @@ impl Shard {
         message: Arc<Message>,
     ) {
         let qos = options.qos.min(message.qos);
-        if conn.session.has_inbox() && !conn.rare().latest.record_answer(at.now, &message, qos) {
+        if conn.session.has_inbox()
+            && !conn.rare().latest.record_answer(at.now, &message, qos, options.identifier.as_slice())
+        {
             return;
         }
         let subscription_identifiers = options.identifier.into_iter().collect();

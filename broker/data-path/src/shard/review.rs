@@ -29,7 +29,7 @@ const PAGE: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
 
 /// The subscriptions of a connection whose options are needed later, by their text: those that a service decides about,
-/// and stored ones with No Local.
+/// and stored ones with No Local or an identifier.
 #[derive(Default)]
 pub(super) struct Remembered(HashMap<Box<str>, SubscribeEntry>);
 
@@ -48,7 +48,7 @@ impl Conn {
 
     /// Records the options of a subscription, if they are needed later.
     pub(super) fn remember_options(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
-        if self.has_service() || options.no_local && self.attachment.inbox.is_some() {
+        if self.has_service() || (options.no_local || options.identifier.is_some()) && self.attachment.inbox.is_some() {
             let entry = SubscribeEntry { filter: filter.detached(), options };
             self.rare().remembered.0.insert(filter.to_text().into(), entry);
         } else if let Some(rare) = &mut self.rare {
@@ -56,15 +56,22 @@ impl Conn {
         }
     }
 
-    /// Returns whether a persistent session gets all messages on a topic, which a shared subscription doesn't ensure.
-    /// If `is_own`, asks about those that its own client publishes.
-    pub(super) fn receives_all(&self, topic: &TopicName, is_own: bool) -> bool {
-        let has_no_local = |text: &str| {
-            self.rare.as_ref().and_then(|rare| rare.remembered.0.get(text)).is_some_and(|it| it.options.no_local)
-        };
-        let texts = self.subscriptions.filters.iter().filter(|text| !(is_own && has_no_local(text)));
-        let mut filters = texts.filter_map(|text| SubscriptionFilter::parse(&(**text).into()).ok());
-        filters.any(|filter| matches!(filter, SubscriptionFilter::Normal(filter) if filter.matches(topic)))
+    /// Returns the subscription identifiers with which a persistent session gets all messages on a topic. Returns
+    /// `None` if it doesn't get all of them, as with a shared subscription. If `is_own`, asks about the messages that
+    /// its own client publishes.
+    pub(super) fn identifiers_for(&self, topic: &TopicName, is_own: bool) -> Option<Vec<u32>> {
+        let mut identifiers: Option<Vec<u32>> = None;
+        for text in &self.subscriptions.filters {
+            let remembered = self.rare.as_ref().and_then(|rare| rare.remembered.0.get(text));
+            let options = remembered.map(|entry| entry.options).unwrap_or_default();
+            if let Ok(SubscriptionFilter::Normal(filter)) = SubscriptionFilter::parse(&(**text).into())
+                && filter.matches(topic)
+                && !(is_own && options.no_local)
+            {
+                identifiers.get_or_insert_default().extend(options.identifier);
+            }
+        }
+        identifiers
     }
 
     /// Returns the event that disconnects a client which has lost a subscription. MQTT has no other way to tell it.

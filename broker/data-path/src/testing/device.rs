@@ -134,6 +134,26 @@ impl Device {
         assert!(matches!(self.answer().await, Some(Packet::SubAck(_))));
     }
 
+    /// Sends one SUBSCRIBE with QoS 1 for each filter and subscription identifier, all in one write. Waits for the
+    /// SUBACKs.
+    pub async fn subscribe_with_identifiers(&mut self, subscriptions: &[(&'static str, u16)]) {
+        let packets: Vec<_> = subscriptions
+            .iter()
+            .map(|&(filter, identifier)| {
+                Packet::Subscribe(Subscribe {
+                    packet_id: PacketId::new(identifier).unwrap(),
+                    subscription_identifier: std::num::NonZeroU32::new(u32::from(identifier)),
+                    user_properties: Vec::new(),
+                    filters: vec![plain_filter(filter, QoS::AtLeastOnce)],
+                })
+            })
+            .collect();
+        self.send_together(packets).await;
+        for _ in subscriptions {
+            assert!(matches!(self.answer().await, Some(Packet::SubAck(_))));
+        }
+    }
+
     /// Sends a SUBSCRIBE without waiting for the SUBACK.
     pub async fn ask_for(&mut self, filter: &'static str, qos: QoS) {
         self.send_subscribe([filter], qos).await;
