@@ -17,7 +17,7 @@ use super::Shard;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::delivery::publish::as_answer;
-use base_types::{ClientKey, Message, QoS, TopicFilter, TopicName};
+use base_types::{ClientKey, Message, QoS, TopicFilter, TopicName, WallMs};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use inbox_api::{Entry, InboxReceiver, Insert, Origin};
@@ -70,6 +70,7 @@ struct Sent {
     /// Reason why the topic has no retained message now, if it has none. True: a client has deleted the retained
     /// message. False: the message may also have expired, or the topic never had one.
     may_be_cleared: bool,
+    expires_at: Option<WallMs>,
     check: Check,
 }
 
@@ -141,8 +142,16 @@ impl Latest {
     fn record(&mut self, now: Instant, message: &Message, qos: QoS, is_retained: bool, answered: Option<u64>) {
         let value = is_retained.then(|| self.hash(&message.payload));
         let may_be_cleared = (answered.is_some() || message.payload.is_empty()) && message.expires_at.is_none();
-        let sent =
-            Sent { at: now, qos, value, subscribe: self.subscribe, answered, may_be_cleared, check: Check::First };
+        let sent = Sent {
+            at: now,
+            qos,
+            value,
+            subscribe: self.subscribe,
+            answered,
+            may_be_cleared,
+            expires_at: message.expires_at,
+            check: Check::First,
+        };
         if let Some(last) = self.topics.get_mut(&message.topic) {
             *last = Sent { may_be_cleared: last.may_be_cleared || may_be_cleared, ..sent };
         } else if self.topics.len() < TOPICS && (is_retained || self.is_answering) {
@@ -250,6 +259,9 @@ impl Shard {
         let silent: Vec<_> = latest.topics.extract_if(is_silent).collect();
         for (topic, sent) in silent.into_iter().filter(|(_, sent)| sent.value.is_some()) {
             let Ok(retained) = self.retained_message(&id, &topic) else { continue };
+            if retained.is_none() && sent.expires_at.is_some_and(|at| at <= self.node.clock.wall()) {
+                continue;
+            }
             let Some(message) = conn.rare().latest.correction(topic.clone(), sent, retained.as_deref()) else {
                 continue;
             };
@@ -479,5 +491,18 @@ mod tests {
         let mut correction = subscriber.next_message().await.unwrap();
         correction.subscription_identifiers.sort_unstable();
         assert_eq!((correction.qos, correction.subscription_identifiers), (QoS::AtMostOnce, identifiers));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_retained_message_that_expires_is_not_reported_as_deleted() {
+        let cluster = Cluster::start(1).await;
+        let mut subscriber = subscriber(&cluster, "newest").await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        subscriber.subscribe("brief", QoS::AtLeastOnce).await;
+        other.publish(retained("brief", "")).await;
+        other.publish(Publish { message_expiry_interval: Some(600), ..retained("brief", "value") }).await;
+        assert_eq!([subscriber.payload().await, subscriber.payload().await], ["", "value"]);
+        cluster.skip(Duration::from_secs(600));
+        gets_no_correction(&cluster, &mut subscriber).await;
     }
 }
