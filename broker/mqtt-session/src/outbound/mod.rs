@@ -54,7 +54,8 @@ impl Sender {
         // The size takes an alias into account only if the topic already has one. A new alias is assigned later, and
         // only if the packet still fits with it.
         let alias = self.aliases.as_ref().and_then(|aliases| aliases.known(&delivery.message.topic));
-        if publish_size(delivery, alias) <= max.get() as usize { Ok(()) } else { Err(DropReason::PacketTooLarge) }
+        let fits = |alias| publish_size(delivery, alias) <= max.get() as usize;
+        if fits(alias) || fits(None) { Ok(()) } else { Err(DropReason::PacketTooLarge) }
     }
 
     /// Returns whether the packet fits the client's Maximum Packet Size [MQTT-3.1.2-24].
@@ -72,17 +73,16 @@ impl Sender {
     fn alias(&mut self, delivery: &Delivery) -> Option<Alias> {
         let aliases = self.aliases.as_mut()?;
         let topic = &delivery.message.topic;
-        if let Some(known) = aliases.known(topic) {
-            return Some(known);
-        }
-        let fresh = aliases.next()?;
+        let alias = aliases.known(topic).or_else(|| aliases.next())?;
         if let Some(max) = self.max_packet_size
-            && publish_size(delivery, Some(fresh)) > max.get() as usize
+            && publish_size(delivery, Some(alias)) > max.get() as usize
         {
             return None;
         }
-        aliases.assign(topic, fresh);
-        Some(fresh)
+        if !alias.known {
+            aliases.assign(topic, alias);
+        }
+        Some(alias)
     }
 }
 

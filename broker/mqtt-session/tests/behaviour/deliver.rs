@@ -219,4 +219,7 @@ fn an_alias_never_makes_a_message_too_large() {
     assert_eq!(on_topic(&mut rig, "one", 56), None);
     assert_eq!(on_topic(&mut rig, "one", 53), Some((1, false)));
     assert_eq!(on_topic(&mut rig, "one", 56), Some((1, true)));
+    // This topic is shorter than its alias.
+    assert_eq!(on_topic(&mut rig, "t", 1), Some((2, false)));
+    assert_eq!(on_topic(&mut rig, "t", 58), None);
 }
