@@ -72,7 +72,10 @@ impl Node {
             }
         }
         let (earlier, from) = away.split_at(turn % away.len().max(1));
-        from.iter().chain(earlier).copied().find(may_receive).cloned().map(Picked::Inbox)
+        let allowed = || from.iter().chain(earlier).copied().filter(may_receive);
+        // An offline member with QoS 0 has no queue for the message.
+        let member = allowed().find(|member| member.options.qos > QoS::AtMostOnce).or_else(|| allowed().next());
+        member.cloned().map(Picked::Inbox)
     }
 
     /// Chooses the member of an ordered shared subscription (`$oshare`) that always gets the messages of a publisher.
@@ -195,5 +198,28 @@ impl Node {
                 true
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Cluster, clean, persistent, publish, until};
+    use base_types::{ClientId, QoS, TenantId};
+    use mqtt_codec::Version;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_offline_member_with_qos_0_is_not_chosen_if_another_can_queue_the_message() {
+        let cluster = Cluster::start(1).await;
+        for (name, qos) in [("zero", QoS::AtMostOnce), ("one", QoS::AtLeastOnce)] {
+            cluster.connect(0, persistent(Version::V5, name)).await.subscribe("$share/g/jobs", qos).await;
+            let (node, client) = (&cluster.members[0].node, ClientId::new(name).unwrap());
+            until("the member is offline", || !node.is_connected(&TenantId::default(), &client)).await;
+        }
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        for job in ["1", "2"] {
+            publisher.publish(publish("jobs", job, QoS::AtLeastOnce, 1)).await;
+        }
+        let mut member = cluster.connect(0, persistent(Version::V5, "one")).await;
+        assert_eq!([member.payload().await, member.payload().await], ["1", "2"]);
     }
 }
