@@ -17,7 +17,8 @@ use std::rc::Rc;
 use std::time::Instant;
 use tracing::debug;
 
-/// Maximum number of QoS 0 messages of a connection that wait for a confirmation. Further ones are dropped.
+/// Maximum number of QoS 0 messages of a connection that wait for an overdue confirmation. Further ones are dropped.
+/// Until it is overdue, back pressure limits their number, because an idle node waits in a healthy cluster too.
 const UNROUTED_MAX: usize = 256;
 
 impl Conn {
@@ -55,6 +56,8 @@ impl Shard {
             return;
         }
         let (me, unrouted) = (conn_ref.me, &mut conn_ref.rare().publishing.unrouted);
+        let waited = unrouted.front().map(|(since, _)| now.saturating_duration_since(*since));
+        let is_overdue = waited.is_some_and(|waited| waited > self.node.confirmation.timeout());
         for next in std::mem::take(published) {
             let message = &next.message;
             let waits = must_ask
@@ -62,7 +65,7 @@ impl Shard {
                 || unrouted.iter().any(|(_, earlier)| earlier.message.topic == message.topic);
             if !next.is_allowed() || !waits {
                 published.push(next);
-            } else if next.op.is_some() || unrouted.len() < UNROUTED_MAX {
+            } else if next.op.is_some() || !is_overdue || unrouted.len() < UNROUTED_MAX {
                 // QoS 1 and 2 are limited by what the client may have unacknowledged. QoS 0 has no such limit.
                 self.node.unrouted.enter(message.cost());
                 unrouted.push_back((now, next));
@@ -217,7 +220,7 @@ impl Shard {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Cluster, clean, publish, until};
+    use crate::testing::{Cluster, Device, clean, publish, until};
     use base_types::QoS;
     use bytes::Bytes;
     use mqtt_codec::{Packet, Publish, Version};
@@ -247,5 +250,30 @@ mod tests {
         assert!(!sending.is_finished(), "the node has read 36 MB");
         member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
         assert!(matches!(sending.await.unwrap().answer().await, Some(Packet::PubAck(_))));
+    }
+
+    /// Returns a subscriber of the topic `t` and a publisher, on a node that gets no confirmation during an election.
+    async fn unconfirmed_clients(cluster: &Cluster) -> (Device, Device) {
+        let member = &cluster.members[0];
+        let mut subscriber = cluster.connect(0, clean(Version::V5, "subscriber")).await;
+        subscriber.subscribe("t", QoS::AtMostOnce).await;
+        let publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        until("the confirmation is outdated", || !member.node.confirmation.is_confirmed(member.node.clock.now())).await;
+        (subscriber, publisher)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_burst_with_qos_0_survives_a_short_wait_for_a_confirmation() {
+        let cluster = Cluster::start(2).await;
+        let (mut subscriber, mut publisher) = unconfirmed_clients(&cluster).await;
+        let mut messages = vec![publish("t", "x", QoS::AtLeastOnce, 1)];
+        messages.resize(super::UNROUTED_MAX + 1, publish("t", "x", QoS::AtMostOnce, 0));
+        publisher.send_together(messages.into_iter().map(Packet::Publish).chain([Packet::PingReq])).await;
+        assert_eq!(publisher.answer().await, Some(Packet::PingResp));
+        cluster.members[0].to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        for _ in 0..=super::UNROUTED_MAX {
+            assert_eq!(subscriber.payload().await, "x");
+        }
     }
 }
