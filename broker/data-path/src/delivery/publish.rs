@@ -14,7 +14,7 @@ use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::node::Node;
-use crate::delivery::routing::{DeliveryPath, Receivers};
+use crate::delivery::routing::{DeliveryPath, Postponed, Receivers};
 use crate::records::counters;
 use base_types::{Chain, ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
 use inbox_api::{InboxError, Insert, Origin};
@@ -62,7 +62,10 @@ pub(crate) enum Reach<'a> {
     All,
     /// Only the queues of persistent sessions. The other receivers remain in the list that the caller gets.
     Queues,
-    /// All that an earlier call with [`Reach::Queues`] left out. They are in the list that the caller passes. A
+    /// Only streams, and persistent sessions that have subscribed with QoS 1 or 2. The caller gets the other receivers
+    /// in [`Receivers::postponed`].
+    First,
+    /// All that an earlier call with [`Reach::First`] left out. They are in the list that the caller passes. A
     /// retained message also reaches the persistent sessions that have subscribed since the earlier call. Contains
     /// lists of the sessions that do not need it: those that the earlier call found, and those that have a later
     /// message of the same publisher on the topic.
@@ -170,6 +173,7 @@ impl Node {
         let needs_disk = message.retain || !receivers.inboxes.is_empty() && self.disk.refuses();
         if needs_disk && !path.ordered && !matches!(reach, Reach::Rest(_)) {
             if message.qos > QoS::AtMostOnce {
+                receivers.postponed = Postponed::default();
                 return Err(DiskFull);
             }
             self.metrics.node().dropped.inc(counters::DISK_ALARM);
@@ -261,25 +265,27 @@ impl Node {
             Reach::Rest(_) => {}
             _ => self.find(tenant, message, *publisher, *path, &live, receivers),
         }
-        if path.ordered && (*reach == Reach::Queues || message.retain) {
+        if path.ordered && (*reach == Reach::First || message.retain) {
             receivers.remember_found();
         }
+        let postponed = if matches!(reach, Reach::First) { self.postpone(tenant, receivers) } else { 0 };
         self.address(tenant, message, *path, receivers);
-        receivers.count() + usize::from(path.ordered && live.has_subscriber(tenant, message, *publisher))
+        receivers.count() + postponed + usize::from(path.ordered && live.has_subscriber(tenant, message, *publisher))
     }
 
     /// Records the receivers of a message in the traces that operators watch.
     fn trace_receivers(&self, tenant: &TenantId, message: &Message, found: &Receivers, count: usize) {
+        let (clients, nodes) = found.connected();
         let text = || match count {
             0 => "matched no subscription".to_owned(),
-            _ if found.live.is_empty() && found.inboxes.is_empty() && found.nodes.is_empty() => {
+            _ if clients == 0 && found.inboxes.is_empty() && nodes == 0 => {
                 "matched connected subscribers; all nodes deliver the message in the same order".to_owned()
             }
             _ => format!(
                 "matched {} connected subscribers here, {} persistent sessions or streams, and {} other nodes",
-                found.live.len(),
+                clients,
                 found.inboxes.len(),
-                found.nodes.len() + found.ordered
+                nodes + found.ordered
             ),
         };
         self.trace.tell(self.clock.wall(), "matched", tenant, message.publisher.as_ref(), Some(&message.topic), text);

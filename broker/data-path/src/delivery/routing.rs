@@ -37,6 +37,36 @@ impl DeliveryPath {
     }
 }
 
+/// Receivers that get a message only after the session store has ruled out a duplicate.
+#[derive(Default)]
+pub(crate) struct Postponed {
+    live: Vec<Target>,
+    nodes: Vec<(NodeId, BatchTarget)>,
+    /// Connected persistent sessions that have subscribed with QoS 0.
+    found: Vec<InboxReceiver>,
+}
+
+impl Postponed {
+    pub(crate) fn count(&self) -> usize {
+        self.live.len() + self.nodes.len() + self.found.len()
+    }
+
+    /// Removes all receivers except other nodes if `is_late` returns true, and returns how many it has removed.
+    pub(crate) fn remove_clients_if(&mut self, is_late: impl FnOnce() -> bool) -> usize {
+        let clients = self.live.len() + self.found.len();
+        if clients == 0 || !is_late() {
+            return 0;
+        }
+        self.live.clear();
+        self.found.clear();
+        clients
+    }
+
+    pub(crate) fn into_receivers(self) -> Receivers {
+        Receivers { live: self.live, nodes: self.nodes, inboxes: self.found, ..Receivers::default() }
+    }
+}
+
 /// Receivers of a message. Callers reuse the value, so that its lists keep their memory.
 #[derive(Default)]
 pub(crate) struct Receivers {
@@ -54,6 +84,8 @@ pub(crate) struct Receivers {
     pub(crate) known: BTreeSet<ClientId>,
     /// Members that shared subscriptions have chosen for a QoS 2 message, if one of these has persistent members.
     pub(crate) members: Option<ChosenMembers>,
+    /// Receivers that [`Node::postpone`] has set aside.
+    pub(crate) postponed: Postponed,
     matches: Matches,
     previous: Previous,
 }
@@ -69,11 +101,6 @@ struct Previous {
 }
 
 impl Receivers {
-    /// Returns a list of clients on this node and of other nodes.
-    pub(crate) fn connected(live: Vec<Target>, nodes: Vec<(NodeId, BatchTarget)>) -> Self {
-        Self { live, nodes, ..Self::default() }
-    }
-
     /// Begins with a new batch: messages that one client has sent, and that were received together. None of them has to
     /// reach a subscription that is newer than the first lookup of its topic.
     pub(crate) fn begin_batch(&mut self, has_several: bool) {
@@ -116,6 +143,12 @@ impl Receivers {
     /// Writes the client ids of the matching persistent sessions into `known`. Call it before [`Node::address`].
     pub(crate) fn remember_found(&mut self) {
         self.known = self.inboxes.iter().map(|found| found.client.clone()).collect();
+    }
+
+    /// Returns the numbers of connected clients and of other nodes, including postponed ones.
+    pub(crate) fn connected(&self) -> (usize, usize) {
+        let Postponed { live, nodes, found } = &self.postponed;
+        (self.live.len() + live.len() + found.len(), self.nodes.len() + nodes.len())
     }
 
     /// Returns the number of receivers that the publisher's node knows. Each other node counts as one.
@@ -242,6 +275,20 @@ impl Node {
                 None => {}
             }
         }
+    }
+
+    /// Sets aside the receivers that must wait for a duplicate check, and returns their number. Call it before
+    /// [`Self::address`]. Whether a persistent session waits depends on its subscription and not on the message, so
+    /// that no message overtakes a waiting one.
+    pub(crate) fn postpone(&self, tenant: &TenantId, into: &mut Receivers) -> usize {
+        merge_sessions(&mut into.inboxes);
+        let waits = |it: &mut InboxReceiver| it.qos == QoS::AtMostOnce && self.is_connected(tenant, &it.client);
+        into.postponed = Postponed {
+            live: std::mem::take(&mut into.live),
+            nodes: std::mem::take(&mut into.nodes),
+            found: into.inboxes.extract_if(.., waits).collect(),
+        };
+        into.postponed.count()
     }
 
     /// Adds the persistent sessions that subscribed after a message was routed, except for those in the lists `known`.

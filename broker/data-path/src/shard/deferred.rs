@@ -8,16 +8,14 @@ use super::Shard;
 use super::connection::Conn;
 use super::outcome::Known;
 use super::publish::{Batch, ShardCourier};
-use crate::delivery::batch::BatchTarget;
 use crate::delivery::commits::{self, Commits};
 use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT, FRESH_WAIT};
 use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
-use crate::delivery::live::Target;
 use crate::delivery::publish::{Dispatched, Publication, Reach};
-use crate::delivery::routing::{DeliveryPath, Receivers};
+use crate::delivery::routing::{DeliveryPath, Postponed};
 use crate::records::counters;
-use base_types::{ClientId, ClientKey, Message, NodeId, PacketId, QoS, TenantId, TopicName};
+use base_types::{ClientId, ClientKey, Message, PacketId, QoS, TenantId, TopicName};
 use inbox_api::{Commit, InboxError, Origin, SessionVersion};
 use retain_store::api::RetainFuture;
 use std::cell::RefCell;
@@ -38,8 +36,7 @@ pub(super) struct Deferred {
     tenant: TenantId,
     message: Arc<Message>,
     source: PublisherConnection,
-    live: Vec<Target>,
-    nodes: Vec<(NodeId, BatchTarget)>,
+    postponed: Postponed,
     /// Number of connected clients and nodes that wait for the message. With an ordered path, they are not listed.
     receivers: u64,
     /// Persistent sessions to which the message was routed before the delay. Empty unless the path is ordered.
@@ -100,6 +97,9 @@ impl Shard {
     ) -> Option<Box<Deferred>> {
         let owner = batch.owner.clone()?;
         batch.conn.borrow_mut().rare().publishing.deferred += 1;
+        let postponed = std::mem::take(&mut batch.receivers.postponed);
+        let unqueued = dispatched.receivers.saturating_sub(dispatched.stored);
+        let receivers = if path.ordered { unqueued } else { postponed.count() };
         Some(Box::new(Deferred {
             owner,
             inbound,
@@ -107,9 +107,8 @@ impl Shard {
             tenant: batch.share.tenant.id.clone(),
             message: Arc::clone(message),
             source: batch.source,
-            live: std::mem::take(&mut batch.receivers.live),
-            nodes: std::mem::take(&mut batch.receivers.nodes),
-            receivers: dispatched.receivers.saturating_sub(dispatched.stored) as u64,
+            postponed,
+            receivers: receivers as u64,
             known: Arc::new(std::mem::take(&mut batch.receivers.known)),
             path,
             permit,
@@ -132,14 +131,13 @@ impl Shard {
             let retained = is_retained.then(|| self.node.retain.retain(&tenant, message, source.connection));
             return retained.map(commits::Commit::Retained).into_iter().collect();
         }
-        let Deferred { owner: (client, _), tenant, message, source, live, nodes, known, path, permit, .. } = deferred;
-        let (at, mut receivers) = (self.moment(), Receivers::connected(live, nodes));
+        let Deferred { owner: (client, _), tenant, message, source, mut postponed, known, path, permit, .. } = deferred;
+        let at = self.moment();
         // The client may have connected again and published a newer message. Other nodes check this for their own
         // sessions.
-        if !receivers.live.is_empty() && self.node.other_nodes.hears_here(at.now, &client, source) {
-            self.count_dropped(counters::NODE_AWAY, receivers.live.len() as u64);
-            receivers.live.clear();
-        }
+        let late = postponed.remove_clients_if(|| self.node.other_nodes.hears_here(at.now, &client, source));
+        self.count_dropped(counters::NODE_AWAY, late as u64);
+        let mut receivers = postponed.into_receivers();
         let mut lists = vec![known];
         if message.retain {
             lists.extend(receivers_of_newer(conn, &message.topic));
@@ -236,6 +234,36 @@ mod tests {
             assert_eq!(dropped(), 1);
             second.publish(publish("t", "next", QoS::AtLeastOnce, 2)).await;
             assert_eq!(subscriber.payload().await, "next");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_queued_message_does_not_overtake_a_deferred_one() {
+        for (subscribed, first) in [(QoS::AtLeastOnce, QoS::AtMostOnce), (QoS::AtMostOnce, QoS::AtLeastOnce)] {
+            let cluster = Cluster::start(2).await;
+            let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+            subscriber.subscribe("t", subscribed).await;
+            subscriber.subscribe("end", QoS::AtLeastOnce).await;
+            let mut publisher = cluster.connect(0, persistent(Version::V5, "publisher")).await;
+            let inboxes = &cluster.members[0].to_inboxes;
+            inboxes.doom("stalled", Fate::Unheard);
+            let messages = [
+                publish("other", "stalled", QoS::ExactlyOnce, 1),
+                publish("t", "first", first, if first == QoS::AtMostOnce { 0 } else { 2 }),
+                Publish { retain: true, ..publish("t", "second", QoS::AtLeastOnce, 3) },
+                publish("end", "end", QoS::AtLeastOnce, 4),
+            ];
+            publisher.send_together(messages.map(Packet::Publish)).await;
+            let mut payloads = Vec::new();
+            for _ in 0..3 {
+                let payload = subscriber.payload().await;
+                if payload == "end" {
+                    inboxes.release().await;
+                } else {
+                    payloads.push(payload);
+                }
+            }
+            assert_eq!(payloads, ["first", "second"]);
         }
     }
 }

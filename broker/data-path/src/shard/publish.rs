@@ -249,7 +249,7 @@ impl Shard {
             source: batch.source,
             publisher: Some(batch.me),
             path,
-            reach: if is_deferred { Reach::Queues } else { Reach::All },
+            reach: if is_deferred { Reach::First } else { Reach::All },
             origin: origin(batch.owner.as_ref(), inbound),
             is_traced,
         };
