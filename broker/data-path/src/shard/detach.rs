@@ -21,7 +21,10 @@ impl Shard {
     /// clients with the same shared subscription.
     pub(super) fn detach(self: &Rc<Self>, conn: &mut Conn, expiry_secs: Option<u32>, will: WillFate) {
         let unfinished = conn.rare.as_mut().and_then(|rare| rare.unfinished.take());
-        let unfinished = unfinished.and_then(|it| Some((it, Filters::parse(&conn.subscriptions.filters)?)));
+        let unfinished = unfinished.map(|it| {
+            let former = conn.rare().former_filters.take().map(|former| *former);
+            (it, Filters::parse(&conn.subscriptions.filters).into_iter().chain(former).collect::<Vec<_>>())
+        });
         self.remove_subscriptions(conn);
         if let Some((unfinished, filters)) = unfinished {
             routing::leave(&self.node, &conn.identity.tenant.id, &filters, unfinished);

@@ -222,4 +222,31 @@ mod tests {
         let mut member = cluster.connect(0, persistent(Version::V5, "one")).await;
         assert_eq!([member.payload().await, member.payload().await], ["1", "2"]);
     }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_that_unsubscribes_before_it_leaves_passes_its_messages_on() {
+        let cluster = Cluster::start(1).await;
+        let mut leaving = cluster.connect(0, clean(Version::V5, "leaving")).await;
+        leaving.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        other.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
+        leaving.unacknowledged().await;
+        other.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        leaving.unsubscribe("$share/g/jobs").await;
+        drop(leaving);
+        assert_eq!(other.payload().await, "job");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_persistent_member_with_qos_0_gets_the_messages_of_one_that_leaves() {
+        let cluster = Cluster::start(1).await;
+        let mut leaving = cluster.connect(0, clean(Version::V5, "leaving")).await;
+        leaving.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, persistent(Version::V5, "other")).await;
+        other.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
+        leaving.unacknowledged().await;
+        other.subscribe("$share/g/jobs", QoS::AtMostOnce).await;
+        drop(leaving);
+        assert_eq!(other.payload().await, "job");
+    }
 }

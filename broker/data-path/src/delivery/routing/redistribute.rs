@@ -82,13 +82,17 @@ pub(crate) fn pass_on_denied(node: &Arc<Node>, id: &ClientKey, filters: &Filters
 }
 
 /// Gives the undelivered messages of a disconnected client to other members of its shared subscriptions. Call it after
-/// the subscriptions of the client are removed.
-pub(crate) fn leave(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, left: Unfinished) {
+/// the subscriptions of the client are removed. For each message, the first of `filters` with a matching group applies.
+pub(crate) fn leave(node: &Arc<Node>, tenant: &TenantId, filters: &[Filters], left: Unfinished) {
+    let give = |message: &Arc<Message>| {
+        let filters = filters.iter().find(|filters| filters.group_of(&message.topic).is_some());
+        filters.is_some_and(|filters| pass_on(node, tenant, filters, message))
+    };
     for message in &left.unacknowledged {
         // The message was sent to the client once, so it does not count as lost if no other member gets it.
-        pass_on(node, tenant, filters, message);
+        give(message);
     }
-    let is_lost = |d: &&Delivery| d.qos == QoS::AtMostOnce || !pass_on(node, tenant, filters, &d.message);
+    let is_lost = |d: &&Delivery| d.qos == QoS::AtMostOnce || !give(&d.message);
     let lost = left.waiting.iter().filter(is_lost).count();
     if lost > 0 {
         node.metrics.node().dropped.add(counters::SESSION_ENDED, lost as u64);
