@@ -192,12 +192,6 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
     }
 }
 
-/// Makes a persistent session the receiver of a message from a shared subscription. Returns `None` if the QoS of the
-/// delivery is 0, because such messages are not queued.
-pub(crate) fn inbox_receiver(member: InboxMatch, message: &Message) -> Option<InboxReceiver> {
-    Some(to_receiver(member, message, message.qos)).filter(|receiver| receiver.qos > QoS::AtMostOnce)
-}
-
 impl Node {
     /// Returns whether a matching subscription of a persistent session gets a message. A subscription with No Local
     /// gets no messages that its own client published. With rules of Mosquitto, a client may subscribe to more than it

@@ -4,11 +4,11 @@
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
-use crate::delivery::routing::inbox_receiver;
+use crate::delivery::routing::to_receiver;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
-use inbox_api::{Insert, Origin};
+use inbox_api::{InboxReceiver, Insert, Origin};
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -107,6 +107,18 @@ impl Node {
         self.registry.is_open(&id) || self.inbox.holder(&id).is_some_and(|run| self.other_nodes.is_alive(run))
     }
 
+    /// Makes a persistent session the receiver of a message that another member did not get. Returns `None` if the QoS
+    /// of the delivery is 0 and the session is offline.
+    pub(super) fn inbox_receiver(
+        &self,
+        tenant: &TenantId,
+        member: InboxMatch,
+        message: &Message,
+    ) -> Option<InboxReceiver> {
+        let receiver = to_receiver(member, message, message.qos);
+        (receiver.qos > QoS::AtMostOnce || self.is_connected(tenant, &receiver.client)).then_some(receiver)
+    }
+
     /// Chooses another member of a shared subscription for a message that could not be delivered to the member chosen
     /// before. Nodes in `tried` are left out.
     pub(crate) fn pick_member(
@@ -181,7 +193,7 @@ impl Node {
                 true
             }
             Some(Picked::Inbox(inbox)) => {
-                let Some(receiver) = inbox_receiver(inbox, message) else { return false };
+                let Some(receiver) = self.inbox_receiver(tenant, inbox, message) else { return false };
                 let insert = Insert {
                     tenant: tenant.clone(),
                     message: Arc::clone(message),

@@ -7,7 +7,6 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
-use crate::delivery::routing::inbox_receiver;
 use crate::records::counters;
 use base_types::{
     ClientId, ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName,
@@ -187,7 +186,7 @@ impl Member {
     ) -> impl Future<Output = Result<Outcome, InboxError>> + use<> {
         let (node, tenant, message) = (Arc::clone(node), self.inbox.tenant.clone(), Arc::clone(&entry.message));
         let (receivers, live): (Vec<InboxReceiver>, _) = match node.pick_member(&tenant, group, &message, &[]) {
-            Some(Picked::Inbox(member)) => (inbox_receiver(member, &message).into_iter().collect(), None),
+            Some(Picked::Inbox(member)) => (node.inbox_receiver(&tenant, member, &message).into_iter().collect(), None),
             Some(Picked::Live(_) | Picked::Node(_)) => (Vec::new(), Some(group.clone())),
             None => (Vec::new(), None),
         };
