@@ -183,6 +183,11 @@ impl Compiled {
         }
     }
 
+    /// Like [`Self::everything`], but without the exception.
+    pub(crate) fn unrestricted() -> Self {
+        Self { publish: vec![Entry::allow_all()], ..Self::everything() }
+    }
+
     /// Records where all entries come from.
     pub(crate) fn of_source(mut self, source: Source) -> Self {
         let entries = self.publish.iter_mut().chain(&mut self.retain).chain(&mut self.receive);
@@ -249,9 +254,7 @@ impl Permissions {
     /// Returns permissions for what has been allowed elsewhere: by a service, or before the client disconnected. Then
     /// they are for its will, and for the messages that match its subscriptions.
     pub(crate) fn as_granted(generation: u64, connect: bool) -> Self {
-        let all = || vec![Entry::allow_all()];
-        let rules = Compiled { publish: all(), retain: all(), receive: all(), ..Compiled::default() };
-        Self::ruled(generation, connect, rules)
+        Self::ruled(generation, connect, Compiled::unrestricted())
     }
 
     /// Returns permissions that deny everything, including the connection itself.

@@ -85,8 +85,14 @@ impl SharedRules {
                 };
                 Permissions::ruled(generation, may_connect, entries)
             }
-            // The service decides, so everything else is allowed.
-            Rights::Ask(_) => Permissions::as_granted(generation, may_connect),
+            // The service decides, instead of the file, about everything that the cluster doesn't deny.
+            Rights::Ask(_) => match &self.cluster {
+                Some(rules) => {
+                    let entries = rules.entries(id, user).of_source(Source::Cluster);
+                    Permissions::ruled(generation, may_connect, entries.or_else(Compiled::unrestricted()))
+                }
+                None => Permissions::as_granted(generation, may_connect),
+            },
             Rights::Node => match shared() {
                 Some(entries) => Permissions::ruled(generation, may_connect, entries),
                 None => Permissions::everything(generation),

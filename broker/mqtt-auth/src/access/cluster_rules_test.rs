@@ -189,3 +189,29 @@ fn explanations_agree_with_permissions() {
     }
     assert_eq!(seen.len(), 8, "each source has allowed and denied");
 }
+
+struct Permissive;
+
+#[async_trait]
+impl crate::Ask for Permissive {
+    async fn ask(
+        &self,
+        _: &TenantId,
+        _: Option<&UserName>,
+        _: &crate::Action,
+    ) -> Result<crate::Verdict, ProviderError> {
+        Ok(crate::Verdict { allow: true, valid_for: None })
+    }
+}
+
+#[test]
+fn an_authorization_service_replaces_the_file_but_not_the_rules_of_the_cluster() {
+    let service = Standing::Listed(Rights::Ask(Arc::new(crate::Answers::new(Permissive))));
+    let access = open(service, Some(CLUSTER), Some("rules: [{deny: all, topics: b}]"));
+    let may = access.permissions(&principal(Some("ann"), "c"));
+    for (name, is_allowed) in [("a/x", false), ("a/y", true), ("b", true), ("$hub/x", true)] {
+        assert_eq!(may.may_publish(&topic(name), Q1, true), is_allowed, "{name}");
+        assert_eq!(may.may_receive(&topic(name)), is_allowed, "{name}");
+    }
+    assert_eq!(may.may_subscribe(&filter("#"), Q1), Subscribing::Allowed { check_each: true });
+}
