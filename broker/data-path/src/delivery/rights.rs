@@ -25,7 +25,7 @@ struct Known {
 
 impl Node {
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT. If they
-    /// came from a token, which is no longer known, the answer at CONNECT stays valid.
+    /// came from a token, which is no longer known, the last check by its connection stays valid.
     pub(crate) fn may_publish_will(&self, client: &ClientKey, owner: &ByteString, will: &Message) -> bool {
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
         !self.is_banned(client, owner) && self.stored_rights(client, owner).iter().any(allows)

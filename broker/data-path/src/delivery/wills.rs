@@ -155,7 +155,7 @@ async fn publish_will(
         return delete().await;
     }
     if !node.may_publish_will(inbox, &will.owner, &will.message) {
-        node.metrics.node().denied.inc(counters::denied_publish(&will.message));
+        node.metrics.node().denied.inc(counters::denied_publish(will.message.retain));
         node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);
         info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the access rules no longer allow the client to publish it");
         return delete().await;

@@ -1,7 +1,6 @@
 //! Label values of the counters for Prometheus, such as the cause of a dropped message, the kind of a packet, and the
 //! transport of a connection. `gauges.rs` has the metrics that are read at each scrape.
 
-use base_types::Message;
 use mqtt_codec::{Packet, ReasonCode, Version};
 use mqtt_session::{CloseReason, DropReason};
 use mqtt_transport::TransportKind;
@@ -155,8 +154,8 @@ pub fn expect(node: &NodeMetrics) {
 }
 
 /// Returns the metric label for a PUBLISH or will that the access rules denied.
-pub(crate) fn denied_publish(message: &Message) -> &'static str {
-    if message.retain { RETAIN } else { PUBLISH }
+pub(crate) fn denied_publish(retain: bool) -> &'static str {
+    if retain { RETAIN } else { PUBLISH }
 }
 
 pub(crate) fn drop_cause(reason: DropReason) -> &'static str {

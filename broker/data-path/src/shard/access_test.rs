@@ -1,5 +1,6 @@
 //! Tests of bans and ACL rules that change while clients have sessions.
 
+use super::detach_test::with_will;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use async_trait::async_trait;
@@ -90,4 +91,25 @@ async fn a_denied_message_of_a_shared_subscription_reaches_an_authorized_member_
     publisher.publish(publish("jobs/nobody", "4", QoS::AtLeastOnce, 1)).await;
     let dropped = || cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED);
     until("the message is dropped", || dropped() == 1).await;
+}
+
+#[tokio::test]
+async fn the_will_of_a_client_with_a_jwt_is_dropped_once_its_topic_is_denied() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    let mut watcher = cluster.connect(0, clean(Version::V5, "watcher")).await;
+    watcher.subscribe("state", QoS::AtLeastOnce).await;
+    let denied = cluster.connect(0, with_will(clean(Version::V5, "denied"))).await;
+    let allowed = cluster.connect(0, with_will(clean(Version::V5, "allowed"))).await;
+    set_rules(&cluster, "rules: [{deny: publish, clients: denied, topics: state}, {allow: all, topics: state}]");
+    drop(denied);
+    let dropped = || cluster.members[0].node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED);
+    until("the will is dropped", || dropped() == 1).await;
+    // The CONNACK waits for earlier wills of the client.
+    let _denied = cluster.connect(0, clean(Version::V5, "denied")).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("state", "marker", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(watcher.payload().await, "marker");
+    drop(allowed);
+    assert_eq!(watcher.payload().await, "will");
 }

@@ -3,6 +3,7 @@
 use super::Shard;
 use super::ask::{ask, publishing};
 use super::connection::Conn;
+use super::detach::WillTarget;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
@@ -119,6 +120,7 @@ impl Shard {
         conn.identity.principal = Some(principal);
         drop_server_will(conn.identity.permissions(&self.node.access), &mut request);
         if let Some(will) = &request.will {
+            conn.rare().will_target = Some(WillTarget::of(&will.message));
             // The will is published in the commit order of the retained messages. Earlier messages of the client to the
             // same topic must take the same path, so that the will can't overtake them.
             conn.rare()

@@ -3,6 +3,7 @@
 
 use super::ask::Asking;
 use super::attach::Attachment;
+use super::detach::WillTarget;
 use super::latest::Latest;
 use super::login::Identity;
 use super::publish::Publishing;
@@ -74,6 +75,7 @@ pub(super) struct Rare {
     pub(super) operators: VecDeque<oneshot::Sender<Result<(), ReasonCode>>>,
     /// Callers who wait until this connection has released its session.
     pub(super) waiting_for_end: Vec<oneshot::Sender<()>>,
+    pub(super) will_target: Option<WillTarget>,
     /// Discards the deferred will of a connection that the node has ended, if the client's own DISCONNECT crossed that.
     pub(super) discard_will: Option<oneshot::Sender<()>>,
     /// Undelivered messages of the ended session, for the other members of its shared subscriptions.

@@ -4,16 +4,32 @@ use super::Shard;
 use super::connection::Conn;
 use crate::delivery::detach;
 use crate::delivery::routing::{self, Filters};
-use base_types::SubscriptionFilter;
+use crate::records::counters;
+use base_types::{Message, QoS, SubscriptionFilter, TopicName};
 use bytestring::ByteString;
 use inbox_api::{Detach, WillFate};
+use mqtt_auth::{Permissions, Principal};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tracing::info;
 
 /// Maximum time for which a client that has to leave, or a node that stops, waits until sessions are released.
 const HOLD_MAX: Duration = Duration::from_secs(2);
+
+/// The parts of a will that its authorization depends on.
+pub(super) struct WillTarget {
+    topic: TopicName,
+    qos: QoS,
+    retain: bool,
+}
+
+impl WillTarget {
+    pub(super) fn of(will: &Message) -> Self {
+        Self { topic: will.topic.detached(), qos: will.qos, retain: will.retain }
+    }
+}
 
 impl Shard {
     /// Releases the session of a connection that ends: removes subscriptions that end with it, marks a persistent
@@ -47,6 +63,7 @@ impl Shard {
         if let Some(id) = &claimed {
             node.registry.close(id, me);
         }
+        let will = self.authorize_will(conn, will);
         let has_disconnected = matches!(will, WillFate::Defer { .. }).then(|| {
             let (discard_will, has_disconnected) = oneshot::channel();
             conn.rare().discard_will = Some(discard_will);
@@ -70,6 +87,26 @@ impl Shard {
             }
             drop(detaching);
         });
+    }
+
+    /// Discards a will that only the connection knows to be denied, for example that of a client with a JWT. All other
+    /// wills are authorized when they are due.
+    fn authorize_will(&self, conn: &mut Conn, fate: WillFate) -> WillFate {
+        let target = conn.rare.as_mut().and_then(|rare| rare.will_target.take());
+        let Some(WillTarget { topic, qos, retain }) = target else { return fate };
+        let allows = |rights: &Permissions| rights.may_publish(&topic, qos, retain);
+        if matches!(fate, WillFate::Discard) || allows(conn.identity.permissions(&self.node.access)) {
+            return fate;
+        }
+        let Some(client) = &conn.identity.principal else { return fate };
+        let stored = Principal { accepted: None, ..client.clone() };
+        if !self.node.access.of_stored(&stored).iter().any(allows) {
+            return fate;
+        }
+        self.node.metrics.node().denied.inc(counters::denied_publish(retain));
+        self.node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);
+        info!(client = %client.client, topic = ?topic.as_str(), "dropped the will of this client, because the access rules no longer allow the client to publish it");
+        WillFate::Discard
     }
 
     /// Waits until the sessions of all ended connections are released. If the node stopped before that, the cluster

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version, Will};
 
-fn with_will(connect: Connect) -> Connect {
+pub(super) fn with_will(connect: Connect) -> Connect {
     let will = Will {
         topic: TopicName::new("state").unwrap(),
         payload: Bytes::from_static(b"will"),

@@ -194,7 +194,7 @@ impl Shard {
             Some(&message.topic),
             "PUBLISH",
         );
-        let action = counters::denied_publish(message);
+        let action = counters::denied_publish(message.retain);
         self.node.metrics.node().denied.inc(action);
         if let Some(client) = batch.conn.borrow().identity.claimed() {
             self.node.events.denied.add(&client, action, 1, message.topic.as_str());
