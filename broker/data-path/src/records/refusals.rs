@@ -40,6 +40,8 @@ pub(crate) enum Reason {
     ConnectDenied,
     /// An access rule denies publishing the will.
     WillDenied,
+    /// The authorization service failed when it was asked about the will.
+    WillUndecided,
     /// The users or access rules have changed while the client was connected, and deny the connection now.
     RightsChanged,
     /// The client's certificate was revoked after the TLS handshake, or its CA was removed.
@@ -81,6 +83,7 @@ impl Reason {
             Self::Banned(BanKind::User) => "an operator has banned this user",
             Self::Banned(BanKind::Address) => "an operator has banned this address",
             Self::WillDenied => "an access rule denies publishing to the topic of the will",
+            Self::WillUndecided => "the will could not be authorized: the authorization service is unavailable",
             Self::RightsChanged => "the users or access rules have changed, and deny the connection now",
             Self::CertificateRevoked => "the client's certificate is revoked, or its CA is no longer trusted",
             Self::SubscriptionWithdrawn => "the authorization service now denies a subscription of the client",
@@ -109,6 +112,7 @@ impl Reason {
                 | Login::Unavailable
                 | Login::BadAuthenticationMethod,
             )
+            | Self::WillUndecided
             | Self::LoginEnded
             | Self::OtherIdentity
             | Self::Condition(_)

@@ -177,7 +177,8 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, clean, publish, until};
+    use crate::shard::detach_test::with_will;
+    use crate::testing::{Cluster, Device, clean, publish, until};
     use async_trait::async_trait;
     use base_types::{QoS, TenantId};
     use mqtt_auth::{Ask, ProviderError, UserName, Verdict};
@@ -220,6 +221,14 @@ mod tests {
             let retry = ack.properties.and_then(|properties| Retry::of(&properties));
             assert_eq!((ack.reason_code, retry), (ReasonCode::NotAuthorized, Some(Retry::Later)));
         }
+    }
+
+    #[tokio::test]
+    async fn a_will_that_the_service_cannot_decide_is_refused_as_unavailable() {
+        let cluster = Cluster::start_asking(Down).await;
+        let mut device = Device::begin(cluster.members[0].at, with_will(clean(Version::V5, "device"))).await;
+        let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
+        assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
     }
 
     #[tokio::test]

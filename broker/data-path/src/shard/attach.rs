@@ -17,7 +17,7 @@ use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
 use futures_util::FutureExt;
 use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, QueueLimits, SessionVersion, WillFate};
-use mqtt_auth::{Permissions, Principal, UserName};
+use mqtt_auth::{Permissions, Principal, Ruling, UserName};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{AttachRequest, Event, SubscribeEntry};
 use std::rc::Rc;
@@ -130,12 +130,12 @@ impl Shard {
         }
         let service = conn.identity.principal.clone().filter(|client| client.answers().is_some());
         let Some((client, will)) = service.zip(request.will.as_ref().map(|will| publishing(&will.message))) else {
-            return self.take_session(conn, id, request, true, None);
+            return self.take_session(conn, id, request, Ruling::Allowed, None);
         };
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
-            let may_have_will = ask(&client, &[will]).await == [mqtt_auth::Ruling::Allowed];
-            shard.take_session_later(me, id, request, may_have_will, None);
+            let will_ruling = ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied);
+            shard.take_session_later(me, id, request, will_ruling, None);
         });
         Vec::new()
     }
@@ -146,33 +146,33 @@ impl Shard {
         me: SessionRef,
         id: ClientKey,
         request: AttachRequest,
-        may_have_will: bool,
+        will_ruling: Ruling,
         recount: Option<Recount>,
     ) {
         if let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) {
-            let events = self.take_session(&mut conn.borrow_mut(), id, request, may_have_will, recount);
+            let events = self.take_session(&mut conn.borrow_mut(), id, request, will_ruling, recount);
             events.into_iter().for_each(|event| self.dispatch_to(&conn, event));
         }
     }
 
-    /// Takes over the session of a client, whose will a service has allowed if `may_have_will`. Returns the outcome for
+    /// Takes over the session of a client, unless `will_ruling` refuses its will. Returns the outcome for
     /// the MQTT session if it is there at once, as for most clients without a persistent session.
     fn take_session(
         self: &Rc<Self>,
         conn: &mut Conn,
         id: ClientKey,
         request: AttachRequest,
-        may_have_will: bool,
+        will_ruling: Ruling,
         recount: Option<Recount>,
     ) -> Vec<Event> {
-        let claimed = match self.claim(conn, &id, &request, may_have_will, recount) {
+        let claimed = match self.claim(conn, &id, &request, will_ruling, recount) {
             Ok(claimed) => claimed,
             Err(Unclaimed::Refused(reason)) => return vec![Event::Attached(Err(reason))],
             Err(Unclaimed::NeedsRecount) => {
                 let (me, shard, tenant) = (conn.me, Rc::clone(self), Arc::clone(&conn.identity.tenant));
                 self.spawn_for(me, async move {
                     let recount = shard.node.other_nodes.recount(&tenant, &id.client).await;
-                    shard.take_session_later(me, id, request, may_have_will, Some(recount));
+                    shard.take_session_later(me, id, request, will_ruling, Some(recount));
                 });
                 return Vec::new();
             }
@@ -244,7 +244,7 @@ impl Shard {
         conn: &mut Conn,
         id: &ClientKey,
         request: &AttachRequest,
-        may_have_will: bool,
+        will_ruling: Ruling,
         recount: Option<Recount>,
     ) -> Result<Claimed, Unclaimed> {
         if id.client.is_bridge() && conn.identity.bridge.is_none() {
@@ -258,9 +258,13 @@ impl Shard {
             return Err(ReasonCode::NotAuthorized.into());
         }
         let may_publish = |will: &Message| permissions.may_publish(&will.topic, will.qos, will.retain);
-        if !may_have_will || will.is_some_and(|will| !may_publish(will)) {
+        if will_ruling == Ruling::Denied || will.is_some_and(|will| !may_publish(will)) {
             conn.report.refusal = Some(Reason::WillDenied);
             return Err(ReasonCode::NotAuthorized.into());
+        }
+        if will_ruling == Ruling::Undecided {
+            conn.report.refusal = Some(Reason::WillUndecided);
+            return Err(ReasonCode::ServerUnavailable.into());
         }
         let is_persistent = request.expiry_secs > 0;
         let (tenant, now) = (&conn.identity.tenant, self.node.clock.now());
