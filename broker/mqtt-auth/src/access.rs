@@ -331,6 +331,13 @@ impl Access {
             return Decision::Refuse(refusal);
         }
         let decision = self.ask(info, first).await;
+        // Concurrent logins may have reached the limit meanwhile. Right and wrong passwords must then look the same.
+        if let Some(guess) = &guess
+            && !matches!(&decision, Decision::Accept(_, accepted) if self.was_signed(accepted))
+            && self.limiter.is_beyond_limit(&guess.counted_as, guess.peer, &guess.password, Instant::now())
+        {
+            return Decision::Refuse(Refusal::TooManyFailures);
+        }
         match (&guess, &decision) {
             (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.was_wrong(guess),
             // A token does not prove the name in CONNECT. Its holder could get more guesses for any user with each new

@@ -159,6 +159,32 @@ async fn too_many_guesses_keep_out_one_user_at_one_address() {
 }
 
 #[tokio::test]
+async fn concurrent_logins_reveal_no_more_wrong_passwords_than_the_limit() {
+    struct Slow;
+
+    #[async_trait]
+    impl Provider for Slow {
+        async fn login(&self, _: &ConnectInfo) -> Answer {
+            tokio::task::yield_now().await;
+            Answer::NotMine(None)
+        }
+    }
+
+    let access = Files::new(&[("ann", "secret")], None).open().with_providers([Arc::new(Slow) as Arc<dyn Provider>]);
+    let mut attempts = vec![("secret", accepted(Some("ann"))); 30];
+    attempts.extend(GUESSES.map(|guess| (guess, Err(Refusal::BadCredentials))));
+    attempts.extend(["wrong", "secret"].map(|guess| (guess, Err(Refusal::TooManyFailures))));
+    let infos: Vec<_> = attempts.iter().map(|&(password, _)| connect(Some("ann"), password, THERE)).collect();
+    let mut logins: Vec<_> = infos.iter().map(|info| Box::pin(login(&access, info))).collect();
+    for pending in &mut logins {
+        assert!(pending.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_pending());
+    }
+    for (pending, (password, expected)) in logins.into_iter().zip(attempts) {
+        assert_eq!(pending.await, expected, "{password}");
+    }
+}
+
+#[tokio::test]
 async fn a_device_with_an_old_password_does_not_keep_out_those_that_share_its_account() {
     let access = Files::new(&[("fleet", "new")], None).open();
     for _ in 0..30 {

@@ -93,6 +93,14 @@ impl Limiter {
         }
     }
 
+    /// Returns whether other passwords have reached the limit, so that the result for this one must not be revealed.
+    pub(crate) fn is_beyond_limit(&self, user: &str, peer: IpAddr, password: &Fingerprint, now: Instant) -> bool {
+        self.pairs.lock().get(&self.key(user, peer)).is_some_and(|failures| {
+            let is_counted = failures.wrong.iter().any(|(wrong, _)| *wrong == password.short());
+            self.is_full(failures) && !self.is_over(failures, now) && !is_counted
+        })
+    }
+
     /// Records a wrong password of a user from an address. Returns whether this password reached the limit and started
     /// the penalty.
     pub(crate) fn failed(
