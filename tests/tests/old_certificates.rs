@@ -184,7 +184,17 @@ fn a_revocation_disconnects_its_client_and_an_expired_list_raises_an_alarm() -> 
     fs::write(&crl, expired + &pki.openssl(&format!("{sign} -gencrl -crldays 1"))?)?;
     wait_until("the client is disconnected", LIMIT, || Ok(events("stolen")?.contains("certificate is revoked")))?;
     assert!(!events("good")?.contains("disconnected"));
-    wait_until("the alarm has ended", LIMIT, || Ok(!has_alarm()?))
+    wait_until("the alarm has ended", LIMIT, || Ok(!has_alarm()?))?;
+
+    let valid = fs::read(&crl)?;
+    let is_invalid = || Ok::<_, io::Error>(node.run(&["status"])?.1.contains("crl.pem"));
+    for content in [Some("nonsense"), None] {
+        content.map_or_else(|| fs::remove_file(&crl), |text| fs::write(&crl, text))?;
+        wait_until("the status names the invalid list", LIMIT, is_invalid)?;
+        fs::write(&crl, &valid)?;
+        wait_until("the list is valid again", LIMIT, || Ok(!is_invalid()?))?;
+    }
+    Ok(())
 }
 
 #[test]

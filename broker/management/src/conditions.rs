@@ -270,7 +270,7 @@ conditions! {
         .alert("HermodCertificateEnds");
     CrlExpired "crl_expired" => row("certificate", Warning, Node, "a certificate revocation list has expired")
         .remedy("Put the CA's current list into crlFile; the node loads it without a restart");
-    AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a file with users or ACL rules is invalid")
+    AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a users, ACL or TLS file is invalid")
         .remedy("Correct the file: its old content stays in force until then");
     AccessNotMigrated "access_not_migrated" =>
         row("upgrade", Warning, Node, "users and tokens are not in the route store yet, so changes stay pending")

@@ -103,8 +103,10 @@ pub struct TlsFiles {
 pub struct Tls {
     files: TlsFiles,
     in_force: ArcSwap<InForce>,
-    /// Digest of the TLS files when they were last read, even if their content was refused.
-    seen: Mutex<Digest>,
+    /// Digest of the TLS files when they were last read, even if their content was refused. `None` if unreadable.
+    seen: Mutex<Option<Digest>>,
+    /// Reason why the current content of the files is not in force.
+    refused: Mutex<Option<String>>,
 }
 
 /// Content of the TLS files that new connections use.
@@ -120,9 +122,9 @@ struct InForce {
 impl Tls {
     /// Loads the TLS configuration from its files.
     pub fn load(files: TlsFiles) -> Result<Arc<Self>, TlsError> {
-        let seen = Mutex::new(content(&files)?);
+        let seen = Mutex::new(Some(content(&files)?));
         let in_force = ArcSwap::from_pointee(build(&files, None)?);
-        Ok(Arc::new(Self { files, in_force, seen }))
+        Ok(Arc::new(Self { files, in_force, seen, refused: Mutex::default() }))
     }
 
     /// Loads the TLS configuration again if the content of a file has changed, and returns whether that was the case.
@@ -131,13 +133,21 @@ impl Tls {
     /// If the new content is invalid, the previous configuration remains in use. The error is returned only once for
     /// the same content.
     pub fn reload_if_changed(&self) -> Result<bool, TlsError> {
-        let digest = content(&self.files)?;
+        let read = content(&self.files);
+        let digest = read.as_ref().ok().copied();
         let before = std::mem::replace(&mut *self.seen.lock().unwrap_or_else(PoisonError::into_inner), digest);
-        if digest.as_ref() == before.as_ref() {
+        if digest.zip(before).is_some_and(|(digest, before)| digest.as_ref() == before.as_ref()) {
             return Ok(false);
         }
-        self.in_force.store(Arc::new(build(&self.files, Some(&self.in_force.load_full()))?));
+        let built = read.and_then(|_| build(&self.files, Some(&self.in_force.load_full())));
+        *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = built.as_ref().err().map(ToString::to_string);
+        self.in_force.store(Arc::new(built?));
         Ok(true)
+    }
+
+    /// Returns the error of the last reload, until the files are corrected.
+    pub fn reload_error(&self) -> Option<String> {
+        self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the current configuration for new connections.

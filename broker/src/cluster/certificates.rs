@@ -51,6 +51,10 @@ impl PortCertificates for NodeCertificates {
         }
     }
 
+    fn reload_error(&self) -> Option<String> {
+        self.loaded.lock().refused.clone()
+    }
+
     fn validity(&self) -> Option<Validity> {
         self.loaded.lock().in_force.validity()
     }

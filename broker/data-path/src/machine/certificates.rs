@@ -30,6 +30,11 @@ pub trait PortCertificates: Send + Sync {
     /// files can't be used, the old certificates stay in force, and the error is returned only once.
     fn reload_if_changed(&self) -> Result<bool, String>;
 
+    /// Returns the error of the last reload, until the files are corrected.
+    fn reload_error(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the validity period of the certificate that is in use; of a chain, the one that ends first.
     fn validity(&self) -> Option<Validity>;
 
@@ -45,6 +50,10 @@ pub trait PortCertificates: Send + Sync {
 impl PortCertificates for Tls {
     fn reload_if_changed(&self) -> Result<bool, String> {
         self.reload_if_changed().map_err(|error| error.to_string())
+    }
+
+    fn reload_error(&self) -> Option<String> {
+        self.reload_error()
     }
 
     fn validity(&self) -> Option<Validity> {
@@ -155,9 +164,13 @@ impl Certificates {
         has_changed
     }
 
-    /// Returns an alarm for each certificate that expires soon or has expired, and for each expired revocation list.
+    /// Returns an alarm for each certificate that expires soon or has expired, for each expired revocation list, and
+    /// for each port with an invalid file.
     pub fn warnings(&self) -> Vec<Alarm> {
-        self.warnings_at(now_seconds()).into_values().map(|(_, reason)| reason).collect()
+        let invalid = self.0.iter().filter_map(|(port, certificates)| {
+            Some(Condition::AccessFileInvalid.because(certificates.reload_error()?).of(format!("TLS files of {port}")))
+        });
+        self.warnings_at(now_seconds()).into_values().map(|(_, reason)| reason).chain(invalid).collect()
     }
 
     fn warnings_at(&self, now: i64) -> BTreeMap<(&str, Subject), (Stage, Alarm)> {
