@@ -7,7 +7,7 @@ use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::live::SessionRef;
 use crate::records::refusals::Reason;
 use crate::tenants::Tenant;
-use base_types::{ClientId, ClientKey, SubscriptionFilter, TopicName, WallMs};
+use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use futures_util::FutureExt;
@@ -119,11 +119,21 @@ impl Identity {
     }
 }
 
-/// Returns a tenant's settings without those that would end the session of a bridge when it restarts.
-fn for_bridge(settings: &Settings) -> Arc<Settings> {
+/// Returns a tenant's settings without those that would keep a bridge from queuing messages.
+pub(super) fn for_bridge(settings: &Settings) -> Arc<Settings> {
     let max_session_expiry_seconds =
         settings.max_session_expiry_seconds.max(Settings::default().max_session_expiry_seconds);
-    Arc::new(Settings { force_transient: false, max_session_expiry_seconds, ..settings.clone() })
+    Arc::new(Settings {
+        force_transient: false,
+        max_session_expiry_seconds,
+        mqtt5_enabled: true,
+        wildcard_subscription_enabled: true,
+        subscription_identifier_enabled: true,
+        maximum_qos: settings.maximum_qos.max(QoS::AtLeastOnce),
+        max_topic_filters_per_sub: u16::MAX,
+        max_topic_filters_per_inbox: u32::MAX,
+        ..settings.clone()
+    })
 }
 
 impl Shard {

@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::Conn;
+use super::login::for_bridge;
 use super::throttle::Throttle;
 use crate::records::events::EventClient;
 use crate::tenants::quotas::Shortage;
@@ -23,7 +24,8 @@ impl Shard {
         if !conn.identity.is_logged_in() || std::ptr::eq(old, &**current) {
             return;
         }
-        let new = old.updated(&current);
+        let new =
+            if conn.identity.bridge.is_some() { old.updated(&for_bridge(&current)) } else { old.updated(&current) };
         let is_input_changed = old.in_bound_band_width != new.in_bound_band_width;
         let is_output_changed = old.out_bound_band_width != new.out_bound_band_width;
         let known = known.entry(conn.identity.tenant.id.clone()).or_default();
@@ -94,10 +96,19 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_session_of_a_bridge_is_persistent_whatever_its_tenant_allows() {
         let cluster = Cluster::start(1).await;
-        let settings = Settings { force_transient: true, max_session_expiry_seconds: 1, ..Settings::default() };
+        let settings = Settings {
+            force_transient: true,
+            max_session_expiry_seconds: 1,
+            mqtt5_enabled: false,
+            wildcard_subscription_enabled: false,
+            max_topic_filters_per_sub: 1,
+            max_topic_filters_per_inbox: 1,
+            ..Settings::default()
+        };
         let node = &cluster.members[0].node;
         node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
-        let _bridge = cluster.connect_bridge(0, "$bridge/centre").await;
+        let mut bridge = cluster.connect_bridge(0, "$bridge/centre").await;
+        bridge.subscribe_all(["a/#", "b"], QoS::AtLeastOnce).await;
         let sessions = || node.inbox.list(&TenantId::default(), None, 1);
         until("the session is stored", || !sessions().is_empty()).await;
         assert!(node.inbox.view(&sessions()[0].inbox, 0, 0).unwrap().unwrap().expiry_secs > 1);
