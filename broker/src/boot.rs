@@ -176,11 +176,13 @@ pub(crate) async fn start(
     let parts =
         HttpParts { loaded, node: &node, host, membership: joined, users, ready: &ready, logs: logs.clone(), mqtt };
     let operators = http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
+    let bridges = operators.bridges();
     let (loaded, cluster) = (loaded.clone(), joined.map(|membership| membership.cluster.clone()));
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
     base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {
         declared: Some(Declared::new(StreamService::new(&node, membership.as_ref()), config)),
+        bridges,
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,
         node,
@@ -222,6 +224,7 @@ impl Running {
             ready.metadata.wait_until_current().await;
             self.create_streams().await;
             self.resume_sessions().await;
+            self.bridges.start_before_serving().await;
         };
         select(pin!(started), pin!(listeners.refuse_while_starting(&ready))).await;
         self.node.conditions.set(Condition::StartingWithoutQuorum, false);

@@ -182,6 +182,10 @@ impl Nodes {
         *self.config.lock() = loaded.in_force();
     }
 
+    pub(crate) fn bridges(&self) -> Arc<services::bridges::Bridges> {
+        Arc::clone(&self.services.bridges)
+    }
+
     /// Returns the tokens that operators have created for the HTTP interface.
     pub(crate) fn tokens(&self) -> Tokens {
         self.services.tokens.clone()

@@ -5,7 +5,7 @@
 pub(crate) mod acl;
 mod backup;
 pub(crate) mod bans;
-mod bridges;
+pub(crate) mod bridges;
 mod census;
 pub(crate) mod drain;
 pub(crate) mod editor;

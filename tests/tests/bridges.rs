@@ -138,6 +138,7 @@ fn a_removed_topic_counts_its_messages_as_dropped_and_a_removed_bridge_shows_its
     };
     centre.daemon().kill()?;
     let hall = start(old)?;
+    assert!(is_subscribed(&hall)? || hall.log().contains("has not subscribed"), "the start waits for the bridge");
     wait_until("the bridge has subscribed", LIMIT, || is_subscribed(&hall))?;
     let mut sensor = Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "sensor"))?;
     wait_until("a message waits for the bridge", LIMIT, || Ok(sensor.publish("sensors/1", "x", 1, false)? == 0))?;

@@ -3,6 +3,7 @@
 use super::sockets::MqttSocket;
 use crate::cluster::Membership;
 use crate::operators::readiness::Ready;
+use crate::services::bridges::Bridges;
 use crate::services::streams::declared::Declared;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
@@ -79,6 +80,7 @@ pub(crate) struct Running {
     pub(super) resuming: Option<(Arc<InboxStore>, Arc<StoreEvents>)>,
     /// Streams of the configuration, until [`Running::create_streams`] takes them.
     pub(super) declared: Option<Declared>,
+    pub(super) bridges: Arc<Bridges>,
     /// Handle of each store's Raft group (range), with the name of the store.
     pub(super) ranges: Vec<(&'static str, Range)>,
     /// Threads that serve the clients (shards).

@@ -12,9 +12,11 @@ use super::Parts;
 use super::editor::{Editor, refuse_if_deleted};
 use super::errors::refused;
 use base_kv::Host;
-use base_types::{ClientKey, TenantId, TopicFilter, filter_covers};
+use base_types::{ClientKey, TenantId, TopicFilter, TopicName, filter_covers};
+use dist_worker::api::Matches;
 use filters::RemoteFilters;
 use hermod_data_path::delivery::arrival::ConnectionLimit;
+use hermod_data_path::delivery::confirmation::BOUND;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::machine::output::OutputMemory;
 use hermod_data_path::records::events::other_tenant;
@@ -30,12 +32,16 @@ use running::Running;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Time for which the start of a node, or a change of a bridge, waits for the local subscriptions.
+const SUBSCRIBES_WITHIN: Duration = Duration::from_secs(3);
 /// Time between two searches for the sessions of removed bridges.
 const SEARCH_EVERY: Duration = Duration::from_secs(5);
 /// Time for which a bridge must be disconnected or blocked to be a problem.
@@ -57,6 +63,10 @@ pub(crate) struct Bridges {
     view: Arc<View>,
     in_file: Vec<Definition>,
     data_dir: PathBuf,
+    /// Whether the stores of this node are ready for the sessions of bridges.
+    may_run: AtomicBool,
+    /// Wakes [`Self::run`].
+    changed: Arc<Notify>,
     /// Sessions without a bridge that this node leads, and the times at which it found them.
     orphans: Mutex<BTreeMap<ClientKey, Instant>>,
     queues: Mutex<BTreeMap<String, Arc<Queue>>>,
@@ -82,6 +92,8 @@ impl Bridges {
             view,
             in_file,
             data_dir: parts.loaded.config.data_dir.clone(),
+            may_run: AtomicBool::new(false),
+            changed: Arc::new(Notify::new()),
             orphans: Mutex::default(),
             queues: Mutex::default(),
             running: Mutex::default(),
@@ -185,7 +197,54 @@ impl Bridges {
             draft.put(key(&name), bridge.source.to_string(), None);
             Ok(())
         });
-        changed.await
+        changed.await?;
+        self.until_subscribed(vec![bridge.clone()]).await;
+        // By then, the other nodes use the new routes too.
+        sleep(BOUND).await;
+        Ok(())
+    }
+
+    /// Lets this node run bridges, and waits until all bridges queue their messages.
+    pub(crate) async fn start_before_serving(&self) {
+        self.may_run.store(true, Ordering::Release);
+        self.changed.notify_one();
+        self.until_subscribed(self.definitions().into_values().collect()).await;
+    }
+
+    /// Waits up to [`SUBSCRIBES_WITHIN`] for the routes of these bridges, and warns of those that still lack one.
+    async fn until_subscribed(&self, mut bridges: Vec<Definition>) {
+        let until = Instant::now() + SUBSCRIBES_WITHIN;
+        loop {
+            bridges.retain(|it| self.node.tenants.settings(&it.session.tenant).enabled && !self.has_routes(it));
+            if bridges.is_empty() || Instant::now() >= until {
+                break;
+            }
+            sleep(BOUND).await;
+        }
+        for bridge in &bridges {
+            let name = &bridge.name;
+            warn!(
+                bridge = name,
+                "the bridge {name} misses messages, because it has not subscribed to all its local topics yet; \
+                 `hermod bridges` shows its state"
+            );
+        }
+    }
+
+    /// Returns whether a sample topic of each outgoing filter reaches the session of a bridge.
+    fn has_routes(&self, bridge: &Definition) -> bool {
+        let session = &bridge.session;
+        // A filter with `$` may be a shared subscription, which doesn't match its own text.
+        bridge.local_filters().iter().filter(|filter| !filter.as_str().starts_with('$')).all(|filter| {
+            let sample = filter.as_str().replace('+', "~").replace('#', "~/~/~");
+            let Ok(topic) = TopicName::new(sample) else { return true };
+            let mut found = Matches::default();
+            self.node.dist.matches(&session.tenant, &topic, &mut found);
+            found
+                .inboxes
+                .iter()
+                .any(|it| it.client == session.client && self.node.inbox.may_live(session, it.incarnation))
+        })
     }
 
     /// Removes a bridge from all nodes, and returns the tenant and the client id of its session.
@@ -225,7 +284,7 @@ impl Bridges {
             bridges.running.lock().values().for_each(|bridge| bridge.read_metrics(out));
         });
         let limit = ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES));
-        let (changed, mut definitions) = (Arc::new(Notify::new()), self.definitions());
+        let (changed, mut definitions) = (Arc::clone(&self.changed), self.definitions());
         let notifier = Arc::clone(&changed);
         self.view.watch(Table::Bridges, move |_| notifier.notify_one());
         let follow = async {
@@ -264,8 +323,8 @@ impl Bridges {
     ) {
         let (node, mut running) = (&self.node, self.running.lock());
         // During a restore, incoming messages would miss the sessions that have no routes yet.
-        let is_restoring = node.conditions.has(Condition::Restoring);
-        let is_here = |bridge: &&Definition| !is_restoring && node.inbox.leads_session(&bridge.session);
+        let may_run = self.may_run.load(Ordering::Acquire) && !node.conditions.has(Condition::Restoring);
+        let is_here = |bridge: &&Definition| may_run && node.inbox.leads_session(&bridge.session);
         faults.retain(|_, (_, seen)| seen.elapsed() < ALARM_AFTER);
         for (name, bridge) in running.iter() {
             match bridge.failed_since() {

@@ -77,7 +77,16 @@ impl Conditions {
     /// Returns the first condition that blocks an activity.
     #[inline]
     pub(crate) fn blocking(&self, activity: Activity) -> Option<Condition> {
-        let mut bits = self.current();
+        Self::first_blocking(self.current(), activity)
+    }
+
+    /// Returns the first condition that keeps a bridge from connecting. Bridges subscribe before the start ends.
+    pub(crate) fn blocking_bridges(&self) -> Option<Condition> {
+        Self::first_blocking(self.current() & !bit(Condition::Starting), Activity::Connect)
+    }
+
+    #[inline]
+    fn first_blocking(mut bits: u64, activity: Activity) -> Option<Condition> {
         while bits != 0 {
             let condition = Condition::ALL[bits.trailing_zeros() as usize];
             if condition.blocks(activity) {

@@ -268,7 +268,9 @@ impl Shard {
 
     /// Returns the reason to refuse a client before its password is checked, if there is one.
     fn refuse_early(&self, conn: &mut Conn, info: &ConnectInfo) -> Option<ReasonCode> {
-        if let Some(condition) = self.node.conditions.blocking(Activity::Connect) {
+        let (conditions, is_bridge) = (&self.node.conditions, conn.identity.bridge.is_some());
+        let blocking = if is_bridge { conditions.blocking_bridges() } else { conditions.blocking(Activity::Connect) };
+        if let Some(condition) = blocking {
             conn.report.refusal = Some(Reason::Condition(condition));
             return Some(condition.row().reason_code);
         }
