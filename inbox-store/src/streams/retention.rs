@@ -63,6 +63,13 @@ impl Catalog {
         let view = self.streams.get(&(stream.tenant.clone(), stream.name.clone()));
         view.and_then(|view| view.details.quota_bytes).unwrap_or(u64::MAX).min(stream.settings.max_bytes)
     }
+
+    /// Returns whether a stream may keep a last message that is too large. Beyond the quota, that message would stay
+    /// the last one, because all later ones are refused.
+    fn keeps_last(&self, stream: &Stream) -> bool {
+        let view = self.streams.get(&(stream.tenant.clone(), stream.name.clone()));
+        view.is_none_or(|view| view.details.quota_bytes.is_none_or(|share| view.bytes <= share))
+    }
 }
 
 impl StreamState {
@@ -113,6 +120,7 @@ async fn cut_for_size(
     id: StreamId,
     whole: &Division,
     max_bytes: u64,
+    keeps_last: bool,
 ) -> Result<Option<Cut>, InboxError> {
     let Some((oldest, newest)) = whole.times.filter(|_| whole.bytes_after > max_bytes) else { return Ok(None) };
     let (mut low, mut high) = (Cut::before(oldest), Cut::before(WallMs(newest.0 + 1)));
@@ -125,8 +133,8 @@ async fn cut_for_size(
             kept => (high, high_empties) = (middle, kept == 0),
         }
     }
-    // A large message lies between the two cuts. It stays if there is room, or if it is the last one.
-    Ok(Some(if low_fits || high_empties { low } else { high }))
+    // A large message lies between the two cuts. It stays if there is room, or if it may stay as the last one.
+    Ok(Some(if low_fits || (high_empties && keeps_last) { low } else { high }))
 }
 
 impl Streams<'_> {
@@ -153,7 +161,8 @@ impl Streams<'_> {
         let answered = all.iter().zip(answers).filter_map(|(range, answer)| Some((&**range, answer.ok()?)));
         let (ranges, parts): (Vec<_>, Vec<_>) = answered.unzip();
         let whole = parts.into_iter().sum();
-        let Some(cut) = cut_for_size(&ranges, id, &whole, catalog.max_bytes(stream)).await? else { return Ok(()) };
+        let (max_bytes, keeps_last) = (catalog.max_bytes(stream), catalog.keeps_last(stream));
+        let Some(cut) = cut_for_size(&ranges, id, &whole, max_bytes, keeps_last).await? else { return Ok(()) };
         let offsets = divide_all(&ranges, id, cut).await?.offsets;
         let trim = |_: &SessionRange, partitions: Vec<u8>| {
             let cuts: Vec<_> =
@@ -171,7 +180,7 @@ impl Streams<'_> {
     pub async fn unread(self, id: StreamId, before: Start, max_bytes: u64) -> Result<BTreeMap<Group, u64>, InboxError> {
         let ranges: Vec<_> = self.ranges().iter().map(|range| &**range).collect();
         let whole = divide_all(&ranges, id, Cut::FIRST).await?;
-        let for_size = cut_for_size(&ranges, id, &whole, max_bytes).await?.unwrap_or(Cut::FIRST);
+        let for_size = cut_for_size(&ranges, id, &whole, max_bytes, true).await?.unwrap_or(Cut::FIRST);
         Ok(divide_all(&ranges, id, for_size.max(before.into())).await?.unread)
     }
 }

@@ -273,3 +273,15 @@ async fn an_emptied_range_gets_the_groups_back_and_they_skip_nothing_there() {
     streams.join(&stream(), &group(), (worker(2), &client("w")), Start::Now, None).await.unwrap();
     assert_eq!(take(streams, 2, 1).await.0, [b"new"]);
 }
+
+#[tokio::test]
+async fn the_last_message_stays_only_if_it_fits_the_quota() {
+    let node = node().await;
+    write(&node.store, 1, &vec![0; 70_000]).await;
+    for (quota, kept) in [(100_000, 1), (50_000, 0)] {
+        let mut catalog = node.store.streams().catalog(None, true).await;
+        catalog.apply_quotas(|_| Some(quota));
+        node.store.streams().trim(&catalog).await.unwrap();
+        assert_eq!(view(&node).await.messages, kept);
+    }
+}

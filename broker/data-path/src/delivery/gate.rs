@@ -95,7 +95,8 @@ impl Pass {
             return Err(NotAdmitted::Shortage(shortage));
         }
         if message.qos > QoS::AtMostOnce
-            && let Some(stream) = node.dist.refusing_stream(&tenant.id, message)
+            && let Some(stream) =
+                node.dist.refusing_stream(&tenant.id, message).or_else(|| node.stream_over_quota(tenant, message))
         {
             return Err(NotAdmitted::Stream(node.refuse_for_stream(&tenant.id, message, &stream)));
         }

@@ -3,9 +3,11 @@
 use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::records::events::EventClient;
+use crate::tenants::Tenant;
+use crate::tenants::quotas::Quota;
 use arc_swap::ArcSwap;
 use base_types::{ClientId, ClientKey, Message, QoS, TenantId};
-use dist_worker::api::StreamMatch;
+use dist_worker::api::{Matches, StreamMatch};
 use inbox_api::InboxReceiver;
 use inbox_store::Catalog;
 use management::model::EventKind;
@@ -15,7 +17,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use stream_api::{Today, WorkerId};
+use stream_api::{Today, WorkerId, stored_size};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
@@ -34,7 +36,7 @@ const DATE_STEP: u64 = 1000;
 pub enum StreamRefusal {
     #[error("a stream for this topic is being restored; `hermod status` shows what to do")]
     Restoring,
-    #[error("the message is larger than a stream for its topic; `hermod stream change --max-size` raises the limit")]
+    #[error("the message is larger than a stream for its topic; raise its `--max-size` or the tenant's quota")]
     TooLarge,
 }
 
@@ -104,6 +106,18 @@ impl Node {
             let (qos, subscription_identifiers) = (QoS::AtLeastOnce, Vec::new());
             to.push(InboxReceiver { client, incarnation, qos, retain: false, subscription_identifiers });
         }
+    }
+
+    /// Returns a matching stream if a message is larger than the part of the storage quota that streams may use.
+    #[inline]
+    pub(super) fn stream_over_quota(&self, tenant: &Tenant, message: &Message) -> Option<Arc<StreamMatch>> {
+        let quota = Quota::SessionBytes.limit(&tenant.settings());
+        if quota.is_none_or(|quota| stored_size(message) <= quota - quota / 10) {
+            return None;
+        }
+        let mut found = Matches::default();
+        self.dist.matches(&tenant.id, &message.topic, &mut found);
+        found.streams.pop()
     }
 
     /// Counts and reports that a stream refuses a message, and returns the reason.

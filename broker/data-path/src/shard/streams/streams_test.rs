@@ -220,3 +220,16 @@ async fn a_worker_can_repeat_its_subscriptions_but_not_exceed_their_limits() {
         assert_eq!(ack.reason_codes[0], ReasonCode::QuotaExceeded);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_would_fill_the_quota_of_its_tenant_is_refused() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let settings = Settings { total_session_bytes: 500, ..Settings::default() };
+    node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+    define(node, &stream()).await;
+    let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+    for (bytes, expected) in [(600, ReasonCode::QuotaExceeded), (1, ReasonCode::Success)] {
+        assert_eq!(code(device.publish(sized(bytes, QoS::AtLeastOnce)).await), Some(expected));
+    }
+}
