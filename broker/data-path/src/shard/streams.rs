@@ -22,6 +22,7 @@ use mqtt_codec::{ReasonCode, Version};
 use mqtt_session::{Delivery, SubscribeEntry, SubscribeOutcome};
 use reader::Reader;
 use std::cell::{Cell, RefCell, RefMut};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -39,6 +40,8 @@ const MESSAGE_BITS: u32 = 48;
 pub(super) struct Readings {
     all: Vec<Reading>,
     next: u16,
+    /// Tickets of the unacknowledged messages, the oldest first. The session limits their number.
+    in_flight: VecDeque<u64>,
     /// Subscriptions of workers that the access rules have allowed before, but deny now.
     denied: Vec<SubscribeEntry>,
     /// Generation of the access rules with which all subscriptions were last compared.
@@ -84,15 +87,26 @@ impl Readings {
         Some((reading.shared.reader.borrow_mut(), ticket % (1 << MESSAGE_BITS)))
     }
 
+    /// Forgets a ticket. If it is the oldest, all subscriptions make progress, because their messages wait behind it.
+    fn settle(&mut self, ticket: u64, now: Instant) {
+        let Some(at) = self.in_flight.iter().position(|it| *it == ticket) else { return };
+        self.in_flight.remove(at);
+        if at == 0 {
+            self.all.iter().for_each(|reading| reading.shared.reader.borrow_mut().extend_deadlines(now));
+        }
+    }
+
     /// Records that the client has acknowledged the message with this ticket.
-    pub(super) fn acknowledge(&self, ticket: u64, now: Instant) {
+    pub(super) fn acknowledge(&mut self, ticket: u64, now: Instant) {
+        self.settle(ticket, now);
         if let Some((mut reader, number)) = self.sender(ticket) {
             reader.acknowledge(number, now);
         }
     }
 
     /// Records that the client has rejected the message with this ticket.
-    pub(super) fn skip(&self, ticket: u64, now: Instant) {
+    pub(super) fn skip(&mut self, ticket: u64, now: Instant) {
+        self.settle(ticket, now);
         if let Some((mut reader, number)) = self.sender(ticket) {
             reader.skip(number, now);
         }
@@ -304,12 +318,12 @@ impl Shard {
             && conn.session.has_room_for_stream(qos)
             && let Some((number, partition, record)) = reader.send()
         {
+            let ticket = u64::from(reading.number) << MESSAGE_BITS | number;
             let is_sent = permissions.may_receive(&record.message.topic) && {
                 let is_v5 = conn.session.version() == Some(Version::V5);
                 let message = Arc::new(if is_v5 { with_place(partition, record) } else { record.message });
                 let (retain, subscription_identifiers) =
                     (options.retain_as_published && message.retain, options.identifier.into_iter().collect());
-                let ticket = u64::from(reading.number) << MESSAGE_BITS | number;
                 conn.session.stream(
                     at.wall,
                     Delivery { message, qos, retain, subscription_identifiers },
@@ -321,6 +335,8 @@ impl Shard {
                 reader.skip(number, at.now);
             } else if qos == QoS::AtMostOnce {
                 reader.acknowledge(number, at.now);
+            } else {
+                conn.rare().streams.in_flight.push_back(ticket);
             }
             self.perform(conn, at, &mut actions, &mut Vec::new(), &mut Frames::new(1));
         }

@@ -223,6 +223,11 @@ impl Reader {
         self.tidy(now);
     }
 
+    /// Records that the client has acknowledged the oldest message of all its subscriptions to streams.
+    pub(super) fn extend_deadlines(&mut self, now: Instant) {
+        (self.oldest_since, self.acknowledged_at) = (self.oldest_since.and(Some(now)), Some(now));
+    }
+
     /// Returns whether a deadline for acknowledgements has passed. Each acknowledgement extends it.
     fn has_passed(&self, deadline: Instant, now: Instant) -> bool {
         now >= deadline && self.acknowledged_at.is_none_or(|at| now >= at + HAND_OVER_WITHIN)
@@ -343,9 +348,14 @@ impl Reader {
 
 #[cfg(test)]
 mod tests {
+    use super::super::{MESSAGE_BITS, Reading, Readings, Shared};
     use super::*;
-    use base_types::{Message, QoS, TopicName, WallMs};
-    use stream_api::Hold;
+    use base_types::{Message, QoS, SubscriptionFilter, SubscriptionOptions, TopicName, WallMs};
+    use mqtt_session::SubscribeEntry;
+    use std::cell::RefCell;
+    use std::rc::Rc;
+    use stream_api::{Hold, Subscription};
+    use tokio::sync::Notify;
 
     /// Worker that holds partition 0 with epoch 1 from offset 10 on, has sent three messages, and has one waiting.
     fn worker(now: Instant) -> Reader {
@@ -439,6 +449,21 @@ mod tests {
         reader.send();
         reader.acknowledge(0, later);
         assert!(!reader.is_stalled(later) && reader.is_stalled(later + STALLED_AFTER));
+    }
+
+    #[test]
+    fn a_worker_is_not_stalled_while_it_acknowledges_earlier_messages_of_another_stream() {
+        let (now, filter) = (Instant::now(), SubscriptionFilter::parse(&"$share/stream:t:g/#".into()).unwrap());
+        let subscription = Subscription::parse(&filter, WallMs(0)).unwrap().unwrap();
+        let shared = Rc::new(Shared { subscription, reader: RefCell::new(worker(now)), wake: Notify::new() });
+        let entry = SubscribeEntry { filter, options: SubscriptionOptions::default() };
+        let all = vec![Reading { number: 0, entry, shared: Rc::clone(&shared), is_paused: false }];
+        let other = 1_u64 << MESSAGE_BITS;
+        let mut readings = Readings { all, in_flight: [other, 0, 1, 2, other + 1].into(), ..Readings::default() };
+        for (ticket, is_stalled) in [(other + 1, true), (other, false)] {
+            readings.acknowledge(ticket, now + STALLED_AFTER);
+            assert_eq!(shared.reader.borrow().is_stalled(now + STALLED_AFTER), is_stalled);
+        }
     }
 
     #[test]
