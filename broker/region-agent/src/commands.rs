@@ -117,20 +117,17 @@ impl Agent {
         let answers = members.iter().filter(|member| reports.contains_key(*member)).count();
         // A lag limit has a stricter quorum, and the caller decides when a stuck promotion may begin again.
         let needs_majority = self.with_record(|record| record.limit().is_none() && record.promoting().is_none());
-        if needs_majority && answers * 2 <= members.len() {
-            return Err(CommandError::Minority);
-        }
         let copy = self.machine.borrow().pre_vote(region, &reports);
         if let Err(Refusal::Incomplete(missing)) = &copy {
             self.waiting.lock().missing.clone_from(missing);
         }
-        match copy? {
-            CompleteCopy { is_fallback: true, complete_before, .. }
-                if members.iter().any(|member| !reports.contains_key(member)) =>
-            {
+        match copy {
+            // This refusal comes first, because it says what evicting the other nodes would lose.
+            Ok(CompleteCopy { is_fallback: true, complete_before, .. }) if answers < members.len() => {
                 Err(CommandError::WouldFallBack { complete_before })
             }
-            copy => Ok((copy, reports)),
+            _ if needs_majority && answers * 2 <= members.len() => Err(CommandError::Minority),
+            copy => Ok((copy?, reports)),
         }
     }
 
