@@ -5,6 +5,10 @@ use crate::record::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Amount by which a [`Change`] raises the version. If a mistaken recovery forks the plan, the roster updates of one
+/// side then can't outrank an operator's command on the other.
+const COMMAND_STEP: u64 = 1 << 20;
+
 /// ID of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -14,7 +18,7 @@ pub struct Member(pub u64);
 pub type Roster = BTreeMap<Member, String>;
 
 /// Progress of a switch to the active region.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Phase {
     /// No switch is in progress.
@@ -26,11 +30,11 @@ pub enum Phase {
     Finishing,
 }
 
-/// The committed part of a [`Record`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// The committed part of a [`Record`]. Plans are ordered by version; the other fields break ties between forks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Plan {
-    /// Number of committed changes.
+    /// Grows with each committed change.
     pub version: u64,
     /// `None` if the nodes of all regions vote and serve.
     pub active: Option<String>,
@@ -42,7 +46,7 @@ pub struct Plan {
     pub(crate) earlier: Option<Earlier>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Limit {
     pub(crate) secs: u64,
     /// Version of the plan that has set the limit.
@@ -50,7 +54,7 @@ pub(crate) struct Limit {
 }
 
 /// Earlier state on which a member may still rely, until every member has stored the plan.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Earlier {
     pub(crate) roster: Roster,
@@ -110,7 +114,7 @@ impl Record {
     /// Returns the plan to commit for a change, or `None` if it changes nothing.
     #[must_use]
     pub fn changed(&self, change: Change) -> Option<Plan> {
-        let mut plan = Plan { version: self.plan.version + 1, ..self.plan.clone() };
+        let mut plan = Plan { version: self.plan.version + COMMAND_STEP, ..self.plan.clone() };
         match (change, &self.plan.active) {
             _ if self.promoting().is_some() => return None,
             (Change::Begin { active, limit, roster }, None) => {

@@ -109,7 +109,7 @@ impl Record {
             Ordering::Less => {}
             Ordering::Greater => self.clone_from(other),
             Ordering::Equal => {
-                if other.plan.version > self.plan.version {
+                if other.plan > self.plan {
                     self.plan.clone_from(&other.plan);
                 }
                 self.lifted = self.lifted.max(other.lifted);
@@ -118,5 +118,39 @@ impl Record {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::{Census, Reports};
+    use crate::plan::{Change, Member};
+
+    fn changed(record: &Record, change: Change) -> Record {
+        Record { plan: record.changed(change).unwrap(), ..record.clone() }
+    }
+
+    fn evicted(record: &Record, node: u64) -> Record {
+        let census = Census { of_version: record.plan.version, gone: [Member(node)].into(), ..Census::default() };
+        Record { plan: record.upkeep(&census, &Reports::new()).unwrap(), ..record.clone() }
+    }
+
+    fn merged(mut one: Record, mut other: Record) -> Record {
+        one.merge(&other);
+        other.merge(&one);
+        assert_eq!(one, other);
+        one
+    }
+
+    #[test]
+    fn forked_plans_converge_and_evictions_undo_no_command() {
+        let roster = (1..=4).map(|node| (Member(node), "east".to_owned())).collect();
+        let common = changed(&Record::default(), Change::Begin { active: "east".to_owned(), limit: None, roster });
+        for change in [Change::Limit(10), Change::Switch("west".to_owned()), Change::Off] {
+            let commanded = changed(&common, change);
+            assert_eq!(merged(commanded.clone(), evicted(&evicted(&common, 1), 2)), commanded);
+        }
+        merged(evicted(&common, 1), evicted(&common, 2));
     }
 }
