@@ -63,6 +63,7 @@ fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
     cluster.kill(1)?;
     launch(&mut cluster, 3, "region=north")?;
     until_says(&cluster, 0, "region switch west", false, "a switch needs a majority in all ranges")?;
+    until_says(&cluster, 0, "region switch east", false, "a switch needs a majority in all ranges")?;
     until_says(&cluster, 3, "region promote north --yes", false, "no running node of the region north has a replica")?;
     cluster.kill(0)?;
     until_says(&cluster, 2, "status", false, "run `hermod region promote west`")?;

@@ -93,9 +93,6 @@ impl Nodes {
                 format!("the promotion of {active} is not complete; repeat `hermod region promote {}`", shell(active));
             return Err(AskError::conflict(why));
         }
-        if regions.active == name {
-            return Ok(regions);
-        }
         let lost = unavailable(status);
         if !lost.is_empty() {
             return Err(AskError::conflict(format!(
@@ -103,6 +100,10 @@ impl Nodes {
                  `hermod region promote`",
                 list(&lost)
             )));
+        }
+        // Without a quorum, this node may have missed a switch.
+        if regions.active == name {
+            return Ok(regions);
         }
         if let Some(name) = &name {
             check_target(status, find(&regions, name)?)?;
