@@ -134,6 +134,25 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
 }
 
 #[test]
+fn a_backup_without_quorum_has_the_sessions_that_a_stuck_promotion_has_frozen() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    let device = Connect::persistent(Level::V5, "device");
+    wait_until("the node accepts a client", LIMIT, || Ok(Client::connect(cluster.mqtt(0), &device).is_ok()))?;
+    until_says(&cluster, 0, "region max-lag 1h", true, "")?;
+    until_says(&cluster, 2, "region", true, "for 3600 s")?;
+    cluster.stop(0)?;
+    cluster.kill(1)?;
+    let promote = "POST /api/v1/regions/west/promotion";
+    wait_until("the promotion begins", LIMIT, || Ok(cluster.ask(2, promote, "")?.0 == 200))?;
+    cluster.resume(0)?;
+    until_says(&cluster, 0, "status", false, "until its promotion is complete")?;
+    cluster.kill(2)?;
+    let backup = format!("backup create {} --without-quorum", scratch.path().join("backup").display());
+    until_says(&cluster, 0, &backup, true, "backed up 1 session")
+}
+
+#[test]
 fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = with_limited_lag(&net, scratch.path())?;

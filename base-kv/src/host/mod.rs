@@ -289,6 +289,13 @@ impl Host {
         running.chain(broken.map(|(record, fault)| record.broken(self.inner.shared.store, fault))).collect()
     }
 
+    /// Returns this node's replicas of a store that a promotion has frozen. They can still be read.
+    #[must_use]
+    pub fn frozen_replicas(&self, store: &str) -> Vec<ReplicaView> {
+        let replicas = self.inner.replicas.read();
+        replicas.values().filter(|it| it.store == store && it.fence.is_frozen()).map(|it| it.view()).collect()
+    }
+
     /// Returns the number and the approximate size on disk of each replica of a store. The newest data is missing.
     #[must_use]
     pub fn sizes(&self, store: &str) -> Vec<(u64, u64)> {
