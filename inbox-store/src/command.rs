@@ -71,7 +71,11 @@ const RETAINED_QUEUED: u8 = 26;
 const STREAM: u8 = 27;
 /// [`ATTACH`] in the form [`AttachForm::Stamped`].
 const ATTACH_STAMPED: u8 = 28;
+/// [`RESUME`] that disconnects no session.
+const DEFER_WILLS: u8 = 29;
 
+/// First format version of the Raft log with [`DEFER_WILLS`].
+pub(crate) const DEFER_WILLS_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`RESUME`], and with the seconds of [`WillFate::Defer`]. Older versions
 /// deferred each will by [`DEFERRED_SECS_BEFORE`].
 pub(crate) const DEFERRING_FORMAT: u32 = 3;
@@ -144,7 +148,8 @@ pub(crate) enum Command {
     /// Examines only sessions and wills whose number ([`SessionVersion::incarnation`]) is at least `from`, and changes
     /// about `max` of them.
     Resume {
-        current: NodeRun,
+        /// `None` leaves all sessions connected.
+        current: Option<NodeRun>,
         secs: u32,
         from: u64,
         max: u64,
@@ -385,6 +390,12 @@ pub(crate) fn resume(current: NodeRun, secs: u32, from: u64, max: u64) -> Bytes 
     out.into()
 }
 
+pub(crate) fn defer_wills(secs: u32, from: u64, max: u64) -> Bytes {
+    let mut out = begin(DEFER_WILLS, 24);
+    [u64::from(secs), from, max].into_iter().for_each(|number| put_varint(&mut out, number));
+    out.into()
+}
+
 pub(crate) fn expire(incarnations: &[u64]) -> Bytes {
     let mut out = begin(EXPIRE, 10 + 5 * incarnations.len());
     put_numbers(&mut out, incarnations.iter().copied());
@@ -503,8 +514,8 @@ impl Command {
                     .then(|| read_u32(&mut r, "the time until a will is published"))
                     .transpose()?,
             },
-            RESUME => Self::Resume {
-                current: read_run(&mut r)?,
+            kind @ (RESUME | DEFER_WILLS) => Self::Resume {
+                current: if kind == RESUME { Some(read_run(&mut r)?) } else { None },
                 secs: read_u32(&mut r, "the time until a will is published")?,
                 from: r.varint()?,
                 max: r.varint()?,

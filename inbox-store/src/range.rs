@@ -343,6 +343,13 @@ impl SessionRange {
         self.in_steps(|from| command::resume(current, secs, from, RESUMED_AT_ONCE)).await
     }
 
+    pub(crate) async fn defer_wills(&self, secs: u32) -> Result<(), InboxError> {
+        if self.range.may_write(command::DEFER_WILLS_FORMAT) {
+            self.in_steps(|from| command::defer_wills(secs, from, RESUMED_AT_ONCE)).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn holders(&self) -> Vec<(NodeRun, u64)> {
         self.handle.shared.state.lock().holders()
     }

@@ -427,6 +427,19 @@ impl InboxStore {
         sum(join_all(self.ranges().all().iter().map(|range| range.resume(current, inbox_api::DEFERRED_SECS))).await)
     }
 
+    /// Defers all waiting wills until at least `secs` from now. Clients that connect in this time cancel their wills.
+    /// Does nothing before log format 5.
+    ///
+    /// # Errors
+    /// When a Raft group refuses the change or does not answer.
+    pub async fn defer_wills(&self, secs: u32) -> Result<(), InboxError> {
+        let defer = |()| {
+            let deferred = join_all(self.ranges().all().iter().map(|range| range.defer_wills(secs)));
+            async { deferred.await.into_iter().collect::<Result<(), InboxError>>() }
+        };
+        self.dispatch((), defer).await
+    }
+
     /// Returns the node processes to which persistent sessions are connected, in order, each with the number of its
     /// sessions. Reads only local memory. If there are several ranges, counts only the sessions in those that this node
     /// leads.

@@ -1,4 +1,5 @@
-//! Gives clients time to reconnect after a promotion or a restart of their only node, before their wills are published.
+//! Gives clients time to reconnect before their wills are published: after a promotion, a restore, or a restart of
+//! their only node.
 
 use super::{State, Timer};
 use crate::corrupt;
@@ -14,17 +15,17 @@ impl State {
     /// Marks sessions as disconnected that were connected to any other process than `current`, and defers their wills
     /// and all waiting wills by `secs`. Begins with the session number `from`, and changes at most `max` sessions and
     /// `max` wills. Notifies the connections on this node: a CONNECT from before a promotion may have taken its session
-    /// in the promoted range.
+    /// in the promoted range. Without `current`, only defers the waiting wills.
     pub(super) fn resume(
         &mut self,
         cx: &ApplyCx,
-        current: NodeRun,
+        current: Option<NodeRun>,
         secs: u32,
         (from, max): (u64, u64),
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let max = usize::try_from(max).unwrap_or(usize::MAX).max(1);
-        let is_stale = |holder| matches!(holder, Holder::Attached(run) if run != current);
+        let is_stale = |holder| matches!(holder, Holder::Attached(run) if current.is_some_and(|it| it != run));
         let stale = self.inboxes.range(from..).filter(|(_, inbox)| is_stale(inbox.record.holder));
         let stale: Vec<u64> = stale.map(|(&incarnation, _)| incarnation).take(max).collect();
         let first = SessionVersion { incarnation: from, attach: 0 };

@@ -653,6 +653,20 @@ async fn clients_have_time_to_return_after_a_restart_of_their_only_node() {
 }
 
 #[tokio::test]
+async fn a_client_cancels_an_overdue_will_that_was_deferred_and_others_stay_connected() {
+    let node = Node::new();
+    node.attach(attach("connected", 100)).await;
+    let version = node.attach(with_will(attach("c", 100), 0)).await;
+    node.detach("c", version, WillFate::Publish).await;
+    node.store.defer_wills(600).await.unwrap();
+    let stats = node.store.stats();
+    assert_eq!((stats.attached, stats.wills), (1, 1));
+    node.pass(Duration::from_secs(599));
+    node.attach(attach("c", 100)).await;
+    assert_eq!(node.store.stats().wills, 0);
+}
+
+#[tokio::test]
 async fn acknowledgements_out_of_order_leave_what_was_not_acknowledged() {
     let node = Node::new();
     let version = node.attach(attach("c", 100)).await;

@@ -34,7 +34,7 @@ const RESTORED: &str = "restored";
 const AT_ONCE: usize = 512;
 /// Time after a restore within which clients can connect before their wills are published, in seconds. Many of them
 /// return only when the whole cluster works again.
-const RETURN_SECS: u64 = 600;
+const RETURN_SECS: u32 = 600;
 /// Time after which a request ends although routes are missing. The next request continues.
 const ROUTES_WITHIN: Duration = Duration::from_secs(5);
 
@@ -320,6 +320,8 @@ impl Backups {
         let selects = |tenant: &TenantId, name: &str| progress.selects_stream(tenant, name);
         let end = self.open_streams(&progress.wanted.backup, &selects).await?;
         if progress.is_whole() {
+            // Clients can return only from now on, however long the restore has taken.
+            self.node.inbox.defer_wills(RETURN_SECS).await.map_err(|error| AskError::Failed(error.to_string()))?;
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }
         self.notes.set(&progress.name(), Value::Null).await.map_err(not_agreed)?;
@@ -348,7 +350,7 @@ async fn in_turns<T, R, F: Future<Output = Result<R, InboxError>>>(
 
 /// Gives a client time to connect before its will is published.
 fn later(DueWill { will, due }: DueWill, now: WallMs) -> DueWill {
-    let earliest = now.plus_secs(RETURN_SECS.max(will.delay_secs.into()));
+    let earliest = now.plus_secs(u64::from(RETURN_SECS.max(will.delay_secs)));
     DueWill { will, due: Some(due.unwrap_or(earliest).max(earliest)) }
 }
 
