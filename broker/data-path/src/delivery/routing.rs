@@ -1,6 +1,7 @@
 //! Finds the receivers of a message: clients that are connected to this node, other nodes with subscribers, persistent
 //! sessions and streams.
 
+mod chosen;
 mod groups;
 mod redistribute;
 mod send;
@@ -14,6 +15,7 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
+use chosen::Chosen;
 use dist_worker::api::{InboxMatch, Matches};
 use inbox_api::{ChosenMembers, InboxReceiver};
 use std::collections::BTreeSet;
@@ -84,6 +86,8 @@ pub(crate) struct Receivers {
     pub(crate) known: BTreeSet<ClientId>,
     /// Members that shared subscriptions have chosen for a QoS 2 message, if one of these has persistent members.
     pub(crate) members: Option<ChosenMembers>,
+    /// Persistent sessions that get a QoS 1 or 2 message for a shared subscription.
+    pub(crate) chosen: Vec<Chosen>,
     /// Receivers that [`Node::postpone`] has set aside.
     pub(crate) postponed: Postponed,
     matches: Matches,
@@ -114,6 +118,7 @@ impl Receivers {
         self.nodes.clear();
         self.ordered = 0;
         self.members = None;
+        self.chosen.clear();
         self.matches.clear();
     }
 
@@ -262,7 +267,12 @@ impl Node {
             match picked {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
-                Some(Picked::Inbox(inbox)) => into.inboxes.push(to_receiver(inbox, message, QoS::ExactlyOnce)),
+                Some(Picked::Inbox(inbox)) => {
+                    if message.qos > QoS::AtMostOnce {
+                        into.chosen.push(Chosen { group: Arc::clone(&group.filter), incarnation: inbox.incarnation });
+                    }
+                    into.inboxes.push(to_receiver(inbox, message, QoS::ExactlyOnce));
+                }
                 None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
                     self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
                 }

@@ -4,11 +4,12 @@
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
+use crate::delivery::routing::chosen::{Chosen, insert_for};
 use crate::delivery::routing::to_receiver;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
-use inbox_api::{InboxReceiver, Insert, Origin};
+use inbox_api::InboxReceiver;
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -131,7 +132,12 @@ impl Node {
         let mut matches = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
-        self.pick(tenant, group, message, &self.live_read(), tried)
+        // The routes of an ended session remain for a moment.
+        let may_live = |it: &&InboxMatch| {
+            self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
+        };
+        let group = GroupMatch { inboxes: group.inboxes.iter().filter(may_live).cloned().collect(), ..group.clone() };
+        self.pick(tenant, &group, message, &self.live_read(), tried)
     }
 
     /// Chooses the next member for a message that the session `denied` may not receive. After the first denial, that
@@ -194,14 +200,8 @@ impl Node {
             }
             Some(Picked::Inbox(inbox)) => {
                 let Some(receiver) = self.inbox_receiver(tenant, inbox, message) else { return false };
-                let insert = Insert {
-                    tenant: tenant.clone(),
-                    message: Arc::clone(message),
-                    receivers: vec![receiver],
-                    origin: Origin::None,
-                    chain: None,
-                };
-                let (inserted, node) = (self.inbox.insert(insert), Arc::clone(self));
+                let chosen = vec![Chosen { group: Arc::new(shared.clone()), incarnation: receiver.incarnation }];
+                let (inserted, node) = (self.queue(insert_for(tenant, message, receiver), chosen), Arc::clone(self));
                 base_task::critical("shared delivery").spawn(async move {
                     if inserted.await.is_err() {
                         node.metrics.node().dropped.inc(counters::UNAVAILABLE);

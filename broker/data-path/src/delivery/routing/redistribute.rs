@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// Maximum number of further attempts to give a message to another member of a shared subscription, if the session of
 /// the chosen member no longer exists.
-const TRIES: usize = 8;
+pub(super) const TRIES: usize = 8;
 /// Publisher that marks a message as passed on by [`pass_on_denied`]. Shared subscriptions have no No Local option, so
 /// they don't need the real one.
 const PASSED_ON: &str = "$passed-on";

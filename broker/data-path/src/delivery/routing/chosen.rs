@@ -1,0 +1,115 @@
+//! Chooses another member of a shared subscription if the session of the chosen one ends before the message is queued.
+
+use super::Picked;
+use super::redistribute::TRIES;
+use crate::delivery::node::Node;
+use crate::records::counters;
+use base_types::{ClientKey, Message, QoS, SharedFilter, TenantId};
+use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
+use std::sync::Arc;
+
+/// Persistent session that a shared subscription has chosen for a message.
+pub(crate) struct Chosen {
+    pub(super) group: Arc<SharedFilter>,
+    pub(super) incarnation: u64,
+}
+
+impl Node {
+    /// Queues a message. If the session of a `chosen` member has ended, the result waits until another member has it.
+    pub(crate) fn queue(self: &Arc<Self>, insert: Insert, chosen: Vec<Chosen>) -> InboxFuture<Vec<InsertOutcome>> {
+        if chosen.is_empty() {
+            return self.inbox.insert(insert);
+        }
+        let (node, queued) = (Arc::clone(self), self.inbox.insert(insert.clone()));
+        Box::pin(async move {
+            let outcomes = queued.await?;
+            let missed = outcomes.iter().filter(|outcome| **outcome == InsertOutcome::NoInbox).count();
+            if missed > 0 && Box::pin(node.replace_ended(&insert, &chosen, missed)).await.is_err() {
+                // The retry of a QoS 2 message or a will looks like a duplicate.
+                if insert.origin != Origin::None {
+                    node.metrics.node().dropped.inc(counters::UNAVAILABLE);
+                }
+                return Err(InboxError::Unknown);
+            }
+            Ok(outcomes)
+        })
+    }
+
+    /// Replaces the chosen members that are among the `missed` receivers whose session did not exist.
+    async fn replace_ended(
+        self: &Arc<Self>,
+        insert: &Insert,
+        chosen: &[Chosen],
+        missed: usize,
+    ) -> Result<(), InboxError> {
+        let Insert { tenant, message, receivers, .. } = insert;
+        self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
+        let has_ended = |it: &&InboxReceiver| {
+            !self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
+        };
+        let ended: Vec<_> = receivers.iter().filter(has_ended).map(|it| it.incarnation).collect();
+        // If more sessions have ended by now, the member may have got the message, and passes it on itself.
+        let risks_duplicate = message.qos == QoS::ExactlyOnce && ended.len() > missed;
+        for member in chosen.iter().filter(|member| ended.contains(&member.incarnation)) {
+            if risks_duplicate || !self.choose_again(tenant, &member.group, message).await? {
+                self.metrics.node().dropped.inc(counters::SESSION_ENDED);
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a message to a member whose session still exists. Returns whether there was one.
+    async fn choose_again(
+        self: &Arc<Self>,
+        tenant: &TenantId,
+        group: &SharedFilter,
+        message: &Arc<Message>,
+    ) -> Result<bool, InboxError> {
+        for _ in 0..TRIES {
+            let member = match self.pick_member(tenant, group, message, &[]) {
+                Some(Picked::Inbox(member)) => member,
+                other => return Ok(self.deliver_to_member(other, tenant, group, message, &[])),
+            };
+            let Some(receiver) = self.inbox_receiver(tenant, member, message) else { break };
+            if self.inbox.insert(insert_for(tenant, message, receiver)).await? != [InsertOutcome::NoInbox] {
+                return Ok(true);
+            }
+            self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
+        }
+        Ok(false)
+    }
+}
+
+pub(super) fn insert_for(tenant: &TenantId, message: &Arc<Message>, receiver: InboxReceiver) -> Insert {
+    let (tenant, message) = (tenant.clone(), Arc::clone(message));
+    Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
+    use base_types::QoS;
+    use mqtt_codec::{Packet, Version};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_message_for_a_member_whose_session_ends_meanwhile_goes_to_another() {
+        for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
+            let cluster = Cluster::start(1).await;
+            let inboxes = &cluster.members[0].to_inboxes;
+            cluster.connect(0, persistent(Version::V5, "leaving")).await.subscribe("$share/g/jobs", qos).await;
+            let mut publisher = cluster.connect(0, persistent(Version::V5, "publisher")).await;
+            inboxes.doom("first", Fate::Late);
+            publisher.send(Packet::Publish(publish("jobs", "first", qos, 1))).await;
+            until("the member is chosen", || inboxes.has_come()).await;
+            let mut other = cluster.connect(0, persistent(Version::V5, "other")).await;
+            other.subscribe("$share/g/jobs", qos).await;
+            other.subscribe("end", qos).await;
+            cluster.connect(0, clean(Version::V5, "leaving")).await;
+            inboxes.release().await;
+            publisher.answer().await;
+            publisher.publish(publish("end", "end", qos, 2)).await;
+            assert_eq!(other.payload().await, "first");
+            assert_eq!(other.payload().await, "end");
+        }
+    }
+}
