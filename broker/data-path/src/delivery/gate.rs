@@ -8,7 +8,7 @@ use super::confirmation::FRESH_WAIT;
 use super::node::Node;
 use super::streams::StreamRefusal;
 use crate::tenants::Tenant;
-use crate::tenants::quotas::Shortage;
+use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{Message, QoS};
 use management::{Activity, Condition};
 use std::time::Instant;
@@ -74,6 +74,7 @@ pub(crate) struct Pass {
     entrance: Entrance,
     closed: Option<Closed>,
     queue_shortage: Option<Shortage>,
+    storage_quota: Option<u64>,
 }
 
 impl Pass {
@@ -95,8 +96,10 @@ impl Pass {
             return Err(NotAdmitted::Shortage(shortage));
         }
         if message.qos > QoS::AtMostOnce
-            && let Some(stream) =
-                node.dist.refusing_stream(&tenant.id, message).or_else(|| node.stream_over_quota(tenant, message))
+            && let Some(stream) = node
+                .dist
+                .refusing_stream(&tenant.id, message)
+                .or_else(|| node.stream_over_quota(&tenant.id, self.storage_quota?, message))
         {
             return Err(NotAdmitted::Stream(node.refuse_for_stream(&tenant.id, message, &stream)));
         }
@@ -112,7 +115,8 @@ impl Node {
             Some(condition) => Some(Closed::Condition(condition)),
             None => (!self.confirmation.covers(now, since)).then_some(Closed::Unconfirmed),
         };
-        Pass { entrance, closed, queue_shortage: tenant.queue_shortage() }
+        let storage_quota = Quota::SessionBytes.limit(&tenant.settings());
+        Pass { entrance, closed, queue_shortage: tenant.queue_shortage(), storage_quota }
     }
 
     /// Waits, without a time limit, until the gate is open for messages that arrived at `since`.

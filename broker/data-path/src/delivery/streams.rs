@@ -3,8 +3,6 @@
 use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::records::events::EventClient;
-use crate::tenants::Tenant;
-use crate::tenants::quotas::Quota;
 use arc_swap::ArcSwap;
 use base_types::{ClientId, ClientKey, Message, QoS, TenantId};
 use dist_worker::api::{Matches, StreamMatch};
@@ -110,13 +108,17 @@ impl Node {
 
     /// Returns a matching stream if a message is larger than the part of the storage quota that streams may use.
     #[inline]
-    pub(super) fn stream_over_quota(&self, tenant: &Tenant, message: &Message) -> Option<Arc<StreamMatch>> {
-        let quota = Quota::SessionBytes.limit(&tenant.settings());
-        if quota.is_none_or(|quota| stored_size(message) <= quota - quota / 10) {
+    pub(super) fn stream_over_quota(
+        &self,
+        tenant: &TenantId,
+        quota: u64,
+        message: &Message,
+    ) -> Option<Arc<StreamMatch>> {
+        if stored_size(message) <= quota - quota / 10 {
             return None;
         }
         let mut found = Matches::default();
-        self.dist.matches(&tenant.id, &message.topic, &mut found);
+        self.dist.matches(tenant, &message.topic, &mut found);
         found.streams.pop()
     }
 
