@@ -231,7 +231,9 @@ fn unopened(path: &Path, error: rocksdb::Error) -> EngineError {
 
 /// Returns the settings of RocksDB for the database with the Raft logs, or for the one with the data.
 fn settings(options: &RocksOptions, cache: &Cache) -> Options {
-    let mut db = Options::default();
+    // Blocks of merged table files would otherwise stay cached, and make the cache grow to its limit. The option has no
+    // setter; `options.h` suggests this value.
+    let mut db = Options::default().get_options_from_string("uncache_aggressiveness=300").unwrap_or_default();
     db.create_if_missing(true);
     db.set_write_buffer_size(options.memtable);
     db.set_max_write_buffer_number(3);
