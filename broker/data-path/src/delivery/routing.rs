@@ -390,7 +390,7 @@ impl Node {
             let (qos, retain, identifiers) =
                 (receiver.qos, receiver.retain, receiver.subscription_identifiers[..].into());
             if let Some(session) = self.registry.find(&id) {
-                into.live.push(Target { session, qos, retain, identifiers });
+                into.live.push(Target { session, qos, retain, identifiers, group: None });
             } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
                 into.nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers }));
             } else {

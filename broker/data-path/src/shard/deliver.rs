@@ -103,7 +103,14 @@ impl Conn {
 impl Shard {
     /// Delivers a message to one client of this shard (thread).
     pub(super) fn deliver(self: &Rc<Self>, at: Moment, message: &Arc<Message>, target: Target, frames: &mut Frames) {
-        if let Some(conn) = self.find(target.session) {
+        let conn = self.find(target.session);
+        if let Some((tenant, group)) = target.group.as_deref()
+            && conn.as_ref().is_none_or(|conn| !conn.borrow().session.is_connected())
+        {
+            if !self.node.deliver_to_group(tenant, group, message, &[]) {
+                self.count_dropped(counters::SESSION_ENDED, 1);
+            }
+        } else if let Some(conn) = conn {
             isolate(&conn, || self.deliver_to(&conn, at, message, target, frames));
         }
     }

@@ -2,14 +2,16 @@
 
 use super::table::Subscriber;
 use super::{SessionRef, Target};
-use base_types::{Message, SharedMode};
+use base_types::{Message, QoS, SharedFilter, SharedMode, TenantId};
 use mqtt_auth::{Access, Permissions, Principal};
 use parking_lot::Mutex;
 use std::hash::BuildHasher;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Group {
+    name: Arc<(TenantId, SharedFilter)>,
     pub(super) members: Vec<Member>,
     /// Counter by which the members of the shared subscription take turns.
     next: AtomicUsize,
@@ -44,6 +46,10 @@ impl Member {
 }
 
 impl Group {
+    pub(super) fn new(tenant: &TenantId, filter: &SharedFilter) -> Self {
+        Self { name: Arc::new((tenant.clone(), filter.clone())), members: Vec::new(), next: AtomicUsize::new(0) }
+    }
+
     pub(super) fn find(&mut self, session: SessionRef) -> Option<&mut Member> {
         self.members.iter_mut().find(|member| member.subscriber.session == session)
     }
@@ -73,6 +79,7 @@ impl Group {
                 self.members.iter().filter(may_receive).max_by_key(score)
             }
         };
-        member.map(|member| member.subscriber.target(message.qos, message.retain))
+        let target = member?.subscriber.target(message.qos, message.retain);
+        Some(Target { group: (target.qos > QoS::AtMostOnce).then(|| Arc::clone(&self.name)), ..target })
     }
 }

@@ -131,7 +131,7 @@ impl LiveTable {
                 }
             }
             SubscriptionFilter::Shared(shared) => {
-                let group = of_tenant.groups.entry(shared.clone()).or_default();
+                let group = of_tenant.groups.entry(shared.clone()).or_insert_with(|| Group::new(tenant, shared));
                 match group.find(session) {
                     Some(there) => {
                         there.subscriber = subscriber;

@@ -1,8 +1,9 @@
 //! Receivers of a message, and the merge of their overlapping subscriptions.
 
 use super::SessionRef;
-use base_types::{QoS, SubscriptionOptions};
+use base_types::{QoS, SharedFilter, SubscriptionOptions, TenantId};
 use smallvec::SmallVec;
+use std::sync::Arc;
 
 /// Session that gets one copy of a message, however many of its subscriptions match.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,6 +15,8 @@ pub struct Target {
     pub(crate) retain: bool,
     /// Identifiers of the matching subscriptions.
     pub(crate) identifiers: SmallVec<[u32; 1]>,
+    /// Shared subscription that has chosen the session, and chooses another if it ends first. `None` with QoS 0.
+    pub(crate) group: Option<Arc<(TenantId, SharedFilter)>>,
 }
 
 impl Target {
@@ -24,6 +27,7 @@ impl Target {
             qos: options.qos.min(qos),
             retain: retain && options.retain_as_published,
             identifiers: options.identifier.into_iter().collect(),
+            group: None,
         }
     }
 }

@@ -98,7 +98,8 @@ impl OtherNodes {
                     }
                     BatchTarget::Client { client, retain, identifiers } => {
                         let session = node.registry.find(&ClientKey { tenant, client });
-                        let target = |session| Target { session, qos: QoS::AtMostOnce, retain, identifiers };
+                        let target =
+                            |session| Target { session, qos: QoS::AtMostOnce, retain, identifiers, group: None };
                         match session.map(target) {
                             Some(target) => targets.push(target),
                             None => node.metrics.node().dropped.inc(counters::OFFLINE),

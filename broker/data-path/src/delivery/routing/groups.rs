@@ -215,8 +215,10 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use crate::delivery::routing::{DeliveryPath, Receivers};
     use crate::testing::{Cluster, clean, persistent, publish, until};
-    use base_types::{ClientId, QoS, TenantId};
+    use base_types::{ClientId, Message, QoS, TenantId, TopicName};
+    use bytes::Bytes;
     use mqtt_codec::Version;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,6 +235,31 @@ mod tests {
         }
         let mut member = cluster.connect(0, persistent(Version::V5, "one")).await;
         assert_eq!([member.payload().await, member.payload().await], ["1", "2"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_message_on_its_way_to_a_member_that_leaves_goes_to_another() {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+        let mut leaving = cluster.connect(0, clean(Version::V5, "leaving")).await;
+        leaving.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        let message = Message {
+            topic: TopicName::new("jobs").unwrap(),
+            payload: "job".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        };
+        let mut found = Receivers::default();
+        node.receivers(&tenant, &message, None, DeliveryPath::default(), &node.live_read(), &mut found);
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        other.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        drop(leaving);
+        until("the member has left", || node.live_read().subscriptions_of(&tenant) == 1).await;
+        node.deliver_from_outside(&message.into(), &mut found.live);
+        assert_eq!(other.payload().await, "job");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
