@@ -264,3 +264,23 @@ fn change_one_password(site: &mut Site<'_>, removal_millis: u64) -> io::Result<(
     }
     Ok(())
 }
+
+/// Removes a connected user, and adds another with the same name at once. The old client must not stay connected.
+pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let name = site.fresh_name();
+        add_user(site, &name)?;
+        let tenant = name.clone();
+        let mut client = site.retry(move |mqtt, api| {
+            let client = login(mqtt, &tenant, Connect::clean(Level::V5, "former"));
+            let removed = request(api, &format!("DELETE /api/v1/users/device?tenant={tenant}"), &Value::Null);
+            let users = json!([{"name": "device", "password": PASSWORD, "isRandom": true}]);
+            request(api, &format!("POST /api/v1/users/import?tenant={tenant}"), &users)?;
+            removed.and(client)
+        })?;
+        site.require(Breach::Access, SPREADS, |_| {
+            Ok(client.drain().is_ok().then(|| "the client of a removed user is still connected".to_owned()))
+        })?;
+        site.insist(&["tenant", "delete", &name, "--yes"])
+    })
+}

@@ -97,7 +97,7 @@ impl Ledger {
     pub(super) fn fetch(&self, site: &mut Site<'_>, filter: &'static str) -> io::Result<()> {
         let ledger = self.clone();
         site.retry(move |mqtt, _| {
-            let connect = if filter.starts_with('$') {
+            let connect = if filter.starts_with("$share/stream:") {
                 Connect::clean(Level::V5, "worker")
             } else {
                 Connect::persistent(Level::V5, "sleeper")
@@ -177,4 +177,36 @@ pub(super) fn fill_queue(site: &mut Site<'_>) -> io::Result<()> {
         ledger.balance(site, "data", "a queue overflowed")?;
         ledger.close(site)
     })
+}
+
+/// Ends the sessions of shared subscribers just as messages are published. The member that stays must get them all.
+pub(super) fn leave_group(site: &mut Site<'_>) -> io::Result<()> {
+    const GROUP: &str = "$share/workers/data";
+    /// DISCONNECT with a Session Expiry Interval of 0.
+    const END_SESSION: [u8; 9] = [0xe0, 7, 0, 5, 0x11, 0, 0, 0, 0];
+    let ledger = site.without_fault(|site| {
+        let ledger = Ledger::open(site)?;
+        ledger.fetch(site, GROUP).map(|()| ledger)
+    })?;
+    for number in 0..20 {
+        let ledger = ledger.clone();
+        site.retry(move |mqtt, _| {
+            let mut publisher = login(mqtt, &ledger.tenant, Connect::clean(Level::V5, "sensor"))?;
+            let mut member = login(mqtt, &ledger.tenant, Connect::persistent(Level::V5, "leaver"))?;
+            member.be_silent();
+            member.subscribe(GROUP, 1)?;
+            member.send(&END_SESSION)?;
+            if publisher.publish("data", &number.to_string(), 1, false)? < 0x80 {
+                ledger.owed().insert(number);
+            }
+            Ok(())
+        })?;
+    }
+    site.without_fault(|site| {
+        // A fault may have swallowed the last DISCONNECT.
+        let tenant = ledger.tenant.clone();
+        site.retry(move |mqtt, _| login(mqtt, &tenant, Connect::clean(Level::V5, "leaver"))?.disconnect())?;
+        ledger.collect(site, GROUP, "members left a shared subscription")
+    })?;
+    ledger.close(site)
 }

@@ -115,6 +115,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
+    action("reuse-name", Access, access::reuse_name, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
     action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),
@@ -130,6 +131,7 @@ pub(super) static KINDS: &[Kind] = &[
         accounting::fill_queue,
         &[("limit", &["kept", "raised"]), ("then", &["nothing", "upgrade-check"])],
     ),
+    action("leave-group", Queues, accounting::leave_group, &[]),
     action(
         "bridge",
         Queues,
