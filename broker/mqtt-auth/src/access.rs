@@ -23,7 +23,7 @@ use arc_swap::ArcSwap;
 use base_types::{ClientId, TenantId};
 use parking_lot::Mutex;
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -86,6 +86,9 @@ pub enum AccessError {
     /// The rules file can't be read, or has mistakes.
     #[error("{0}")]
     Rules(ProviderError),
+    /// A file has changed, but another one still has the error that an earlier reload reported.
+    #[error("{0}")]
+    StillInvalid(String),
     /// The operating system provides no random numbers.
     #[error("cannot check passwords: the operating system provides no random numbers")]
     NoRandomness,
@@ -106,8 +109,8 @@ pub struct Access {
     /// Whether rules in force let clients subscribe to more than they may receive.
     has_wide_filters: AtomicBool,
     generation: Arc<AtomicU64>,
-    /// Keeps two reloads from running at once. Contains whether a file is invalid.
-    reloading: Mutex<bool>,
+    /// Keeps two reloads from running at once. Contains the error of each invalid file, by its position in a reload.
+    reloading: Mutex<BTreeMap<usize, String>>,
     limiter: Arc<Limiter>,
     known_devices: KnownDevices,
     fingerprints: Arc<Fingerprints>,
@@ -243,19 +246,7 @@ impl Access {
     }
 
     fn read_again(&self, force: bool) -> Result<bool, AccessError> {
-        let mut is_invalid = self.reloading.lock();
-        let mut outcome = self.read_files(force);
-        // The file that has changed may not be the invalid one.
-        if *is_invalid && !force && matches!(outcome, Ok(true)) {
-            outcome = self.read_files(true).map(|_| true);
-        }
-        if !matches!(outcome, Ok(false)) {
-            *is_invalid = outcome.is_err();
-        }
-        outcome
-    }
-
-    fn read_files(&self, force: bool) -> Result<bool, AccessError> {
+        let mut invalid = self.reloading.lock();
         let providers = self.all_providers().map(|(name, provider)| {
             provider.reload(force).map_err(|reason| AccessError::Provider { name: name.clone(), reason })
         });
@@ -267,14 +258,22 @@ impl Access {
             Err(error) => Err(AccessError::Rules(error)),
         });
         let (mut has_changed, mut failed) = (false, None);
-        for reloaded in providers.chain(rules) {
+        for (position, reloaded) in providers.chain(rules).enumerate() {
             match reloaded {
-                Ok(changed) => has_changed |= changed,
-                Err(error) => failed = failed.or(Some(error)),
+                Ok(false) if !force => {}
+                Ok(changed) => {
+                    invalid.remove(&position);
+                    has_changed |= changed;
+                }
+                Err(error) => {
+                    invalid.insert(position, error.to_string());
+                    failed = failed.or(Some(error));
+                }
             }
         }
         if has_changed {
             self.generation.fetch_add(1, Ordering::AcqRel);
+            failed = failed.or_else(|| invalid.values().next().cloned().map(AccessError::StillInvalid));
         }
         failed.map_or(Ok(has_changed), Err)
     }

@@ -453,6 +453,18 @@ async fn a_mistake_in_the_rules_does_not_keep_a_removed_user() {
 }
 
 #[test]
+fn correcting_one_file_does_not_apply_another_that_was_just_emptied() {
+    let files = Files::new(&[("ann", "a")], Some("rules:\n- {allow: all, topics: 'a/#'}\n"));
+    let access = files.open();
+    files.write("acl.yml", "rules: nonsense");
+    assert!(access.reload_if_changed().is_err());
+    files.write("acl.yml", "rules:\n- {allow: all, topics: 'b/#'}\n");
+    files.write("users", "");
+    assert!(access.reload_if_changed().unwrap());
+    assert!(access.permissions(&principal(Some("ann"), "c")).may_connect());
+}
+
+#[test]
 fn a_corrected_jwt_secret_counts_as_a_change() {
     let mut files = Files::new(&[], None);
     files.write("secret", &"a".repeat(32));
