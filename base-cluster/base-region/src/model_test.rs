@@ -6,6 +6,8 @@
 
 use crate::rule::{Rule, SWITCHED_OFF};
 use crate::*;
+// The check spends half of its time in `malloc`, which this replaces.
+use mimalloc as _;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -47,6 +47,10 @@ pub mod testing;
 mod unreachable;
 mod view;
 
+// The simulations spend much of their time in `malloc`, which this replaces.
+#[cfg(test)]
+use mimalloc as _;
+
 pub use agreement::{OtherSetting, other_settings};
 pub use bootstrap::{RangeBootstrap, RangeBootstrapOptions};
 pub use controller::{Controller, Outcome, Record};
