@@ -63,6 +63,8 @@ pub struct RangeStats {
     pub role: Role,
     /// Whether the replica is the leader, and a quorum answers it.
     pub leads: bool,
+    /// Whether the replica has lost its quorum as the leader several times in the last seconds.
+    pub is_unstable: bool,
     /// Current Raft term of the replica.
     pub term: u64,
     /// Leader that the replica knows, if any.

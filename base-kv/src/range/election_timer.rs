@@ -28,6 +28,9 @@ const INQUIRE_AGAIN: Duration = Duration::from_millis(200);
 const LEADER_INQUIRES_AGAIN: Duration = Duration::from_secs(1);
 /// Time without answers from a majority after which a leader reports that it no longer leads.
 pub(super) const MAJORITY_LOST: Duration = Duration::from_secs(1);
+/// A quorum is unstable if its leader has lost it this often within [`LAPSES_WITHIN`]. A single fault does so once.
+const LAPSES: usize = 3;
+const LAPSES_WITHIN: Duration = Duration::from_secs(15);
 
 /// Times of a replica's last contact with its group, and its current election timeout.
 pub(super) struct ElectionTimer {
@@ -51,6 +54,8 @@ pub(super) struct ElectionTimer {
     awaited: Vec<NodeId>,
     /// Time at which this leader last notified its followers that it has no majority.
     warned: Option<Instant>,
+    /// The last times at which this replica lost its majority as the leader, the oldest first.
+    lapses: [Option<Instant>; LAPSES],
     /// Whether the replica, since its start, has asked the other members whether a recovery has replaced the Raft
     /// group, and has waited for their answers.
     informed: bool,
@@ -295,11 +300,18 @@ impl Replica {
         }
         if self.majority.swap(answered, Ordering::AcqRel) != answered {
             if !answered {
+                self.election_timer.lock().record_lapse(Instant::now());
                 tracing::warn!(store = self.store, range = %self.range, "this replica leads the range, but no majority of the voters answers, so it can't commit commands");
             }
             self.group_changed.notify_one();
         }
         answered
+    }
+
+    /// Checks whether this replica keeps losing its majority as the leader.
+    pub(super) fn is_unstable(&self) -> bool {
+        let period = self.stretch(LAPSES_WITHIN);
+        self.election_timer.lock().has_lapsed_often(period, Instant::now())
     }
 
     /// Checks whether this replica leads and most of the other voters are on `nodes`.
@@ -348,6 +360,7 @@ impl ElectionTimer {
             quorum: None,
             awaited: Vec::new(),
             warned: None,
+            lapses: [None; LAPSES],
             informed: false,
             memberships: [None; 2],
         }
@@ -357,6 +370,15 @@ impl ElectionTimer {
     /// the other voters have got the last heartbeat at slightly different times.
     fn shortened(&self, config: &KvConfig) -> Duration {
         config.lease() + (config.heartbeat + self.timeout.saturating_sub(config.election.0)) / 4
+    }
+
+    fn record_lapse(&mut self, now: Instant) {
+        self.lapses[0] = Some(now);
+        self.lapses.rotate_left(1);
+    }
+
+    fn has_lapsed_often(&self, period: Duration, now: Instant) -> bool {
+        self.lapses[0].is_some_and(|oldest| now < oldest + period)
     }
 
     /// Chooses a new random election timeout, with an xorshift generator that has another seed on each replica.
@@ -373,6 +395,17 @@ impl ElectionTimer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quorum_is_unstable_only_while_it_keeps_lapsing() {
+        let (mut timer, start) = (ElectionTimer::new(&KvConfig::default(), 1), Instant::now());
+        let unstable = [0, 5, 10, 15, 30].map(|secs| {
+            let now = start + Duration::from_secs(secs);
+            timer.record_lapse(now);
+            timer.has_lapsed_often(LAPSES_WITHIN, now)
+        });
+        assert_eq!(unstable, [false, false, true, true, false]);
+    }
 
     #[test]
     fn the_timeout_for_an_unreachable_leader_is_shorter_but_outlasts_its_lease() {

@@ -463,6 +463,7 @@ impl Replica {
             replica: self.id,
             role: if matches!(phase, Phase::Stopped(_)) { Role::Stopped } else { self.role(metrics.state) },
             leads: matches!(phase, Phase::Leading),
+            is_unstable: self.is_unstable(),
             term: metrics.current_term,
             leader: metrics.current_leader,
             voters: metrics.membership_config.voter_ids().count(),

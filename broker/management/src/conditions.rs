@@ -262,6 +262,8 @@ conditions! {
     CommitsStalled "commits_stalled" =>
         row("messages", Critical, Node, "publishers on this node have waited 10 s without any message being stored")
         .remedy("Check the CPU load, disks and network of all nodes. Publish less, or give the nodes more resources");
+    QuorumUnstable "quorum_unstable" => row("replicas", Warning, Node, "a leader on this node keeps losing its quorum")
+        .remedy("Check the CPU load, disks and network of all nodes. If they are slow by design, raise timingFactor");
     CertificateExpired "certificate_expired" => row("certificate", Critical, Node, "a certificate has expired")
         .remedy(RENEW)
         .alert("HermodCertificateEnded");

@@ -119,6 +119,8 @@ impl Ready {
         // These alarms name the cause of a stall.
         alarms.retain(|alarm| alarm.condition() != Condition::CommitsStalled || of_storage.is_empty());
         alarms.extend(of_storage);
+        // Each lapse is over before gossip shows it.
+        alarms.extend(stats.ranges.iter().any(|range| range.is_unstable).then(|| Condition::QuorumUnstable.alarm()));
         if self.limit.is_full() {
             let cause = format!("this node has {} connections and takes no more", self.limit.max());
             alarms.push(Condition::Full.because(cause));
