@@ -128,14 +128,15 @@ impl Balancing {
     }
 
     /// Calls `survey` for each range that has no quorum according to gossip, even if an earlier survey has shown one.
-    pub async fn survey_lost_ranges<F>(&self, landscape: Landscape, voters: u32, survey: impl Fn(RangeId) -> F)
+    /// Returns whether there is such a range.
+    pub async fn survey_lost_ranges<F>(&self, landscape: Landscape, voters: u32, survey: impl Fn(RangeId) -> F) -> bool
     where
         F: Future<Output = Result<Survey, ExecuteError>>,
     {
         let problems = diagnose(&Landscape { surveys: Vec::new(), ..landscape }, voters).problems;
         let lost = problems.iter().filter(|problem| matches!(problem.kind, ProblemKind::NoMajority { .. }));
         let (lost, mut surveys): (Vec<RangeId>, _) = (lost.filter_map(|problem| problem.range).collect(), Vec::new());
-        for range in lost {
+        for &range in &lost {
             match survey(range).await {
                 Ok(survey) => surveys.push((survey, Instant::now())),
                 Err(error) => {
@@ -144,6 +145,7 @@ impl Balancing {
             }
         }
         *self.surveys.lock() = surveys;
+        !lost.is_empty()
     }
 
     /// Returns the surveys for [`Landscape::surveys`].

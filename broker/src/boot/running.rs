@@ -60,7 +60,8 @@ impl Listeners {
     pub(super) async fn refuse_while_starting(&mut self, ready: &Ready) {
         tokio::time::sleep(START_GRACE).await;
         loop {
-            let lacks_quorum = ready.status.as_ref().is_some_and(|status| !status.keeps_from_serving().is_empty());
+            let lacks_quorum =
+                ready.status.as_ref().is_some_and(|status| !status.keeps_from_serving(&status.diagnoses()).is_empty());
             ready.node.conditions.set(Condition::StartingWithoutQuorum, lacks_quorum);
             self.accept();
             tokio::time::sleep(QUORUM_POLL_INTERVAL).await;

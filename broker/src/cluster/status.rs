@@ -123,11 +123,15 @@ impl Status {
         all.then(|| Condition::TwoVoters.alarm())
     }
 
+    /// Returns the ranges of each store and their problems, in the order of [`Self::controls`].
+    pub(crate) fn diagnoses(&self) -> Vec<Diagnosis> {
+        self.controls.iter().map(|control| control.diagnosis()).collect()
+    }
+
     /// Returns the reasons why this node can't serve: it has not found the cluster, or a Raft group (range) has lost
     /// its majority.
-    pub(crate) fn keeps_from_serving(&self) -> Vec<Alarm> {
+    pub(crate) fn keeps_from_serving(&self, diagnoses: &[Diagnosis]) -> Vec<Alarm> {
         // After a recovery, a node may serve although it reaches no other node.
-        let diagnoses: Vec<Diagnosis> = self.controls.iter().map(|control| control.diagnosis()).collect();
         let has_majority = |diagnosis: &Diagnosis| {
             let (parts, single): (Vec<_>, Vec<_>) = diagnosis.ranges.iter().partition(|range| range.range.id != 0);
             let is_available = |range: &&RangeHealth| is_available(range, diagnosis);
@@ -144,12 +148,12 @@ impl Status {
                 |range: &RangeHealth| range.voters.values().chain(range.learners.values()).any(|on| *on == me);
             // While this cluster is connected to another one with data of its own, the other one may lack a majority.
             let is_used = |range: &&RangeHealth| is_spread || is_here(range);
-            if diagnosis.ranges.iter().filter(is_used).any(|range| is_available(range, &diagnosis)) {
+            if diagnosis.ranges.iter().filter(is_used).any(|range| is_available(range, diagnosis)) {
                 continue;
             }
-            let problems = diagnosis.problems.into_iter();
+            let problems = diagnosis.problems.iter();
             let lost = problems.filter(|problem| matches!(problem.kind, ProblemKind::NoMajority { .. }));
-            of_stores.extend(lost.map(|problem| self.explain(control, &problem)));
+            of_stores.extend(lost.map(|problem| self.explain(control, problem)));
         }
         // A store without a majority names the missing nodes already.
         let is_known =

@@ -36,15 +36,17 @@ impl Status {
             remembered = if self.has_quorum() { &remembered & &voters } else { BTreeSet::new() };
         }
         met.into_iter().chain(remembered).for_each(|node| give_up(node, "a new node has its name"));
-        for node in self.predecessors().into_iter().filter(|node| self.may_take_over(*node, &landscape)) {
+        for node in
+            self.predecessors(&self.diagnoses()).into_iter().filter(|node| self.may_take_over(*node, &landscape))
+        {
             give_up(node, "it has been down ever since this node joined");
         }
     }
 
     /// Returns why this node is not ready while a predecessor still has votes. Otherwise an operator or Kubernetes
     /// would go on to the next machine, and take a second copy of the same data away.
-    pub(crate) fn waits_for_votes(&self) -> Option<Alarm> {
-        let node = self.predecessors().into_iter().next()?;
+    pub(crate) fn waits_for_votes(&self, diagnoses: &[Diagnosis]) -> Option<Alarm> {
+        let node = self.predecessors(diagnoses).into_iter().next()?;
         let why = format!(
             "this node is new, and node {node} is down and still has votes, so some data has too few copies. If that \
              node is gone for good, `hermod evict {node}` lets other nodes take its votes at once"
@@ -53,7 +55,7 @@ impl Status {
     }
 
     /// Returns the predecessors of this node that vote in a range in which it has no committed vote.
-    fn predecessors(&self) -> BTreeSet<NodeId> {
+    fn predecessors(&self, diagnoses: &[Diagnosis]) -> BTreeSet<NodeId> {
         let (members, known) = (self.cluster.members().borrow().clone(), self.known_nodes.all());
         let name = self.configured_name(members.me);
         let is_predecessor = |node: &NodeId| {
@@ -65,8 +67,7 @@ impl Status {
             let is_down = member.is_none_or(|member| !member.state.is_live());
             !has_answered || is_down && name.is_some() && self.configured_name(*node) == name
         };
-        let diagnoses = self.controls.iter().map(|control| control.diagnosis());
-        diagnoses.flat_map(|diagnosis| voters_without(members.me, &diagnosis)).filter(is_predecessor).collect()
+        diagnoses.iter().flat_map(|diagnosis| voters_without(members.me, diagnosis)).filter(is_predecessor).collect()
     }
 
     /// Returns whether this node should stop waiting for a predecessor.

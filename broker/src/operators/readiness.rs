@@ -187,8 +187,9 @@ impl Ready {
             return alarms;
         }
         if let Some(status) = &self.status {
-            alarms.extend(status.keeps_from_serving());
-            alarms.extend(status.waits_for_votes());
+            let diagnoses = status.diagnoses();
+            alarms.extend(status.keeps_from_serving(&diagnoses));
+            alarms.extend(status.waits_for_votes(&diagnoses));
         }
         for store in STORES {
             // The cluster may have named the cause and the remedy already.

@@ -45,11 +45,10 @@ impl Control {
             }
             let surveyed =
                 self.balancing.survey_lost_ranges(self.landscape(), self.settings.voters(), |range| self.survey(range));
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = surveyed => {}
+            let Some(has_lost_ranges) = stop.run_until_cancelled(surveyed).await else { return };
+            if has_lost_ranges || !warned.is_empty() {
+                self.warn_of_lost_ranges(&mut warned);
             }
-            self.warn_of_lost_ranges(&mut warned);
         }
     }
 
