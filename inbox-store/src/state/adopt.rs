@@ -92,6 +92,14 @@ impl State {
                 let adopted = self.adopt_inbox(cx, &inbox, (range, hands_on), space)?;
                 without_known(adopted, incarnation, inbox.covered.unwrap_or(0), space)?
             }
+            // Another restore may have added messages while this one was interrupted.
+            (Part::Inbox(inbox), Some(adopted)) if inbox.covered.is_some() => {
+                // A restore that began before log format 5 has recorded this number before it stored the messages.
+                let announced = inbox.next.saturating_sub(EVERY);
+                let any = read_adopted(&adopted::key(adopted::ANY_RESTORE, incarnation, 0), space)?;
+                let stored = any.filter(|any| any.target == adopted.target && any.next_seq != announced);
+                Adopted { next_seq: adopted.next_seq.max(stored.map_or(0, |it| it.next_seq)), ..adopted }
+            }
             (Part::Will { will, .. }, None) => {
                 self.adopt_will(cx, will, range, space)?;
                 Adopted::default()

@@ -120,6 +120,19 @@ async fn another_restore_adds_the_messages_that_an_interrupted_one_did_not_reach
 }
 
 #[tokio::test]
+async fn a_resumed_restore_skips_only_the_messages_that_are_stored() {
+    // With `has_empty_queue`, the first attempt leaves the same record as one before log format 5.
+    for has_empty_queue in [false, true] {
+        let (node, mut first) = (Node::new(), restored(1, 1));
+        first.state.as_mut().unwrap().has_empty_queue = has_empty_queue;
+        for session in [first, restored(2, 3), restored(1, 4)] {
+            node.store.import(session).await.unwrap();
+        }
+        assert_eq!(node.store.stats().queued_messages, 4);
+    }
+}
+
+#[tokio::test]
 async fn a_resumed_restore_brings_back_a_session_that_has_ended_meanwhile() {
     let node = Node::new();
     node.store.import(restored(1, 4)).await.unwrap();
