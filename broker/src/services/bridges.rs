@@ -216,6 +216,10 @@ impl Bridges {
         let until = Instant::now() + SUBSCRIBES_WITHIN;
         loop {
             bridges.retain(|it| self.node.tenants.settings(&it.session.tenant).enabled && !self.has_routes(it));
+            // No bridge runs during a restore, and no message is accepted.
+            if self.node.conditions.has(Condition::Restoring) {
+                return;
+            }
             if bridges.is_empty() || Instant::now() >= until {
                 break;
             }
