@@ -18,6 +18,7 @@ pub mod mailbox;
 #[cfg(test)]
 mod newest_test;
 pub mod node;
+mod ordered;
 pub(crate) mod publish;
 mod quotas;
 pub(crate) mod remote;

@@ -16,6 +16,7 @@
 //! - the length of the message in four bytes, and the message itself
 
 use super::latest_connections::PublisherConnection;
+use super::ordered::OrderKey;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ConnectionOrder, Message, SharedFilter, SubscriptionFilter, TenantId};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -59,6 +60,8 @@ pub(crate) struct NodeBatch {
     /// Whether the batch has a message for a shared subscription. If the receiving node has no member of this
     /// subscription, the sender tries another node.
     has_group: bool,
+    /// Topics of the messages for [`BatchTarget::Subscribers`].
+    topics: Vec<OrderKey>,
 }
 
 impl NodeBatch {
@@ -69,6 +72,11 @@ impl NodeBatch {
     /// Returns whether the sender needs to know which messages were delivered.
     pub(crate) fn needs_answer(&self) -> bool {
         self.has_group
+    }
+
+    /// Takes the topics of the messages for [`BatchTarget::Subscribers`].
+    pub(super) fn take_topics(&mut self) -> Vec<OrderKey> {
+        std::mem::take(&mut self.topics)
     }
 
     /// Returns the size of the encoded batch in bytes.
@@ -106,7 +114,7 @@ impl NodeBatch {
         }
         put_prefixed(body, tenant.as_str().as_bytes());
         match target {
-            BatchTarget::Subscribers => {}
+            BatchTarget::Subscribers => self.topics.push(OrderKey::of_topic(tenant, message)),
             BatchTarget::Group(shared) => SubscriptionFilter::Shared(shared.clone()).encode_to(body),
             BatchTarget::Client { client, retain, identifiers } => {
                 put_prefixed(body, client.as_str().as_bytes());
@@ -130,6 +138,7 @@ impl NodeBatch {
     /// Returns the encoded batch and its number of messages, and empties the batch.
     pub(crate) fn take(&mut self) -> (Bytes, u32) {
         self.has_group = false;
+        self.topics.clear();
         let body = self.body.split().freeze();
         (body, std::mem::take(&mut self.count))
     }

@@ -2,7 +2,7 @@
 
 use crate::delivery::node::Node;
 use base_types::ClientKey;
-use inbox_api::{Detach, InboxError, SessionVersion};
+use inbox_api::{Detach, InboxError, SessionVersion, WillFate};
 use std::time::Duration;
 use tracing::warn;
 
@@ -15,6 +15,10 @@ const DETACH_AGAIN: Duration = Duration::from_secs(1);
 /// If the client connects again, its new connection takes over the session, and this function ends. If the node stops,
 /// its next start marks the session as disconnected.
 pub async fn detach(node: &Node, detach: Detach, after_first: impl FnOnce()) {
+    // The will must not overtake the client's messages.
+    if detach.will != WillFate::Discard {
+        node.until_none_held(&detach.inbox).await;
+    }
     let mut detached = node.inbox.detach(detach.clone()).await;
     if let Err(error) = &detached
         && *error != InboxError::Fenced

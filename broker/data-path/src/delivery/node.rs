@@ -70,7 +70,7 @@ pub struct Node {
     pub(crate) live: ShardedLock<LiveTable>,
     /// Lock that is held while a message is sent both to the store of the retained messages and to that of the
     /// persistent sessions, so that both get the messages of this node in the same order.
-    pub ordering: parking_lot::Mutex<()>,
+    pub(crate) ordering: parking_lot::Mutex<super::ordered::Held>,
     /// Connection of each client id on this node.
     pub(crate) registry: Registry,
     pub(crate) routes: RouteKeeper,

@@ -154,15 +154,15 @@ impl Node {
 
         // Keep the order: earlier messages of the publisher leave first. Under the lock, the stores of the retained
         // messages and of the persistent sessions get the messages of this node in the same order.
-        let _order = path.ordered.then(|| {
+        let mut order = path.ordered.then(|| {
             courier.flush();
             self.ordering.lock()
         });
 
         // Retain the message, and deliver it in the order of the retained messages. This comes before the search for
         // persistent sessions: a session subscribes first and reads the retained messages later, so it misses nothing.
-        let is_ordered = path.ordered && matches!(reach, Reach::All | Reach::Rest(_));
-        let mut retained = is_ordered.then(|| self.retain.publish(tenant, Arc::clone(message), source.connection));
+        let held = order.as_mut().filter(|_| matches!(reach, Reach::All | Reach::Rest(_)));
+        let mut retained = held.map(|held| held.publish(self, tenant, Arc::clone(message), source.connection));
 
         // Find the other receivers.
         let count = self.find_receivers(&publication, receivers);

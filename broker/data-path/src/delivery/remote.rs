@@ -20,6 +20,7 @@ mod unconfirmed;
 
 use super::batch::{BatchMessage, BatchReader, BatchTarget, NodeBatch};
 use super::latest_connections::{LatestConnections, PublisherConnection};
+use super::ordered::OrderKey;
 use crate::delivery::node::Node;
 use crate::records::counters;
 use arc_swap::ArcSwap;
@@ -149,6 +150,11 @@ impl OtherNodes {
         self.is_in_cluster && self.alive.load().values().any(is_high)
     }
 
+    /// Returns the nodes that have not confirmed a message to this topic.
+    pub(super) fn with_unconfirmed(&self, topic: OrderKey) -> Vec<NodeId> {
+        self.alive.load().values().filter(|peer| peer.unconfirmed.has(topic)).map(|peer| peer.node.node).collect()
+    }
+
     /// Waits until a node has delivered the messages that were sent to it so far, or has failed to answer.
     pub(crate) async fn has_delivered(&self, node: NodeId) {
         drop(self.mesh.call(node, Lane::Data, Service::LIVE, Bytes::new(), DEADLINE).await);
@@ -156,20 +162,24 @@ impl OtherNodes {
 
     /// Sends a batch to another node, and empties the batch. Needs a tokio runtime in the thread of the caller.
     pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch) {
-        let needs_answer = batch.needs_answer();
+        let (needs_answer, topics) = (batch.needs_answer(), batch.take_topics());
         let (body, count) = batch.take();
-        if needs_answer {
-            return self.call(node, to, body, count, SmallVec::new());
-        }
-        let Some(peer) = self.alive.load().get(&to).cloned() else {
+        let (bytes, peer) = (body.len(), self.alive.load().get(&to).cloned());
+        let (bytes, count) = if needs_answer {
+            // The answer confirms these bytes and messages.
+            self.call(node, to, body, count, SmallVec::new());
+            (0, 0)
+        } else if peer.is_none() {
             return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
-        };
-        let bytes = body.len();
-        if let Err(error) = self.mesh.send(to, Lane::Data, Service::LIVE, body) {
+        } else if let Err(error) = self.mesh.send(to, Lane::Data, Service::LIVE, body) {
             debug!(%to, %error, count, "{count} messages for clients of node {to} could not be sent and are lost");
             return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
-        }
-        if peer.unconfirmed.add(bytes, count) {
+        } else {
+            (bytes, count)
+        };
+        if let Some(peer) = peer
+            && peer.unconfirmed.add(bytes, count, &topics)
+        {
             critical("unconfirmed batches").spawn(ask_until_settled(Arc::clone(&self.mesh), Arc::clone(node), peer));
         }
     }

@@ -3,11 +3,11 @@
 use super::OtherNodes;
 use super::receive::Receiver;
 use crate::records::counters;
-use crate::testing::{Cluster, clean, publish, until};
+use crate::testing::{Cluster, clean, persistent, publish, until};
 use base_rpc::{Handler, Reply, Service};
 use base_types::{NodeId, NodeRun, QoS};
 use bytes::Bytes;
-use mqtt_codec::Version;
+use mqtt_codec::{Packet, Publish, Version};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -83,4 +83,36 @@ async fn a_delayed_message_does_not_follow_a_newer_one_that_its_publisher_sent_o
     silent.publish(publish("a", "the end", QoS::AtLeastOnce, 1)).await;
     assert_eq!(subscriber.payload().await, "the end");
     assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::NODE_AWAY), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_message_does_not_overtake_a_forwarded_one() {
+    for (connect, qos) in
+        [(clean(Version::V5, "publisher"), QoS::AtLeastOnce), (persistent(Version::V5, "publisher"), QoS::ExactlyOnce)]
+    {
+        let cluster = Cluster::start(2).await;
+        let mut subscriber = cluster.connect(1, clean(Version::V5, "subscriber")).await;
+        subscriber.subscribe("#", QoS::AtMostOnce).await;
+        let (remote, held) = (&cluster.members[1].node.other_nodes, Held::default());
+        let stalled_link = Arc::clone(&held);
+        let hold_all = move |from: NodeRun, body: Bytes, reply: Reply| stalled_link.lock().push((from, body, reply));
+        remote.mesh.serve(Service::LIVE, Arc::new(hold_all));
+
+        let retained = |topic, payload, id| Publish { retain: true, ..publish(topic, payload, qos, id) };
+        let messages = [publish("a", "first", qos, 1), retained("a", "second", 2), retained("b", "third", 3)];
+        let mut publisher = cluster.connect(0, connect).await;
+        publisher.send_together(messages.map(Packet::Publish)).await;
+        until("the first message is on its way", || !held.lock().is_empty()).await;
+        cluster.connect(0, clean(Version::V5, "other")).await.publish(retained("c", "unrelated", 1)).await;
+        assert_eq!(subscriber.payload().await, "unrelated");
+
+        let receiver = Arc::new(Receiver(Arc::downgrade(remote)));
+        let release = || held.lock().drain(..).for_each(|(from, body, reply)| receiver.handle(from, body, reply));
+        release();
+        remote.mesh.serve(Service::LIVE, receiver.clone());
+        release();
+        for expected in ["first", "second", "third"] {
+            assert_eq!(subscriber.payload().await, expected);
+        }
+    }
 }

@@ -2,11 +2,13 @@
 
 use super::{DEADLINE, Peer};
 use crate::delivery::node::Node;
+use crate::delivery::ordered::OrderKey;
 use crate::records::counters;
 use base_rpc::{Lane, Mesh, Service};
 use base_types::NodeRun;
 use base_types::wire::Reader;
 use bytes::Bytes;
+use foldhash::HashSet;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -43,16 +45,38 @@ struct Sent {
     bytes: usize,
     /// Whether a task is asking the node how many messages have arrived. The task ends when all are confirmed or lost.
     is_asking: bool,
+    /// Topics of the messages that were sent since the last question, and of those that an open question is about.
+    topics: Topics,
+    asked_topics: Topics,
+}
+
+/// Set of topics. It is indexed by the first lookup, because most sets never get one.
+#[derive(Debug, Default)]
+struct Topics {
+    added: Vec<OrderKey>,
+    indexed: HashSet<OrderKey>,
+}
+
+impl Topics {
+    fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.indexed.is_empty()
+    }
+
+    fn contains(&mut self, topic: OrderKey) -> bool {
+        self.indexed.extend(self.added.drain(..));
+        self.indexed.contains(&topic)
+    }
 }
 
 impl Sent {
     fn is_settled(&self) -> bool {
-        self.messages <= self.arrived + self.lost
+        self.messages <= self.arrived + self.lost && self.topics.is_empty()
     }
 
     /// Records that the node has received `arrived` of the first `messages` messages. Returns how many of them are lost
     /// and were not counted as lost before.
     fn settle(&mut self, messages: u64, arrived: u64) -> u64 {
+        self.asked_topics = Topics::default();
         self.arrived = self.arrived.max(arrived);
         let lost = messages.saturating_sub(self.arrived + self.lost);
         self.lost += lost;
@@ -65,15 +89,22 @@ impl Unconfirmed {
     ///
     /// Call this after sending the batch. [`ask_until_settled`] sends its question over the same connection, so the
     /// question arrives after all messages that were counted.
-    pub(super) fn add(&self, bytes: usize, messages: u32) -> bool {
+    pub(super) fn add(&self, bytes: usize, messages: u32, topics: &[OrderKey]) -> bool {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut sent = self.sent.lock();
+        sent.topics.added.extend_from_slice(topics);
         sent.bytes += bytes;
         sent.messages += u64::from(messages);
         if sent.bytes > ASK_BYTES {
             self.much_sent.notify_one();
         }
-        !std::mem::replace(&mut sent.is_asking, true)
+        !sent.is_settled() && !std::mem::replace(&mut sent.is_asking, true)
+    }
+
+    /// Returns whether a message to this topic may still be on its way.
+    pub(super) fn has(&self, topic: OrderKey) -> bool {
+        let mut sent = self.sent.lock();
+        sent.is_asking && (sent.topics.contains(topic) || sent.asked_topics.contains(topic))
     }
 
     #[cfg(test)]
@@ -93,6 +124,7 @@ pub(super) async fn ask_until_settled(mesh: Arc<dyn Mesh>, node: Arc<Node>, Peer
                 sent.is_asking = false;
                 return;
             }
+            sent.asked_topics = std::mem::take(&mut sent.topics);
             (std::mem::take(&mut sent.bytes), sent.messages)
         };
         let answer = mesh.call(to.node, Lane::Data, Service::LIVE, Bytes::new(), DEADLINE).await;
