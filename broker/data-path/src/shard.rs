@@ -99,6 +99,7 @@ use mqtt_session::{Action, Event};
 use node_batches::Outgoing;
 use slab::Slab;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -106,6 +107,7 @@ use std::task::Waker;
 use std::time::Instant;
 use telemetry::ShardMetrics;
 use timers::Timers;
+use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use tokio_util::task::TaskTracker;
 use turns::Shares;
@@ -163,6 +165,8 @@ pub(crate) struct Shard {
     shutting_down: Cell<bool>,
     /// Tasks that release the sessions of ended connections.
     detaching: TaskTracker,
+    /// Connections that are releasing their sessions, each with the callers who wait for that.
+    releasing: RefCell<BTreeMap<SessionRef, Vec<oneshot::Sender<()>>>>,
 }
 
 impl Shard {
@@ -185,6 +189,7 @@ impl Shard {
             traffic: Sampler::default(),
             shutting_down: Cell::new(false),
             detaching: TaskTracker::new(),
+            releasing: RefCell::default(),
             node,
         })
     }

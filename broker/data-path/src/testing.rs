@@ -158,7 +158,7 @@ impl Doubtful {
 #[async_trait]
 impl RangeClient for Doubtful {
     fn mutate(&self, command: Bytes) -> MutateFuture {
-        let has = |text: &str| command.windows(text.len()).any(|part| part == text.as_bytes());
+        let has = |text: &str| text.is_empty() || command.windows(text.len()).any(|part| part == text.as_bytes());
         let doubt = self.doubt.lock().take_if(|(text, _)| has(text));
         match doubt {
             None => self.range.mutate(command),

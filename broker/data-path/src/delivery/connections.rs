@@ -8,6 +8,9 @@
 //! node has assigned or received, and CONNACK waits until the other nodes of the region have received the number. So a
 //! client's next connection is newer, whatever the clocks say. They decide only at nodes that did not answer in time.
 //!
+//! A node confirms an announcement when its older connections have released their sessions. Otherwise the new connection
+//! could reach the session store before the old one's DISCONNECT, and publish its will.
+//!
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
 //! not confirm an announcement, gets the complete list of connections from each other node.
 
@@ -20,6 +23,7 @@ use base_types::{ClientId, ClientKey, NodeId, NodeRun, TenantId, WallMs};
 use bytes::{BufMut, Bytes, BytesMut};
 use bytestring::ByteString;
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use inbox_api::WillFate;
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
@@ -27,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -192,21 +196,28 @@ impl ClientConnections {
     /// Ends duplicate connections of clients. `connections` are clients that are connected to node `from`. If such a
     /// client is also connected to this node, [`stays`] decides which of its two connections stays. If the connection
     /// to this node stays, announces it again, so that node `from` ends its own connection. Otherwise ends the
-    /// connection to this node.
-    fn compare(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) {
+    /// connection to this node. Returns a channel for each ended connection, which closes when its session is released.
+    fn compare(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) -> Vec<oneshot::Receiver<()>> {
+        let mut releases = Vec::new();
         for other in connections {
             self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
             node.inbox.hurry(&other.id);
-            let Some((session, own)) = node.registry.find_claim(&other.id) else { continue };
+            let Some(found) = node.registry.find(&other.id) else { continue };
+            let Some((session, own)) = node.registry.find_claim(&other.id) else {
+                // This connection has ended already.
+                releases.push(end(node, found, false));
+                continue;
+            };
             let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
             if stays(ours, theirs) {
                 self.tell(own);
             } else {
                 // A connection without a user name can belong to the same client as one with a user name.
                 let is_stranger = own.user != other.user && !own.user.is_empty();
-                end(node, session, is_stranger);
+                releases.push(end(node, session, is_stranger));
             }
         }
+        releases
     }
 }
 
@@ -229,7 +240,8 @@ fn stays(own: (ConnectionNumber, NodeId, &ByteString), other: (ConnectionNumber,
 
 /// Ends a connection to this node. `is_stranger` says whether the other connection with its client id belongs to
 /// another user.
-fn end(node: &Node, session: SessionRef, is_stranger: bool) {
+fn end(node: &Node, session: SessionRef, is_stranger: bool) -> oneshot::Receiver<()> {
+    let (done, released) = oneshot::channel();
     if let Some(shard) = node.shards.get(usize::from(session.shard)) {
         shard.send(ShardCommand::Kick {
             session,
@@ -238,9 +250,10 @@ fn end(node: &Node, session: SessionRef, is_stranger: bool) {
                 false => ReasonCode::SessionTakenOver,
             },
             will: WillFate::Publish,
-            done: None,
+            done: Some(done),
         });
     }
+    released
 }
 
 /// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists.
@@ -318,8 +331,14 @@ impl Handler for Receiver {
         let Some(node) = claims.node.get().and_then(Weak::upgrade) else { return };
         match decode(body) {
             Ok(connections) => {
-                claims.compare(&node, from.node, connections);
-                reply.send(Bytes::new());
+                let releases = claims.compare(&node, from.node, connections);
+                if releases.is_empty() {
+                    return reply.send(Bytes::new());
+                }
+                base_task::critical("connection announcement").spawn(async move {
+                    drop(tokio::time::timeout(CONNACK_WAITS.min(DEADLINE / 2), join_all(releases)).await);
+                    reply.send(Bytes::new());
+                });
             }
             Err(error) => debug!(
                 from = %from.node,

@@ -207,8 +207,15 @@ impl Shard {
         limits: QueueLimits,
     ) -> Result<Opened, AttachError> {
         let Claimed { admission, owner, adopts, stamp, announcement, older, reviewed } = claimed;
+        let waits = older.is_some() || announcement.is_some();
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
+        }
+        if let Some(announcement) = announcement {
+            announcement.arrived().await;
+        }
+        if waits && self.node.registry.find_claim(&id).is_none_or(|(_, claim)| claim.stamp != stamp) {
+            return Err(AttachError::Superseded);
         }
         let attach = Attach {
             inbox: id.clone(),
@@ -225,9 +232,6 @@ impl Shard {
         let result = self.node.inbox.attach(attach).await;
         drop(admission);
         let mut attached = result?;
-        if let Some(announcement) = announcement {
-            announcement.arrived().await;
-        }
         // Wills of earlier connections are published before the messages of this one. A will that can't be published
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);

@@ -80,9 +80,12 @@ impl Shard {
         will: WillFate,
         done: Option<oneshot::Sender<()>>,
     ) {
-        let Some(conn) = self.find(session) else { return };
         if let Some(done) = done {
-            conn.borrow_mut().rare().waiting_for_end.push(done);
+            self.when_released(session, done);
+        }
+        let Some(conn) = self.find(session) else { return };
+        if reason == ReasonCode::SessionTakenOver {
+            self.read_last_packets(&conn);
         }
         if reason == ReasonCode::ClientIdentifierNotValid {
             let mut conn = conn.borrow_mut();

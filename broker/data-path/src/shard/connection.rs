@@ -73,8 +73,6 @@ pub(super) struct Rare {
     /// Operators who wait until their changes of the client's subscriptions have taken effect, in the order of their
     /// requests.
     pub(super) operators: VecDeque<oneshot::Sender<Result<(), ReasonCode>>>,
-    /// Callers who wait until this connection has released its session.
-    pub(super) waiting_for_end: Vec<oneshot::Sender<()>>,
     pub(super) will_target: Option<WillTarget>,
     /// Discards the deferred will of a connection that the node has ended, if the client's own DISCONNECT crossed that.
     pub(super) discard_will: Option<oneshot::Sender<()>>,

@@ -3,6 +3,7 @@
 use super::Shard;
 use super::connection::Conn;
 use crate::delivery::detach;
+use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{self, Filters};
 use crate::records::counters;
 use base_types::{Message, QoS, SubscriptionFilter, TopicName};
@@ -50,7 +51,6 @@ impl Shard {
         {
             self.hold_until_detached(conn);
         }
-        let waiting = conn.rare.as_mut().map(|rare| std::mem::take(&mut rare.waiting_for_end));
         let (claimed, inbox) = (conn.identity.claimed(), conn.inbox());
         self.unclaim(conn);
         conn.attachment.inbox = None;
@@ -58,7 +58,7 @@ impl Shard {
             if let Some(id) = claimed {
                 node.release(&id, me);
             }
-            return;
+            return self.released(me);
         };
         if let Some(id) = &claimed {
             node.registry.close(id, me);
@@ -69,15 +69,15 @@ impl Shard {
             conn.rare().discard_will = Some(discard_will);
             has_disconnected
         });
-        let detaching = self.detaching.token();
+        let (shard, detaching) = (Rc::clone(self), self.detaching.token());
+        self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
             let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
             let after_first = || {
                 if let Some(id) = claimed {
                     node.release(&id, me);
                 }
-                // The client may connect again now.
-                drop(waiting);
+                shard.released(me);
             };
             detach::detach(&node, detach, after_first).await;
             if let Some(has_disconnected) = has_disconnected
@@ -120,7 +120,7 @@ impl Shard {
     /// first, count as a takeover, and publish the will.
     fn hold_until_detached(self: &Rc<Self>, conn: &mut Conn) {
         let (me, shard, (done, detached)) = (conn.me, Rc::clone(self), oneshot::channel());
-        conn.rare().waiting_for_end.push(done);
+        self.releasing.borrow_mut().entry(me).or_default().push(done);
         conn.output.is_held = true;
         self.spawn_for(me, async move {
             drop(tokio::time::timeout(HOLD_MAX, detached).await);
@@ -146,7 +146,21 @@ impl Shard {
         if let Some(id) = conn.identity.claimed() {
             self.unclaim(conn);
             self.node.release(&id, conn.me);
+            self.released(conn.me);
         }
+    }
+
+    /// Drops `done` as soon as a connection holds no session, which may be after the connection is gone.
+    pub(super) fn when_released(&self, session: SessionRef, done: oneshot::Sender<()>) {
+        let mut releasing = self.releasing.borrow_mut();
+        if releasing.contains_key(&session) || self.find(session).is_some_and(|conn| conn.borrow().identity.is_claimed)
+        {
+            releasing.entry(session).or_default().push(done);
+        }
+    }
+
+    fn released(&self, session: SessionRef) {
+        self.releasing.borrow_mut().remove(&session);
     }
 
     /// Records that a connection no longer counts as a client of its tenant.

@@ -1,7 +1,7 @@
 //! Tests that a client's DISCONNECT discards its will, whatever else ends the connection at that moment.
 
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
-use base_types::{QoS, TopicName};
+use base_types::{ClientId, ClientKey, QoS, TenantId, TopicName};
 use bytes::Bytes;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version, Will};
@@ -75,4 +75,26 @@ async fn a_failed_write_does_not_hide_the_last_packets_of_a_client() {
     }
     member.to_retained.release().await;
     assert!(!gets_will(&cluster, &mut watcher).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reconnect_does_not_overtake_the_disconnect_before_it() {
+    for node in [0, 1] {
+        let cluster = Cluster::start(2).await;
+        let (mut watcher, first) = (watch(&cluster).await, &cluster.members[1]);
+        let mut meter = cluster.connect(1, with_will(persistent(Version::V5, "meter"))).await;
+        first.to_inboxes.doom("", Fate::Late);
+        meter.send(Packet::Disconnect(Disconnect::default())).await;
+        until("the session is being released", || first.to_inboxes.has_come()).await;
+
+        let mut again = Device::begin(cluster.members[node].at, persistent(Version::V5, "meter")).await;
+        let (tenant, client) = (TenantId::default(), ClientId::new("meter").unwrap());
+        let (id, second) = (ClientKey { tenant, client }, &cluster.members[node].node);
+        until("the node has handled CONNECT", || second.registry.is_open(&id)).await;
+        second.shards_have_delivered().await;
+        first.to_inboxes.release().await;
+        assert!(matches!(again.answer().await, Some(Packet::ConnAck(it)) if it.session_present));
+        drop(again);
+        assert!(!gets_will(&cluster, &mut watcher).await, "node {node}");
+    }
 }

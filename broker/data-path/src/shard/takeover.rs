@@ -1,12 +1,18 @@
 //! Takes a session over from an older connection of the same client.
 
 use super::Shard;
+use super::connection::Conn;
+use super::isolation::isolate;
+use super::read::Step;
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use base_types::ClientKey;
 use inbox_api::WillFate;
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::task::Context;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::warn;
@@ -29,6 +35,22 @@ impl Shard {
                 TAKEOVER_WAIT.as_secs()
             );
         }
+    }
+
+    /// Handles what has arrived from a connection that is being taken over, up to its next PUBLISH. The client may have
+    /// sent DISCONNECT just before it connected again, and its will must not be published then.
+    pub(super) fn read_last_packets(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {
+        isolate(conn, || {
+            let mut conn_ref = conn.borrow_mut();
+            let may_read = conn_ref.is_open() && conn_ref.session.is_connected() && !conn_ref.is_paused();
+            let Some(waker) = conn_ref.waker.clone().filter(|_| may_read) else { return };
+            let mut step = Step { at: self.moment(), size: 0, published: Vec::new() };
+            let _ = self.poll_packets(&mut conn_ref, &mut Context::from_waker(&waker), &mut step);
+            drop(conn_ref);
+            if !step.published.is_empty() {
+                self.route(conn, step.at, step.published);
+            }
+        });
     }
 }
 
