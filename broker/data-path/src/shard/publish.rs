@@ -53,6 +53,8 @@ pub(super) struct Publishing {
     /// Messages that wait until this node has confirmed that it knows all subscription routes, each with the time of
     /// its arrival.
     pub(super) unrouted: VecDeque<(Instant, Published)>,
+    /// Whether `unrouted` takes too long for a DISCONNECT to wait behind it.
+    pub(super) is_slow: bool,
     /// Messages that are being committed, in the order in which the client sent them.
     pub(super) committing: VecDeque<Committing>,
     /// Whether a task waits for the commits of these messages.

@@ -118,9 +118,9 @@ impl Input {
 impl Conn {
     /// Returns whether the packet that starts with `first` must wait until earlier packets have taken effect. SUBSCRIBE
     /// and UNSUBSCRIBE wait for the messages that were published before them. PUBLISH waits for an earlier SUBSCRIBE if
-    /// the message may pass through a store, or if the client has a persistent session. Each packet waits while a
-    /// service decides about an earlier one. `published` is true if earlier messages of the same read are not routed
-    /// yet.
+    /// the message may pass through a store, or if the client has a persistent session. DISCONNECT waits until
+    /// earlier messages are routed. Each packet waits while a service decides about an earlier one. `published` is true
+    /// if earlier messages of the same read are not routed yet.
     fn must_wait(&self, first: Option<&u8>, published: bool) -> bool {
         const RETAIN: u8 = 1;
         if self.is_asking() {
@@ -134,6 +134,7 @@ impl Conn {
             Some(0x80..0x90 | 0xa0..0xb0) => {
                 published || self.session.delays_publishes() || self.publishing().is_some_and(Publishing::is_busy)
             }
+            Some(0xe0) => published || self.delays_disconnect(),
             _ => false,
         }
     }

@@ -42,6 +42,7 @@ impl Shard {
     pub(super) fn read_last_packets(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {
         isolate(conn, || {
             let mut conn_ref = conn.borrow_mut();
+            conn_ref.allow_disconnect();
             let may_read = conn_ref.is_open() && conn_ref.session.is_connected() && !conn_ref.is_paused();
             let Some(waker) = conn_ref.waker.clone().filter(|_| may_read) else { return };
             let mut step = Step { at: self.moment(), size: 0, published: Vec::new() };

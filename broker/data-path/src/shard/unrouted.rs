@@ -13,15 +13,32 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, PublishOutcome};
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
 use tracing::debug;
 
 /// Maximum number of QoS 0 messages of a connection that wait for an overdue confirmation. Further ones are dropped.
 /// Until it is overdue, back pressure limits their number, because an idle node waits in a healthy cluster too.
 const UNROUTED_MAX: usize = 256;
+/// Maximum time for which DISCONNECT waits behind messages. Until it is handled, a failure would publish the will.
+const DISCONNECT_WAITS: Duration = if cfg!(test) { FRESH_WAIT } else { Duration::from_millis(250) };
 
 impl Conn {
+    /// Lets DISCONNECT end the connection although messages still wait.
+    pub(super) fn allow_disconnect(&mut self) {
+        if let Some(rare) = &mut self.rare {
+            rare.publishing.is_slow = true;
+        }
+        self.wake_if_needed();
+    }
+
+    /// Returns whether DISCONNECT must wait for earlier messages. Many clients send it without waiting for PUBACK.
+    pub(super) fn delays_disconnect(&self) -> bool {
+        self.publishing().is_some_and(|publishing| !publishing.unrouted.is_empty() && !publishing.is_slow)
+    }
+
     pub(super) fn has_unrouted(&self) -> bool {
         self.publishing().is_some_and(|publishing| !publishing.unrouted.is_empty())
     }
@@ -74,6 +91,7 @@ impl Shard {
             }
         }
         if is_first && !unrouted.is_empty() {
+            conn_ref.rare().publishing.is_slow = false;
             self.spawn_for(me, Rc::clone(self).route_when_fresh(Rc::clone(conn)));
         }
     }
@@ -83,11 +101,7 @@ impl Shard {
         loop {
             let first = conn.borrow().publishing().and_then(|it| it.unrouted.front()).map(|(since, _)| *since);
             let Some(first) = first else { return };
-            let fresh = async {
-                self.node.until_open(Entrance::Mqtt, first).await;
-                self.ask_owner(&conn).await;
-            };
-            let fresh = tokio::time::timeout(FRESH_WAIT, fresh).await.is_ok();
+            let fresh = self.until_fresh(&conn, first).await;
             let at = self.moment();
             let pass = self.pass(&conn.borrow(), at.now, first);
             let (waited, is_last) = {
@@ -112,11 +126,24 @@ impl Shard {
                 waited,
             );
             if is_last {
-                // A SUBSCRIBE may have waited for these messages.
+                // A SUBSCRIBE or DISCONNECT may have waited for these messages.
                 conn.borrow_mut().wake_if_needed();
                 return;
             }
         }
+    }
+
+    /// Waits until messages that arrived at `since` may be routed. Returns false after [`FRESH_WAIT`].
+    async fn until_fresh(&self, conn: &RefCell<Conn>, since: Instant) -> bool {
+        let mut fresh = pin!(timeout(FRESH_WAIT, async {
+            self.node.until_open(Entrance::Mqtt, since).await;
+            self.ask_owner(conn).await;
+        }));
+        if let Ok(fresh) = timeout(DISCONNECT_WAITS, &mut fresh).await {
+            return fresh.is_ok();
+        }
+        conn.borrow_mut().allow_disconnect();
+        fresh.await.is_ok()
     }
 
     fn route_waited(
@@ -223,7 +250,7 @@ mod tests {
     use crate::testing::{Cluster, Device, clean, publish, until};
     use base_types::QoS;
     use bytes::Bytes;
-    use mqtt_codec::{Packet, Publish, Version};
+    use mqtt_codec::{Disconnect, Packet, Publish, Version};
     use std::sync::atomic::Ordering;
     use std::time::Duration;
 
@@ -261,6 +288,19 @@ mod tests {
         member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
         until("the confirmation is outdated", || !member.node.confirmation.is_confirmed(member.node.clock.now())).await;
         (subscriber, publisher)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_message_is_delivered_although_disconnect_follows_before_a_confirmation() {
+        let cluster = Cluster::start(2).await;
+        let (mut subscriber, mut publisher) = unconfirmed_clients(&cluster).await;
+        let messages = [publish("t", "first", QoS::AtLeastOnce, 1), publish("t", "second", QoS::AtMostOnce, 0)];
+        let end = [Packet::PingReq, Packet::Disconnect(Disconnect::default())];
+        publisher.send_together(messages.into_iter().map(Packet::Publish).chain(end)).await;
+        assert_eq!(publisher.answer().await, Some(Packet::PingResp));
+        drop(publisher);
+        cluster.members[0].to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        assert_eq!(subscriber.payload().await, "first");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
