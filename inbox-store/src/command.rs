@@ -89,6 +89,8 @@ pub(crate) const RESUMING_FORMAT: u32 = 4;
 pub(crate) const STAMPED_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`Commit::freeing`], and with the time of a recovery in [`INSERT`].
 pub(crate) const FREEING_FORMAT: u32 = 5;
+/// First format version of the Raft log with [`extended`] commands.
+pub(crate) const EXTENDED_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -116,6 +118,8 @@ pub(crate) enum Command {
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
         /// Whether it is stored which subscriptions get retained messages, until [`Command::RetainedQueued`].
         marks_due: bool,
+        /// Whether the reply contains the number of the next queued message, see [`extended`].
+        reports_next: bool,
     },
     /// Stores which retained messages a new subscription still gets.
     RetainedQueued {
@@ -332,6 +336,15 @@ pub(crate) fn subscribe(
     out.into()
 }
 
+/// Sets the flag at the end of a command that changes subscriptions. Needs [`EXTENDED_FORMAT`].
+pub(crate) fn extended(command: &[u8]) -> Bytes {
+    command.iter().copied().chain([1]).collect()
+}
+
+fn read_extended(r: &mut Reader) -> Result<bool, WireError> {
+    Ok(!r.is_empty() && r.u8()? != 0)
+}
+
 pub(crate) fn unsubscribe(version: SessionVersion, filters: &[SubscriptionFilter]) -> Bytes {
     let mut out = begin(UNSUBSCRIBE, 32 + 32 * filters.len());
     put_version(&mut out, version);
@@ -500,6 +513,7 @@ impl Command {
                 subscriptions: read_list(&mut r, |r| {
                     Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?))
                 })?,
+                reports_next: read_extended(&mut r)?,
             },
             UNSUBSCRIBE => Self::Unsubscribe {
                 version: read_version(&mut r)?,

@@ -222,18 +222,24 @@ impl SessionRange {
         version: SessionVersion,
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
         marks_due: bool,
-    ) -> Result<Vec<bool>, InboxError> {
+    ) -> Result<(Vec<bool>, u64), InboxError> {
         let marks_due = marks_due && self.range.may_write(command::RESUMING_FORMAT);
-        let command = command::subscribe(version, &subscriptions, marks_due);
+        let command = self.extended(command::subscribe(version, &subscriptions, marks_due));
         let first = match self.range.mutate(command.clone()).await {
             // A new subscription must not use the disk space that is reserved for changes that remove data.
             Err(full @ MutateError::NoSpace { .. }) => return Err(refused(full)),
             first => Box::pin(std::future::ready(first)),
         };
         let (reply, is_repeated) = self.change_surely(command, first).await?;
+        let (existed, next_seq) = reply::read_subscribed(reply, subscriptions.len())?;
         // After a repetition it is unknown whether the subscriptions existed before the first attempt. Report them as
         // new, so that the client gets retained messages twice rather than never.
-        Ok(reply::read_flags(reply)?.into_iter().map(|existed| existed && !is_repeated).collect())
+        Ok((existed.into_iter().map(|existed| existed && !is_repeated).collect(), next_seq))
+    }
+
+    /// Applies [`command::extended`] if all nodes can read the result.
+    fn extended(&self, plain: Bytes) -> Bytes {
+        if self.range.may_write(command::EXTENDED_FORMAT) { command::extended(&plain) } else { plain }
     }
 
     pub(crate) async fn retained_queued(

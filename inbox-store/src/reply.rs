@@ -99,6 +99,12 @@ pub(crate) fn flags(flags: &[bool]) -> Bytes {
     std::iter::once(OK).chain(flags.iter().map(|&flag| u8::from(flag))).collect()
 }
 
+pub(crate) fn subscribed(existed: &[bool], next_seq: Option<u64>) -> Bytes {
+    let mut out = flags(existed).to_vec();
+    next_seq.into_iter().for_each(|seq| put_varint(&mut out, seq));
+    out.into()
+}
+
 pub(crate) fn detached_runs(count: u64, next: Option<u64>) -> Bytes {
     let mut out = vec![OK];
     put_varint(&mut out, count);
@@ -280,6 +286,13 @@ pub(crate) fn read_outcomes(reply: Bytes, receivers: usize) -> Result<Vec<Insert
 
 pub(crate) fn read_flags(reply: Bytes) -> Result<Vec<bool>, InboxError> {
     Ok(open(reply)?.rest().iter().map(|&flag| flag != 0).collect())
+}
+
+/// Decodes the reply that [`subscribed`] has encoded for `count` subscriptions. A missing number is 0.
+pub(crate) fn read_subscribed(reply: Bytes, count: usize) -> Result<(Vec<bool>, u64), InboxError> {
+    let mut r = open(reply)?;
+    let existed = r.bytes(count).map_err(unreadable)?.iter().map(|&flag| flag != 0).collect();
+    Ok((existed, if r.is_empty() { 0 } else { r.varint().map_err(unreadable)? }))
 }
 
 /// Decodes how many sessions were marked as disconnected, and the session number from which the next command has to

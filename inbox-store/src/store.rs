@@ -244,12 +244,14 @@ impl InboxStore {
         version: SessionVersion,
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
     ) -> Result<Vec<bool>, InboxError> {
-        self.subscribe_with_retained(inbox, version, subscriptions, false).await
+        self.subscribe_with_retained(inbox, version, subscriptions, false).await.map(|(existed, _)| existed)
     }
 
     /// Adds subscriptions like [`Self::subscribe`]. With `marks_due`, the session also stores which of them get
     /// retained messages, until [`Self::retained_queued`]. Its next connection finds them in
     /// [`Attached::retained_due`].
+    ///
+    /// Also returns the number that the next queued message gets, or 0 while a node runs release 0.3.0.
     ///
     /// # Errors
     /// As [`Self::subscribe`].
@@ -259,7 +261,7 @@ impl InboxStore {
         version: SessionVersion,
         subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
         marks_due: bool,
-    ) -> Result<Vec<bool>, InboxError> {
+    ) -> Result<(Vec<bool>, u64), InboxError> {
         self.dispatch(subscriptions, |all| self.range_of(inbox).subscribe(version, all, marks_due)).await
     }
 

@@ -213,8 +213,8 @@ impl State {
                 self.attach(cx, &attach, token, (form, range, hands_on, recovered_at), space)
             }
             Command::Detach { version, expiry_secs, will } => self.detach(cx, version, expiry_secs, will, space),
-            Command::Subscribe { version, subscriptions, marks_due } => {
-                self.subscribe(version, &subscriptions, marks_due, space)
+            Command::Subscribe { version, subscriptions, marks_due, reports_next } => {
+                self.subscribe(version, &subscriptions, marks_due, reports_next, space)
             }
             Command::RetainedQueued { version, filter, due } => self.retained_queued(version, &filter, &due, space),
             Command::Unsubscribe { version, filters } => self.unsubscribe(version, &filters, space),

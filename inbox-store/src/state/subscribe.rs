@@ -32,6 +32,7 @@ impl State {
         version: SessionVersion,
         subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
         marks_due: bool,
+        reports_next: bool,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
@@ -49,8 +50,9 @@ impl State {
             }
             existed.push(there);
         }
+        let next_seq = reports_next.then(|| inbox.seqs.next());
         self.count_subscriptions(version, before);
-        Ok(reply::flags(&existed))
+        Ok(reply::subscribed(&existed, next_seq))
     }
 
     /// Stores which retained messages a subscription still gets, unless it has got all of them or was removed.

@@ -6,7 +6,8 @@
 //!
 //! - After a SUBSCRIBE, a retained message is not sent if the client has received any message on the same topic since
 //!   then. That message is the same one or a newer one. The same retained message is sent again only for a subscription
-//!   with another identifier, because clients choose their handlers by identifier.
+//!   with another identifier, because clients choose their handlers by identifier. A non-retained message that was
+//!   already queued at the SUBSCRIBE may be older, so it does not count.
 //! - If clients of several nodes publish to a topic at the same moment, the last message in the queue may be older than
 //!   the retained one. So once the queue is empty and the topic has had no message for a second, the connection
 //!   compares the two. If they differ, the retained message may be the older one instead, because its Raft group is
@@ -54,6 +55,8 @@ pub(super) struct Latest {
     is_answering: bool,
     /// Sequence number of the first message in the stored queue that was not read yet.
     read_upto: u64,
+    /// Sequence number of the first message that was queued after the latest SUBSCRIBE.
+    backlog_end: u64,
 }
 
 /// Last message that was sent to the client on a topic.
@@ -65,6 +68,8 @@ struct Sent {
     value: Option<u64>,
     /// Serial number of the last SUBSCRIBE that arrived before the message was sent.
     subscribe: u32,
+    /// Sequence number in the stored queue, if the message came from there and was not a retained one.
+    seq: Option<u64>,
     /// Hash of the subscription identifiers, if the message was the response to a SUBSCRIBE.
     answered: Option<u64>,
     /// Reason why the topic has no retained message now, if it has none. True: a client has deleted the retained
@@ -91,6 +96,11 @@ impl Latest {
         self.is_answering = true;
     }
 
+    /// Records that the queued messages below the sequence number `end` are older than a SUBSCRIBE.
+    pub(super) fn record_backlog(&mut self, end: u64) {
+        self.backlog_end = self.backlog_end.max(end);
+    }
+
     /// Records that the retained messages for a SUBSCRIBE are read from now on, or that there are none.
     pub(super) fn begin_answers(&mut self) {
         self.unanswered -= 1;
@@ -107,7 +117,7 @@ impl Latest {
     /// Records a message that the client gets directly, not through the stored queue of its session.
     pub(super) fn record_live(&mut self, now: Instant, message: &Message, qos: QoS) {
         if self.is_answering || !self.topics.is_empty() {
-            self.record(now, message, qos, message.retain, None);
+            self.record(now, message, qos, message.retain, None, None);
         }
     }
 
@@ -127,19 +137,25 @@ impl Latest {
             sent.answered.is_some_and(|other| other != answered)
                 && sent.value.is_none_or(|value| value == self.hash(&message.payload))
         };
-        if self
-            .topics
-            .get(&message.topic)
-            .is_some_and(|sent| sent.subscribe == self.subscribe && !was_for_another(sent))
-        {
+        let is_recent =
+            |sent: &Sent| sent.subscribe == self.subscribe && sent.seq.is_none_or(|seq| seq >= self.backlog_end);
+        if self.topics.get(&message.topic).is_some_and(|sent| is_recent(sent) && !was_for_another(sent)) {
             return false;
         }
         // The store of the retained messages does not contain `$SYS` topics.
-        self.record(now, message, qos, !message.topic.as_str().starts_with('$'), Some(answered));
+        self.record(now, message, qos, !message.topic.as_str().starts_with('$'), Some(answered), None);
         true
     }
 
-    fn record(&mut self, now: Instant, message: &Message, qos: QoS, is_retained: bool, answered: Option<u64>) {
+    fn record(
+        &mut self,
+        now: Instant,
+        message: &Message,
+        qos: QoS,
+        is_retained: bool,
+        answered: Option<u64>,
+        seq: Option<u64>,
+    ) {
         let value = is_retained.then(|| self.hash(&message.payload));
         let may_be_cleared = (answered.is_some() || message.payload.is_empty()) && message.expires_at.is_none();
         let sent = Sent {
@@ -147,6 +163,7 @@ impl Latest {
             qos,
             value,
             subscribe: self.subscribe,
+            seq: seq.filter(|_| !is_retained),
             answered,
             may_be_cleared,
             expires_at: message.expires_at,
@@ -201,7 +218,7 @@ impl Shard {
         if entry.retain && !message.retain {
             return latest.record_answer(now, message, entry.qos, &entry.subscription_identifiers);
         }
-        latest.record(now, message, entry.qos, message.retain, None);
+        latest.record(now, message, entry.qos, message.retain, None, Some(entry.seq));
         true
     }
 
@@ -504,5 +521,24 @@ mod tests {
         assert_eq!([subscriber.payload().await, subscriber.payload().await], ["", "value"]);
         cluster.skip(Duration::from_secs(600));
         gets_no_correction(&cluster, &mut subscriber).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_message_that_was_queued_before_a_subscribe_does_not_hide_the_retained_one() {
+        let cluster = Cluster::start(1).await;
+        let mut connect = persistent(Version::V5, "subscriber");
+        connect.properties.receive_maximum = std::num::NonZeroU16::new(1);
+        let mut subscriber = cluster.connect(0, connect).await;
+        subscriber.subscribe("+", QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        let backlog = || std::iter::repeat_n("filler", 100).chain(["t"]);
+        for topic in backlog() {
+            other.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
+        }
+        retain(&cluster, "newest").await;
+        subscriber.subscribe("t", QoS::AtLeastOnce).await;
+        for payload in backlog().chain(["newest"]) {
+            assert_eq!(subscriber.payload().await, payload);
+        }
     }
 }

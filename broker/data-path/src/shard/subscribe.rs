@@ -366,7 +366,12 @@ impl Shard {
             // Without a cluster, a message that is retained from now on reaches the session when it is published.
             let marks_due = shard.node.other_nodes.is_in_cluster() || shard.node.retain.topic_count() > 0;
             let existed = match shard.node.inbox.subscribe_with_retained(&id, version, list, marks_due).await {
-                Ok(existed) => shard.add_routes(&id, version, routes, began).await.map(|()| existed),
+                Ok((existed, next_seq)) => {
+                    if let Some(conn) = shard.find(me) {
+                        conn.borrow_mut().rare().latest.record_backlog(next_seq);
+                    }
+                    shard.add_routes(&id, version, routes, began).await.map(|()| existed)
+                }
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());
                     return;
