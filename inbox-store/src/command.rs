@@ -73,6 +73,7 @@ const STREAM: u8 = 27;
 const ATTACH_STAMPED: u8 = 28;
 /// [`RESUME`] that disconnects no session.
 const DEFER_WILLS: u8 = 29;
+const RETAINED_PAGE: u8 = 30;
 
 /// First format version of the Raft log with [`DEFER_WILLS`].
 pub(crate) const DEFER_WILLS_FORMAT: u32 = 5;
@@ -89,7 +90,7 @@ pub(crate) const RESUMING_FORMAT: u32 = 4;
 pub(crate) const STAMPED_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`Commit::freeing`], and with the time of a recovery in [`INSERT`].
 pub(crate) const FREEING_FORMAT: u32 = 5;
-/// First format version of the Raft log with [`extended`] commands.
+/// First format version of the Raft log with [`extended`] commands and [`RETAINED_PAGE`].
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
@@ -125,6 +126,15 @@ pub(crate) enum Command {
     RetainedQueued {
         version: SessionVersion,
         filter: SubscriptionFilter,
+        due: Due,
+    },
+    /// [`Command::RetainedQueued`] that also queues the messages.
+    RetainedPage {
+        version: SessionVersion,
+        filter: SubscriptionFilter,
+        /// Whether an earlier attempt may have been applied.
+        is_retry: bool,
+        inserts: Vec<InsertCommand>,
         due: Due,
     },
     Unsubscribe {
@@ -321,6 +331,25 @@ pub(crate) fn retained_queued(version: SessionVersion, filter: &SubscriptionFilt
     out.into()
 }
 
+/// Encodes [`Command::RetainedPage`]. `inserts` are encoded [`Command::Insert`]s.
+pub(crate) fn retained_page(
+    version: SessionVersion,
+    filter: &SubscriptionFilter,
+    is_retry: bool,
+    inserts: &[Bytes],
+    due: &Due,
+) -> Bytes {
+    let mut out = begin(RETAINED_PAGE, 256 + inserts.iter().map(|insert| insert.len() + 2).sum::<usize>());
+    put_version(&mut out, version);
+    filter.encode_to(&mut out);
+    out.put_u8(u8::from(is_retry));
+    put_varint(&mut out, inserts.len() as u64);
+    // Leave out the format and the kind of each insert.
+    inserts.iter().for_each(|insert| put_prefixed(&mut out, &insert[2..]));
+    subscription::put_due(&mut out, due);
+    out.into()
+}
+
 pub(crate) fn subscribe(
     version: SessionVersion,
     subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
@@ -507,6 +536,13 @@ impl Command {
                 filter: SubscriptionFilter::decode(&mut r)?,
                 due: subscription::read_due(&mut r)?,
             },
+            RETAINED_PAGE => Self::RetainedPage {
+                version: read_version(&mut r)?,
+                filter: SubscriptionFilter::decode(&mut r)?,
+                is_retry: r.u8()? != 0,
+                inserts: read_list(&mut r, |r| read_insert(Reader::new(r.prefixed()?)))?,
+                due: subscription::read_due(&mut r)?,
+            },
             kind @ (SUBSCRIBE | SUBSCRIBE_RETAINED) => Self::Subscribe {
                 marks_due: kind == SUBSCRIBE_RETAINED,
                 version: read_version(&mut r)?,
@@ -575,7 +611,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(kind in 0u8..=STREAM, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn any_bytes_are_read_or_refused(kind in 0u8..=RETAINED_PAGE, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let mut command = vec![FORMAT, kind];
             command.extend(bytes);
             let _ = Command::decode(command.into());

@@ -6,6 +6,7 @@ mod pacer;
 mod pending_attach;
 mod read_disk;
 pub(crate) mod reader;
+mod retained;
 pub(crate) mod retry;
 mod view;
 

@@ -279,6 +279,20 @@ impl InboxStore {
         self.dispatch(upto, |upto| self.range_of(inbox).retained_queued(version, filter, upto.map(Some))).await
     }
 
+    /// Queues retained messages and does [`Self::retained_queued`] in one command, which is sent before the function
+    /// returns. With `is_retry`, nothing changes if that progress is stored already. Returns `None` and does nothing
+    /// while a node runs release 0.3.0, or if the page is too large.
+    pub fn queue_retained(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        (filter, upto): (&SubscriptionFilter, Option<TopicName>),
+        page: &[Insert],
+        is_retry: bool,
+    ) -> Option<InboxFuture<()>> {
+        self.range_of(inbox).queue_retained(version, (filter, &upto.map(Some)), page, is_retry)
+    }
+
     /// Removes subscriptions of a persistent session. Returns for each whether it existed before.
     ///
     /// # Errors

@@ -217,6 +217,9 @@ impl State {
                 self.subscribe(version, &subscriptions, marks_due, reports_next, space)
             }
             Command::RetainedQueued { version, filter, due } => self.retained_queued(version, &filter, &due, space),
+            Command::RetainedPage { version, filter, is_retry, inserts, due } => {
+                self.retained_page(cx, version, (&filter, &due), is_retry, &inserts, space)
+            }
             Command::Unsubscribe { version, filters } => self.unsubscribe(version, &filters, space),
             Command::DetachRuns { current, from, max, defer_secs } => {
                 let fate = defer_secs.map_or(inbox_api::WillFate::Publish, |secs| inbox_api::WillFate::Defer { secs });

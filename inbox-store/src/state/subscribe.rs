@@ -1,10 +1,11 @@
 //! Subscriptions of persistent sessions in the replicated state.
 
 use super::State;
+use crate::command::InsertCommand;
 use crate::ledger::TenantUsage;
 use crate::schema::subscription::{self, Due};
 use crate::{corrupt, reply};
-use base_kv_api::{KvError, KvSpace};
+use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::Bytes;
 use inbox_api::{SessionVersion, SubscriptionCount};
@@ -72,6 +73,29 @@ impl State {
             space.put(&key, &subscription::encode_with_due(&options, due));
         }
         Ok(reply::done())
+    }
+
+    /// Queues retained messages for a subscription, unless it was removed, and stores which ones it still gets.
+    pub(super) fn retained_page(
+        &mut self,
+        cx: &ApplyCx,
+        version: SessionVersion,
+        (filter, due): (&SubscriptionFilter, &Due),
+        is_retry: bool,
+        inserts: &[InsertCommand],
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        if self.owned(version).is_none() {
+            return Ok(reply::fenced());
+        }
+        let stored = read(&subscription::key(version.incarnation, filter), space)?;
+        if stored.is_none_or(|(_, stored)| is_retry && stored == *due) {
+            return Ok(reply::done());
+        }
+        for insert in inserts {
+            self.insert(cx, insert, space)?;
+        }
+        self.retained_queued(version, filter, due, space)
     }
 
     pub(super) fn unsubscribe(

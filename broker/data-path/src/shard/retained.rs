@@ -13,7 +13,7 @@ use base_types::{
     Message, QoS, RetainHandling, SubscriptionFilter, SubscriptionOptions, TenantId, TopicFilter, TopicName,
 };
 use inbox_api::SessionVersion;
-use inbox_api::{InboxReceiver, Insert, Origin};
+use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, Origin};
 use mqtt_session::Delivery;
 use retain_store::api::{PAGE_BYTES, Page, Position};
 use std::collections::VecDeque;
@@ -44,6 +44,9 @@ const SKIPPED_MAX: usize = 100_000;
 
 /// Limits that warning to one a minute for each tenant, because a whole fleet usually has such filters.
 static SLOW_FILTERS: LazyLock<LogLimit<TenantId>> = LazyLock::new(LogLimit::default);
+
+/// Filter of a subscription, and the topic up to which its retained messages are queued; `None` for all of them.
+type Progress = (TopicFilter, Option<TopicName>);
 
 /// Progress of a new subscription in reading the retained messages that it gets.
 #[derive(Debug)]
@@ -338,9 +341,9 @@ impl Shard {
         }
     }
 
-    /// Stores a page of retained messages in the queue of a persistent session. Repeats this for each message until it
-    /// succeeds, or until the client disconnects. If a message gets into the queue twice, or behind a newer one of its
-    /// topic, `latest.rs` leaves it out.
+    /// Stores a page of retained messages in the queue of a persistent session. Repeats this until it succeeds, or
+    /// until the client disconnects. If a message gets into the queue twice, or behind a newer one of its topic,
+    /// `latest.rs` leaves it out.
     fn queue_page(self: &Rc<Self>, conn: &mut Conn, options: SubscriptionOptions, page: Vec<Arc<Message>>) {
         let Some((id, version)) = conn.inbox() else { return };
         let Some(cursor) = conn.retained.front_mut() else { return };
@@ -357,36 +360,84 @@ impl Shard {
                 subscription_identifiers: options.identifier.into_iter().collect(),
             };
             let (tenant, message) = (id.tenant.clone(), as_answer(&message));
-            let insert = Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None };
-            (self.node.inbox.insert(insert.clone()), insert)
+            Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None }
         };
-        let inserts: Vec<_> = page.into_iter().map(insert).collect();
-        let (me, shard) = (conn.me, Rc::clone(self));
+        let page: Vec<Insert> = page.into_iter().map(insert).collect();
+        let (me, shard, inbox) = (conn.me, Rc::clone(self), (id, version));
+        if let Some(mut queued) = self.queue_with_progress(&inbox, progress.as_ref(), &page, false) {
+            return self.spawn_for(me, async move {
+                while let Err(error) = queued.await {
+                    if !shard.may_retry(me, &inbox.0, error).await {
+                        return;
+                    }
+                    let again = shard.queue_with_progress(&inbox, progress.as_ref(), &page, true);
+                    queued = match again {
+                        Some(again) => again,
+                        None => return shard.queue_singly(me, inbox, progress, page),
+                    };
+                }
+                shard.page_is_queued(me);
+            });
+        }
+        self.queue_singly(me, inbox, progress, page);
+    }
+
+    /// Queues a page and stores its progress in one command, so that the next connection continues exactly behind it.
+    /// Returns `None` if there is no progress to store, or the store can't use that command.
+    fn queue_with_progress(
+        &self,
+        (id, version): &(ClientKey, SessionVersion),
+        progress: Option<&Progress>,
+        page: &[Insert],
+        is_retry: bool,
+    ) -> Option<InboxFuture<()>> {
+        let (filter, upto) = progress?.clone();
+        self.node.inbox.queue_retained(id, *version, (&SubscriptionFilter::Normal(filter), upto), page, is_retry)
+    }
+
+    /// Queues a page with one command for each message, and then stores its progress.
+    fn queue_singly(
+        self: &Rc<Self>,
+        me: SessionRef,
+        inbox: (ClientKey, SessionVersion),
+        progress: Option<Progress>,
+        page: Vec<Insert>,
+    ) {
+        let inserts: Vec<_> = page.into_iter().map(|insert| (self.node.inbox.insert(insert.clone()), insert)).collect();
+        let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             for (mut queued, insert) in inserts {
                 while let Err(error) = queued.await {
-                    debug!(
-                        client = %id.client, %error,
-                        "a retained message for a new subscription of this client could not be queued in its persistent session yet; tries again"
-                    );
-                    tokio::time::sleep(QUEUE_AGAIN).await;
-                    if shard.find(me).is_none_or(|conn| !conn.borrow().is_open()) {
+                    if !shard.may_retry(me, &inbox.0, error).await {
                         return;
                     }
                     queued = shard.node.inbox.insert(insert.clone());
                 }
             }
-            if let Some(conn) = shard.find(me) {
-                let mut conn_ref = conn.borrow_mut();
-                if let Some(cursor) = conn_ref.retained.front_mut() {
-                    cursor.is_queueing = false;
-                }
-                shard.mark_dirty(&conn, &mut conn_ref);
-            }
+            shard.page_is_queued(me);
             if let Some((filter, upto)) = progress {
-                shard.store_progress(&(id, version), filter, upto).await;
+                shard.store_progress(&inbox, filter, upto).await;
             }
         });
+    }
+
+    /// Pauses after a failed attempt to queue retained messages. Returns whether the client is still connected.
+    async fn may_retry(&self, me: SessionRef, id: &ClientKey, error: InboxError) -> bool {
+        debug!(
+            client = %id.client, %error,
+            "a retained message for a new subscription of this client could not be queued in its persistent session yet; tries again"
+        );
+        tokio::time::sleep(QUEUE_AGAIN).await;
+        self.find(me).is_some_and(|conn| conn.borrow().is_open())
+    }
+
+    fn page_is_queued(&self, me: SessionRef) {
+        let Some(conn) = self.find(me) else { return };
+        let mut conn_ref = conn.borrow_mut();
+        if let Some(cursor) = conn_ref.retained.front_mut() {
+            cursor.is_queueing = false;
+        }
+        self.mark_dirty(&conn, &mut conn_ref);
     }
 
     /// Stores in a persistent session that the retained messages of a filter are queued up to a topic, or all of them.
@@ -480,6 +531,25 @@ mod tests {
             if topic.as_str() == "end" {
                 break;
             }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn queued_retained_messages_are_no_longer_due_even_if_their_node_never_learns_the_outcome() {
+        let cluster = Cluster::start(2).await;
+        let mut publisher = cluster.connect(1, clean(Version::V5, "publisher")).await;
+        for (topic, payload) in [("t", "kept"), ("u", "next"), ("v", "last")] {
+            publisher.publish(Publish { retain: true, ..publish(topic, payload, QoS::AtLeastOnce, 1) }).await;
+        }
+        cluster.members[0].to_inboxes.doom("kept", Fate::Unheard);
+        let mut first = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+        first.subscribe("t", QoS::AtLeastOnce).await;
+        first.unacknowledged().await;
+        let mut second = cluster.connect(1, persistent(Version::V5, "subscriber")).await;
+        assert!(second.next_message().await.unwrap().dup);
+        for (topic, payload) in [("u", "next"), ("v", "last")] {
+            second.subscribe(topic, QoS::AtLeastOnce).await;
+            assert_eq!(second.payload().await, payload);
         }
     }
 }
