@@ -5,9 +5,11 @@ mod chosen;
 mod groups;
 mod redistribute;
 mod send;
+mod shares;
 
 pub(crate) use groups::Picked;
-pub(crate) use redistribute::{Filters, Member, leave, pass_on, pass_on_denied};
+pub(crate) use redistribute::{Filters, Member, pass_on, pass_on_denied};
+pub(crate) use shares::Shares;
 
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Matching, SessionRef, Target};

@@ -8,13 +8,11 @@ use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::routing::{Filters, pass_on};
 use crate::records::counters;
 use crate::records::refusals::Reason;
-use base_types::Message;
 use inbox_api::{SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 use tokio::sync::oneshot;
 
 impl Shard {
@@ -142,11 +140,11 @@ impl Shard {
         if denied.is_empty() {
             return false;
         }
-        let filters = Filters::parse(&conn.subscriptions.filters);
-        let (node, tenant) = (&self.node, &conn.identity.tenant.id);
-        let is_lost =
-            |message: &&Arc<Message>| !filters.as_ref().is_some_and(|own| pass_on(node, tenant, own, message));
-        let lost = denied.iter().filter(is_lost).count();
+        let (node, tenant) = (&self.node, conn.identity.tenant.id.clone());
+        let lost = match Filters::parse(&conn.subscriptions.filters).filter(|_| conn.session.has_inbox()) {
+            Some(filters) => denied.iter().filter(|message| !pass_on(node, &tenant, &filters, message)).count(),
+            None => denied.len() - conn.rare().shares.pass_on(node, denied.iter()),
+        };
         if lost > 0 {
             self.report_dropped(conn, counters::NOT_AUTHORIZED, lost as u64);
         }

@@ -17,7 +17,7 @@ use super::turns::{Share, Turn};
 use super::write::Output;
 use crate::delivery::arrival::ConnectionPermit;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::Filters;
+use crate::delivery::routing::Shares;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Session, Unfinished};
 use mqtt_transport::{Peer, Transport};
@@ -78,9 +78,7 @@ pub(super) struct Rare {
     pub(super) discard_will: Option<oneshot::Sender<()>>,
     /// Undelivered messages of the ended session, for the other members of its shared subscriptions.
     pub(super) unfinished: Option<Unfinished>,
-    /// Topic filters of a clean session from before it left a shared subscription, whose messages it may still have.
-    /// They are kept until its next SUBSCRIBE.
-    pub(super) former_filters: Option<Box<Filters>>,
+    pub(super) shares: Shares,
 }
 
 /// State of the transport: open, or a stage of its closing.

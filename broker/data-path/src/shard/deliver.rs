@@ -142,11 +142,18 @@ impl Shard {
         if message.retain {
             conn_ref.discard_older_retained(&message.topic);
         }
-        let message = if conn_ref.session.would_queue(target.qos, &message.topic) {
+        let mut message = if conn_ref.session.would_queue(target.qos, &message.topic) {
             frames.detached(message)
         } else {
             Arc::clone(message)
         };
+        if let Some(group) = target.group {
+            // Another subscription of the client may get the same message.
+            if conn_ref.subscriptions.filters.len() > 1 {
+                message = Arc::new(Message::clone(&message));
+            }
+            conn_ref.rare().shares.add(&message, group);
+        }
         let delivery = Delivery {
             message,
             qos: target.qos,

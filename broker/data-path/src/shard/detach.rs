@@ -4,7 +4,6 @@ use super::Shard;
 use super::connection::Conn;
 use crate::delivery::detach;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::{self, Filters};
 use crate::records::counters;
 use base_types::{Message, QoS, SubscriptionFilter, TopicName};
 use bytestring::ByteString;
@@ -38,13 +37,9 @@ impl Shard {
     /// clients with the same shared subscription.
     pub(super) fn detach(self: &Rc<Self>, conn: &mut Conn, expiry_secs: Option<u32>, will: WillFate) {
         let unfinished = conn.rare.as_mut().and_then(|rare| rare.unfinished.take());
-        let unfinished = unfinished.map(|it| {
-            let former = conn.rare().former_filters.take().map(|former| *former);
-            (it, Filters::parse(&conn.subscriptions.filters).into_iter().chain(former).collect::<Vec<_>>())
-        });
         self.remove_subscriptions(conn);
-        if let Some((unfinished, filters)) = unfinished {
-            routing::leave(&self.node, &conn.identity.tenant.id, &filters, unfinished);
+        if let Some(unfinished) = unfinished {
+            conn.rare().shares.leave(&self.node, &unfinished);
         }
         let (me, node) = (conn.me, Arc::clone(&self.node));
         if conn.attachment.inbox.is_some() && matches!(will, WillFate::Defer { .. }) && node.other_nodes.is_in_cluster()

@@ -122,9 +122,6 @@ impl Shard {
         for (_, entry) in &granted {
             conn.remember_options(&entry.filter, entry.options);
         }
-        if let Some(rare) = &mut conn.rare {
-            rare.former_filters = None;
-        }
         let is_stored = conn.session.has_inbox();
         let stored = granted.iter().filter(|_| is_stored).map(|(_, entry)| &entry.filter);
         let turn = conn.subscriptions.begin(stored);

@@ -7,7 +7,6 @@ use super::subscribe::OF_OPERATOR;
 use super::subscribe_order::Turn;
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::Filters;
 use crate::records::counters;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
@@ -38,11 +37,6 @@ impl Shard {
         let request = Request { op, denied };
         let is_stored = conn.session.has_inbox();
         let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
-        let leaves_group = !is_stored && filters.iter().any(|filter| matches!(filter, SubscriptionFilter::Shared(_)));
-        if leaves_group && conn.rare().former_filters.is_none() {
-            let former = Filters::parse(&conn.subscriptions.filters);
-            conn.rare().former_filters = former.map(Box::new);
-        }
         let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();
         if let Some(rare) = &mut conn.rare {
             filters.iter().for_each(|filter| rare.remembered.remove(filter));

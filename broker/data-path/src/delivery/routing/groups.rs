@@ -288,4 +288,21 @@ mod tests {
         drop(leaving);
         assert_eq!(other.payload().await, "job");
     }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_clean_member_with_a_subscription_of_its_own_passes_only_the_shared_copy_on() {
+        let cluster = Cluster::start(1).await;
+        let mut leaving = cluster.connect(0, clean(Version::V5, "leaving")).await;
+        leaving.subscribe_all(["$share/g/jobs", "jobs"], QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        for job in ["1", "2"] {
+            other.publish(publish("jobs", job, QoS::AtLeastOnce, 1)).await;
+        }
+        for _ in 0..4 {
+            leaving.unacknowledged().await;
+        }
+        other.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        drop(leaving);
+        assert_eq!([other.payload().await, other.payload().await], ["1", "2"]);
+    }
 }

@@ -1,5 +1,5 @@
-//! Gives undelivered messages of a shared subscription to other members of the group when a session ends (MQTT 5.0
-//! §4.8.2).
+//! Gives undelivered messages of a shared subscription to other members of the group when a persistent session ends
+//! (MQTT 5.0 §4.8.2).
 //!
 //! Queued messages don't say which subscription they matched. A message counts as one of a shared subscription if its
 //! topic matches the filter of that subscription, and no normal subscription of the session. If a normal subscription
@@ -13,7 +13,6 @@ use base_types::{
 };
 use bytestring::ByteString;
 use inbox_api::{Entry, InboxError, InboxReceiver, Insert, InsertOutcome, Origin};
-use mqtt_session::{Delivery, Unfinished};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -78,24 +77,6 @@ pub(crate) fn pass_on_denied(node: &Arc<Node>, id: &ClientKey, filters: &Filters
     let picked = node.pick_after_denial(id, group, message, message.publisher != publisher);
     let marked = Arc::new(Message { publisher, ..Message::clone(message) });
     node.deliver_to_member(picked, &id.tenant, group, &marked, &[])
-}
-
-/// Gives the undelivered messages of a disconnected client to other members of its shared subscriptions. Call it after
-/// the subscriptions of the client are removed. For each message, the first of `filters` with a matching group applies.
-pub(crate) fn leave(node: &Arc<Node>, tenant: &TenantId, filters: &[Filters], left: Unfinished) {
-    let give = |message: &Arc<Message>| {
-        let filters = filters.iter().find(|filters| filters.group_of(&message.topic).is_some());
-        filters.is_some_and(|filters| pass_on(node, tenant, filters, message))
-    };
-    for message in &left.unacknowledged {
-        // The message was sent to the client once, so it does not count as lost if no other member gets it.
-        give(message);
-    }
-    let is_lost = |d: &&Delivery| d.qos == QoS::AtMostOnce || !give(&d.message);
-    let lost = left.waiting.iter().filter(is_lost).count();
-    if lost > 0 {
-        node.metrics.node().dropped.add(counters::SESSION_ENDED, lost as u64);
-    }
 }
 
 /// Ended persistent session that had shared subscriptions.
