@@ -58,7 +58,14 @@ async fn session(store: &InboxStore, n: usize) -> InboxReceiver {
     let detach = Detach { inbox: client(n), version, expiry_secs: None, will: WillFate::Discard };
     store.detach(detach).await.unwrap();
     let (incarnation, qos) = (version.incarnation, QoS::AtLeastOnce);
-    InboxReceiver { client: client(n).client, incarnation, qos, retain: false, subscription_identifiers: Vec::new() }
+    InboxReceiver {
+        client: client(n).client,
+        incarnation,
+        qos,
+        retain: false,
+        subscription_identifiers: Vec::new(),
+        groups: Default::default(),
+    }
 }
 
 /// Sends messages for `length`, each to `fan` sessions, with `window` of them under way. Returns how many there were.

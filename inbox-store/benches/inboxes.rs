@@ -135,6 +135,7 @@ impl World {
             qos: QoS::AtLeastOnce,
             retain: false,
             subscription_identifiers: Vec::new(),
+            groups: Default::default(),
         };
         let message = Message {
             topic: TopicName::new("devices/000042/state").unwrap(),

@@ -11,8 +11,8 @@ mod spread;
 pub(crate) use self::attach::{AttachForm, after_recovery, attach};
 pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert_during, step};
 pub(crate) use self::insert::{
-    CommandOrigin, InboundOrigin, InsertCommand, InsertContext, LIMITS_FORMAT, Receiver, SPAN_FORMAT, Span,
-    WILL_PARTS_FORMAT, client_tag, discard_will, insert, insert_from,
+    CommandOrigin, GROUPS_FORMAT, InboundOrigin, InsertCommand, InsertContext, LIMITS_FORMAT, Receiver, SPAN_FORMAT,
+    Span, WILL_PARTS_FORMAT, client_tag, discard_will, insert, insert_from,
 };
 pub(crate) use self::spread::{KnownSource, NumberCommand, Source, assign, forget, number};
 

@@ -135,6 +135,7 @@ impl Shared {
                 Notice::Fenced(inbox, version) => listener.fenced(&inbox, version),
                 Notice::Interrupted(inbox, version) => listener.interrupted(&inbox, version),
                 Notice::Ended(inbox, incarnation, filters) => listener.ended(&inbox, incarnation, filters),
+                Notice::EndedWithQueue(inbox, incarnation) => listener.ended_with_queue(&inbox, incarnation),
                 Notice::WillDue(inbox, version, will) => listener.will_due(&inbox, version, will),
                 Notice::Queued(inbox, version) => listener.queued(&inbox, version),
                 Notice::Adopted => listener.adopted(),

@@ -159,6 +159,9 @@ impl Inbox {
         scratch: &mut Vec<u8>,
         space: &mut dyn KvSpace,
     ) {
+        if !new.head.groups.is_empty() && !std::mem::replace(&mut self.record.was_chosen, true) {
+            self.save_record(space);
+        }
         scratch.clear();
         entry::encode(&new.head, &new.body, scratch);
         space.put_new(&entry::key(self.incarnation(), seq), scratch);

@@ -11,6 +11,7 @@ pub use crate::transfer::calls::SessionSnapshot;
 
 use self::insert::Spreader;
 use self::ranges::{Place, Ranges};
+use crate::command::GROUPS_FORMAT;
 use crate::coproc::InboxHandle;
 use crate::ledger::TenantUsage;
 use crate::limits::TenantLimits;
@@ -314,7 +315,10 @@ impl InboxStore {
     /// gets no PUBACK and sends the message again, so that its receivers may get it twice, which QoS 1 allows (5.0
     /// §4.3.2). A QoS 2 publisher with a persistent session sends the same packet id again, by which
     /// [`Origin::Inbound`](inbox_api::Origin::Inbound) recognizes the repetition.
-    pub fn insert(&self, insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
+    pub fn insert(&self, mut insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
+        if insert.has_members() && !self.ranges().all().iter().all(|range| range.range.may_write(GROUPS_FORMAT)) {
+            insert.forget_groups();
+        }
         self.dispatch_insert(insert)
     }
 

@@ -1,9 +1,11 @@
 //! Test helpers of this crate: short ways to create requests, messages and wills.
 
-use base_types::{ClientId, ClientKey, Incarnation, Message, NodeId, NodeRun, QoS, TenantId, TopicName, WallMs};
+use base_types::{
+    ClientId, ClientKey, Incarnation, Message, NodeId, NodeRun, QoS, SubscriptionFilter, TenantId, TopicName, WallMs,
+};
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::{Adopts, Attach, FullPolicy, InboxReceiver, Insert, Origin, PendingWill, QueueLimits};
+use inbox_api::{Adopts, Attach, FullPolicy, Groups, InboxReceiver, Insert, Origin, PendingWill, QueueLimits};
 use std::sync::Arc;
 
 pub(crate) const NODE: NodeId = NodeId(7);
@@ -59,6 +61,7 @@ pub(crate) fn to(name: &str, incarnation: u64) -> InboxReceiver {
         qos: QoS::AtLeastOnce,
         retain: false,
         subscription_identifiers: Vec::new(),
+        groups: Groups::default(),
     }
 }
 
@@ -70,4 +73,15 @@ pub(crate) fn insert(payload: &[u8], receivers: Vec<InboxReceiver>) -> Insert {
         origin: Origin::None,
         chain: None,
     }
+}
+
+/// Returns a list of `count` shared subscriptions.
+pub(crate) fn groups(count: usize) -> Groups {
+    let mut groups = Groups::default();
+    for number in 0..count {
+        let text: ByteString = format!("$share/{number}/t").into();
+        let Ok(SubscriptionFilter::Shared(shared)) = SubscriptionFilter::parse(&text) else { panic!("not shared") };
+        groups.append(&Groups::of(&shared));
+    }
+    groups
 }

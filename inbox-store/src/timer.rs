@@ -5,7 +5,7 @@ use crate::command;
 use crate::coproc::Shared;
 use crate::corrupt;
 use crate::reply;
-use crate::schema::{KeyKind, all_below, subscription, will};
+use crate::schema::{KeyKind, all_below, ended, subscription, will};
 use crate::state::{Notice, Timer, later};
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
 use base_types::{ClientKey, Clock, NodeRun, SubscriptionFilter, WallMs};
@@ -171,26 +171,30 @@ impl TimerTask {
             Ok(filters) => filters,
             Err(error) => {
                 tracing::error!(%error, incarnation, "can't remove the routes of an ended session yet, because its subscriptions can't be read: {error}");
-                Vec::new()
+                None
             }
         };
         let inbox = {
             let mut state = self.shared.state.lock();
-            // Subscriptions that were applied a moment ago may not be visible yet. So if none was found, try again
-            // soon.
-            let pause = if filters.is_empty() { BACK_OFF } else { state.config().will_retell };
+            // Keys that were written a moment ago may not be visible yet. So if none was found, try again soon.
+            let pause = if filters.is_none() { BACK_OFF } else { state.config().will_retell };
             state.told_ended(incarnation, later(now, pause))
         };
-        if let (Some(inbox), false) = (inbox, filters.is_empty()) {
-            self.shared.tell(vec![Notice::Ended(inbox, incarnation, filters)]);
+        if let (Some(inbox), Some(filters)) = (inbox, filters) {
+            self.shared.tell(vec![match filters.is_empty() {
+                true => Notice::EndedWithQueue(inbox, incarnation),
+                false => Notice::Ended(inbox, incarnation, filters),
+            }]);
         }
     }
 
-    fn read_filters(&self, incarnation: u64) -> Result<Vec<SubscriptionFilter>, KvError> {
-        let mut filters = Vec::new();
+    /// Returns the filters of an ended session, or `None` if nothing of it is visible yet.
+    fn read_filters(&self, incarnation: u64) -> Result<Option<Vec<SubscriptionFilter>>, KvError> {
+        let (mut filters, mut has_ended) = (Vec::new(), false);
         let keys = all_below(KeyKind::Subscription, incarnation);
         let mut failed = None;
         self.range.read(&mut |space| {
+            has_ended = space.get(&ended::key(incarnation))?.is_some();
             space.scan(&keys.start..&keys.end, &mut |key, _| match subscription::decode_key(key) {
                 Ok(filter) => {
                     filters.push(filter);
@@ -202,7 +206,8 @@ impl TimerTask {
                 }
             })
         })?;
-        failed.map_or(Ok(filters), |error| Err(corrupt("read a subscription")(error)))
+        let is_visible = has_ended || !filters.is_empty();
+        failed.map_or(Ok(is_visible.then_some(filters)), |error| Err(corrupt("read a subscription")(error)))
     }
 
     /// Returns whether a listener is set. Without one, nobody can handle due wills and ended sessions, so they are

@@ -132,6 +132,7 @@ fn insert(n: u32, version: SessionVersion) -> Insert {
         qos: QoS::AtLeastOnce,
         retain: false,
         subscription_identifiers: Vec::new(),
+        groups: Default::default(),
     };
     let (tenant, message) = (TenantId::default(), Arc::new(message));
     Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None }

@@ -53,6 +53,7 @@ pub(crate) fn samples() -> Vec<Record> {
         qos: QoS::ExactlyOnce,
         retain: seq == 5,
         subscription_identifiers: vec![1, 300],
+        groups: Default::default(),
     };
     let part = SessionPart {
         client: client.clone(),

@@ -307,6 +307,7 @@ impl SessionPart {
                     retain: flags & RETAIN != 0,
                     subscription_identifiers: list(r, |r| number(r, "a subscription identifier"))?,
                     message: Arc::new(Message::decode(r.prefixed()?)?),
+                    groups: Default::default(),
                 })
             })?,
         })

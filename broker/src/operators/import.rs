@@ -119,7 +119,14 @@ impl Nodes {
             if self.fits(tenant, &message, false, left_out) {
                 let (qos, retain, subscription_identifiers) =
                     (publish.qos, publish.retain, publish.subscription_identifiers);
-                entries.push(Entry { seq, message: Arc::new(message), qos, retain, subscription_identifiers });
+                entries.push(Entry {
+                    seq,
+                    message: Arc::new(message),
+                    qos,
+                    retain,
+                    subscription_identifiers,
+                    groups: Default::default(),
+                });
             }
         }
         Ok(ImportedSession {

@@ -10,11 +10,13 @@
 //! needs no stored state and is the same after a crash. A session must not have two entries in flight whose numbers
 //! differ by 65,535 or more.
 
+mod groups;
 mod listener;
 mod state;
 mod view;
 mod will;
 
+pub use groups::{GroupId, Groups, copy_number, seq_of_copy};
 pub use listener::{AttachError, InboxError, InboxFuture, InboxListener, SubscriptionPage};
 pub use state::{
     Adopts, Attach, Attached, ChosenMembers, Commit, Detach, DropCause, Entry, Freeing, FullPolicy, INCARNATION_EPOCH,

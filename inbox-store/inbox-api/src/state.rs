@@ -1,6 +1,6 @@
 //! Data types of persistent sessions: identity, ownership, queue, and the arguments and results of operations.
 
-use crate::{PendingWill, WillFate};
+use crate::{Groups, PendingWill, WillFate};
 use base_types::TopicName;
 use base_types::{
     Chain, ClientId, ClientKey, ConnectionOrder, MatchKind, Message, NodeRun, PacketId, QoS, SubscriptionFilter,
@@ -195,6 +195,8 @@ pub struct InboxReceiver {
     pub retain: bool,
     /// Identifiers of all subscriptions that matched the message.
     pub subscription_identifiers: Vec<u32>,
+    /// Shared subscriptions that have chosen this session for the message.
+    pub groups: Groups,
 }
 
 /// Source of a message that is queued. Some sources have stored state, such as the packet id of a QoS 2 PUBLISH. It
@@ -236,7 +238,8 @@ pub enum Origin {
         inbox: ClientKey,
         /// Number of the ended session ([`SessionVersion::incarnation`]).
         incarnation: u64,
-        /// Number of the message in the queue of the ended session.
+        /// Number of the message in the queue of the ended session, or a [`crate::copy_number`]. Each copy is given
+        /// away once too, but the message stays until `InboxStore::settle_ended`.
         seq: u64,
     },
 }
@@ -276,6 +279,19 @@ pub struct Insert {
     pub origin: Origin,
     /// Messages of the same connection that this one must not overtake. If one of them has failed, this one fails too.
     pub chain: Option<Chain>,
+}
+
+impl Insert {
+    /// Returns whether a shared subscription has chosen one of the receivers.
+    #[must_use]
+    pub fn has_members(&self) -> bool {
+        self.receivers.iter().any(|receiver| !receiver.groups.is_empty())
+    }
+
+    /// Clears [`InboxReceiver::groups`] of all receivers.
+    pub fn forget_groups(&mut self) {
+        self.receivers.iter_mut().for_each(|receiver| receiver.groups = Groups::default());
+    }
 }
 
 /// Outcome of queueing a message for one receiver.
@@ -331,6 +347,8 @@ pub struct Entry {
     pub retain: bool,
     /// Identifiers of all subscriptions that matched the message.
     pub subscription_identifiers: Vec<u32>,
+    /// See [`InboxReceiver::groups`]. Empty if the message was imported, or queued while a node ran release 0.3.0.
+    pub groups: Groups,
 }
 
 /// Changes to a session's queue and packet ids since its connection committed last.

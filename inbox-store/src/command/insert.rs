@@ -6,7 +6,7 @@ use crate::schema::inbox::{decode_policy, encode_policy, read_u32, tenant_id};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{Message, PacketId, QoS, TenantId, WallMs};
 use bytes::{BufMut, Bytes};
-use inbox_api::{InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
+use inbox_api::{Groups, InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
 
 /// Decoded command that queues a message for persistent sessions ([`Insert`]).
 #[derive(Clone, Debug)]
@@ -78,6 +78,7 @@ pub(crate) struct Receiver {
     /// Whether a message that can't fit into the queue leaves the others there, see [`RECEIVER_SPARES`].
     pub(crate) spares: bool,
     pub(crate) subscription_identifiers: Vec<u32>,
+    pub(crate) groups: Groups,
 }
 
 /// Returns a hash (FNV-1a) that replaces the client id of a receiver in a command. The command identifies the session
@@ -116,12 +117,16 @@ const RECOVERED: u8 = 8;
 /// number of its source is then 9.
 pub(crate) const WILL_PARTS_FORMAT: u32 = 5;
 
+/// First format version of the Raft log in which a receiver can have [`Groups`].
+pub(crate) const GROUPS_FORMAT: u32 = 5;
+
 const RECEIVER_QOS: u8 = 0b0011;
 const RECEIVER_RETAIN: u8 = 0b0100;
 const RECEIVER_IDENTIFIERS: u8 = 0b1000;
 /// Before [`SPAN_FORMAT`], a message that was larger than the queue removed all messages that were not sent yet, even
 /// if it did not fit then either. All replicas must do the same, so this bit marks the commands with the new rule.
 const RECEIVER_SPARES: u8 = 0b1_0000;
+const RECEIVER_GROUPS: u8 = 0b10_0000;
 
 /// Encodes a command that queues a message for some of its receivers, or for all of them. `origin` is the source that
 /// the command changes. `span` says for a QoS 2 message or a will which receivers these are. It may be set only if all
@@ -229,11 +234,13 @@ fn finish_insert(mut out: Vec<u8>, insert: &Insert, receivers: &[InboxReceiver],
             u8::from(receiver.qos)
                 | if receiver.retain { RECEIVER_RETAIN } else { 0 }
                 | if identifiers.is_empty() { 0 } else { RECEIVER_IDENTIFIERS }
+                | if receiver.groups.is_empty() { 0 } else { RECEIVER_GROUPS }
                 | if spares { RECEIVER_SPARES } else { 0 },
         );
         if !identifiers.is_empty() {
             put_numbers(&mut out, identifiers.iter().map(|&id| u64::from(id)));
         }
+        receiver.groups.encode_to(&mut out);
     }
     put_varint(&mut out, message.cost() as u64);
     put_varint(&mut out, message.expires_at.map_or(0, |at| at.0.max(1)));
@@ -282,7 +289,8 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
         };
         let (qos, retain) = (QoS::try_from(flags & RECEIVER_QOS)?, flags & RECEIVER_RETAIN != 0);
         let spares = flags & RECEIVER_SPARES != 0;
-        Ok(Receiver { incarnation, tag, qos, retain, spares, subscription_identifiers })
+        let groups = Groups::decode(r, flags & RECEIVER_GROUPS != 0)?;
+        Ok(Receiver { incarnation, tag, qos, retain, spares, subscription_identifiers, groups })
     })?;
     let cost = r.varint()?;
     let expires_at = match r.varint()? {
@@ -320,6 +328,7 @@ mod tests {
                 qos: QoS::ExactlyOnce,
                 retain: true,
                 subscription_identifiers: vec![1, 70_000],
+                groups: crate::testing::groups(2),
             }],
             origin: Origin::None,
             chain: None,
@@ -337,6 +346,7 @@ mod tests {
             retain: true,
             spares: false,
             subscription_identifiers: vec![1, 70_000],
+            groups: crate::testing::groups(2),
         };
         assert_eq!(read.receivers, [want]);
         assert_eq!(read.context, context);

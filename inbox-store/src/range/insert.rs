@@ -158,7 +158,7 @@ impl SessionRange {
 pub(crate) fn fitting(receivers: &[InboxReceiver], max: usize) -> usize {
     let mut bytes = 0;
     let fits = |receiver: &&InboxReceiver| {
-        bytes += 16 + 5 * receiver.subscription_identifiers.len();
+        bytes += 16 + 5 * receiver.subscription_identifiers.len() + 9 * receiver.groups.ids().len();
         bytes <= RECEIVERS_BYTES
     };
     receivers.iter().take(max).take_while(fits).count().max(1)

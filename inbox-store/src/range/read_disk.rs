@@ -93,8 +93,8 @@ fn copy(value: &[u8], count: u64, block: &mut BytesMut) -> Bytes {
 /// Adds a queue entry with its message to a page. Returns whether it fit.
 fn push_entry(head: EntryHead, account: Account, message: Bytes, page: &mut Page) -> Result<bool, KvError> {
     let message = Arc::new(Message::decode(message).map_err(corrupt("read a queued message"))?);
-    let EntryHead { qos, retain, subscription_identifiers, cost, .. } = head;
-    let fits = page.push(Entry { seq: account.seq, message, qos, retain, subscription_identifiers }, cost);
+    let EntryHead { qos, retain, subscription_identifiers, groups, cost, .. } = head;
+    let fits = page.push(Entry { seq: account.seq, message, qos, retain, subscription_identifiers, groups }, cost);
     page.accounts.extend(fits.then_some(account));
     Ok(fits)
 }

@@ -171,6 +171,7 @@ fn put_entries(out: &mut BytesMut, entries: &[Entry]) {
             qos: entry.qos,
             retain: entry.retain,
             subscription_identifiers: entry.subscription_identifiers.clone(),
+            groups: entry.groups.clone(),
             cost: message.cost() as u64,
             expires_at: None,
         };
@@ -184,11 +185,11 @@ fn put_entries(out: &mut BytesMut, entries: &[Entry]) {
 fn read_entries(r: &mut Reader) -> Result<Vec<Entry>, WireError> {
     read_list(r, |r| {
         let seq = r.varint()?;
-        let (EntryHead { qos, retain, subscription_identifiers, .. }, body) = entry::decode(r.prefixed()?)?;
+        let (EntryHead { qos, retain, subscription_identifiers, groups, .. }, body) = entry::decode(r.prefixed()?)?;
         let EntryBody::Inline(message) = body else {
             return Err(WireError::Invalid { what: "a queued message", value: seq });
         };
-        Ok(Entry { seq, message: Arc::new(Message::decode(message)?), qos, retain, subscription_identifiers })
+        Ok(Entry { seq, message: Arc::new(Message::decode(message)?), qos, retain, subscription_identifiers, groups })
     })
 }
 
@@ -485,6 +486,7 @@ mod tests {
             qos,
             retain: seq == 1,
             subscription_identifiers: vec![seq as u32, 1 << 20],
+            groups: crate::testing::groups(1),
         };
         let entries = vec![entry(1, QoS::ExactlyOnce), entry(70_000, QoS::AtLeastOnce)];
         let bytes = fetched(Some(&entries));

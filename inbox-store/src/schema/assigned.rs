@@ -2,30 +2,36 @@
 //! the message is queued there, so that a repetition after a crash chooses nobody else.
 //!
 //! Key: kind (1 byte), number of the ended session and number of the message (8 bytes each). Value: the receiver, see
-//! [`put_receiver`].
+//! [`put_receiver`]. A copy of a message ([`inbox_api::copy_number`]) has the value [`TAKEN`] once it is given away.
 
 use super::inbox::{client_id, read_u32};
 use super::{KeyKind, numbered};
 use base_types::QoS;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
-use inbox_api::InboxReceiver;
+use inbox_api::{Groups, InboxReceiver};
 
 const QOS: u8 = 0b0011;
 const RETAIN: u8 = 0b0100;
+const GROUPS: u8 = 0b1000;
+
+/// Shorter than any encoded receiver.
+pub(crate) const TAKEN: &[u8] = &[0];
 
 pub(crate) fn key(incarnation: u64, seq: u64) -> [u8; 17] {
     numbered(KeyKind::Assigned, incarnation, seq)
 }
 
-/// Encodes a receiver: client id after its length, session number, QoS and RETAIN flag in one byte, and the number of
-/// subscription identifiers before these.
+/// Encodes a receiver: client id after its length, session number, QoS and flags in one byte, the number of
+/// subscription identifiers before these, and its shared subscriptions.
 pub(crate) fn put_receiver(out: &mut impl BufMut, receiver: &InboxReceiver) {
     put_prefixed(out, receiver.client.as_str().as_bytes());
     put_varint(out, receiver.incarnation);
-    out.put_u8(u8::from(receiver.qos) | if receiver.retain { RETAIN } else { 0 });
+    let groups = if receiver.groups.is_empty() { 0 } else { GROUPS };
+    out.put_u8(u8::from(receiver.qos) | groups | if receiver.retain { RETAIN } else { 0 });
     put_varint(out, receiver.subscription_identifiers.len() as u64);
     receiver.subscription_identifiers.iter().for_each(|id| put_varint(out, u64::from(*id)));
+    receiver.groups.encode_to(out);
 }
 
 pub(crate) fn read_receiver(r: &mut Reader) -> Result<InboxReceiver, WireError> {
@@ -33,7 +39,8 @@ pub(crate) fn read_receiver(r: &mut Reader) -> Result<InboxReceiver, WireError> 
     let identifiers = (0..r.varint()?).map(|_| read_u32(r, "a subscription identifier"));
     let subscription_identifiers = identifiers.collect::<Result<_, _>>()?;
     let (qos, retain) = (QoS::try_from(flags & QOS)?, flags & RETAIN != 0);
-    Ok(InboxReceiver { client, incarnation, qos, retain, subscription_identifiers })
+    let groups = Groups::decode(r, flags & GROUPS != 0)?;
+    Ok(InboxReceiver { client, incarnation, qos, retain, subscription_identifiers, groups })
 }
 
 /// Encodes receivers at the end of a value or command, one after the other.
@@ -55,7 +62,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxReceiver, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::to;
+    use crate::testing::{groups, to};
 
     #[test]
     fn a_receiver_is_read_as_it_was_and_every_cut_is_refused() {
@@ -63,7 +70,7 @@ mod tests {
         let identifiers = vec![1, 70_000];
         let other =
             InboxReceiver { qos: QoS::ExactlyOnce, retain: true, subscription_identifiers: identifiers, ..to("d", 2) };
-        for receiver in [plain, other] {
+        for receiver in [plain, other, InboxReceiver { groups: groups(2), ..to("e", 3) }] {
             let mut value = Vec::new();
             put_receiver(&mut value, &receiver);
             let value = Bytes::from(value);

@@ -1,5 +1,5 @@
-//! Ended session that had subscriptions. It is kept until the broker confirms that no subscription route leads to it
-//! any more.
+//! Ended session that had subscriptions or has left a queue. It is kept until the broker confirms that no subscription
+//! route leads to it any more.
 //!
 //! Key: kind (1 byte) and session number (8 bytes). Value: format version (1 byte), number of subscriptions, tenant,
 //! client id and, in format 2, the fields of [`RemainingQueue`].

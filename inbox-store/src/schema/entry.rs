@@ -1,8 +1,8 @@
 //! Entry of the message queue of a persistent session.
 //!
 //! Key: kind (1 byte), session number and number of the message (8 bytes each). Value: one byte with format version and
-//! flags, size of the message, expiry time and subscription identifiers if there are any, and then either the message
-//! itself or the [`BodyId`] of a shared one.
+//! flags, size of the message, expiry time, subscription identifiers and [`Groups`] if there are any, and then either
+//! the message itself or the [`BodyId`] of a shared one.
 //!
 //! A message for a single receiver is stored in the entry itself, which takes one key instead of three. If there are
 //! several receivers, each entry refers to the shared message, and takes about 25 bytes with its key.
@@ -12,14 +12,16 @@ use super::{KeyKind, numbered, read_numbered};
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{QoS, WallMs};
 use bytes::{BufMut, Bytes};
+use inbox_api::Groups;
 
 const FORMAT: u8 = 0b0100_0000;
-const FORMAT_BITS: u8 = 0b1100_0000;
 const QOS_BITS: u8 = 0b0000_0011;
 const RETAIN: u8 = 0b0000_0100;
 const IDENTIFIERS: u8 = 0b0000_1000;
 const EXPIRES: u8 = 0b0001_0000;
 const INLINE: u8 = 0b0010_0000;
+/// Release 0.3.0 reads this bit as part of the format version.
+const GROUPS: u8 = 0b1000_0000;
 
 /// Fields of a queue entry, without its message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,7 @@ pub(crate) struct EntryHead {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
     pub(crate) subscription_identifiers: Vec<u32>,
+    pub(crate) groups: Groups,
     /// Bytes of the message, counted as by [`base_types::Message::cost`].
     pub(crate) cost: u64,
     pub(crate) expires_at: Option<WallMs>,
@@ -62,6 +65,7 @@ pub(crate) fn encode(head: &EntryHead, body: &EntryBody, out: &mut Vec<u8>) {
     for (flag, set) in [
         (RETAIN, head.retain),
         (IDENTIFIERS, !head.subscription_identifiers.is_empty()),
+        (GROUPS, !head.groups.is_empty()),
         (EXPIRES, head.expires_at.is_some()),
         (INLINE, matches!(body, EntryBody::Inline(_))),
     ] {
@@ -78,6 +82,7 @@ pub(crate) fn encode(head: &EntryHead, body: &EntryBody, out: &mut Vec<u8>) {
             put_varint(out, u64::from(identifier));
         }
     }
+    head.groups.encode_to(out);
     match body {
         EntryBody::Inline(message) => out.put_slice(message),
         EntryBody::Shared(id) => {
@@ -91,7 +96,7 @@ pub(crate) fn encode(head: &EntryHead, body: &EntryBody, out: &mut Vec<u8>) {
 pub(crate) fn decode(value: Bytes) -> Result<(EntryHead, EntryBody), WireError> {
     let mut r = Reader::new(value);
     let flags = r.u8()?;
-    if flags & FORMAT_BITS != FORMAT {
+    if flags & FORMAT == 0 {
         return Err(WireError::UnknownFormat(flags));
     }
     let cost = r.varint()?;
@@ -102,6 +107,7 @@ pub(crate) fn decode(value: Bytes) -> Result<(EntryHead, EntryBody), WireError> 
             subscription_identifiers.push(r.varint()? as u32);
         }
     }
+    let groups = Groups::decode(&mut r, flags & GROUPS != 0)?;
     let qos = QoS::try_from(flags & QOS_BITS)?;
     let body = if flags & INLINE == 0 {
         let id = BodyId { incarnation: r.varint()?, seq: r.varint()? };
@@ -110,7 +116,7 @@ pub(crate) fn decode(value: Bytes) -> Result<(EntryHead, EntryBody), WireError> 
     } else {
         EntryBody::Inline(r.rest())
     };
-    Ok((EntryHead { qos, retain: flags & RETAIN != 0, subscription_identifiers, cost, expires_at }, body))
+    Ok((EntryHead { qos, retain: flags & RETAIN != 0, subscription_identifiers, groups, cost, expires_at }, body))
 }
 
 /// Decodes only the size (`cost`) of a queue entry and the reference to its shared message, without copying a message
@@ -121,7 +127,7 @@ pub(crate) fn decode_account(value: &[u8]) -> Result<(u64, Option<BodyId>), Wire
     let mut r = Reader::new(Bytes::copy_from_slice(value.get(..11).filter(|_| inline).unwrap_or(value)));
     if inline {
         return match r.u8()? {
-            flags if flags & FORMAT_BITS == FORMAT => Ok((r.varint()?, None)),
+            flags if flags & FORMAT != 0 => Ok((r.varint()?, None)),
             other => Err(WireError::UnknownFormat(other)),
         };
     }
@@ -154,6 +160,7 @@ mod tests {
                 qos: QoS::try_from(qos).unwrap(),
                 retain,
                 subscription_identifiers,
+                groups: crate::testing::groups((cost % 3) as usize),
                 cost,
                 expires_at: expires_at.map(WallMs),
             })
@@ -192,6 +199,7 @@ mod tests {
             subscription_identifiers: vec![268_435_455],
             cost: 1 << 20,
             expires_at: Some(WallMs(1 << 42)),
+            groups: Groups::default(),
         };
         let mut out = Vec::new();
         encode(&head, &EntryBody::Shared(BodyId { incarnation: 1 << 40, seq: 1 << 40 }), &mut out);

@@ -21,6 +21,7 @@ const WILL: u8 = 0b10;
 const SINCE: u8 = 0b100;
 const HANDS_ON: u8 = 0b1000;
 const ROLLBACK: u8 = 0b1_0000;
+const WAS_CHOSEN: u8 = 0b10_0000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InboxRecord {
@@ -38,6 +39,8 @@ pub(crate) struct InboxRecord {
     pub(crate) since: u64,
     /// Whether messages of shared subscriptions are kept for other members of the groups when the session ends.
     pub(crate) hands_on: bool,
+    /// Whether the queue has ever had an entry with [`inbox_api::Groups`]. Such an entry may outlast its subscription.
+    pub(crate) was_chosen: bool,
     pub(crate) rollback: Option<Box<Rollback>>,
 }
 
@@ -144,7 +147,9 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     let since = if record.since > 0 { SINCE } else { 0 };
     let hands_on = if record.hands_on { HANDS_ON } else { 0 };
     let rollback = if record.rollback.is_some() { ROLLBACK } else { 0 };
-    out.put_u8(attached | if record.will_delay.is_some() { WILL } else { 0 } | since | hands_on | rollback);
+    let was_chosen = if record.was_chosen { WAS_CHOSEN } else { 0 };
+    let will = if record.will_delay.is_some() { WILL } else { 0 };
+    out.put_u8(attached | will | since | hands_on | rollback | was_chosen);
     match record.holder {
         Holder::Attached(run) => {
             out.put_u64(run.node.0);
@@ -196,7 +201,19 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
     };
     r.finish()?;
     let hands_on = flags & HANDS_ON != 0;
-    Ok(InboxRecord { version, token, owner, expiry_secs, limits, holder, will_delay, since, hands_on, rollback })
+    Ok(InboxRecord {
+        version,
+        token,
+        owner,
+        expiry_secs,
+        limits,
+        holder,
+        will_delay,
+        since,
+        hands_on,
+        was_chosen: flags & WAS_CHOSEN != 0,
+        rollback,
+    })
 }
 
 #[cfg(test)]
@@ -215,7 +232,7 @@ mod tests {
             owner in "[a-z]{0,9}",
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
-            (will_delay, since, hands_on) in any::<(Option<u32>, u64, bool)>(),
+            (will_delay, since, hands_on, was_chosen) in any::<(Option<u32>, u64, bool, bool)>(),
             rollback in any::<Option<(u64, u64, u64, u8)>>(),
         ) -> InboxRecord {
             InboxRecord {
@@ -232,6 +249,7 @@ mod tests {
                 will_delay,
                 since,
                 hands_on,
+                was_chosen,
                 rollback: rollback.map(|(recovered_at, start, end, unanswered)| {
                     Box::new(Rollback { recovered_at, unfreed: start..end, unanswered })
                 }),

@@ -152,6 +152,7 @@ impl State {
             will_delay: from.will.as_ref().map(|will| will.will.delay_secs),
             since: if from.is_restored { super::attach::RESTORED } else { 0 },
             hands_on,
+            was_chosen: false,
             rollback: None,
         };
         if let Some(at) = record.expires_at() {

@@ -6,7 +6,7 @@ use crate::reply::{self, Assigned};
 use crate::schema::{assigned, entry};
 use base_kv_api::{KvError, KvSpace};
 use bytes::Bytes;
-use inbox_api::InboxReceiver;
+use inbox_api::{InboxReceiver, seq_of_copy};
 
 impl State {
     /// Stores the receiver of a message that an ended session has left. An earlier choice stays, unless that session is
@@ -18,11 +18,15 @@ impl State {
         gone: u64,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        if self.left(incarnation).is_none() || space.get(&entry::key(incarnation, seq))?.is_none() {
+        if self.left(incarnation).is_none() || space.get(&entry::key(incarnation, seq_of_copy(seq)))?.is_none() {
             return Ok(reply::assigned(&Assigned::Gone));
         }
         let key = assigned::key(incarnation, seq);
-        let known = space.get(&key)?.map(assigned::decode).transpose();
+        let known = space.get(&key)?;
+        if known.as_deref() == Some(assigned::TAKEN) {
+            return Ok(reply::assigned(&Assigned::Gone));
+        }
+        let known = known.map(assigned::decode).transpose();
         let known = known.map_err(corrupt("read the receiver of a message that an ended session has left"))?;
         let chosen = match (&known, receiver) {
             (Some(known), _) if known.incarnation != gone => return Ok(reply::assigned(&Assigned::To(known.clone()))),

@@ -88,6 +88,7 @@ impl State {
             will_delay: attach.will.as_ref().map(|will| will.delay_secs),
             since: attach.since,
             hands_on,
+            was_chosen: before.is_some_and(|before| before.was_chosen),
             rollback: before.and_then(|before| before.rollback.clone()),
         };
         let is_rolled_back =
@@ -415,7 +416,8 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
         let Some(inbox) = self.forget_inbox(incarnation) else { return Ok(()) };
-        let hands_on = inbox.record.hands_on && inbox.queue.messages > 0 && inbox.subscriptions.shared > 0;
+        let was_member = inbox.subscriptions.shared > 0 || inbox.record.was_chosen;
+        let hands_on = inbox.record.hands_on && inbox.queue.messages > 0 && was_member;
         if !hands_on {
             self.ledger.count(|stats| stats.discarded += inbox.queue.messages);
         }
@@ -435,7 +437,7 @@ impl State {
         }
         space.delete(&cursor::key(incarnation));
         space.delete(&inbox_key::key(&inbox.id));
-        if inbox.subscriptions.all > 0 {
+        if inbox.subscriptions.all > 0 || hands_on {
             // The subscriptions stay until their routes are removed.
             let left = hands_on.then(|| RemainingQueue { first: inbox.seqs.first(), sent_upto: inbox.queue.sent_upto });
             space.put(&ended::key(incarnation), &ended::encode(&inbox.id, inbox.subscriptions.all, left));

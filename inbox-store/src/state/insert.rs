@@ -131,6 +131,7 @@ impl State {
                     qos: receiver.qos,
                     retain: receiver.retain,
                     subscription_identifiers: receiver.subscription_identifiers.clone(),
+                    groups: receiver.groups.clone(),
                     cost: insert.cost,
                     expires_at: insert.expires_at,
                 },
@@ -211,6 +212,7 @@ fn recent(seq: u64, receiver: &Receiver, message: Arc<Message>, cost: u64, body:
         qos: receiver.qos,
         retain: receiver.retain,
         subscription_identifiers: receiver.subscription_identifiers.clone(),
+        groups: receiver.groups.clone(),
     };
     Recent { entry, cost, body }
 }

@@ -143,6 +143,7 @@ pub(crate) enum Notice {
     Fenced(Arc<ClientKey>, SessionVersion),
     Interrupted(Arc<ClientKey>, SessionVersion),
     Ended(Arc<ClientKey>, u64, Vec<SubscriptionFilter>),
+    EndedWithQueue(Arc<ClientKey>, u64),
     WillDue(Arc<ClientKey>, SessionVersion, PendingWill),
     Queued(Arc<ClientKey>, SessionVersion),
     Adopted,

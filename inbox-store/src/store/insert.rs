@@ -236,6 +236,8 @@ fn keep_first_choice(insert: &mut Insert, chosen: Option<ChosenMembers>, first: 
     let ChosenMembers { sessions, has_direct } = chosen.unwrap_or_default();
     let is_first = |receiver: &InboxReceiver| first.iter().any(|member| member.incarnation == receiver.incarnation);
     insert.receivers.retain(|receiver| !sessions.contains(&receiver.incarnation) && !is_first(receiver));
+    // A newly chosen member stays if it has a subscription of its own, but must not pass the message on.
+    insert.forget_groups();
     insert.receivers.extend(first);
     // Without receivers, no range can tell whether the first attempt was complete.
     has_direct || insert.receivers.is_empty()

@@ -443,8 +443,8 @@ async fn a_will_may_be_published_after_a_later_one_of_the_same_session() {
 
 /// Gives the message that an ended session has left to one of the members, until somebody has it. The members are
 /// chosen in turn.
-async fn hand_on(cluster: &Cluster, old: &Connected, members: &[Connected]) {
-    let origin = Origin::Left { inbox: inbox(old.0.client.as_str()), incarnation: old.1.incarnation, seq: 1 };
+async fn hand_on(cluster: &Cluster, old: &Connected, seq: u64, members: &[Connected]) {
+    let origin = Origin::Left { inbox: inbox(old.0.client.as_str()), incarnation: old.1.incarnation, seq };
     for (attempt, (member, _)) in members.iter().cycle().enumerate() {
         let given = Insert { origin: origin.clone(), ..insert(b"left", vec![member.clone()]) };
         match cluster.stores[usize::from(attempt > 0)].insert(given).await {
@@ -475,7 +475,7 @@ async fn a_message_that_an_ended_session_left_goes_to_one_other_session_whatever
                 cluster.stores[1].attach(end(members[0].0.client.as_str())).await.unwrap();
             }
             cluster.fates.store(fates, Ordering::Relaxed);
-            hand_on(&cluster, &old, &members).await;
+            hand_on(&cluster, &old, 1, &members).await;
             if ends {
                 members.remove(0);
             }
@@ -483,6 +483,30 @@ async fn a_message_that_an_ended_session_left_goes_to_one_other_session_whatever
             assert_eq!(count, 1, "{ranges:?} {fates}");
             let left = cluster.stores[1].left_behind(&inbox(&name), version.incarnation, 0).await.unwrap();
             assert_eq!(left.entries, [], "{ranges:?} {fates}");
+            cluster.stores[1].settle_ended(&[(inbox(&name), version.incarnation)]).await.unwrap();
+            cluster.check();
+            assert_eq!(cluster.count_keys(KeyKind::Assigned), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_copy_of_a_message_for_two_shared_subscriptions_is_given_away_once() {
+    for ranges in [[4, 6], [6, 4]] {
+        for fates in 0..3_u64.pow(3) {
+            let cluster = Cluster::new();
+            let name = name_in(4, 0);
+            let version = cluster.attach(1, attach(&name, 100)).await;
+            let old = (InboxReceiver { groups: crate::testing::groups(2), ..to(&name, version.incarnation) }, version);
+            cluster.stores[1].insert(insert(b"left", vec![old.0.clone()])).await.unwrap();
+            cluster.stores[1].attach(Attach { clean_start: true, node: run(1), ..attach(&name, 0) }).await.unwrap();
+            let members = cluster.sessions(&ranges, None).await;
+            cluster.fates.store(fates, Ordering::Relaxed);
+            for copy in [1, 2, 1, 2] {
+                hand_on(&cluster, &old, inbox_api::copy_number(1, copy), &members).await;
+            }
+            let count: usize = cluster.queues(&members).await.iter().map(Vec::len).sum();
+            assert_eq!(count, 2, "{ranges:?} {fates}");
             cluster.stores[1].settle_ended(&[(inbox(&name), version.incarnation)]).await.unwrap();
             cluster.check();
             assert_eq!(cluster.count_keys(KeyKind::Assigned), 0);

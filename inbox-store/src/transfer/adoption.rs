@@ -333,7 +333,8 @@ fn read_entries(keys: &dyn KvRead, range: Range<&[u8]>) -> Result<Vec<(u64, Entr
                 .ok_or_else(|| KvError { doing: "read a queued message", cause: "it is missing on disk".into() })?,
         };
         bytes += message.len();
-        part.push((seq, head, message));
+        // The importing cluster may run release 0.3.0.
+        part.push((seq, EntryHead { groups: Default::default(), ..head }, message));
         if bytes >= PART_BYTES {
             break;
         }

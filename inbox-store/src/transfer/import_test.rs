@@ -18,6 +18,7 @@ fn session() -> ImportedSession {
         qos: QoS::ExactlyOnce,
         retain: false,
         subscription_identifiers: vec![3],
+        groups: Default::default(),
     };
     ImportedSession {
         inbox: inbox("c"),

@@ -97,6 +97,7 @@ pub(crate) async fn subscriber(node: &Node, run: NodeRun, n: usize) -> InboxRece
         qos,
         retain: false,
         subscription_identifiers: Vec::new(),
+        groups: Default::default(),
     }
 }
 

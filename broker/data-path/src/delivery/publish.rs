@@ -202,14 +202,13 @@ impl Node {
         if !receivers.inboxes.is_empty() || origin != Origin::None {
             // Nobody repeats a message with QoS 0.
             let chain = if message.qos > QoS::AtMostOnce { courier.chain() } else { None };
-            let chosen = std::mem::take(&mut receivers.chosen);
             // A will is retried with the same receivers, so its caller keeps the list.
             let receivers = match origin {
                 Origin::Will { .. } => receivers.inboxes.clone(),
                 _ => std::mem::take(&mut receivers.inboxes),
             };
             let (tenant, message) = (tenant.clone(), Arc::clone(message));
-            commits.push(Commit::Queued(self.queue(Insert { tenant, message, receivers, origin, chain }, chosen)));
+            commits.push(Commit::Queued(self.queue(Insert { tenant, message, receivers, origin, chain })));
         }
         if let Some(retained) = retained {
             commits.push(Commit::Retained(retained));

@@ -17,9 +17,8 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
-use chosen::Chosen;
 use dist_worker::api::{InboxMatch, Matches};
-use inbox_api::{ChosenMembers, InboxReceiver};
+use inbox_api::{ChosenMembers, Groups, InboxReceiver};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -88,8 +87,6 @@ pub(crate) struct Receivers {
     pub(crate) known: BTreeSet<ClientId>,
     /// Members that shared subscriptions have chosen for a QoS 2 message, if one of these has persistent members.
     pub(crate) members: Option<ChosenMembers>,
-    /// Persistent sessions that get a QoS 1 or 2 message for a shared subscription.
-    pub(crate) chosen: Vec<Chosen>,
     /// Receivers that [`Node::postpone`] has set aside.
     pub(crate) postponed: Postponed,
     matches: Matches,
@@ -120,7 +117,6 @@ impl Receivers {
         self.nodes.clear();
         self.ordered = 0;
         self.members = None;
-        self.chosen.clear();
         self.matches.clear();
     }
 
@@ -169,7 +165,14 @@ impl Receivers {
 fn to_receiver(found: InboxMatch, message: &Message, qos: QoS) -> InboxReceiver {
     let InboxMatch { client, incarnation, options } = found;
     let (qos, retain) = (options.qos.min(qos), message.retain && options.retain_as_published);
-    InboxReceiver { client, incarnation, qos, retain, subscription_identifiers: Vec::from_iter(options.identifier) }
+    InboxReceiver {
+        client,
+        incarnation,
+        qos,
+        retain,
+        subscription_identifiers: Vec::from_iter(options.identifier),
+        groups: Groups::default(),
+    }
 }
 
 /// Merges the receivers that are the same session, as [`merge_overlapping`](super::live::merge_overlapping) does for
@@ -181,6 +184,7 @@ fn merge_sessions(receivers: &mut Vec<InboxReceiver>) {
         if is_same {
             (kept.qos, kept.retain) = (kept.qos.max(next.qos), kept.retain || next.retain);
             kept.subscription_identifiers.append(&mut next.subscription_identifiers);
+            kept.groups.append(&next.groups);
         }
         is_same
     });
@@ -270,10 +274,11 @@ impl Node {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
                 Some(Picked::Inbox(inbox)) => {
+                    let mut receiver = to_receiver(inbox, message, QoS::ExactlyOnce);
                     if message.qos > QoS::AtMostOnce {
-                        into.chosen.push(Chosen { group: Arc::clone(&group.filter), incarnation: inbox.incarnation });
+                        receiver.groups = Groups::of(&group.filter);
                     }
-                    into.inboxes.push(to_receiver(inbox, message, QoS::ExactlyOnce));
+                    into.inboxes.push(receiver);
                 }
                 None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
                     self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);

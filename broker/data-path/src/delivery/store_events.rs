@@ -54,6 +54,12 @@ impl StoreEvents {
         node.live_read().advance_to(position);
     }
 
+    fn queue_ended(&self, inbox: &ClientKey, incarnation: u64, subscriptions: Vec<SubscriptionFilter>) {
+        if self.ended.try_send(Ended { inbox: inbox.clone(), incarnation, subscriptions }).is_err() {
+            debug!(client = %inbox.client, "the subscription routes of this client's ended session are removed later, because too many sessions end at once");
+        }
+    }
+
     /// Sends a command to the shard (thread) that serves the client of a persistent session, if the client is connected
     /// to this node.
     fn send(&self, inbox: &ClientKey, command: impl FnOnce(crate::delivery::live::SessionRef) -> ShardCommand) {
@@ -78,12 +84,13 @@ impl InboxListener for StoreEvents {
     }
 
     fn ended(&self, inbox: &ClientKey, incarnation: u64, subscriptions: Vec<SubscriptionFilter>) {
-        if subscriptions.is_empty() {
-            return;
+        if !subscriptions.is_empty() {
+            self.queue_ended(inbox, incarnation, subscriptions);
         }
-        if self.ended.try_send(Ended { inbox: inbox.clone(), incarnation, subscriptions }).is_err() {
-            debug!(client = %inbox.client, "the subscription routes of this client's ended session are removed later, because too many sessions end at once");
-        }
+    }
+
+    fn ended_with_queue(&self, inbox: &ClientKey, incarnation: u64) {
+        self.queue_ended(inbox, incarnation, Vec::new());
     }
 
     fn adopted(&self) {

@@ -102,7 +102,14 @@ impl Node {
                 continue;
             };
             let (qos, subscription_identifiers) = (QoS::AtLeastOnce, Vec::new());
-            to.push(InboxReceiver { client, incarnation, qos, retain: false, subscription_identifiers });
+            to.push(InboxReceiver {
+                client,
+                incarnation,
+                qos,
+                retain: false,
+                subscription_identifiers,
+                groups: Default::default(),
+            });
         }
     }
 

@@ -5,7 +5,6 @@ use super::quotas::UpdatedSettings;
 use super::{Conn, Shard};
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
-use crate::delivery::routing::{Filters, pass_on};
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use inbox_api::{SessionVersion, WillFate};
@@ -136,17 +135,14 @@ impl Shard {
     /// Messages of a shared subscription go to other members of the group. Returns whether there were such messages.
     fn drop_denied(&self, conn: &mut Conn) -> bool {
         let permissions = conn.identity.permissions(&self.node.access).clone();
-        let denied = conn.session.remove_denied(|topic| permissions.may_receive(topic));
-        if denied.is_empty() {
+        let (stored, live) = conn.session.remove_denied(|topic| permissions.may_receive(topic));
+        if stored.is_empty() && live.is_empty() {
             return false;
         }
-        let (node, tenant) = (&self.node, conn.identity.tenant.id.clone());
-        let lost = match Filters::parse(&conn.subscriptions.filters).filter(|_| conn.session.has_inbox()) {
-            Some(filters) => denied.iter().filter(|message| !pass_on(node, &tenant, &filters, message)).count(),
-            None => denied.len() - conn.rare().shares.pass_on(node, denied.iter()),
-        };
+        let passed = conn.rare().shares.pass_on(&self.node, live.iter());
+        let lost = (live.len() - passed) as u64 + self.pass_on_entries(conn, &stored);
         if lost > 0 {
-            self.report_dropped(conn, counters::NOT_AUTHORIZED, lost as u64);
+            self.report_dropped(conn, counters::NOT_AUTHORIZED, lost);
         }
         true
     }

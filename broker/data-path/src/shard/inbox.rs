@@ -13,7 +13,6 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, OpId};
 use std::ops::ControlFlow;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tracing::{debug, warn};
 
@@ -103,7 +102,7 @@ impl Shard {
             let is_allowed = permissions.may_receive(&entry.message.topic);
             // A denied message is read again and again until its removal is committed.
             if !is_allowed && entry.seq >= unread {
-                denied.push(Arc::clone(&entry.message));
+                denied.push(entry.clone());
                 let (wall, topic) = (self.node.clock.wall(), &entry.message.topic);
                 self.trace_denied(wall, &id.tenant, Some(&id.client), Some(topic), "delivery");
             }
@@ -115,13 +114,22 @@ impl Shard {
             is_wanted
         });
         self.follow_latest(conn.me, latest);
-        let filters = if denied.is_empty() { None } else { Filters::parse(&conn.subscriptions.filters) };
-        denied.retain(|message| !filters.as_ref().is_some_and(|own| pass_on_denied(&self.node, id, own, message)));
-        self.count_dropped(counters::NOT_AUTHORIZED, denied.len() as u64);
+        self.count_dropped(counters::NOT_AUTHORIZED, self.pass_on_entries(conn, &denied));
         if !unwanted.is_empty() {
             self.remove_entries(id, version, unwanted);
         }
         if entries.is_empty() { ControlFlow::Continue(last + 1) } else { ControlFlow::Break(Event::Fetched(entries)) }
+    }
+
+    /// Gives queued messages that the client may not receive to other members of their shared subscriptions. Returns
+    /// how many messages count as dropped.
+    pub(super) fn pass_on_entries(&self, conn: &Conn, denied: &[Entry]) -> u64 {
+        if denied.is_empty() {
+            return 0;
+        }
+        let Some((id, _)) = conn.inbox() else { return denied.len() as u64 };
+        let (filters, sent_upto) = (Filters::parse(&conn.subscriptions.filters), conn.attachment.resent_below);
+        denied.iter().map(|entry| pass_on_denied(&self.node, &id, &filters, entry, sent_upto)).sum()
     }
 
     /// Removes messages from the stored queue of a session without sending them: the access rules deny them, or the

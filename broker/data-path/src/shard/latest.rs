@@ -291,6 +291,7 @@ impl Shard {
                     qos: sent.qos.min(message.qos),
                     retain: retained.is_some(),
                     subscription_identifiers,
+                    groups: Default::default(),
                 };
                 self.queue_correction(me, &id, receiver, message, sent);
             } else {
@@ -388,6 +389,7 @@ mod tests {
             qos: QoS::AtLeastOnce,
             retain: false,
             subscription_identifiers: Vec::new(),
+            groups: Default::default(),
         };
         let message = Arc::new(message("t", payload, true));
         let insert =

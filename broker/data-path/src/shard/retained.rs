@@ -358,6 +358,7 @@ impl Shard {
                 qos: options.qos.min(message.qos),
                 retain: true,
                 subscription_identifiers: options.identifier.into_iter().collect(),
+                groups: Default::default(),
             };
             let (tenant, message) = (id.tenant.clone(), as_answer(&message));
             Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None }

@@ -10,7 +10,7 @@ use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, TopicName};
 use dist_worker::api::Route;
-use inbox_api::{Attached, Commit, Entry, InboxError, SessionVersion, WillFate};
+use inbox_api::{Attached, Commit, InboxError, SessionVersion, WillFate};
 use mqtt_auth::{Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
@@ -204,7 +204,7 @@ impl Withdrawal<'_> {
     /// those of a shared subscription.
     async fn drop_messages(&self, mut from: u64) -> Result<(), InboxError> {
         let Self { shard, id, version, denied, kept } = self;
-        let (node, groups) = (&shard.node, Filters::new(denied.iter().cloned()));
+        let (node, filters) = (&shard.node, Filters::new(denied.iter().cloned()));
         loop {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(()) };
@@ -213,9 +213,8 @@ impl Withdrawal<'_> {
                 .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
             let done = entries.iter().map(|entry| entry.seq).collect();
             node.inbox.commit(id, *version, Commit { done, ..Commit::default() }).await?;
-            let is_passed_on =
-                |it: &Entry| groups.as_ref().is_some_and(|of| pass_on(node, &id.tenant, of, &it.message));
-            shard.count_dropped(counters::NOT_AUTHORIZED, entries.iter().filter(|it| !is_passed_on(it)).count() as u64);
+            let lost: u64 = entries.iter().map(|entry| pass_on(node, &id.tenant, &filters, entry)).sum();
+            shard.count_dropped(counters::NOT_AUTHORIZED, lost);
             tokio::task::coop::consume_budget().await;
         }
     }

@@ -304,25 +304,26 @@ impl Session {
         self.inbox.is_none() && (self.must_queue(qos, topic) || is_kept())
     }
 
-    /// Removes the messages that wait in memory and whose topic `is_allowed` refuses, and returns them. The broker
-    /// calls this when the access rules have changed, and [`Event::Queued`](crate::Event::Queued) afterwards.
-    pub fn remove_denied(&mut self, is_allowed: impl Fn(&TopicName) -> bool) -> Vec<Arc<Message>> {
-        let mut denied = Vec::new();
+    /// Removes the messages that wait in memory and whose topic `is_allowed` refuses, and returns them: those from the
+    /// stored queue, and the others. The broker calls this when the access rules have changed, and
+    /// [`Event::Queued`](crate::Event::Queued) afterwards.
+    pub fn remove_denied(&mut self, is_allowed: impl Fn(&TopicName) -> bool) -> (Vec<Entry>, Vec<Arc<Message>>) {
+        let (mut stored, mut live) = (Vec::new(), Vec::new());
         if let Some(inbox) = &mut self.inbox {
             let InboxLink { commits, puller, .. } = &mut **inbox;
             puller.ready.retain(|entry| {
                 let is_allowed = is_allowed(&entry.message.topic);
                 if !is_allowed {
                     commits.gathered.done.push(entry.seq);
-                    denied.push(Arc::clone(&entry.message));
+                    stored.push(entry.clone());
                 }
                 is_allowed
             });
         }
         if !self.queue.is_empty() {
-            denied.extend(self.queue.remove_denied(is_allowed).into_iter().map(|delivery| delivery.message));
+            live.extend(self.queue.remove_denied(is_allowed).into_iter().map(|delivery| delivery.message));
         }
-        denied
+        (stored, live)
     }
 
     /// Returns how many retained messages the broker may read for the client now, so that no full queue drops a

@@ -68,6 +68,7 @@ impl Inbox {
             qos: kept.qos,
             retain: false,
             subscription_identifiers: Vec::new(),
+            groups: Default::default(),
         })
         .collect()
     }

@@ -195,7 +195,14 @@ pub fn delivery(qos: QoS, text: &str) -> Delivery {
 }
 
 pub fn entry(seq: u64, qos: QoS) -> Entry {
-    Entry { seq, message: message(&format!("m{seq}")), qos, retain: false, subscription_identifiers: Vec::new() }
+    Entry {
+        seq,
+        message: message(&format!("m{seq}")),
+        qos,
+        retain: false,
+        subscription_identifiers: Vec::new(),
+        groups: Default::default(),
+    }
 }
 
 pub fn filter(text: &str, qos: QoS) -> SubscribeFilter {

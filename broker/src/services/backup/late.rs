@@ -114,8 +114,14 @@ impl Session {
         if qos == QoS::AtMostOnce || is_own {
             return;
         }
-        let new =
-            || Entry { seq: 0, message: Arc::clone(message), qos, retain: false, subscription_identifiers: Vec::new() };
+        let new = || Entry {
+            seq: 0,
+            message: Arc::clone(message),
+            qos,
+            retain: false,
+            subscription_identifiers: Vec::new(),
+            groups: Default::default(),
+        };
         let entry = self.missing.entry(message.topic.as_str().to_owned()).or_insert_with(new);
         entry.qos = entry.qos.max(qos);
         entry.retain |= options.retain_as_published && message.retain;
@@ -171,6 +177,7 @@ mod tests {
             qos: QoS::AtLeastOnce,
             retain: false,
             subscription_identifiers: Vec::new(),
+            groups: Default::default(),
         });
         let parts = [
             SessionPart { state: Some(state), ..part.clone() },

@@ -157,7 +157,14 @@ mod tests {
     fn retained(seq: u64, is_copy: bool) -> Entry {
         let (topic, qos, (payload, properties)) = (TopicName::new("t").unwrap(), QoS::AtLeastOnce, Default::default());
         let message = Message { topic, payload, qos, retain: !is_copy, properties, expires_at: None, publisher: None };
-        Entry { seq, message: Arc::new(message), qos, retain: true, subscription_identifiers: Vec::new() }
+        Entry {
+            seq,
+            message: Arc::new(message),
+            qos,
+            retain: true,
+            subscription_identifiers: Vec::new(),
+            groups: Default::default(),
+        }
     }
 
     #[test]

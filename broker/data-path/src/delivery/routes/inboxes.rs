@@ -25,10 +25,8 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// Returns the session as a member of shared subscriptions, or `None` if the session had no shared subscription.
-    fn as_member(&self) -> Option<Member> {
-        let filters = Filters::new(self.subscriptions.iter().cloned());
-        filters.map(|filters| Member::new(self.inbox.clone(), self.incarnation, filters))
+    fn as_member(&self) -> Member {
+        Member::new(self.inbox.clone(), self.incarnation, Filters::new(self.subscriptions.iter().cloned()))
     }
 
     fn into_routes(self) -> impl Iterator<Item = Route> {
@@ -193,7 +191,7 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
             },
         }
         let all: Vec<_> = sessions.iter().map(|ended| (ended.inbox.clone(), ended.incarnation)).collect();
-        let members: Vec<_> = sessions.iter().filter_map(Ended::as_member).collect();
+        let members: Vec<_> = sessions.iter().map(Ended::as_member).collect();
         let removed = node.dist.remove(sessions.drain(..).flat_map(Ended::into_routes).collect()).await;
         let mut settled = removed.map_err(|error| error.to_string());
         for member in members {

@@ -4,27 +4,21 @@ use super::Picked;
 use super::redistribute::TRIES;
 use crate::delivery::node::Node;
 use crate::records::counters;
-use base_types::{ClientKey, Message, QoS, SharedFilter, TenantId};
-use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
+use base_types::{ClientKey, Message, QoS, TenantId};
+use inbox_api::{GroupId, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
 
-/// Persistent session that a shared subscription has chosen for a message.
-pub(crate) struct Chosen {
-    pub(super) group: Arc<SharedFilter>,
-    pub(super) incarnation: u64,
-}
-
 impl Node {
-    /// Queues a message. If the session of a `chosen` member has ended, the result waits until another member has it.
-    pub(crate) fn queue(self: &Arc<Self>, insert: Insert, chosen: Vec<Chosen>) -> InboxFuture<Vec<InsertOutcome>> {
-        if chosen.is_empty() {
+    /// Queues a message. If the session of a chosen member has ended, the result waits until another member has it.
+    pub(crate) fn queue(self: &Arc<Self>, insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
+        if !insert.has_members() {
             return self.inbox.insert(insert);
         }
         let (node, queued) = (Arc::clone(self), self.inbox.insert(insert.clone()));
         Box::pin(async move {
             let outcomes = queued.await?;
             let missed = outcomes.iter().filter(|outcome| **outcome == InsertOutcome::NoInbox).count();
-            if missed > 0 && Box::pin(node.replace_ended(&insert, &chosen, missed)).await.is_err() {
+            if missed > 0 && Box::pin(node.replace_ended(&insert, missed)).await.is_err() {
                 // The retry of a QoS 2 message or a will looks like a duplicate.
                 if insert.origin != Origin::None {
                     node.metrics.node().dropped.inc(counters::UNAVAILABLE);
@@ -36,22 +30,18 @@ impl Node {
     }
 
     /// Replaces the chosen members that are among the `missed` receivers whose session did not exist.
-    async fn replace_ended(
-        self: &Arc<Self>,
-        insert: &Insert,
-        chosen: &[Chosen],
-        missed: usize,
-    ) -> Result<(), InboxError> {
+    async fn replace_ended(self: &Arc<Self>, insert: &Insert, missed: usize) -> Result<(), InboxError> {
         let Insert { tenant, message, receivers, .. } = insert;
         self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
         let has_ended = |it: &&InboxReceiver| {
             !self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
         };
-        let ended: Vec<_> = receivers.iter().filter(has_ended).map(|it| it.incarnation).collect();
+        let ended: Vec<_> = receivers.iter().filter(has_ended).collect();
         // If more sessions have ended by now, the member may have got the message, and passes it on itself.
         let risks_duplicate = message.qos == QoS::ExactlyOnce && ended.len() > missed;
-        for member in chosen.iter().filter(|member| ended.contains(&member.incarnation)) {
-            if risks_duplicate || !self.choose_again(tenant, &member.group, message).await? {
+        let groups: Vec<GroupId> = ended.iter().flat_map(|it| it.groups.ids()).copied().collect();
+        for group in groups {
+            if risks_duplicate || !self.choose_again(tenant, group, message).await? {
                 self.metrics.node().dropped.inc(counters::SESSION_ENDED);
             }
         }
@@ -62,15 +52,16 @@ impl Node {
     async fn choose_again(
         self: &Arc<Self>,
         tenant: &TenantId,
-        group: &SharedFilter,
+        group: GroupId,
         message: &Arc<Message>,
     ) -> Result<bool, InboxError> {
+        let Some(group) = self.find_group(tenant, group, message) else { return Ok(false) };
         for _ in 0..TRIES {
-            let member = match self.pick_member(tenant, group, message, &[]) {
+            let member = match self.pick_member(tenant, &group, message, &[]) {
                 Some(Picked::Inbox(member)) => member,
-                other => return Ok(self.deliver_to_member(other, tenant, group, message, &[])),
+                other => return Ok(self.deliver_to_member(other, tenant, &group, message, &[])),
             };
-            let Some(receiver) = self.inbox_receiver(tenant, member, message) else { break };
+            let Some(receiver) = self.inbox_receiver(tenant, &group, member, message) else { break };
             if self.inbox.insert(insert_for(tenant, message, receiver)).await? != [InsertOutcome::NoInbox] {
                 return Ok(true);
             }

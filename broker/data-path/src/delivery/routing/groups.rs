@@ -4,12 +4,12 @@
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
-use crate::delivery::routing::chosen::{Chosen, insert_for};
+use crate::delivery::routing::chosen::insert_for;
 use crate::delivery::routing::to_receiver;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
-use inbox_api::InboxReceiver;
+use inbox_api::{GroupId, Groups, InboxReceiver};
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -113,11 +113,19 @@ impl Node {
     pub(super) fn inbox_receiver(
         &self,
         tenant: &TenantId,
+        shared: &SharedFilter,
         member: InboxMatch,
         message: &Message,
     ) -> Option<InboxReceiver> {
-        let receiver = to_receiver(member, message, message.qos);
+        let receiver = InboxReceiver { groups: Groups::of(shared), ..to_receiver(member, message, message.qos) };
         (receiver.qos > QoS::AtMostOnce || self.is_connected(tenant, &receiver.client)).then_some(receiver)
+    }
+
+    /// Returns the shared subscription with this id among those that match a message, unless it has no members left.
+    pub(super) fn find_group(&self, tenant: &TenantId, id: GroupId, message: &Message) -> Option<Arc<SharedFilter>> {
+        let mut matches = Matches::default();
+        self.dist.matches(tenant, &message.topic, &mut matches);
+        matches.groups.iter().find(|group| GroupId::of(&group.filter) == id).map(|group| Arc::clone(&group.filter))
     }
 
     /// Chooses another member of a shared subscription for a message that could not be delivered to the member chosen
@@ -199,9 +207,8 @@ impl Node {
                 true
             }
             Some(Picked::Inbox(inbox)) => {
-                let Some(receiver) = self.inbox_receiver(tenant, inbox, message) else { return false };
-                let chosen = vec![Chosen { group: Arc::new(shared.clone()), incarnation: receiver.incarnation }];
-                let (inserted, node) = (self.queue(insert_for(tenant, message, receiver), chosen), Arc::clone(self));
+                let Some(receiver) = self.inbox_receiver(tenant, shared, inbox, message) else { return false };
+                let (inserted, node) = (self.queue(insert_for(tenant, message, receiver)), Arc::clone(self));
                 base_task::critical("shared delivery").spawn(async move {
                     if inserted.await.is_err() {
                         node.metrics.node().dropped.inc(counters::UNAVAILABLE);
@@ -287,6 +294,55 @@ mod tests {
         other.subscribe("$share/g/jobs", QoS::AtMostOnce).await;
         drop(leaving);
         assert_eq!(other.payload().await, "job");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_persistent_member_that_unsubscribes_passes_its_messages_on_when_its_session_ends() {
+        let cluster = Cluster::start(1).await;
+        let mut leaving = cluster.connect(0, persistent(Version::V5, "leaving")).await;
+        leaving.subscribe_all(["$share/g/jobs/+", "jobs/own"], QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        other.publish(publish("jobs/1", "job", QoS::AtLeastOnce, 1)).await;
+        other.subscribe("$share/g/jobs/+", QoS::AtLeastOnce).await;
+        leaving.unsubscribe("$share/g/jobs/+").await;
+        leaving.unsubscribe("jobs/own").await;
+        cluster.connect(0, persistent(Version::V5, "leaving")).await.unacknowledged().await;
+        cluster.connect(0, clean(Version::V5, "leaving")).await;
+        assert_eq!(other.payload().await, "job");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_of_two_shared_subscriptions_passes_a_message_on_to_both() {
+        for connect in [clean(Version::V5, "leaving"), persistent(Version::V5, "leaving")] {
+            let cluster = Cluster::start(1).await;
+            let mut leaving = cluster.connect(0, connect).await;
+            leaving.subscribe_all(["$share/g/jobs", "$share/h/jobs"], QoS::AtLeastOnce).await;
+            let mut first = cluster.connect(0, clean(Version::V5, "first")).await;
+            let mut second = cluster.connect(0, clean(Version::V5, "second")).await;
+            first.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
+            leaving.unacknowledged().await;
+            first.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+            second.subscribe("$share/h/jobs", QoS::AtLeastOnce).await;
+            cluster.connect(0, clean(Version::V5, "leaving")).await;
+            assert_eq!([first.payload().await, second.payload().await], ["job", "job"]);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_persistent_member_passes_a_message_on_only_to_the_shared_subscription_that_chose_it() {
+        let cluster = Cluster::start(1).await;
+        let mut leaving = cluster.connect(0, persistent(Version::V5, "leaving")).await;
+        leaving.subscribe_all(["$share/h/jobs", "jobs"], QoS::AtLeastOnce).await;
+        let mut first = cluster.connect(0, clean(Version::V5, "first")).await;
+        let mut second = cluster.connect(0, clean(Version::V5, "second")).await;
+        first.publish(publish("jobs", "early", QoS::AtLeastOnce, 1)).await;
+        leaving.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        first.publish(publish("jobs", "late", QoS::AtLeastOnce, 2)).await;
+        first.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        second.subscribe("$share/h/jobs", QoS::AtLeastOnce).await;
+        cluster.connect(0, clean(Version::V5, "leaving")).await;
+        assert_eq!([second.payload().await, second.payload().await], ["early", "late"]);
+        assert_eq!(first.payload().await, "late");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,9 +1,9 @@
 //! Gives undelivered messages of a shared subscription to other members of the group when a persistent session ends
 //! (MQTT 5.0 §4.8.2).
 //!
-//! Queued messages don't say which subscription they matched. A message counts as one of a shared subscription if its
-//! topic matches the filter of that subscription, and no normal subscription of the session. If a normal subscription
-//! matches too, the message counts as meant for this session alone, and is dropped when the session ends.
+//! A queue entry records the shared subscriptions that chose its session, unless it was imported or dates from release
+//! 0.3.0. Without a record, a message counts as one of a shared subscription if its topic matches the filter of that
+//! subscription, and no normal subscription of the session.
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
@@ -12,7 +12,7 @@ use base_types::{
     ClientId, ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName,
 };
 use bytestring::ByteString;
-use inbox_api::{Entry, InboxError, InboxReceiver, Insert, InsertOutcome, Origin};
+use inbox_api::{Entry, Groups, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, copy_number};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(super) const TRIES: usize = 8;
 /// they don't need the real one.
 const PASSED_ON: &str = "$passed-on";
 
-/// Topic filters of a session with at least one shared subscription.
+/// Topic filters of a session.
 #[derive(Debug)]
 pub(crate) struct Filters {
     shared: Vec<SharedFilter>,
@@ -31,8 +31,8 @@ pub(crate) struct Filters {
 }
 
 impl Filters {
-    /// Separates the shared topic filters of a session from the others. Returns `None` if none is shared.
-    pub(crate) fn new(subscriptions: impl Iterator<Item = SubscriptionFilter>) -> Option<Self> {
+    /// Separates the shared topic filters of a session from the others.
+    pub(crate) fn new(subscriptions: impl Iterator<Item = SubscriptionFilter>) -> Self {
         let (mut shared, mut own) = (Vec::new(), Vec::new());
         for subscription in subscriptions.filter(|subscription| subscription.stream().is_none()) {
             match subscription {
@@ -40,11 +40,11 @@ impl Filters {
                 SubscriptionFilter::Normal(filter) => own.push(filter),
             }
         }
-        (!shared.is_empty()).then_some(Self { shared, own })
+        Self { shared, own }
     }
 
-    /// Parses the topic filters of a connected client. Returns `None` if none of them is shared.
-    pub(crate) fn parse(subscriptions: &HashSet<Box<str>, foldhash::fast::RandomState>) -> Option<Self> {
+    /// Parses the topic filters of a connected client.
+    pub(crate) fn parse(subscriptions: &HashSet<Box<str>, foldhash::fast::RandomState>) -> Self {
         let parse = |text: &str| SubscriptionFilter::parse(&ByteString::from(text)).ok();
         Self::new(subscriptions.iter().filter_map(|text| parse(text)))
     }
@@ -54,32 +54,75 @@ impl Filters {
         let shared = self.shared.iter().find(|shared| shared.filter.matches(topic))?;
         (!self.own.iter().any(|filter| filter.matches(topic))).then_some(shared)
     }
+
+    /// Returns the shared subscriptions to which a queued message belongs.
+    fn groups_of(&self, entry: &Entry) -> Groups {
+        match entry.groups.is_empty() {
+            true => self.group_of(&entry.message.topic).map(Groups::of).unwrap_or_default(),
+            false => entry.groups.clone(),
+        }
+    }
 }
 
-/// Gives a message that a client will not get to another member of its shared subscription. Returns false if the
-/// message came from no shared subscription, or if there is no other member.
-pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, message: &Arc<Message>) -> bool {
-    let group = filters.group_of(&message.topic).filter(|_| !message.is_expired(node.clock.wall()));
-    group.is_some_and(|group| node.deliver_to_group(tenant, group, message, &[]))
+/// Calls `give` for each shared subscription of a queued message, with the number of its copy for [`Origin::Left`].
+/// `give` returns whether there was a member. Returns how many copies are lost, or 1 if the message is not shared.
+fn for_each_group(
+    node: &Node,
+    tenant: &TenantId,
+    filters: &Filters,
+    entry: &Entry,
+    sent_upto: u64,
+    mut give: impl FnMut(Arc<SharedFilter>, u64) -> bool,
+) -> u64 {
+    let groups = filters.groups_of(entry);
+    let count = groups.ids().len();
+    let mut lost = count.max(1) as u64;
+    // A message with QoS 2 that may have been sent must not go to another client [MQTT-4.8.2-5].
+    if (entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto) || entry.message.is_expired(node.clock.wall()) {
+        return lost;
+    }
+    // A single shared subscription takes the message itself, which is copy 0.
+    for (copy, id) in (u16::from(count > 1)..=u16::MAX).zip(groups.ids()) {
+        if let Some(group) = node.find_group(tenant, *id, &entry.message) {
+            lost -= u64::from(give(group, copy_number(entry.seq, copy)));
+        }
+    }
+    lost
 }
 
-/// Like [`pass_on`], for a queued message that the client of a persistent session may not receive.
+/// Gives an unsent message that a client will not get to other members of its shared subscriptions. Returns how many
+/// messages count as dropped.
+pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, entry: &Entry) -> u64 {
+    for_each_group(node, tenant, filters, entry, 0, |group, _| {
+        node.deliver_to_group(tenant, &group, &entry.message, &[])
+    })
+}
+
+/// Like [`pass_on`], for a queued message that the client of a persistent session may not receive. Messages below the
+/// number `sent_upto` may have been sent before.
 ///
 /// Only the connection knows the rules of a client with a JWT, so routing could choose such members forever. The
 /// message therefore visits them in the order of their client ids.
-pub(crate) fn pass_on_denied(node: &Arc<Node>, id: &ClientKey, filters: &Filters, message: &Arc<Message>) -> bool {
-    if !node.may_receive(&id.tenant, &id.client, &message.topic) {
-        return pass_on(node, &id.tenant, filters, message);
-    }
-    let group = filters.group_of(&message.topic).filter(|_| !message.is_expired(node.clock.wall()));
-    let Some(group) = group else { return false };
-    let publisher = ClientId::new(PASSED_ON).ok();
-    let picked = node.pick_after_denial(id, group, message, message.publisher != publisher);
-    let marked = Arc::new(Message { publisher, ..Message::clone(message) });
-    node.deliver_to_member(picked, &id.tenant, group, &marked, &[])
+pub(crate) fn pass_on_denied(
+    node: &Arc<Node>,
+    id: &ClientKey,
+    filters: &Filters,
+    entry: &Entry,
+    sent_upto: u64,
+) -> u64 {
+    let (tenant, message) = (&id.tenant, &entry.message);
+    for_each_group(node, tenant, filters, entry, sent_upto, |group, _| {
+        if !node.may_receive(tenant, &id.client, &message.topic) {
+            return node.deliver_to_group(tenant, &group, message, &[]);
+        }
+        let publisher = ClientId::new(PASSED_ON).ok();
+        let picked = node.pick_after_denial(id, &group, message, message.publisher != publisher);
+        let marked = Arc::new(Message { publisher, ..Message::clone(message) });
+        node.deliver_to_member(picked, tenant, &group, &marked, &[])
+    })
 }
 
-/// Ended persistent session that had shared subscriptions.
+/// Ended persistent session, which may have left messages of shared subscriptions.
 #[derive(Debug)]
 pub(crate) struct Member {
     inbox: ClientKey,
@@ -127,30 +170,24 @@ impl Member {
     /// Gives one page of queued messages to other members of a shared subscription, in order. Returns how many were
     /// lost.
     async fn pass_on_page(&self, node: &Arc<Node>, entries: Vec<Entry>, sent_upto: u64) -> Result<u64, InboxError> {
-        let now = node.clock.wall();
         let mut lost = 0;
         let mut under_way = Vec::with_capacity(entries.len());
-        for entry in entries {
-            // A message with QoS 2 that may have been sent must not go to another client [MQTT-4.8.2-5].
-            let is_free = match entry.qos {
-                QoS::AtMostOnce => false,
-                QoS::AtLeastOnce => true,
-                QoS::ExactlyOnce => entry.seq >= sent_upto,
-            };
-            match self.filters.group_of(&entry.message.topic) {
-                Some(group) if is_free && !entry.message.is_expired(now) => {
-                    under_way.push((self.give(node, group, &entry), group, entry));
+        for entry in &entries {
+            lost += for_each_group(node, &self.inbox.tenant, &self.filters, entry, sent_upto, |group, seq| {
+                let is_kept = entry.qos > QoS::AtMostOnce;
+                if is_kept {
+                    under_way.push((self.give(node, &group, entry, seq), group, entry, seq));
                 }
-                _ => lost += 1,
-            }
+                is_kept
+            });
         }
-        for (given, group, entry) in under_way {
+        for (given, group, entry, seq) in under_way {
             let mut outcome = given.await?;
             for _ in 0..TRIES {
                 if outcome != Outcome::MemberGone {
                     break;
                 }
-                outcome = self.give(node, group, &entry).await?;
+                outcome = self.give(node, &group, entry, seq).await?;
             }
             lost += u64::from(outcome != Outcome::PassedOn);
         }
@@ -164,15 +201,18 @@ impl Member {
         node: &Arc<Node>,
         group: &SharedFilter,
         entry: &Entry,
+        seq: u64,
     ) -> impl Future<Output = Result<Outcome, InboxError>> + use<> {
         let (node, tenant, message) = (Arc::clone(node), self.inbox.tenant.clone(), Arc::clone(&entry.message));
         let (receivers, live): (Vec<InboxReceiver>, _) = match node.pick_member(&tenant, group, &message, &[]) {
-            Some(Picked::Inbox(member)) => (node.inbox_receiver(&tenant, member, &message).into_iter().collect(), None),
+            Some(Picked::Inbox(member)) => {
+                (node.inbox_receiver(&tenant, group, member, &message).into_iter().collect(), None)
+            }
             Some(Picked::Live(_) | Picked::Node(_)) => (Vec::new(), Some(group.clone())),
             None => (Vec::new(), None),
         };
         let is_taken = live.is_some() || !receivers.is_empty();
-        let origin = Origin::Left { inbox: self.inbox.clone(), incarnation: self.incarnation, seq: entry.seq };
+        let origin = Origin::Left { inbox: self.inbox.clone(), incarnation: self.incarnation, seq };
         let insert = Insert { tenant: tenant.clone(), message: Arc::clone(&message), receivers, origin, chain: None };
         let inserted = is_taken.then(|| node.inbox.insert(insert));
         async move {
@@ -203,8 +243,8 @@ mod tests {
     fn a_message_came_over_the_group_unless_the_session_subscribed_to_it_alone() {
         let filters = |texts: &[&str]| Filters::parse(&texts.iter().map(|text| Box::from(*text)).collect());
         let topic = |text: &'static str| TopicName::new(text).unwrap();
-        assert!(filters(&["jobs/#"]).is_none());
-        let filters = filters(&["$share/g/jobs/#", "jobs/urgent"]).unwrap();
+        assert_eq!(filters(&["jobs/#"]).group_of(&topic("jobs/1")), None);
+        let filters = filters(&["$share/g/jobs/#", "jobs/urgent"]);
         assert_eq!(filters.group_of(&topic("jobs/1")).map(|group| &*group.group), Some("g"));
         assert_eq!(filters.group_of(&topic("jobs/urgent")), None);
         assert_eq!(filters.group_of(&topic("other")), None);

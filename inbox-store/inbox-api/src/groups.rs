@@ -1,0 +1,95 @@
+//! Records which shared subscriptions have chosen a persistent session for a message, so that other members of exactly
+//! these get the message if the session does not.
+
+use base_types::SharedFilter;
+use base_types::wire::{Reader, WireError, put_varint};
+use bytes::BufMut;
+use std::sync::Arc;
+
+/// Hash that identifies a shared subscription among those that match a topic. Its name may be far larger than a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GroupId(u64);
+
+impl GroupId {
+    /// Returns the FNV-1a hash of the subscription's text. The hash is stored, so it must never change.
+    #[must_use]
+    pub fn of(shared: &SharedFilter) -> Self {
+        let parts: [&str; 5] = [shared.mode.prefix(), "/", &shared.group, "/", shared.filter.as_str()];
+        let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+        Self(parts.into_iter().flat_map(str::bytes).fold(0xcbf2_9ce4_8422_2325, add))
+    }
+}
+
+/// List of shared subscriptions. It is usually empty, so it takes only one pointer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Groups(Option<Arc<Vec<GroupId>>>);
+
+impl Groups {
+    /// Returns a list of one shared subscription.
+    #[must_use]
+    pub fn of(shared: &SharedFilter) -> Self {
+        Self(Some(Arc::new(vec![GroupId::of(shared)])))
+    }
+
+    /// Returns whether the list is empty.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns the shared subscriptions in the order in which they were added.
+    #[inline]
+    #[must_use]
+    pub fn ids(&self) -> &[GroupId] {
+        self.0.as_deref().map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Adds the shared subscriptions of another list.
+    pub fn append(&mut self, other: &Self) {
+        other.ids().iter().for_each(|id| self.push(*id));
+    }
+
+    fn push(&mut self, id: GroupId) {
+        Arc::make_mut(self.0.get_or_insert_default()).push(id);
+    }
+
+    /// Appends the number of ids and 8 bytes for each. An empty list takes no bytes, so the caller needs a flag.
+    pub fn encode_to(&self, out: &mut impl BufMut) {
+        if let Some(ids) = &self.0 {
+            put_varint(out, ids.len() as u64);
+            ids.iter().for_each(|id| out.put_u64(id.0));
+        }
+    }
+
+    /// Decodes a list. Reads nothing unless it `is_present`.
+    ///
+    /// # Errors
+    /// Fails when the bytes are not an encoded list.
+    #[inline]
+    pub fn decode(r: &mut Reader, is_present: bool) -> Result<Self, WireError> {
+        let mut groups = Self::default();
+        if is_present {
+            for _ in 0..r.varint()? {
+                groups.push(GroupId(r.u64()?));
+            }
+        }
+        Ok(groups)
+    }
+}
+
+/// Number of bits that the number of a queued message takes in a [`copy_number`].
+const SEQ_BITS: u32 = 48;
+
+/// Returns the number for [`crate::Origin::Left`] of one copy of a message that goes to several shared subscriptions.
+/// Copies count from 1; 0 is the message itself.
+#[must_use]
+pub fn copy_number(seq: u64, copy: u16) -> u64 {
+    (u64::from(copy) << SEQ_BITS) | seq
+}
+
+/// Returns the number of the queued message to which a [`copy_number`] refers.
+#[must_use]
+pub fn seq_of_copy(number: u64) -> u64 {
+    number & ((1 << SEQ_BITS) - 1)
+}
