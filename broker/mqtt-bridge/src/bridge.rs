@@ -329,7 +329,7 @@ impl Bridge {
                 if let Some(why) = witness.and_then(|witness| witness.answered(&suback)) {
                     (self.report)(Report::Warning(format!(
                         "a remote session that is lost during a failover will go unnoticed, because the subscription \
-                         that records it was refused: {why}; allow the tenant one more subscription"
+                         that records it was refused: {why}; check the tenant's limits for topics"
                     )));
                 }
                 self.ways[broker].subscribed(&suback);

@@ -413,9 +413,11 @@ impl Node {
         let inboxes_max =
             settings.max_persistent_fanout.min(settings.max_persistent_fanout_bytes / (message.cost() as u64).max(1));
         let inboxes_max = usize::try_from(inboxes_max).unwrap_or(usize::MAX);
-        if let Some(over @ 1..) = into.inboxes.len().checked_sub(inboxes_max) {
-            self.metrics.node().dropped.add(counters::PERSISTENT_FANOUT, over as u64);
-            into.inboxes.truncate(inboxes_max);
+        if into.inboxes.len() > inboxes_max {
+            // Like streams, bridges don't count.
+            let (before, mut places) = (into.inboxes.len(), 0..inboxes_max);
+            into.inboxes.retain(|receiver| receiver.client.is_bridge() || places.next().is_some());
+            self.metrics.node().dropped.add(counters::PERSISTENT_FANOUT, (before - into.inboxes.len()) as u64);
         }
     }
 }

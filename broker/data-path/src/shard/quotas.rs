@@ -69,7 +69,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use crate::tenants::quotas::Quota;
-    use crate::testing::{Cluster, persistent, until};
+    use crate::testing::{Cluster, persistent, publish, until};
     use base_types::{QoS, TenantId};
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
     use mqtt_session::Settings;
@@ -103,14 +103,22 @@ mod tests {
             wildcard_subscription_enabled: false,
             max_topic_filters_per_sub: 1,
             max_topic_filters_per_inbox: 1,
+            max_persistent_fanout: 1,
+            total_connections: 1,
+            total_persistent_sessions: 1,
+            total_persistent_subscriptions: 1,
             ..Settings::default()
         };
+        let mut meter = cluster.connect(0, persistent(Version::V5, "meter")).await;
+        meter.subscribe("b", QoS::AtLeastOnce).await;
         let node = &cluster.members[0].node;
         node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
         let mut bridge = cluster.connect_bridge(0, "$bridge/centre").await;
         bridge.subscribe_all(["a/#", "b"], QoS::AtLeastOnce).await;
-        let sessions = || node.inbox.list(&TenantId::default(), None, 1);
-        until("the session is stored", || !sessions().is_empty()).await;
+        let sessions = || node.inbox.list(&TenantId::default(), None, 2);
+        until("the session is stored", || sessions().len() == 2).await;
         assert!(node.inbox.view(&sessions()[0].inbox, 0, 0).unwrap().unwrap().expiry_secs > 1);
+        meter.publish(publish("b", "x", QoS::AtLeastOnce, 1)).await;
+        assert_eq!([meter.payload().await, bridge.payload().await], ["x", "x"]);
     }
 }

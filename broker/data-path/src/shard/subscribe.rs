@@ -247,7 +247,7 @@ impl Shard {
                 return true;
             }
             let mut has_room = conn.subscriptions.filters.len() < limit;
-            if has_room && !conn.grant_persistent_subscription(now) {
+            if has_room && conn.identity.bridge.is_none() && !conn.grant_persistent_subscription(now) {
                 has_room = false;
                 over_quota.push(text.clone());
             }

@@ -76,6 +76,10 @@ impl Tenant {
         Applicant { id, is_persistent, is_here, recount, is_reachable }: Applicant<'_>,
         now: Instant,
     ) -> Result<Admission, Quota> {
+        // A refused bridge would miss acknowledged messages. Only cluster administrators can add one.
+        if id.client.is_bridge() {
+            return Ok(Admission(None));
+        }
         let settings = self.settings();
         if let Some(max) = Quota::Connections.limit(&settings) {
             let counted = || self.meter.tally().others.sum[Quota::Connections];
