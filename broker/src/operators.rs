@@ -305,7 +305,7 @@ impl Nodes {
             DeleteTenant { name } => self.delete_tenant(editor, name).await?,
 
             Bridges => bridges.list(),
-            SetBridge { edit, waiting } => bridges.set(editor, edit, waiting).await?,
+            SetBridge { edit, waiting, bytes } => bridges.set(editor, edit, waiting, bytes).await?,
             RemoveBridge { name } => bridges.remove(editor, &name).await?,
 
             ApplyChange { pending } =>

@@ -161,6 +161,33 @@ fn a_removed_topic_counts_its_messages_as_dropped_and_a_removed_bridge_shows_its
 }
 
 #[test]
+fn a_lower_queue_limit_does_not_drop_the_backlog() -> io::Result<()> {
+    let (mut centre, data) = (Node::start_default()?, TempDir::new()?);
+    let (old, lower) = (keys(&centre), keys(&centre).replace("{remote:", "{queueBytes: 1MB, remote:"));
+    centre.daemon().kill()?;
+    let start = |top| Node::start(NodeSetup { top, data_dir: Some(data.path().join("data")), ..NodeSetup::default() });
+    let (hall, file) = (start(String::new())?, data.path().join("centre.yml"));
+    let set = |keys: &str| {
+        fs::write(&file, keys)?;
+        hall.run(&["bridges", "set", "centre", &file.to_string_lossy()])
+    };
+    assert!(set(&old)?.0);
+    let mut sensor = Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "sensor"))?;
+    wait_until("the bridge has subscribed", LIMIT, || Ok(sensor.publish("sensors/1", "x", 1, false)? == 0))?;
+    (0..300).try_for_each(|_| sensor.publish("sensors/1", &"x".repeat(5000), 1, false).map(drop))?;
+    let (is_done, why) = set(&lower)?;
+    assert!(!is_done && why.contains("`queueBytes`"), "{why}");
+    drop(hall);
+
+    let hall = start(format!("bridges: {{centre: {lower}}}\n"))?;
+    wait_until("the bridge runs", LIMIT, || Ok(hall.run(&["bridges"])?.1.contains("cannot connect")))?;
+    Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "sensor"))?.publish("sensors/1", "x", 1, false)?;
+    let bridges: Value = serde_json::from_str(&hall.get("/api/v1/bridges")?.1)?;
+    assert!(bridges[0]["messages"].as_u64() >= Some(301), "{bridges}");
+    Ok(())
+}
+
+#[test]
 fn a_bridge_that_stays_disconnected_is_a_problem_in_the_metrics_but_not_of_the_cluster() -> io::Result<()> {
     let mut centre = Node::start_default()?;
     let top = format!("bridges: {{centre: {}}}\n", keys(&centre));

@@ -321,6 +321,8 @@ questions! {
         edit: BridgeEdit,
         /// Number of messages that wait for the remote broker; `None` if no node that answers runs the bridge.
         waiting: Option<u64>,
+        /// Size of these messages.
+        bytes: Option<u64>,
     } -> ();
     /// Removes a bridge from all nodes. The answer is the tenant and the client id of its session, which remains.
     RemoveBridge {

@@ -23,7 +23,7 @@ use hermod_data_path::records::events::other_tenant;
 use management::AskError;
 use management::Condition;
 use management::model::{Bridge, BridgeEdit};
-use management::words::count;
+use management::words::{count, size};
 use metadata_store::{Key, Scope, Table, View};
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
@@ -160,12 +160,14 @@ impl Bridges {
         if self.in_file.iter().any(|bridge| bridge.name == name) { Err(AskError::conflict(why)) } else { Ok(()) }
     }
 
-    /// Adds or changes a bridge, for which `waiting` messages are queued. That is `None` if no node knows.
+    /// Adds or changes a bridge, for which `waiting` messages with `bytes` are queued. Both are `None` if no node
+    /// knows.
     pub(crate) async fn set(
         &self,
         editor: &Editor<'_>,
         BridgeEdit { name, keys }: BridgeEdit,
         waiting: Option<u64>,
+        bytes: Option<u64>,
     ) -> Result<(), AskError> {
         let bridge = Definition::read(&name, &keys).map_err(refused)?;
         self.check_not_in_file(&name)?;
@@ -193,7 +195,7 @@ impl Bridges {
         let changed = editor.edit(&what, |draft| {
             refuse_if_deleted(draft, &bridge.session.tenant)?;
             let old = draft.get(&key(&name)).and_then(|old| read(&name, &old.value));
-            old.map_or(Ok(()), |old| check_change(&old, &bridge, waiting))?;
+            old.map_or(Ok(()), |old| check_change(&old, &bridge, waiting).and(check_limit(&old, &bridge, bytes)))?;
             draft.put(key(&name), bridge.source.to_string(), None);
             Ok(())
         });
@@ -393,6 +395,18 @@ fn check_change(old: &Definition, new: &Definition, waiting: Option<u64>) -> Res
     Err(AskError::conflict(format!(
         "the bridge {has}, and those for {} would be lost; keep this topic until they have passed, or remove the bridge",
         removed.as_str()
+    )))
+}
+
+/// Refuses to lower the queue limit of a bridge below the `bytes` that are queued.
+fn check_limit(old: &Definition, new: &Definition, bytes: Option<u64>) -> Result<(), AskError> {
+    if new.queue_bytes >= old.queue_bytes || bytes.is_some_and(|bytes| bytes <= new.queue_bytes) {
+        return Ok(());
+    }
+    let queued = bytes.map_or_else(|| "an unknown amount".to_owned(), size);
+    Err(AskError::conflict(format!(
+        "the bridge has {queued} of waiting messages, and those beyond the new `queueBytes` would be lost; lower it \
+         after they have passed, or remove the bridge"
     )))
 }
 

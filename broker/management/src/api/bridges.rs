@@ -19,8 +19,8 @@ pub(super) fn routes() -> [Route; 3] {
             .take(async |management, caller, edit: BridgeEdit| {
                 let name = edit.name.clone();
                 let old = management.bridges().await.into_iter().find(|it| it.name == name && !it.is_orphan());
-                let waiting = old.and_then(|old| old.waiting());
-                let changed = management.commit(&caller, ask::SetBridge { edit, waiting }).await?;
+                let (waiting, bytes) = old.and_then(|old| old.waiting().zip(Some(old.bytes))).unzip();
+                let changed = management.commit(&caller, ask::SetBridge { edit, waiting, bytes }).await?;
                 audit!(management.gate, &caller, {}, "set the bridge {name:?}");
                 Ok(Done::one(changed))
             })

@@ -182,8 +182,10 @@ fn record(node: &Node, name: &str, health: &Mutex<Health>, report: Report) {
 
 fn pipe(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) -> Pipe {
     let (node, tenant, limit) = (Arc::clone(node), definition.session.tenant.clone(), limit.clone());
-    let queue =
-        QueueLimits { messages: u32::MAX.into(), bytes: definition.queue_bytes, when_full: FullPolicy::DropOldest };
+    // A limit that was lowered in the configuration must not cut the backlog.
+    let queued = node.inbox.view(&definition.session, 0, 0).ok().flatten().map_or(0, |it| it.summary.bytes);
+    let bytes = definition.queue_bytes.max(queued);
+    let queue = QueueLimits { messages: u32::MAX.into(), bytes, when_full: FullPolicy::DropOldest };
     let connections = Arc::new(ListenerConnections::new("bridges".into(), 0));
     Box::new(move || {
         let (own, stream) = UnixStream::pair()?;
