@@ -157,6 +157,15 @@ impl Shard {
                 return opening;
             }
         };
+        // Without a group, only the reader knows the position, and no message may be lost [MQTT-3.8.4-4].
+        let is_same = |it: &&mut Reading| it.entry.filter == entry.filter && it.shared.reader.borrow().is_open();
+        if subscription.group.is_none()
+            && let Some(reading) = conn.rare().streams.all.iter_mut().find(is_same)
+        {
+            (reading.entry.options, reading.is_paused) = (entry.options, false);
+            drop(outcome.send(Ok(())));
+            return opening;
+        }
         if !conn.reads_streams() {
             // Only a persistent session counts its connections.
             let stored = conn.session.has_inbox().then_some(conn.attachment.order.number);

@@ -336,6 +336,11 @@ impl Reader {
         (0..self.partitions.len() as u8).for_each(|partition| self.put_back(partition));
     }
 
+    /// Returns whether the stream was found, and the subscription has not ended.
+    pub(super) fn is_open(&self) -> bool {
+        !self.partitions.is_empty() && !self.is_stopped()
+    }
+
     pub(super) fn is_stopped(&self) -> bool {
         self.ends_at.is_some()
     }

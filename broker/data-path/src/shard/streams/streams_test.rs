@@ -7,7 +7,7 @@ use base_types::{ClientId, QoS, TenantId, TopicFilter};
 use inbox_store::{Catalog, TenantLimits};
 use mqtt_codec::{Ack, ForwardedProperties, ForwardedProperty, Packet, Publish, ReasonCode, Version};
 use mqtt_session::Settings;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{Group, Stage, Start, Stream, StreamId, StreamView, WorkerId};
@@ -81,6 +81,23 @@ async fn a_range_that_lacks_a_stream_refuses_its_messages_and_stores_their_repet
             }
         }
         assert_eq!(view(node).await.messages, 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_without_a_group_keeps_its_position_when_it_subscribes_again() {
+    let (cluster, filter) = (Cluster::start(1).await, "$share/stream:t@now/#");
+    define(&cluster.members[0].node, &stream()).await;
+    let mut connect = clean(Version::V5, "reader");
+    connect.properties.receive_maximum = NonZeroU16::new(1);
+    let mut reader = cluster.connect(0, connect).await;
+    let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+    for payload in ["1", "2", "3"] {
+        reader.subscribe(filter, QoS::AtLeastOnce).await;
+        device.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
+    }
+    for payload in ["1", "2", "3"] {
+        assert_eq!(reader.payload().await, payload);
     }
 }
 
