@@ -294,7 +294,7 @@ impl Nodes {
             LastBackup => backups.last_backup(),
             RecordBackup(backup) => backups.record_backup(backup).await?,
             BeginRestore(wanted) => backups.begin_restore(wanted).await?,
-            EndRestore { run } => backups.end_restore(&run).await?,
+            EndRestore { run } => backups.end_restore(&run, bridges).await?,
 
             HasTenants => node.tenants.are_several(),
             Tenants => self.tenants(),

@@ -401,7 +401,9 @@ fn a_backup_is_restored_although_a_client_was_back_first_but_only_once() -> io::
 #[test]
 fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_restart() -> io::Result<()> {
     let (_old, file) = backed_up_pump()?;
-    let arguments = vec!["-DstateStoreConfig.awaitRestore=true".to_owned()];
+    let port = hermod_tests::free_port()?;
+    let bridge = format!("-Dbridges={{new: {{remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: [{{topic: a}}]}}}}");
+    let arguments = vec!["-DstateStoreConfig.awaitRestore=true".to_owned(), bridge];
     let (net, scratch) = (Net::loopback(1), TempDir::new()?);
     let mut new = Cluster::prepare(&net, ClusterSetup { arguments, ..ClusterSetup::of(1)? }, scratch.path())?;
     new.launch(0)?;
@@ -411,6 +413,8 @@ fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_r
     assert_eq!(new.run(0, &["status"])?.0, Some(2));
     assert_eq!(new.run(0, &["backup", "create", &format!("{file}.empty")])?.0, Some(1));
     assert_eq!(new.run(0, &["restore", &file])?.0, Some(0));
+    let is_subscribed = new.get(0, "/api/v1/subscriptions?topic=a")?.1.contains("$bridge/new");
+    assert!(is_subscribed || fs::read_to_string(new.log(0))?.contains("has not subscribed"), "the restore waits");
     new.kill(0)?;
     new.launch_all(LIMIT)?;
     assert!(persistent(new.mqtt(0), "pump")?.session_present());

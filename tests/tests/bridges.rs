@@ -111,6 +111,19 @@ fn a_bridge_of_the_configuration_passes_messages_back_and_keeps_its_id_and_passw
 }
 
 #[test]
+fn a_new_bridge_subscribes_when_the_first_node_has_restarted() -> io::Result<()> {
+    let (net, scratch, centre) = (Net::loopback(3), TempDir::new()?, Node::start_default()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let follower = (cluster.wait_leader("inbox", LIMIT)? + 1) % 3;
+    cluster.kill(follower)?;
+    cluster.change_arguments(vec![format!("-Dbridges={{added: {}}}", keys(&centre))]);
+    cluster.launch(follower)?;
+    wait_until("the bridge has subscribed", LIMIT, || {
+        Ok(cluster.get((follower + 1) % 3, "/api/v1/subscriptions?topic=sensors/1")?.1.contains("$bridge/added"))
+    })
+}
+
+#[test]
 fn a_bridge_is_deleted_with_its_tenant() -> io::Result<()> {
     let (centre, hall) = (Node::start_default()?, Node::start_default()?);
     let file = hall.scratch().join("bridge.yml");

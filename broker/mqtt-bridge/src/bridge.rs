@@ -214,6 +214,28 @@ impl Bridge {
         })
     }
 
+    /// Subscribes at the local broker and disconnects, so that messages are queued until the bridge runs. Gives up
+    /// after one attempt.
+    pub fn subscribe_locally(self) -> Boxed<'static, ()> {
+        let Self { links: [mut link, _], ways: [Way { mut subscriptions, .. }, _], .. } = self;
+        Box::pin(async move {
+            loop {
+                match link.step().await {
+                    Event::Connected(connack, _) => subscriptions.connected(Version::V5, &connack),
+                    Event::Received(Incoming::SubAck(suback)) => drop(subscriptions.answered(&suback)),
+                    // Messages stay in the queue, because they are not acknowledged.
+                    Event::Received(_) => {}
+                    Event::Lost(_) | Event::Unusable(_) => return,
+                }
+                let Some(client) = link.client() else { return };
+                if subscriptions.request(client, Instant::now()).await.is_err() || subscriptions.is_quiet() {
+                    break;
+                }
+            }
+            link.disconnect().await;
+        })
+    }
+
     async fn pass(&mut self) -> BridgeError {
         loop {
             let now = Instant::now();

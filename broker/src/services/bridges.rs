@@ -15,6 +15,7 @@ use base_kv::Host;
 use base_types::{ClientKey, TenantId, TopicFilter, TopicName, filter_covers};
 use dist_worker::api::Matches;
 use filters::RemoteFilters;
+use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::arrival::ConnectionLimit;
 use hermod_data_path::delivery::confirmation::BOUND;
 use hermod_data_path::delivery::node::Node;
@@ -63,6 +64,7 @@ pub(crate) struct Bridges {
     view: Arc<View>,
     in_file: Vec<Definition>,
     data_dir: PathBuf,
+    limit: ConnectionLimit,
     /// Whether the stores of this node are ready for the sessions of bridges.
     may_run: AtomicBool,
     /// Wakes [`Self::run`].
@@ -92,6 +94,7 @@ impl Bridges {
             view,
             in_file,
             data_dir: parts.loaded.config.data_dir.clone(),
+            limit: ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES)),
             may_run: AtomicBool::new(false),
             changed: Arc::new(Notify::new()),
             orphans: Mutex::default(),
@@ -200,7 +203,9 @@ impl Bridges {
             Ok(())
         });
         changed.await?;
-        self.until_subscribed(vec![bridge.clone()]).await;
+        if !self.node.conditions.has(Condition::Restoring) {
+            warn_of_missed(&self.until_subscribed(vec![bridge.clone()]).await);
+        }
         // By then, the other nodes use the new routes too.
         sleep(BOUND).await;
         Ok(())
@@ -210,31 +215,43 @@ impl Bridges {
     pub(crate) async fn start_before_serving(&self) {
         self.may_run.store(true, Ordering::Release);
         self.changed.notify_one();
-        self.until_subscribed(self.definitions().into_values().collect()).await;
+        // The end of a restore subscribes, and no message is accepted until then.
+        let is_restoring = || self.node.conditions.has(Condition::Restoring);
+        if !is_restoring() {
+            self.until_subscribed(self.definitions().into_values().collect()).await;
+        }
+        if !is_restoring() {
+            self.subscribe_unattended().await;
+        }
     }
 
-    /// Waits up to [`SUBSCRIBES_WITHIN`] for the routes of these bridges, and warns of those that still lack one.
-    async fn until_subscribed(&self, mut bridges: Vec<Definition>) {
+    /// Subscribes for the bridges that no node runs yet, because a restore is in progress, or because the leader's
+    /// configuration lacks them.
+    pub(super) async fn subscribe_unattended(&self) {
+        let missing = self.definitions().into_values().filter(|bridge| self.misses_messages(bridge));
+        let (running, unattended): (Vec<_>, Vec<_>) =
+            missing.partition(|bridge| self.node.inbox.holder(&bridge.session).is_some());
+        warn_of_missed(&running);
+        let subscribing = join_all(unattended.iter().map(|bridge| running::subscribe(&self.node, bridge, &self.limit)));
+        let waiting = self.until_subscribed(unattended.clone());
+        let (_, late) = join(timeout(SUBSCRIBES_WITHIN, subscribing), waiting).await;
+        warn_of_missed(&late);
+    }
+
+    /// Waits up to [`SUBSCRIBES_WITHIN`] for the routes of these bridges, and returns those that still lack one.
+    async fn until_subscribed(&self, mut bridges: Vec<Definition>) -> Vec<Definition> {
         let until = Instant::now() + SUBSCRIBES_WITHIN;
         loop {
-            bridges.retain(|it| self.node.tenants.settings(&it.session.tenant).enabled && !self.has_routes(it));
-            // No bridge runs during a restore, and no message is accepted.
-            if self.node.conditions.has(Condition::Restoring) {
-                return;
-            }
+            bridges.retain(|bridge| self.misses_messages(bridge));
             if bridges.is_empty() || Instant::now() >= until {
-                break;
+                return bridges;
             }
             sleep(BOUND).await;
         }
-        for bridge in &bridges {
-            let name = &bridge.name;
-            warn!(
-                bridge = name,
-                "the bridge {name} misses messages, because it has not subscribed to all its local topics yet; \
-                 `hermod bridges` shows its state"
-            );
-        }
+    }
+
+    fn misses_messages(&self, bridge: &Definition) -> bool {
+        self.node.tenants.settings(&bridge.session.tenant).enabled && !self.has_routes(bridge)
     }
 
     /// Returns whether a sample topic of each outgoing filter reaches the session of a bridge.
@@ -289,7 +306,6 @@ impl Bridges {
             let Some(bridges) = bridges.upgrade() else { return };
             bridges.running.lock().values().for_each(|bridge| bridge.read_metrics(out));
         });
-        let limit = ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES));
         let (changed, mut definitions) = (Arc::clone(&self.changed), self.definitions());
         let notifier = Arc::clone(&changed);
         self.view.watch(Table::Bridges, move |_| notifier.notify_one());
@@ -299,7 +315,7 @@ impl Bridges {
             filters.record(&definitions).await;
             let mut search_at = Instant::now();
             loop {
-                self.start_and_stop(&definitions, &filters, &limit, &mut faults);
+                self.start_and_stop(&definitions, &filters, &mut faults);
                 let is_unattended = self.in_file.iter().any(|bridge| self.is_unattended(bridge));
                 unattended_since = is_unattended.then(|| unattended_since.unwrap_or_else(Instant::now));
                 if Instant::now() >= search_at {
@@ -320,13 +336,7 @@ impl Bridges {
         self.running.lock().clear();
     }
 
-    fn start_and_stop(
-        &self,
-        definitions: &BTreeMap<String, Definition>,
-        filters: &RemoteFilters,
-        limit: &ConnectionLimit,
-        faults: &mut Faults,
-    ) {
+    fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, filters: &RemoteFilters, faults: &mut Faults) {
         let (node, mut running) = (&self.node, self.running.lock());
         // During a restore, incoming messages would miss the sessions that have no routes yet.
         let may_run = self.may_run.load(Ordering::Acquire) && !node.conditions.has(Condition::Restoring);
@@ -348,7 +358,8 @@ impl Bridges {
                 queue.adapt_to(bridge);
                 queue.look();
                 let failed_since = faults.get(name).map(|it| it.0);
-                let started = Running::start(node, bridge, Arc::clone(queue), filters.of(name), limit, failed_since);
+                let started =
+                    Running::start(node, bridge, Arc::clone(queue), filters.of(name), &self.limit, failed_since);
                 running.insert(name.clone(), started);
             }
         }
@@ -369,6 +380,16 @@ impl Bridges {
             let holds = self.running.lock().values().any(|bridge| bridge.has(warning));
             self.node.conditions.set(warning, holds);
         }
+    }
+}
+
+fn warn_of_missed(bridges: &[Definition]) {
+    for Definition { name, .. } in bridges {
+        warn!(
+            bridge = name,
+            "the bridge {name} misses messages, because it has not subscribed to all its local topics yet; \
+             `hermod bridges` shows its state"
+        );
     }
 }
 

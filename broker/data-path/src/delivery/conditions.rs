@@ -80,9 +80,13 @@ impl Conditions {
         Self::first_blocking(self.current(), activity)
     }
 
-    /// Returns the first condition that keeps a bridge from connecting. Bridges subscribe before the start ends.
+    /// Returns the first condition that keeps a bridge from connecting. Bridges subscribe before a start or a restore
+    /// ends.
     pub(crate) fn blocking_bridges(&self) -> Option<Condition> {
-        Self::first_blocking(self.current() & !bit(Condition::Starting), Activity::Connect)
+        Self::first_blocking(
+            self.current() & !(bit(Condition::Starting) | bit(Condition::Restoring)),
+            Activity::Connect,
+        )
     }
 
     #[inline]

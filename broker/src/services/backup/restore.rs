@@ -6,6 +6,7 @@
 use super::convert::session;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
+use crate::services::bridges::Bridges;
 use crate::services::errors::{not_agreed, not_retained};
 use backup_file::{Record, SettingKind, StoredWill, fits, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
@@ -310,7 +311,7 @@ impl Backups {
     }
 
     /// Ends a restore: connects the restored sessions with their topics.
-    pub(crate) async fn end_restore(&self, run: &str) -> Result<RestoreEnd, AskError> {
+    pub(crate) async fn end_restore(&self, run: &str, bridges: &Bridges) -> Result<RestoreEnd, AskError> {
         let (progress, _) = self.restore_goes_on(run).await?;
         let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
             return Ok(RestoreEnd { is_unfinished: true, ..RestoreEnd::default() });
@@ -320,6 +321,7 @@ impl Backups {
         let selects = |tenant: &TenantId, name: &str| progress.selects_stream(tenant, name);
         let end = self.open_streams(&progress.wanted.backup, &selects).await?;
         if progress.is_whole() {
+            Box::pin(bridges.subscribe_unattended()).await;
             // Clients can return only from now on, however long the restore has taken.
             self.node.inbox.defer_wills(RETURN_SECS).await.map_err(|error| AskError::Failed(error.to_string()))?;
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;

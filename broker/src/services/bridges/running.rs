@@ -156,6 +156,12 @@ async fn keep_running(
     }
 }
 
+/// Creates the session of a bridge with its subscriptions, without connecting to the remote broker.
+pub(super) async fn subscribe(node: &Arc<Node>, definition: &Definition, limit: &ConnectionLimit) {
+    let subscribing = Bridge::in_node(definition.clone(), pipe(node, definition, limit), drop).subscribe_locally();
+    subscribing.await;
+}
+
 /// Records the state of a bridge, and logs each change.
 fn record(node: &Node, name: &str, health: &Mutex<Health>, report: Report) {
     let mut health = health.lock();
