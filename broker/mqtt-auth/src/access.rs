@@ -3,6 +3,7 @@
 mod cluster_rules;
 mod explain;
 mod listeners;
+mod wills;
 
 use crate::account_files::DynamicSecurityFile;
 use crate::accounts::Passwords;
@@ -36,6 +37,7 @@ pub use cluster_rules::ClusterRules;
 pub use explain::{Attempt, Explanation};
 use listeners::Listener;
 pub use listeners::ListenerAccess;
+pub use wills::WillRules;
 
 /// Clients that may connect without a user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 /// Will message as it is stored with a persistent session (MQTT 5.0 §3.1.2.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingWill {
-    /// Message to publish. Its expiry counts from the moment of publication, see `expiry_secs`.
+    /// Message to publish. Its expiry counts from the moment of publication, see `expiry_secs`. Until then, the
+    /// broker uses `expires_at` to record which ACL rules apply.
     pub message: Arc<Message>,
     /// Seconds between the end of the connection and the publication. If the session ends earlier, the will is
     /// published then.

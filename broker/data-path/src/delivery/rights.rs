@@ -1,15 +1,21 @@
 //! Permissions of clients that may be disconnected. The owner of their stored session or will tells who they are.
 
 use crate::delivery::node::Node;
-use base_types::{ClientId, ClientKey, Message, TenantId, TopicName};
+use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
 use bytestring::ByteString;
-use mqtt_auth::{Permissions, Principal};
+use mqtt_auth::{Permissions, Principal, WillRules};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
 const CLIENTS_MAX: usize = 64 * 1024;
+
+/// Stored form of [`WillRules`], in the `expires_at` of a will's message. All releases store and back up that field,
+/// and replace it when they publish the will.
+const STORED_RULES: [(WillRules, WallMs); 3] =
+    [(WillRules::Own, WallMs(1 << 50)), (WillRules::Service, WallMs(2 << 50)), (WillRules::Shared, WallMs(3 << 50))];
 
 /// Permissions of the persistent sessions that are members of shared subscriptions. Each message needs them, and it
 /// takes long to find the access rules for a client.
@@ -24,11 +30,24 @@ struct Known {
 }
 
 impl Node {
-    /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT. If they
-    /// came from a token, which is no longer known, the last check by its connection stays valid.
+    /// Records in the will of a new connection which rules apply to it, for [`Self::may_publish_will`].
+    pub(crate) fn record_will_rules(&self, client: &Principal, will: &mut Arc<Message>) {
+        let rules = self.access.will_rules(client, will);
+        if let Some((_, stored)) = STORED_RULES.into_iter().find(|(known, _)| Some(*known) == rules) {
+            Arc::make_mut(will).expires_at = Some(stored);
+        }
+    }
+
+    /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
     pub(crate) fn may_publish_will(&self, client: &ClientKey, owner: &ByteString, will: &Message) -> bool {
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
-        !self.is_banned(client, owner) && self.stored_rights(client, owner).iter().any(allows)
+        let is_allowed = match STORED_RULES.into_iter().find(|(_, stored)| Some(*stored) == will.expires_at) {
+            Some((rules, _)) => {
+                self.principals(client, owner).iter().any(|it| self.access.allows_will(it, rules, will))
+            }
+            None => self.stored_rights(client, owner).iter().any(allows),
+        };
+        is_allowed && !self.is_banned(client, owner)
     }
 
     /// Returns whether the client or the user of a persistent session is banned.
@@ -70,10 +89,15 @@ impl Node {
     /// several names, each with permissions of its own, and so have several listeners. The client may do what any of
     /// them allows.
     fn stored_rights(&self, client: &ClientKey, owner: &ByteString) -> Vec<Permissions> {
+        let rights = self.principals(client, owner).into_iter().flat_map(|it| self.access.of_stored(&it));
+        rights.filter(Permissions::may_connect).collect()
+    }
+
+    /// Returns the client under each name that the user `owner` can have.
+    fn principals(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
         let (tenant, id) = (&client.tenant, &client.client);
         let principal = |user| Principal { tenant: tenant.clone(), user, client: id.clone(), accepted: None };
-        let rights = self.owners.names(owner).into_iter().flat_map(|user| self.access.of_stored(&principal(user)));
-        rights.filter(Permissions::may_connect).collect()
+        self.owners.names(owner).into_iter().map(principal).collect()
     }
 
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.

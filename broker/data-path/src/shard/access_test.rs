@@ -113,3 +113,15 @@ async fn the_will_of_a_client_with_a_jwt_is_dropped_once_its_topic_is_denied() {
     drop(allowed);
     assert_eq!(watcher.payload().await, "will");
 }
+
+#[tokio::test]
+async fn a_takeover_on_another_node_does_not_publish_the_denied_will_of_a_client_with_a_jwt() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+    let _old = cluster.connect(0, with_will(persistent(Version::V5, "device"))).await;
+    set_rules(&cluster, "rules: [{deny: publish, topics: state}]");
+    let _new = cluster.connect(1, persistent(Version::V5, "device")).await;
+    let nodes = || cluster.members.iter().map(|member| &member.node);
+    let is_dropped = || nodes().any(|node| node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) > 0);
+    until("the will is dropped", is_dropped).await;
+}

@@ -183,8 +183,11 @@ async fn a_will_counts_although_the_badge_of_its_client_is_gone() {
         forwarded: Bytes::new(),
     };
     let connect = Connect { will: Some(will), ..clean(Version::V5, "c") };
-    drop(cluster.connect(0, with_badge(connect, "badge:bob")).await);
-    assert_eq!(reader.payload().await, "gone");
+    // With her password, ann could not publish on this topic.
+    for (id, badge) in [("b", "badge:bob"), ("a", "badge:ann")] {
+        drop(cluster.connect(0, with_badge(Connect { client_id: id.into(), ..connect.clone() }, badge)).await);
+        assert_eq!(reader.payload().await, "gone");
+    }
 }
 
 #[tokio::test]

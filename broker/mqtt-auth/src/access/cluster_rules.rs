@@ -71,6 +71,14 @@ impl SharedRules {
         own.flatten().or_else(|| self.in_order().find_map(first).flatten())
     }
 
+    /// Returns the permissions of a client whose service decides about everything that the cluster doesn't deny.
+    pub(super) fn beside_service(&self, client: &Principal, generation: u64) -> Permissions {
+        let may_connect = self.refusal(&Rights::Node, client).is_none();
+        let Some(rules) = &self.cluster else { return Permissions::as_granted(generation, may_connect) };
+        let entries = rules.entries(client.client.as_str(), client.user.as_deref()).of_source(Source::Cluster);
+        Permissions::ruled(generation, may_connect, entries.or_else(Compiled::unrestricted()))
+    }
+
     pub(super) fn permissions(&self, rights: &Rights, client: &Principal, generation: u64) -> Permissions {
         let (id, user) = (client.client.as_str(), client.user.as_deref());
         let may_connect = self.refusal(rights, client).is_none();
@@ -85,14 +93,7 @@ impl SharedRules {
                 };
                 Permissions::ruled(generation, may_connect, entries)
             }
-            // The service decides, instead of the file, about everything that the cluster doesn't deny.
-            Rights::Ask(_) => match &self.cluster {
-                Some(rules) => {
-                    let entries = rules.entries(id, user).of_source(Source::Cluster);
-                    Permissions::ruled(generation, may_connect, entries.or_else(Compiled::unrestricted()))
-                }
-                None => Permissions::as_granted(generation, may_connect),
-            },
+            Rights::Ask(_) => self.beside_service(client, generation),
             Rights::Node => match shared() {
                 Some(entries) => Permissions::ruled(generation, may_connect, entries),
                 None => Permissions::everything(generation),
