@@ -150,6 +150,11 @@ async fn publish_will(
         deletion.await.map(|_| Outcome::Published)
     };
     let tenant = node.tenants.find(&inbox.tenant);
+    let expires_at = will.expiry_secs.map(|secs| node.clock.wall().plus_secs(u64::from(secs)));
+    let message = Arc::new(Message { expires_at, ..(*will.message).clone() });
+    let permit = node.permit(Entrance::Will, &tenant, &message).await;
+    let permit = permit.map_err(|why| InboxError::Unavailable { cause: why.to_string() })?;
+    // Only the permit proves that this node has the current users, rules and settings.
     if !tenant.settings().enabled {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
@@ -160,10 +165,6 @@ async fn publish_will(
         info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the access rules no longer allow the client to publish it");
         return delete().await;
     }
-    let expires_at = will.expiry_secs.map(|secs| node.clock.wall().plus_secs(u64::from(secs)));
-    let message = Arc::new(Message { expires_at, ..(*will.message).clone() });
-    let permit = node.permit(Entrance::Will, &tenant, &message).await;
-    let permit = permit.map_err(|why| InboxError::Unavailable { cause: why.to_string() })?;
     let will = Will { node, inbox, version, message, permit };
     if node.other_nodes.is_in_cluster() {
         will.publish_in_cluster().await?;
@@ -305,16 +306,14 @@ impl Will<'_> {
 mod tests {
     use super::*;
     use crate::testing::{Cluster, Fate, persistent, until};
-    use base_types::{QoS, TopicName};
+    use base_types::{ClientId, QoS, TenantId, TopicName};
     use bytes::Bytes;
+    use management::Condition;
+    use mqtt_auth::ClusterRules;
     use mqtt_codec::{Connect, Version};
 
-    /// Otherwise a power cut between the two steps would lose the retained message.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_will_is_retained_before_it_is_deleted_from_its_session() {
-        let cluster = Cluster::start(1).await;
-        let member = &cluster.members[0];
-        let will = mqtt_codec::Will {
+    fn will() -> mqtt_codec::Will {
+        mqtt_codec::Will {
             topic: TopicName::new("state").unwrap(),
             payload: "offline".into(),
             qos: QoS::AtLeastOnce,
@@ -323,8 +322,15 @@ mod tests {
             message_expiry_interval: None,
             forwarded: Bytes::new(),
             payload_is_utf8: false,
-        };
-        let device = cluster.connect(0, Connect { will: Some(will), ..persistent(Version::V5, "meter-7") }).await;
+        }
+    }
+
+    /// Otherwise a power cut between the two steps would lose the retained message.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_will_is_retained_before_it_is_deleted_from_its_session() {
+        let cluster = Cluster::start(1).await;
+        let member = &cluster.members[0];
+        let device = cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, "meter-7") }).await;
         member.to_retained.doom("offline", Fate::Late);
         member.to_inboxes.doom("offline", Fate::Late);
         drop(device);
@@ -333,6 +339,23 @@ mod tests {
         member.to_retained.release().await;
         until("the will is deleted from its session", || member.to_inboxes.has_come()).await;
         member.to_inboxes.release().await;
+    }
+
+    /// A node that is reloading its users and rules would deny every will.
+    #[tokio::test]
+    async fn a_will_is_not_authorized_while_the_users_are_unknown() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let device = cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, "meter-7") }).await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter-7").unwrap() };
+        let view = node.inbox.view(&id, 0, 0).unwrap().unwrap();
+        let version = view.summary.version;
+        node.conditions.set(Condition::AccessDamaged, true);
+        node.access.set_cluster_rules(ClusterRules::Unreadable);
+        drop(device);
+        until("the will is due", || node.inbox.has_due_will(&id, version)).await;
+        assert!(publish_will(node, &id, version, &view.will.unwrap()).await.is_err());
+        assert_eq!(node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 0);
     }
 
     /// If each will took time for all earlier ones, this test would take an hour.
