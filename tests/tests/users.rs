@@ -293,3 +293,12 @@ fn a_partial_restore_names_the_users_that_it_revives() -> io::Result<()> {
     assert!(text.contains("The restore has added 1 user (\"bob\")."), "{text}");
     Ok(())
 }
+
+#[test]
+fn a_partly_applied_import_request_says_so() -> io::Result<()> {
+    let (node, scratch) = (node_with_users()?, TempDir::new()?);
+    run(&node, &["user", "add", "--generate", "--tenant", "acme"], &["ann"])?;
+    let (is_done, text) = node.run(&["user", "import", &users_file(&node, &scratch, 999, &["acme/ann"])?])?;
+    assert!(!is_done && text.contains("The failed request began with \"dev-0000\""), "{text}");
+    Ok(())
+}

@@ -68,13 +68,15 @@ impl AskError {
         Self::Status(StatusCode::NOT_FOUND, why.to_string())
     }
 
-    /// Appends a remark to the message.
+    /// Returns the error for a request that failed after the part described by `applied` had taken effect. A refusal
+    /// gets status 424, because the other 4xx statuses mean that nothing has changed.
     #[must_use]
-    pub fn and(mut self, remark: &str) -> Self {
-        let (Self::Away(why) | Self::Refused(why) | Self::TooLarge(why) | Self::Status(_, why) | Self::Failed(why)) =
-            &mut self;
-        *why = format!("{why}; {remark}");
-        self
+    pub fn partly_applied(self, applied: &str) -> Self {
+        let why = format!("{self}; {applied}");
+        match self {
+            Self::Away(_) | Self::Failed(_) => Self::Failed(why),
+            Self::Refused(_) | Self::TooLarge(_) | Self::Status(..) => Self::Status(StatusCode::FAILED_DEPENDENCY, why),
+        }
     }
 
     /// Returns the error for a request that the current state of the cluster does not allow.

@@ -6,9 +6,6 @@ use time::OffsetDateTime;
 
 pub use base_types::shell;
 
-/// Phrase by which `hermod user import` recognizes the error of a request that was partly applied.
-pub const PARTLY_IMPORTED: &str = "users of the request were imported";
-
 /// Returns the current time in milliseconds since 1970.
 #[must_use]
 pub fn now_millis() -> u64 {

@@ -6,7 +6,6 @@ use crate::services::editor::{Editor, refuse_if_deleted};
 use base_types::TenantId;
 use management::AskError;
 use management::model::{Hidden, User, UserEdit};
-use management::words::PARTLY_IMPORTED;
 use metadata_store::{Draft, Key, Row, Scope, Table, Unavailable, View};
 use mqtt_auth::{Account, ClusterUsers, HashCost, PasswordError, Users, check_random, hash_password, is_slow_hash};
 use serde_json::Value;
@@ -278,7 +277,11 @@ impl Nodes {
                 Ok(())
             });
             changed.await.map_err(|error| match edits[..written].last() {
-                Some(last) => error.and(&format!("the first {written} {PARTLY_IMPORTED}, up to {:?}", last.name)),
+                Some(last) => {
+                    let applied =
+                        format!("the first {written} users of the request were imported, up to {:?}", last.name);
+                    error.partly_applied(&applied)
+                }
                 None => error,
             })?;
             written += batch.len();

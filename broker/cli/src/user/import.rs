@@ -4,7 +4,7 @@ use super::{emqx, in_file};
 use crate::node::Node;
 use crate::{CliError, output};
 use base_files::FileError;
-use management::words::{PARTLY_IMPORTED, count, grouped};
+use management::words::{count, grouped};
 use mqtt_auth::{Users, UsersError};
 use serde_json::{Value, json};
 use std::collections::HashSet;
@@ -107,7 +107,7 @@ fn send(node: &Node, users: &[Entry<'_>], progress: &mut Progress) -> Result<(),
 fn in_doubt(request: &[Entry<'_>], error: &CliError) -> String {
     let (Some((first, _)), Some((last, _))) = (request.first(), request.last()) else { return String::new() };
     match error {
-        CliError::Answered { status: ..500, why, .. } if why.contains(PARTLY_IMPORTED) => {
+        CliError::Answered { status: 424, .. } => {
             format!(" The failed request began with {first:?}; the error says how many of its users were imported.")
         }
         CliError::Answered { status: ..500, .. } => String::new(),
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(after(0, 400, "full"), "No user was changed.");
         let refused = after(1, 400, "full");
         assert!(refused.starts_with("The first 1 of the 3 users in the file were imported, up to \"c\". No other"));
-        assert!(after(1, 409, "the first 1 users of the request were imported").contains("began with \"b\""));
+        assert!(after(1, 424, "full").contains("began with \"b\""));
         assert!(after(0, 503, "no quorum").contains("from \"c\" to \"a\" may have been imported"));
     }
 }
