@@ -87,5 +87,16 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
         let (_, of_others) = node.run(&[command])?;
         assert!(of_acme.contains(wanted) && !of_others.contains(wanted), "{of_acme}\n{of_others}");
     }
+
+    // A trial import must not make later ones skip the sessions.
+    assert!(node.run(&["tenant", "delete", "acme", "--yes"])?.0);
+    assert!(node.run(&["tenant", "unset", "acme", "Enabled"])?.0);
+    for tenant in ["default", "acme"] {
+        assert!(node.run(&["import", &file.display().to_string(), "--tenant", tenant])?.0);
+        assert!(node.run(&["sessions", "--tenant", tenant])?.1.contains("old"), "{tenant}");
+    }
+    assert!(node.run(&["client", "old", "--end-session", "--yes"])?.0);
+    let warnings = String::from_utf8_lossy(&import(&node, &file)?.stderr).into_owned();
+    assert!(warnings.contains("left out the session of client \"old\""), "{warnings}");
     Ok(())
 }

@@ -6,6 +6,7 @@ use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
 use bytes::BytesMut;
+use bytestring::ByteString;
 use futures_util::future::join_all;
 use hermod_data_path::delivery::gate::Entrance;
 use inbox_api::Entry;
@@ -14,6 +15,7 @@ use management::AskError;
 use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 use mqtt_auth::UserName;
 use mqtt_codec::{Decoder, Packet, Publish, Role, Version};
+use ring::digest::{SHA256, digest};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,11 +40,20 @@ fn packet(text: &str, role: Role) -> Result<Packet, AskError> {
     valid(decoded, "a packet in the import")
 }
 
+fn failed(error: impl ToString) -> AskError {
+    AskError::Failed(error.to_string())
+}
+
+/// Returns a hash that is the same in all releases.
+fn stable_hash(text: &str) -> u64 {
+    digest(&SHA256, text.as_bytes()).as_ref().iter().take(8).fold(0, |hash, byte| (hash << 8) | u64::from(*byte))
+}
+
 impl Nodes {
     /// Adds a part of the data of another broker to a tenant.
     pub(super) async fn import(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {
         let source = u64::from_str_radix(&data.source, 16).ok().filter(|_| data.source.len() == 16);
-        let source = valid(source, "the field source")?;
+        let source = self.source_in(tenant, valid(source, "the field source")?);
         let mut left_out = Vec::new();
         // Nothing is written before the whole part is checked.
         let mut messages = |packets: &[String], is_retained: bool| -> Result<Vec<Arc<Message>>, AskError> {
@@ -57,9 +68,19 @@ impl Nodes {
         check_conditions(&self.node, Entrance::Import).await?;
         let retained = join_all(retained.iter().map(|message| self.node.retain.import(tenant, message)));
         retained.await.into_iter().try_for_each(|set| set.map(drop)).map_err(not_retained)?;
+        let owners: Vec<_> = sessions.iter().filter_map(expected_owner).collect();
         let sessions = join_all(sessions.into_iter().map(|session| self.node.inbox.import(session)));
         let sessions = sessions.await.into_iter().try_for_each(|added| added.map(drop));
-        sessions.map_err(|error| AskError::Failed(error.to_string()))?;
+        sessions.map_err(failed)?;
+        self.node.inbox.linearize().await.map_err(failed)?;
+        for (id, owner) in owners {
+            let why = match self.node.inbox.owner(&id) {
+                Some(found) if found == owner => continue,
+                Some(_) => "the client id belongs to another user",
+                None => "it has expired, or has ended since an earlier import of this file",
+            };
+            left_out.push(format!("the session of client {:?}: {why}", id.client.as_str()));
+        }
         if data.is_last || !published.is_empty() {
             let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {
                 return Ok(ImportResult { left_out, is_unfinished: true });
@@ -72,6 +93,16 @@ impl Nodes {
             publish_message(&self.node, Entrance::Import, tenant, message).await?;
         }
         Ok(ImportResult { left_out, is_unfinished: false })
+    }
+
+    /// Returns the number under which the session store remembers an import. The store skips what it remembers, so the
+    /// number differs for each tenant, and after a tenant was deleted.
+    fn source_in(&self, tenant: &TenantId, source: u64) -> u64 {
+        match self.services.tenants.reused_at(tenant).map_or(0, |at| at.0) {
+            // Earlier releases have recorded their imports under this number.
+            0 if *tenant == TenantId::default() => source,
+            reused_at => stable_hash(&format!("{source} {reused_at} {}", tenant.as_str())),
+        }
     }
 
     /// Returns the message of a PUBLISH packet, and the packet itself.
@@ -171,6 +202,12 @@ impl Nodes {
             path.rsplit('.').next().map(str::to_owned)
         })
     }
+}
+
+/// Returns the client and the owner of a session that must exist after this part is imported.
+fn expected_owner(session: &ImportedSession) -> Option<(ClientKey, ByteString)> {
+    let state = session.state.as_ref().filter(|state| state.expiry_secs > 0)?;
+    Some((session.inbox.clone(), state.owner.clone()))
 }
 
 /// Returns the subscription of a SUBSCRIBE packet with one topic filter.

@@ -28,7 +28,7 @@ pub struct ForeignData {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ImportResult {
-    /// Messages that were left out, each with the reason.
+    /// Messages and sessions that were left out, each with the reason.
     pub left_out: Vec<String>,
     /// Whether the node needs more time to connect the sessions with their topics. Send the same part again then.
     pub is_unfinished: bool,
