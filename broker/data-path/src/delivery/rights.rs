@@ -50,21 +50,26 @@ impl Node {
         is_allowed && !self.is_banned(client, owner)
     }
 
-    /// Returns whether the client or the user of a persistent session is banned.
+    /// Returns whether the client of a persistent session is banned, or is offline and can't log in.
     pub(crate) fn is_session_banned(&self, tenant: &TenantId, client: &ClientId) -> bool {
-        if self.bans.is_empty() {
-            return false;
-        }
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        self.inbox.owner(&id).is_some_and(|owner| self.is_banned(&id, &owner))
+        if !self.bans.is_empty() && self.inbox.owner(&id).is_some_and(|owner| self.is_banned(&id, &owner)) {
+            return true;
+        }
+        !self.is_connected(tenant, client) && !self.check_receiver(id, |rights| !rights.is_empty())
     }
 
-    /// Returns whether a client with a persistent session may receive messages of a topic. A ban only delays them.
+    /// Returns whether a client with a persistent session may receive messages of a topic. A ban only delays them. If
+    /// this node doesn't admit the client, another node may, now or later, so the client's connection decides.
     pub(crate) fn may_receive(&self, tenant: &TenantId, client: &ClientId, topic: &TopicName) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
+        self.check_receiver(id, |rights| rights.is_empty() || rights.iter().any(|rights| rights.may_receive(topic)))
+    }
+
+    /// Calls `allows` with all permissions with which the client of a persistent session could connect.
+    fn check_receiver(&self, id: ClientKey, allows: impl Fn(&[Permissions]) -> bool) -> bool {
         // A session that this node does not know yet has just been created.
         let Some(owner) = self.inbox.owner(&id) else { return true };
-        let allows = |rights: &[Permissions]| rights.iter().any(|rights| rights.may_receive(topic));
         let generation = self.access.generation_of_all();
         {
             let known = self.rights.0.read();
@@ -75,7 +80,9 @@ impl Node {
                 return allows(rights);
             }
         }
-        let rights = self.stored_rights(&id, &owner);
+        let mut rights = self.stored_rights(&id, &owner);
+        let unlisted = self.principals(&id, &owner).into_iter().flat_map(|it| self.access.of_unlisted(&it));
+        rights.extend(unlisted.filter(Permissions::may_connect));
         let is_allowed = allows(&rights);
         let mut known = self.rights.0.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {

@@ -6,7 +6,10 @@ use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{QoS, TenantId, WallMs};
 use management::model::BanKind;
-use mqtt_auth::{Access, AccessConfig, Answer, ClusterRules, ConnectInfo, Grant, Provider, UserName};
+use mqtt_auth::{
+    Access, AccessConfig, Answer, ClusterRules, ConnectInfo, Grant, Principal, Provider, Rights, Rules, Standing,
+    UserName,
+};
 use mqtt_codec::{Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
 use std::sync::Arc;
@@ -120,8 +123,41 @@ async fn a_takeover_on_another_node_does_not_publish_the_denied_will_of_a_client
     let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
     let _old = cluster.connect(0, with_will(persistent(Version::V5, "device"))).await;
     set_rules(&cluster, "rules: [{deny: publish, topics: state}]");
-    let _new = cluster.connect(1, persistent(Version::V5, "device")).await;
+    let _new = cluster.connect(1, clean(Version::V5, "device")).await;
     let nodes = || cluster.members.iter().map(|member| &member.node);
     let is_dropped = || nodes().any(|node| node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) > 0);
     until("the will is dropped", is_dropped).await;
+}
+
+/// Provider whose entry for the user differs from the rights of its connections, like a users file on another node.
+struct Stored(Standing);
+
+#[async_trait]
+impl Provider for Stored {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        Unlisted.login(info).await
+    }
+
+    fn standing(&self, client: &Principal) -> Standing {
+        if client.accepted.is_some() { Standing::Listed(Rights::Node) } else { self.0.clone() }
+    }
+}
+
+#[tokio::test]
+async fn a_subscriber_gets_its_messages_although_the_list_of_users_lacks_or_restricts_its_name() {
+    let narrow = Rights::Rules(Arc::new(Rules::parse("rules: [{allow: all, topics: other}]").unwrap()));
+    let unknown: Vec<Arc<dyn Provider>> = vec![Arc::new(Stored(Standing::Unknown))];
+    let namesake: Vec<Arc<dyn Provider>> = vec![Arc::new(Unlisted), Arc::new(Stored(Standing::Listed(narrow)))];
+    for providers in [unknown, namesake] {
+        for (rules, filter) in [("rules: [{allow: all, topics: t}]", "$share/group/t"), ("pattern readwrite t", "t")] {
+            let access = Access::open(AccessConfig::default()).unwrap().with_providers(providers.clone());
+            let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+            set_rules(&cluster, rules);
+            let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+            device.subscribe(filter, QoS::AtLeastOnce).await;
+            let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+            publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
+            assert_eq!(device.payload().await, "kept");
+        }
+    }
 }

@@ -4,7 +4,7 @@ use super::{Access, AccessError, open_providers, open_rules};
 use crate::certificate::Certificate;
 use crate::known_devices::KnownDevices;
 use crate::registry::Setup;
-use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Standing};
+use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Rights, Standing};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -119,6 +119,27 @@ impl Access {
             all.extend(access.permissions_by_certificate(client));
         }
         all
+    }
+
+    /// Returns what a stored session may receive in addition to [`Self::of_stored`], because its client may have used a
+    /// JWT or a service instead of the listed user's password. Its connection checks each message again.
+    #[must_use]
+    pub fn of_unlisted(&self, client: &Principal) -> Vec<Permissions> {
+        let generation = self.generation();
+        let could_log_in = |access: &&Self| {
+            let mut standings = access.providers.iter().map(|(_, provider)| provider.standing(client));
+            client.user.is_some() && standings.any(|standing| matches!(standing, Standing::NoList))
+        };
+        let permissions = |access: &Self| {
+            let shared = access.shared_rules()?.permissions(&Rights::Node, client, generation);
+            // Otherwise a subscription to `#` would fill its queue with denied messages.
+            Some(if self.accepts_wide_filters() {
+                shared
+            } else {
+                Permissions::as_granted(generation, shared.may_connect())
+            })
+        };
+        self.everywhere().filter(could_log_in).filter_map(permissions).collect()
     }
 
     /// Returns the permissions that a client would get with a certificate alone, if this listener accepts that.
