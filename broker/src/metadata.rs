@@ -76,6 +76,8 @@ impl Metadata {
             data_dir: data_dir.to_owned(),
         });
         users::serve(users, store.view(), node, stop);
+        let view = Arc::downgrade(store.view());
+        node.refresh_access_with(move || view.upgrade().is_some_and(|view| view.refresh().is_ok()));
         let metadata = Arc::new(Self {
             store,
             node: Arc::clone(node),

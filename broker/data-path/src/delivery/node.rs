@@ -7,7 +7,7 @@ use crate::delivery::connections::ClientConnections;
 use crate::delivery::live::{Directory, LiveTable, Registry, SessionRef};
 use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::remote::OtherNodes;
-use crate::delivery::rights::StoredRights;
+use crate::delivery::rights::{AccessRefresh, StoredRights};
 use crate::delivery::routes::RouteKeeper;
 use crate::delivery::streams::KnownStreams;
 use crate::machine::disk::Disk;
@@ -84,6 +84,7 @@ pub struct Node {
     pub(crate) confirmation: Arc<Confirmation>,
     pub(crate) unchecked: Unchecked,
     pub(crate) rights: StoredRights,
+    pub(crate) access_refresh: AccessRefresh,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
@@ -160,6 +161,7 @@ impl Node {
             sys: parking_lot::RwLock::default(),
             unchecked: Unchecked::default(),
             rights: StoredRights::default(),
+            access_refresh: AccessRefresh::new(),
             streams: KnownStreams::default(),
             queues: Queues::default(),
             open: OpenPublishes::default(),

@@ -7,7 +7,7 @@ use mqtt_auth::{Permissions, Principal, WillRules};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
 const CLIENTS_MAX: usize = 64 * 1024;
@@ -22,6 +22,9 @@ const STORED_RULES: [(WillRules, WallMs); 3] =
 #[derive(Debug, Default)]
 pub(crate) struct StoredRights(RwLock<Known>);
 
+/// Puts the users, rules and bans in this node's replica into force, and returns whether it could.
+pub(crate) type AccessRefresh = OnceLock<Box<dyn Fn() -> bool + Send + Sync>>;
+
 #[derive(Debug, Default)]
 struct Known {
     /// Value of [`mqtt_auth::Access::generation_of_all`] for these permissions.
@@ -30,6 +33,17 @@ struct Known {
 }
 
 impl Node {
+    /// Sets the function that puts the users, rules and bans in this node's replica into force, and returns whether it
+    /// could. Only the first call has an effect.
+    pub fn refresh_access_with(&self, refresh: impl Fn() -> bool + Send + Sync + 'static) {
+        drop(self.access_refresh.set(Box::new(refresh)));
+    }
+
+    /// Puts all access changes into force that this node's replica has applied. Returns false if they can't be read.
+    pub(crate) fn refresh_access(&self) -> bool {
+        self.access_refresh.get().is_none_or(|refresh| refresh())
+    }
+
     /// Records in the will of a new connection which rules apply to it, for [`Self::may_publish_will`].
     pub(crate) fn record_will_rules(&self, client: &Principal, will: &mut Arc<Message>) {
         let rules = self.access.will_rules(client, will);

@@ -154,7 +154,10 @@ async fn publish_will(
     let message = Arc::new(Message { expires_at, ..(*will.message).clone() });
     let permit = node.permit(Entrance::Will, &tenant, &message).await;
     let permit = permit.map_err(|why| InboxError::Unavailable { cause: why.to_string() })?;
-    // Only the permit proves that this node has the current users, rules and settings.
+    // Only the permit proves that this node's replica has the current users, rules and settings.
+    if !node.refresh_access() {
+        return Err(InboxError::Unavailable { cause: "this node can't read the users and rules".to_owned() });
+    }
     if !tenant.settings().enabled {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;

@@ -13,6 +13,8 @@ use mqtt_auth::{
 use mqtt_codec::{Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Replaces the ACL rules without making the shards check their clients.
 fn set_rules(cluster: &Cluster, rules: &str) {
@@ -159,5 +161,33 @@ async fn a_subscriber_gets_its_messages_although_the_list_of_users_lacks_or_rest
             publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
             assert_eq!(device.payload().await, "kept");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
+    let allow = "rules: [{allow: all, topics: t}]";
+    for (old, new, expected) in
+        [("rules: [{deny: all, topics: t}]", allow, true), (allow, "rules: [{deny: connect, clients: device}]", false)]
+    {
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe("t", QoS::AtLeastOnce).await;
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("t", "queued", QoS::AtLeastOnce, 1)).await;
+
+        // The node gets no confirmation meanwhile.
+        let range = &cluster.members[1].to_inboxes;
+        range.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        set_rules(&cluster, old);
+        let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+        cluster.members[1].node.shards_have_delivered().await;
+        set_rules(&cluster, new);
+        range.is_electing.store(false, Ordering::Relaxed);
+        assert_eq!(device.next_message().await.is_some(), expected);
     }
 }

@@ -147,7 +147,7 @@ impl Shard {
         true
     }
 
-    fn reason_to_leave(&self, conn: &mut Conn) -> Option<ReasonCode> {
+    pub(super) fn reason_to_leave(&self, conn: &mut Conn) -> Option<ReasonCode> {
         // A client that was logging in when the ban began is refused too.
         if conn.is_open()
             && let Some(kind) = self.find_ban(conn, None)

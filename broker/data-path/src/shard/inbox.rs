@@ -14,10 +14,13 @@ use mqtt_session::{Event, OpId};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 use tracing::{debug, warn};
 
 /// Approximate maximum size of the messages in one read from a stored queue, in bytes.
 const FETCH_BYTES: usize = 256 * 1024;
+/// Pause after a failed attempt to confirm the users and rules.
+const CONFIRM_AGAIN: Duration = Duration::from_millis(100);
 
 impl Shard {
     /// Reads messages from the stored queue of a persistent session. Returns them as an event if they are in memory.
@@ -27,16 +30,50 @@ impl Shard {
         loop {
             let mut entries = self.node.inbox.fetch(&id, version, from_seq, max, FETCH_BYTES);
             match entries.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(entries) => match self.check_entries(conn, &id, version, entries) {
-                    ControlFlow::Break(event) => return Some(event),
-                    ControlFlow::Continue(next) => from_seq = next,
-                },
-                Poll::Pending => {
+                Poll::Ready(read) if !self.needs_current_access(conn, read.as_deref().unwrap_or_default()) => {
+                    match self.check_entries(conn, &id, version, read) {
+                        ControlFlow::Break(event) => return Some(event),
+                        ControlFlow::Continue(next) => from_seq = next,
+                    }
+                }
+                polled => {
+                    if let Poll::Ready(read) = polled {
+                        entries = Box::pin(std::future::ready(read));
+                    }
                     let (me, shard) = (conn.me, Rc::clone(self));
                     self.spawn_for(me, async move { shard.fetch_later(me, id, version, max, entries).await });
                     return None;
                 }
             }
+        }
+    }
+
+    /// Returns whether stale users or rules could leak or drop these messages: they are the connection's first, or one
+    /// is denied. After a partition, a node's session store can catch up long before its route store does.
+    fn needs_current_access(&self, conn: &mut Conn, entries: &[Entry]) -> bool {
+        if entries.is_empty() || !self.node.other_nodes.is_in_cluster() {
+            return false;
+        }
+        if !conn.identity.user.is_empty() && !conn.rare().is_access_confirmed {
+            return true;
+        }
+        let permissions = conn.identity.permissions(&self.node.access);
+        entries.iter().any(|entry| !permissions.may_receive(&entry.message.topic))
+    }
+
+    /// Waits until this node has the current users, rules and bans, and applies them to a client. Returns whether the
+    /// client is still connected.
+    async fn confirm_access(self: &Rc<Self>, me: SessionRef) -> bool {
+        loop {
+            let is_current = self.node.confirm_routes().await.is_ok() && self.node.refresh_access();
+            let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) else { return false };
+            if is_current {
+                conn.borrow_mut().rare().is_access_confirmed = true;
+                let Some(reason) = self.reason_to_leave(&mut conn.borrow_mut()) else { return true };
+                self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard });
+                return false;
+            }
+            tokio::time::sleep(CONFIRM_AGAIN).await;
         }
     }
 
@@ -50,6 +87,12 @@ impl Shard {
         entries: InboxFuture<Vec<Entry>>,
     ) {
         let entries = entries.await;
+        let Some(conn) = self.find(me) else { return };
+        let must_wait = self.needs_current_access(&mut conn.borrow_mut(), entries.as_deref().unwrap_or_default());
+        drop(conn);
+        if must_wait && !self.confirm_access(me).await {
+            return;
+        }
         let Some(conn) = self.find(me) else { return };
         let event = {
             let mut conn = conn.borrow_mut();
