@@ -131,6 +131,14 @@ impl Shard {
         }
     }
 
+    /// Applies the rules of a client's new token, although the node's rules have not changed. Returns an event if the
+    /// session has room for more messages now.
+    pub(super) fn apply_renewed_rules(self: &Rc<Self>, conn: &mut Conn) -> Option<Event> {
+        conn.rare().streams.generation = 0;
+        self.apply_rules_to_streams(conn);
+        self.drop_denied(conn).then_some(Event::Queued)
+    }
+
     /// Drops messages that wait for a client in memory, if the access rules no longer allow the client to receive them.
     /// Messages of a shared subscription go to other members of the group. Returns whether there were such messages.
     fn drop_denied(&self, conn: &mut Conn) -> bool {

@@ -1,6 +1,7 @@
 //! Tests of logins with two providers: one that accepts badges, and the users file.
 
-use crate::testing::{Cluster, Device, clean, persistent, publish};
+use crate::records::counters;
+use crate::testing::{Cluster, Device, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, QoS, TenantId, TopicName, WallMs};
 use bytes::Bytes;
@@ -29,7 +30,8 @@ impl Provider for Badges {
         if end.is_some_and(|end| end <= info.at) {
             return Answer::Refuse(Refusal::Invalid("the badge has ended"));
         }
-        let rules = Rules::parse("rules: [{allow: all, topics: 'badges/#'}]").unwrap();
+        let topics = if millis == "narrow" { "other" } else { "badges/#" };
+        let rules = Rules::parse(&format!("rules: [{{allow: all, topics: '{topics}'}}]")).unwrap();
         Answer::Accept(Grant {
             tenant: TenantId::default(),
             client: (name == "renamed").then(|| ClientId::new("other-id").unwrap()),
@@ -212,4 +214,22 @@ async fn clients_publish_to_topics_with_a_dollar_that_a_rule_names() {
     assert_eq!(reader.payload().await, "state");
     let Some(Packet::PubAck(ack)) = writer.publish(publish("$other/a", 2)).await else { panic!("no PUBACK") };
     assert_eq!(ack.reason_code, ReasonCode::NotAuthorized);
+}
+
+#[tokio::test]
+async fn a_renewed_login_with_fewer_rights_applies_to_waiting_messages() {
+    let cluster = start(true).await;
+    let mut connect = with_method("badge:ann");
+    connect.properties.receive_maximum = std::num::NonZeroU16::new(1);
+    let mut device = cluster.connect(0, connect).await;
+    device.subscribe("badges/x", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, with_badge(clean(Version::V5, "publisher"), "badge:bob")).await;
+    for payload in ["sent", "waiting"] {
+        publisher.publish(publish("badges/x", payload, QoS::AtLeastOnce, 1)).await;
+    }
+    device.unacknowledged().await;
+    let node = &cluster.members[0].node;
+    node.shards_have_delivered().await;
+    device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
+    until("the message is dropped", || node.metrics.node().dropped.get(counters::NOT_AUTHORIZED) == 1).await;
 }

@@ -89,6 +89,10 @@ impl Shard {
         loop {
             for action in actions.drain(..) {
                 match action {
+                    Action::Send(packet @ Packet::Auth(_)) if conn.identity.principal.is_some() => {
+                        self.send_packet(conn, at, &packet);
+                        events.extend(self.apply_renewed_rules(conn));
+                    }
                     Action::Send(packet) => self.send_packet(conn, at, &packet),
                     Action::Deliver { delivery, packet_id, dup, alias } => {
                         self.send_publish(conn, at, Sending { delivery, packet_id, dup, alias }, frames);

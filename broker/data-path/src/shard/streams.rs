@@ -45,7 +45,7 @@ pub(super) struct Readings {
     /// Subscriptions of workers that the access rules have allowed before, but deny now.
     denied: Vec<SubscribeEntry>,
     /// Generation of the access rules with which all subscriptions were last compared.
-    generation: u64,
+    pub(super) generation: u64,
 }
 
 struct Reading {
