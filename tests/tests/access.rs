@@ -462,6 +462,13 @@ fn devices_find_their_sessions_when_they_get_a_user_or_another_name() -> io::Res
 
     let node = start(format!("auth: {{ usersFile: {}, renamedUsers: [pump=pump-1] }}\n", users.display()))?;
     finds_it(&node, &as_user("pump-1"))?;
+    // A ban of the old name does not affect the new one.
+    assert!(node.run(&["ban", "add", "user", "pump"])?.0);
+    let mut member = Client::connect(node.mqtt(), &as_user("pump-1"))?;
+    member.subscribe("$share/group/jobs", 1)?;
+    assert_eq!(member.publish("jobs", "job", 1, false)?, 0);
+    assert_eq!(member.message()?.payload, "job");
+    member.disconnect()?;
     assert_eq!(Client::refused(node.mqtt(), &as_user("other"))?, 0x85);
     stop(node)?;
 

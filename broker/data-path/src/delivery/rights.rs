@@ -126,10 +126,15 @@ impl Node {
         if self.bans.is_empty() {
             return false;
         }
-        let names = self.owners.names(owner);
-        let users: Vec<&str> = names.iter().map(|name| name.as_deref().unwrap_or_default()).collect();
         // The address of the client is unknown.
-        let address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        self.bans.find(&client.tenant, client.client.as_str(), &users, address, self.calendar.wall()).is_some()
+        let (address, now) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), self.calendar.wall());
+        let (banned, others): (Vec<_>, Vec<_>) = self.principals(client, owner).into_iter().partition(|it| {
+            let user = it.user.as_deref().unwrap_or_default();
+            self.bans.find(&client.tenant, client.client.as_str(), &[user], address, now).is_some()
+        });
+        // A renamed user may still log in with its other name.
+        let may_log_in =
+            |it: &Principal| it.user.is_some() && self.access.of_stored(it).iter().any(Permissions::may_connect);
+        !banned.is_empty() && !others.iter().any(may_log_in)
     }
 }
