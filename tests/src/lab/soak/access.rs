@@ -1,8 +1,9 @@
 //! Model of users, API tokens, bans and quotas. Each confirmed change must hold at every node (P14).
 
 use super::commands::is_pending;
+use super::faults::FaultKind;
 use super::site::{Site, TIMEOUT};
-use super::tenants::{NEIGHBOUR, PASSWORD, add_user, login, request};
+use super::tenants::{NEIGHBOUR, PASSWORD, add_user, ask, login, request};
 use crate::lab::cluster::Cluster;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
@@ -280,6 +281,48 @@ pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
         })?;
         site.require(Breach::Access, SPREADS, |_| {
             Ok(client.drain().is_ok().then(|| "the client of a removed user is still connected".to_owned()))
+        })?;
+        site.insist(&["tenant", "delete", &name, "--yes"])
+    })
+}
+
+/// Grants a topic while a node hangs, and resumes a session there as it wakes up. The node must not drop the queued
+/// message because of the old rules.
+pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
+    const HASH: &str =
+        "$argon2id$v=19$m=1024,t=1,p=1$m6ItP6G6UizfcoezZGcu6g$uMt5D1oSbJzSNgM8hF4dJMnVyO3EI6ZGUJGV14C7tjg";
+    site.without_fault(|site| {
+        let (name, node) = (site.fresh_name(), site.draw_working()?);
+        let import = format!("POST /api/v1/users/import?tenant={name}");
+        let allow = |topic: &str| json!([{"name": "device", "acl": {"all": [topic]}}]);
+        add_user(site, &name)?;
+        ask(site, import.clone(), allow("other"))?;
+        site.strike(FaultKind::Hang, node, site.tolerable(Duration::from_secs(20)))?;
+        // These users make the route store catch up later than the session store.
+        for batch in 0..10 {
+            let users = (0..1000).map(|user| json!({"name": format!("{batch}-{user}"), "passwordHash": HASH}));
+            ask(site, import.clone(), users.collect())?;
+        }
+        ask(site, import, allow("granted"))?;
+        let tenant = name.clone();
+        let resume = move |mqtt: SocketAddr| login(mqtt, &tenant, Connect::persistent(Level::V5, "reader"));
+        let (tenant, begin) = (name.clone(), resume.clone());
+        site.retry(move |mqtt, _| {
+            let mut reader = begin(mqtt)?;
+            let granted = reader.subscribe("granted", 1)?;
+            reader.disconnect()?;
+            let code = login(mqtt, &tenant, Connect::clean(Level::V5, "writer"))?.publish("granted", "x", 1, false)?;
+            if (granted, code) == (1, 0) { Ok(()) } else { Err(io::Error::other("the granted topic is refused")) }
+        })?;
+        let (mqtt, start) = (site.cluster.mqtt(node), Instant::now());
+        let reader = thread::spawn(move || {
+            while resume(mqtt).and_then(|mut reader| reader.message()).is_err() && start.elapsed() < 2 * TIMEOUT {
+                thread::sleep(Duration::from_millis(100));
+            }
+        });
+        site.end_fault()?;
+        site.require(Breach::Access, TIMEOUT, |_| {
+            Ok((!reader.is_finished()).then(|| "a message on a granted topic is not delivered".to_owned()))
         })?;
         site.insist(&["tenant", "delete", &name, "--yes"])
     })

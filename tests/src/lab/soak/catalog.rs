@@ -116,6 +116,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
     action("reuse-name", Access, access::reuse_name, &[]),
+    action("grant-while-away", Access, access::grant_while_away, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
     action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),
