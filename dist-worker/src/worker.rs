@@ -255,6 +255,22 @@ impl DistWorker {
         .await
     }
 
+    /// Passes each route in this node's replica to `each`. Yields to other tasks between pages.
+    ///
+    /// # Errors
+    /// When the replica can't be read.
+    pub async fn each_route(&self, each: &mut (dyn FnMut(&Route) + Send)) -> Result<(), DistError> {
+        let mut from = Some(KeyKind::Route.keys().start.to_vec());
+        while let Some(start) = from {
+            (_, from) = self.page(&start, &mut |route: &Route| {
+                each(route);
+                false
+            })?;
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
     /// Finds the receivers of messages to `topic`, and appends them to `into`. Does no I/O, and takes well under a
     /// microsecond when little matches.
     pub fn matches(&self, tenant: &TenantId, topic: &TopicName, into: &mut Matches) {

@@ -295,3 +295,27 @@ async fn after_a_recovery_a_surviving_session_gets_its_messages_although_a_lost_
     assert_eq!(client.payload().await, "to the survivor");
     assert_eq!(repair_routes(node, None).await, Ok(0));
 }
+
+/// A recovery can lose a SUBSCRIBE or UNSUBSCRIBE in one store, and keep it in the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_recovery_the_routes_of_a_session_match_its_subscriptions() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let mut client = cluster.connect(0, persistent(Version::V5, "c")).await;
+    client.subscribe_all(["changed", "same"], QoS::AtLeastOnce).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
+    let set_by = ConnectionOrder { incarnation: node.inbox.incarnation(&id).unwrap(), number: u64::MAX - 1 };
+    let stale = |filter: &str| {
+        let filter = SubscriptionFilter::parse(&filter.into()).unwrap();
+        Route::to_inbox(id.clone(), set_by, filter, SubscriptionOptions::default())
+    };
+    let count = node.dist.route_count();
+    node.dist.add(["changed", "removed", "$share/group/left"].map(stale).into()).await.unwrap();
+    repair_routes(node, None).await.unwrap();
+    assert_eq!(node.dist.route_count(), count);
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    for topic in ["changed", "same"] {
+        publisher.publish(publish(topic, "queued", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(client.next_message().await.unwrap().qos, QoS::AtLeastOnce, "{topic}");
+    }
+}

@@ -4,12 +4,15 @@
 use crate::delivery::node::Node;
 use crate::delivery::routing::{Filters, Member};
 use base_types::{ClientId, ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOptions, TenantId};
+use bytes::Bytes;
 use dist_worker::api::{Receiver, Route};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use inbox_api::SubscriptionPage;
 use management::Condition;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -80,7 +83,7 @@ pub async fn run_adopted(node: Arc<Node>, adopted: Arc<Notify>, stop: Cancellati
 
 /// Adds each missing subscription route that leads to a persistent session, and returns the number of added routes.
 pub async fn ensure_routes(node: &Node) -> Result<u64, String> {
-    add_missing(node, None).await
+    add_missing(node, None, None).await
 }
 
 /// Search like [`ensure_routes`] that may take several requests of an operator. Each continues the one before.
@@ -119,17 +122,18 @@ impl RouteSearch {
 }
 
 /// Adds the missing routes to all persistent sessions and streams, or only to those in the range with the number
-/// `range`.
-async fn add_missing(node: &Node, range: Option<u64>) -> Result<u64, String> {
+/// `range`. Adds the [`fingerprint`] of each subscription to `seen`.
+async fn add_missing(node: &Node, range: Option<u64>, mut seen: Option<&mut Vec<u64>>) -> Result<u64, String> {
     let streams = node.inbox.streams().definitions(range).await.map_err(|error| error.to_string())?;
     let routes = streams.iter().flat_map(|stream| node.dist.routes_of(stream)).collect();
     let (mut after, mut added) = (None, node.dist.ensure(routes).await.map_err(|error| error.to_string())?);
     loop {
-        let page = match range {
-            Some(range) => node.inbox.subscriptions_in(range, after, SUBSCRIPTIONS_PAGE).await,
-            None => node.inbox.subscriptions(after, SUBSCRIPTIONS_PAGE).await,
-        };
-        let page = page.map_err(|error| error.to_string())?;
+        let page = subscriptions(node, range, after).await?;
+        if let Some(seen) = &mut seen {
+            for (inbox, incarnation, filter, options) in &page.subscriptions {
+                seen.push(fingerprint(inbox, *incarnation, filter, *options));
+            }
+        }
         let routes = page.subscriptions.into_iter().map(|(inbox, incarnation, filter, options)| {
             // Number 0 ranks below all connections, so this never replaces a route that a connection has set.
             Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
@@ -165,18 +169,90 @@ pub async fn repair_routes(node: &Node, range: Option<u64>) -> Result<u64, Strin
     if !lost.is_empty() {
         // A session is stored before its routes. So a session that this node still does not know after this call was
         // lost or has ended, and is not a new one.
-        let known = match range {
-            Some(range) => node.inbox.linearize_range(range).await,
-            None => node.inbox.linearize().await,
-        };
-        known.map_err(|error| error.to_string())?;
+        linearize(node, range).await?;
         let exists = |tenant: &TenantId, client: &ClientId, incarnation: u64| {
             let client = key(tenant, client);
             node.inbox.incarnation(&client) == Some(incarnation) || !lost.contains(&(client, incarnation))
         };
         node.dist.sweep(&exists).await.map_err(|error| error.to_string())?;
     }
-    add_missing(node, range).await
+    let mut seen = Vec::new();
+    let added = add_missing(node, range, Some(&mut seen)).await?;
+    Box::pin(correct_stale(node, range, seen)).await.map(|()| added)
+}
+
+/// Corrects the routes whose subscription is gone or has other options, because only one of the two stores has lost a
+/// change. `seen` has the [`fingerprint`] of each subscription.
+async fn correct_stale(node: &Node, range: Option<u64>, mut seen: Vec<u64>) -> Result<(), String> {
+    seen.sort_unstable();
+    let mut suspects = BTreeMap::new();
+    let mut find = |route: &Route| {
+        let Receiver::Inbox { client, incarnation, attach, options } = &route.receiver else { return };
+        let inbox = ClientKey { tenant: route.tenant.clone(), client: client.clone() };
+        let is_meant = range.is_none_or(|range| node.inbox.number_of(&inbox) == range);
+        if is_meant && seen.binary_search(&fingerprint(&inbox, *incarnation, &route.filter, *options)).is_err() {
+            suspects.insert((inbox, *incarnation, route.filter.clone()), (*attach, Some(*options)));
+        }
+    };
+    node.dist.each_route(&mut find).await.map_err(|error| error.to_string())?;
+    // A correction keeps the rank of its route, so later connections win. It can overwrite a concurrent change by the
+    // connection that set the route, so the next round checks it again.
+    while !suspects.is_empty() {
+        linearize(node, range).await?;
+        let (mut stored, mut after) = (BTreeMap::new(), None);
+        loop {
+            let page = subscriptions(node, range, after).await?;
+            for (inbox, incarnation, filter, options) in page.subscriptions {
+                let key = (inbox, incarnation, filter);
+                if suspects.contains_key(&key) {
+                    stored.insert(key, options);
+                }
+            }
+            let Some(next) = page.next else { break };
+            after = Some(next);
+            tokio::task::yield_now().await;
+        }
+        suspects.retain(|key, (_, routed)| stored.get(key) != routed.as_ref());
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        for (key, (number, routed)) in &mut suspects {
+            *routed = stored.get(key).copied();
+            let (inbox, incarnation, filter) = key;
+            let set_by = ConnectionOrder { incarnation: *incarnation, number: *number };
+            let route = Route::to_inbox(inbox.clone(), set_by, filter.clone(), routed.unwrap_or_default());
+            if routed.is_some() {
+                changed.push(route);
+            } else if !node.inbox.has_subscription(inbox, *incarnation, filter).await.map_err(|it| it.to_string())? {
+                // The pages alone prove nothing, because they can skip sessions that move to another range.
+                removed.push(route);
+            }
+        }
+        node.dist.add(changed).await.map_err(|error| error.to_string())?;
+        node.dist.remove(removed).await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+/// Hashes a subscription, so that millions of them fit in memory.
+fn fingerprint(inbox: &ClientKey, incarnation: u64, filter: &SubscriptionFilter, options: SubscriptionOptions) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((inbox, incarnation, filter, options))
+}
+
+/// Reads a page of the subscriptions in one session range, or in all.
+async fn subscriptions(node: &Node, range: Option<u64>, after: Option<Bytes>) -> Result<SubscriptionPage, String> {
+    let page = match range {
+        Some(range) => node.inbox.subscriptions_in(range, after, SUBSCRIPTIONS_PAGE).await,
+        None => node.inbox.subscriptions(after, SUBSCRIPTIONS_PAGE).await,
+    };
+    page.map_err(|error| error.to_string())
+}
+
+/// Waits until this node knows everything that one session range, or each, has committed.
+async fn linearize(node: &Node, range: Option<u64>) -> Result<(), String> {
+    let known = match range {
+        Some(range) => node.inbox.linearize_range(range).await,
+        None => node.inbox.linearize().await,
+    };
+    known.map_err(|error| error.to_string())
 }
 
 /// Removes the subscription routes that lead to ended sessions, until `stop`. If an ended session had a shared
