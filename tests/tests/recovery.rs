@@ -76,6 +76,7 @@ fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_
     })?;
     let (code, text) = cluster.run(0, &["user", "add", "ann", "--generate", "--require-commit"])?;
     assert_eq!(code, Some(0), "{text}");
+    until_says(&cluster, 0, "ban add user ann", "is banned")?;
     cluster.kill(0)?;
     cluster.wait_leader("dist", LIMIT)?;
     until_says(&cluster, 1, "user list", "ann")?;
@@ -97,11 +98,12 @@ fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_
     })?;
     // The survivor's archive has the user, who is imported only on request.
     until_says(&cluster, 0, "user remove ann", "")?;
+    until_says(&cluster, 0, "ban remove user ann", "")?;
     let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
     let archive = archives.as_array().and_then(|all| all.iter().find(|it| it["store"] == "dist")?["replica"].as_str());
     let import = format!("archive import {}", archive.ok_or(io::ErrorKind::NotFound)?);
     until_says(&cluster, 0, &import, "only --metadata imports")?;
-    until_says(&cluster, 0, &format!("{import} --metadata"), r#"added user "ann""#)?;
+    until_says(&cluster, 0, &format!("{import} --metadata"), "added ban \"user/ann\"\nadded user \"ann\"")?;
 
     until_says(&cluster, 1, "status", "the last surviving change")?;
     until_says(&cluster, 1, "recover --acknowledge", "is acknowledged")?;

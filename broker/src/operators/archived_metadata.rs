@@ -17,14 +17,13 @@ use std::sync::Arc;
 /// Maximum number of rows that one request reads.
 const ROWS_AT_ONCE: usize = 1000;
 
-/// Returns the tables that an import adds to. The others describe the history of the archived cluster.
-fn imported_tables() -> impl Iterator<Item = Table> {
-    Table::ALL.into_iter().filter(|table| !matches!(table, Table::Deletions | Table::Losses | Table::Regions))
-}
+/// Tables that an import adds to. The others describe the history of the archived cluster. Restrictions come first, so
+/// that a slow or interrupted import admits no banned user.
+const IMPORTED: [Table; 6] = [Table::Acl, Table::Bans, Table::Settings, Table::Users, Table::Tokens, Table::Bridges];
 
 /// Returns the next rows behind `after`; none at the end of the last table.
 fn page(tables: Tables<'_>, after: Option<&Key>) -> Result<Vec<(Key, Row)>, KvError> {
-    for table in imported_tables().filter(|table| after.is_none_or(|after| after.table <= *table)) {
+    for table in IMPORTED.into_iter().skip_while(|table| after.is_some_and(|after| after.table != *table)) {
         let rows = tables.page(&Scope::Table(table), after.filter(|after| after.table == table), ROWS_AT_ONCE)?;
         if !rows.is_empty() {
             return Ok(rows);
@@ -49,7 +48,7 @@ impl Nodes {
     /// Returns the number of rows that an import would read, if the archive is of the route store and is readable.
     pub(super) async fn archived_rows(&self, archive: &Archive) -> Option<u64> {
         let count = |tables: Tables<'_>| -> Result<u64, KvError> {
-            imported_tables().map(|table| tables.usage(&Scope::Table(table)).map(|usage| usage.rows)).sum()
+            IMPORTED.into_iter().map(|table| tables.usage(&Scope::Table(table)).map(|usage| usage.rows)).sum()
         };
         self.read_tables(archive, count).await.ok()
     }
