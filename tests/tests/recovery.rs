@@ -88,6 +88,8 @@ fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_
     until_says(&cluster, 0, "recover --dry-run", "the last surviving change")?;
     until_says(&cluster, 0, "recover --yes", "goes on as")?;
     until_says(&cluster, 0, "recover --report", "the last surviving change")?;
+    let (_, text) = cluster.run(0, &["recover", "--report"])?;
+    assert!(!text.contains("unknown number"), "a survivor that has restarted estimates the loss too: {text}");
     until_says(&cluster, 0, "status", "hermod recover --acknowledge")?;
 
     cluster.launch(1)?;

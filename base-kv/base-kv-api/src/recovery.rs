@@ -134,8 +134,8 @@ pub struct RecoveryReport {
     /// Last log index that each possibly lost member had reported, copied from [`Recovery::known`].
     pub known: BTreeMap<ReplicaId, u64>,
     /// Upper estimate of the acknowledged writes (messages, subscriptions and other changes) that can be missing. It is
-    /// 0 if the `survivor` provably has all of them, and `None` if the `survivor` had seen no working majority since it
-    /// started. Otherwise it is the sum of two estimates:
+    /// 0 if the `survivor` provably has all of them, and `None` if it had neither applied any write nor seen a
+    /// working majority since it started. Otherwise it is the sum of two estimates:
     ///
     /// - the writes in the log entries that a lost member had according to `known`, and that the `survivor` lacks;
     /// - the seconds since the `survivor` last had contact with a working majority, multiplied by an assumed rate:
@@ -144,7 +144,7 @@ pub struct RecoveryReport {
     /// Estimate of the acknowledged writes that are missing if the lost members stopped when the `survivor` last heard
     /// from them. It is computed like `lost_at_most`, but the time ends there, so it does not grow while an operator
     /// thinks. It never exceeds the number of writes in the Raft log. If the lost members went on without the
-    /// `survivor`, because the network was split, more is missing. `None` as for `lost_at_most`, and in reports of
+    /// `survivor`, because the network was split, more is missing. `None` without a survivor, and in reports of
     /// earlier releases.
     pub lost_probably: Option<u64>,
 }

@@ -64,7 +64,7 @@ impl Host {
             refusal: refusal.map(|error| error.to_string()),
             complete,
             lost_at_most: if complete { Some(0) } else { replica.missed_writes(0) },
-            lost_probably: if complete { Some(0) } else { replica.probably_missed_writes(0, &silent(&answers)) },
+            lost_probably: Some(if complete { 0 } else { replica.probably_missed_writes(0, &silent(&answers)) }),
             members: answers.into_iter().map(|answer| answer.member).collect(),
         })
     }
@@ -238,7 +238,7 @@ impl Inner {
             last: position(last),
             committed: old.view().committed,
             lost_at_most: if complete { Some(0) } else { old.missed_writes(unsent) },
-            lost_probably: if complete { Some(0) } else { old.probably_missed_writes(unsent, &silent) },
+            lost_probably: Some(if complete { 0 } else { old.probably_missed_writes(unsent, &silent) }),
             others: answers.into_iter().skip(1).map(|answer| answer.member).collect(),
             known: order.known.clone(),
         };

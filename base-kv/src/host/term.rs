@@ -298,7 +298,7 @@ fn report(old: &Replica, later: RangeId) -> RecoveryReport {
         last: old.last().map_or((0, 0), |id| (id.committed_leader_id().term, id.index)),
         committed: old.view().committed,
         lost_at_most: old.missed_writes(0),
-        lost_probably: old.probably_missed_writes(0, &voters),
+        lost_probably: Some(old.probably_missed_writes(0, &voters)),
         others: lost.collect(),
         known: BTreeMap::new(),
     }

@@ -14,6 +14,7 @@ use crate::budget::Share;
 use crate::copying::Copying;
 use crate::engine::{Engine, Frozen, NO_SPACE_WAIT, Sync, is_no_space};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, Layer, Overlay, RangeId, Visit, Writes};
+use base_types::WallMs;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::ApplyResponder;
@@ -288,6 +289,11 @@ impl Machine {
     pub(crate) fn members(&self) -> (Option<LogId>, StoredMembership) {
         let applied = self.applied.lock();
         (applied.log_id, applied.membership.clone())
+    }
+
+    /// Returns the timestamp of the last applied write, or 0 if there is none.
+    pub(crate) fn stamped(&self) -> WallMs {
+        self.applied.lock().stamped
     }
 
     pub(super) fn applied_state(&self) -> Applied {

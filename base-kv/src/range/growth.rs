@@ -1,6 +1,7 @@
 //! Measures how many writes a range gets per second. After a recovery from a lost majority, this shows how many writes
 //! the surviving replica may have missed.
 
+use base_types::WallMs;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -69,6 +70,22 @@ impl Growth {
         }
     }
 
+    /// Derives the measurements from the Raft log, unless there are some already. `entries` yields the timestamp and
+    /// the number of writes of each log entry, the newest first.
+    pub(crate) fn recall(&self, entries: impl Iterator<Item = (WallMs, u64)>) {
+        let mut all = [Amount::default(); SECONDS];
+        if self.seconds.lock().all != all {
+            return;
+        }
+        let mut newest = None;
+        for (stamped, writes) in entries {
+            let age = usize::try_from(newest.get_or_insert(stamped).since(stamped) / 1000).unwrap_or(SECONDS);
+            let Some(second) = all.iter_mut().nth_back(age) else { break };
+            *second = Amount { entries: second.entries + 1, writes: second.writes + writes };
+        }
+        self.seconds.lock().all = all;
+    }
+
     /// Returns an upper estimate of the writes that the range can have received in `time`: twice the rate of its
     /// busiest second. The result is never 0, because even an idle range can have received some.
     pub(crate) fn within(&self, time: Duration) -> u64 {
@@ -98,6 +115,15 @@ impl Growth {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_minute_of_the_log_replaces_missing_measurements() {
+        let growth = Growth::default();
+        let log = [(90_000, 10), (80_000, 300), (79_500, 100), (30_000, 9_000)];
+        growth.recall(log.into_iter().map(|(at, writes)| (WallMs(at), writes)));
+        growth.recall(std::iter::empty());
+        assert_eq!((growth.within(Duration::ZERO), growth.capacity(1)), (800, 200));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_busiest_second_of_the_last_minute_counts_twice() {

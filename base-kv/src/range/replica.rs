@@ -21,7 +21,7 @@ use crate::space::Space;
 use crate::stats::{KvObserver, RangeStats, Role};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::{KvError, MutateError, RangeId, ReplicaId};
-use base_types::{Clock, NodeId};
+use base_types::{Clock, NodeId, WallMs};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ReadPolicy, ServerState};
@@ -54,6 +54,7 @@ pub(crate) struct Replica {
     /// Measures for how long a majority of the Raft group has worked without a break.
     pub(crate) majority_clock: MajorityClock,
     pub(super) growth: Growth,
+    pub(super) started: WallMs,
     /// Log positions of the voters. Used only under `ackPolicy: insync`.
     pub(super) in_sync: Option<Arc<InSync>>,
     /// Whether commands wait at this leader until it has committed its last log entry, see [`Peers::has_next`].
@@ -275,6 +276,7 @@ impl Replica {
             fence,
             majority_clock: MajorityClock::default(),
             growth: Growth::default(),
+            started: shared.clock.wall(),
             in_sync,
             has_next,
             suspending: AtomicBool::new(false),

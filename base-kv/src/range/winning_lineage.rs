@@ -5,6 +5,7 @@
 use super::replica::Replica;
 use crate::raft::{LogId, Proposal};
 use base_kv_api::{KvError, RangeId, ReplicaId};
+use base_types::WallMs;
 use openraft::EntryPayload;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,6 +15,10 @@ use tokio::time::Instant;
 /// notice is repeated every second while the other cluster exists. The time is limited because that cluster may
 /// disappear.
 const YIELDS_FOR: Duration = Duration::from_secs(10);
+
+/// Limits for the part of the Raft log from which a restarted replica derives the write rate.
+const RECALLED_ENTRIES: usize = 20_000;
+const RECALLED_BYTES: usize = 32 << 20;
 /// Number of log entries that are applied at once to a stopped replica whose data is set aside on disk.
 const COMPLETED_AT_ONCE: u64 = 256;
 
@@ -115,19 +120,39 @@ impl Replica {
 
     /// Estimates how many acknowledged writes this replica lacks at most, from the write rate before the replica lost
     /// contact with the majority. `entries` is the number of log entries that other members are known to have and this
-    /// replica lacks. Returns `None` if the replica has seen no majority since its start.
+    /// replica lacks. Returns `None` if the replica has never applied a write, and has seen no majority since its
+    /// start.
     pub(crate) fn missed_writes(&self, entries: u64) -> Option<u64> {
-        let missed = self.majority_clock.missed()?;
+        let recalled = || (self.machine.stamped().0 > 0).then(|| self.recall(self.shared.clock.wall()));
+        let missed = self.majority_clock.missed().or_else(recalled)?;
         Some(self.growth.within(missed).saturating_add(self.growth.in_entries(entries)))
     }
 
     /// Estimates like [`Self::missed_writes`], but assumes that the members in `lost` stopped when this replica last
     /// heard from them. The result is at least 1, because only a proof shows that nothing is lost, and never exceeds
     /// the writes in the whole log.
-    pub(crate) fn probably_missed_writes(&self, entries: u64, lost: &BTreeSet<ReplicaId>) -> Option<u64> {
-        let missed = self.majority_clock.missed_before_silence(lost)?;
+    pub(crate) fn probably_missed_writes(&self, entries: u64, lost: &BTreeSet<ReplicaId>) -> u64 {
+        // The lost members may have worked while this replica was down.
+        let missed = self.majority_clock.missed_before_silence(lost).unwrap_or_else(|| self.recall(self.started));
         let estimate = self.growth.within(missed).saturating_add(self.growth.in_entries(entries));
         let last = self.log.last().map_or(0, |last| last.index).saturating_add(entries);
-        Some(estimate.min(self.growth.capacity(last)).max(1))
+        estimate.min(self.growth.capacity(last)).max(1)
+    }
+
+    /// Derives the write rate from the Raft log after a restart. Returns the time from the last applied write, which
+    /// proves a contact with a majority, to `until`.
+    fn recall(&self, until: WallMs) -> Duration {
+        let indexes = (0..=self.log.last().map_or(0, |last| last.index)).rev().take(RECALLED_ENTRIES);
+        let entries = indexes.map_while(|index| self.log.entries(index, index + 1).ok()?.pop());
+        let proposals = entries.filter_map(|entry| match entry.payload {
+            EntryPayload::Normal(proposal) => Some(proposal),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
+        let mut left = RECALLED_BYTES;
+        self.growth.recall(proposals.map_while(|proposal| {
+            left = left.checked_sub(proposal.0.len())?;
+            Some((proposal.stamped().ok()?, proposal.count()))
+        }));
+        Duration::from_millis(until.since(self.machine.stamped()))
     }
 }

@@ -228,12 +228,12 @@ fn question_about_empty(ranges: &[&RangeSurvey]) -> Option<String> {
 fn lost(at_most: Option<u64>, probably: Option<u64>) -> String {
     match (at_most, probably) {
         (Some(0), _) => "nothing that was acknowledged is lost".to_owned(),
-        (Some(_), Some(count)) => format!(
+        (_, Some(count)) => format!(
             "up to {count} acknowledged writes may be lost, or more if the missing nodes went on after this node had lost \
              contact with them"
         ),
         (Some(count), None) => format!("up to {count} acknowledged writes may be lost"),
-        (None, _) => "an unknown number of acknowledged writes may be lost".to_owned(),
+        (None, None) => "an unknown number of acknowledged writes may be lost".to_owned(),
     }
 }
 
