@@ -183,4 +183,10 @@ pub trait RangeClient: Send + Sync + 'static {
     fn lineage(&self) -> Option<RangeId> {
         None
     }
+
+    /// Asks the reachable nodes whether the recovery that created a Raft group, of any store, is about to be undone:
+    /// see [`RangeId::outlasts`].
+    async fn is_outlasted(&self, _recovered: RangeId) -> bool {
+        false
+    }
 }

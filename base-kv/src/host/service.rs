@@ -252,6 +252,7 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
             reply.send(wire::reply(Err(Refusal::Unknown)));
         }
         kind::STANDING => reply.send(wire::reply(inner.answer_standing(&address, r))),
+        kind::OUTLASTS => reply.send(wire::reply(inner.answer_outlasts(address.range))),
         kind::PROMISE => {
             let later = wire::read_range(&mut r)?;
             r.finish()?;

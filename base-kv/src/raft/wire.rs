@@ -65,6 +65,8 @@ pub(crate) mod kind {
     pub(crate) const LINEAGES: u8 = 13;
     /// Wraps a message that names no receiving replica, with the term of its sender. See [`super::in_term`].
     pub(crate) const IN_TERM: u8 = 14;
+    /// Asks a node to confirm that it works in a Raft group that outlasts a recovered one. Releases up to 0.3.0 refuse.
+    pub(crate) const OUTLASTS: u8 = 15;
     /// Asks a node whether it has room for a snapshot of this size.
     pub(crate) const ROOM: u8 = 32;
 }

@@ -11,10 +11,11 @@ use super::{RangeSpec, RangeStats};
 use crate::budget::Limit;
 use crate::raft::wire::{Address, kind};
 use crate::raft::{OutcomeReceiver, SharedCoproc};
-use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId};
+use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId, ReplicaId};
 use base_rpc::{Lane, Service};
 use base_types::Chain;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,6 +77,16 @@ impl Client {
         let driver = base_task::critical("proposer").long_lived().spawn(proposer::run(Arc::clone(&client)));
         *client.driver.lock() = Some(driver.abort_handle());
         client
+    }
+
+    /// Returns whether another node works in a Raft group that outlasts `recovered`.
+    pub(super) async fn is_outlasted(&self, recovered: RangeId) -> bool {
+        let (network, nobody) = (&self.shared.network, ReplicaId::default());
+        let body = Address { range: recovered, from: nobody, to: nobody }.head(kind::OUTLASTS, 0).freeze();
+        let deadline = self.shared.config.stretch(READ_WAIT);
+        let ask = |node| network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), deadline);
+        let asked: Vec<_> = network.mesh.others().into_iter().map(ask).collect();
+        join_all(asked).await.iter().any(Result::is_ok)
     }
 
     /// Returns the current replica on this node, if there is one.

@@ -138,4 +138,8 @@ impl RangeClient for Range {
     fn lineage(&self) -> Option<RangeId> {
         self.id()
     }
+
+    async fn is_outlasted(&self, recovered: RangeId) -> bool {
+        self.client.is_outlasted(recovered).await
+    }
 }

@@ -307,6 +307,8 @@ impl StreamService {
         if routes.is_empty() {
             return Ok(());
         }
+        // A recovery that is about to be undone lacks the streams of the majority, and a confirmation waits for that.
+        self.node.confirm_routes().await.map_err(|error| AskError::Failed(error.to_string()))?;
         // A stream is defined before it gets routes, so a fresh catalog has it if it exists.
         let fresh = self.catalog().await?;
         for route in routes {

@@ -221,7 +221,11 @@ impl Confirmation {
                     }
                     // Earlier requests confirm nothing about the routes that are added now.
                     requests = JoinSet::new();
-                    repairs.repair(&node, lineages).await;
+                    if repairs.must_wait(&*routes, &lineages).await {
+                        tokio::time::sleep(BOUND).await;
+                    } else if node.inbox.lineages() == lineages.sessions {
+                        repairs.repair(&node, lineages).await;
+                    }
                 }
                 Some(range) = repairs.answered() => {
                     requests = JoinSet::new();

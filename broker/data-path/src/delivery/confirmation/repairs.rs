@@ -2,7 +2,7 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routes::repair_routes;
-use base_kv_api::RangeId;
+use base_kv_api::{RangeClient, RangeId};
 use futures_util::future::join_all;
 use inbox_store::Division;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ pub(super) struct Repairs {
     routes: Option<RangeId>,
     /// Ranges of the sessions, by their numbers.
     sessions: BTreeMap<u64, RangeId>,
-    /// Ranges of the sessions that were not checked since the recovery of the routes, because some of them were silent.
+    /// Ranges of the sessions that were not checked since a recovery, because some were silent or outlasted.
     unchecked: BTreeSet<u64>,
     /// Ranges of the sessions that don't answer, and the tasks that wait for them.
     silent: BTreeSet<u64>,
@@ -46,7 +46,8 @@ fn is_recovered(range: &RangeId) -> bool {
 impl Repairs {
     /// Returns the ranges of the sessions whose routes have to be checked now.
     fn missing(&self, now: &Lineages) -> BTreeSet<u64> {
-        let ranges = now.sessions.iter().filter(|range| is_recovered(range));
+        let was_recovered = |range: &RangeId| self.sessions.get(&range.id).is_some_and(is_recovered);
+        let ranges = now.sessions.iter().filter(|range| is_recovered(range) || was_recovered(range));
         let ranges = ranges.filter(|range| self.sessions.get(&range.id) != Some(*range));
         ranges
             .map(|range| range.id)
@@ -64,6 +65,18 @@ impl Repairs {
     /// its number, or `None` if there is no such range.
     pub(super) async fn answered(&mut self) -> Option<u64> {
         self.answers.join_next().await?.ok()
+    }
+
+    /// Returns whether the repair has to wait, because the recovery of a session range is about to be undone. Until
+    /// then, this node sees sessions that the rest of the cluster doesn't use, and would remove valid routes.
+    pub(super) async fn must_wait(&mut self, routes: &dyn RangeClient, now: &Lineages) -> bool {
+        let recovered: Vec<_> = now.sessions.iter().copied().filter(is_recovered).collect();
+        let asked: Vec<_> = recovered.iter().map(|range| routes.is_outlasted(*range)).collect();
+        let is_outlasted = join_all(asked).await.contains(&true);
+        if is_outlasted {
+            self.unchecked.extend(recovered.iter().map(|range| range.id));
+        }
+        is_outlasted
     }
 
     /// Checks the routes that the recoveries in `now` may have affected.
@@ -139,6 +152,16 @@ mod tests {
     use crate::testing::{Cluster, clean, persistent, publish};
     use base_types::{QoS, WallMs};
     use mqtt_codec::{Packet, Version};
+
+    #[test]
+    fn the_routes_are_checked_again_when_a_recovery_is_undone() {
+        let original = RangeId { id: 0, lineage: 1, epoch: 1 };
+        let recovered = original.recovered(WallMs(1_800_000_000_000), 0, 1);
+        let now = Lineages { routes: None, sessions: vec![original] };
+        let after = |checked| Repairs { sessions: BTreeMap::from([(0, checked)]), ..Repairs::default() };
+        assert!(!after(recovered).are_done(&now));
+        assert!(after(original).are_done(&now) && Repairs::default().are_done(&now));
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn messages_that_sessions_miss_until_their_routes_return_are_counted() {

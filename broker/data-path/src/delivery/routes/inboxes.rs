@@ -266,6 +266,14 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
                 return;
             },
         }
+        // Sessions that ended after a mistaken recovery return when it is undone, and a confirmation waits for that.
+        let is_recovered = node.inbox.lineages().iter().any(|range| range.recovered_at().is_some());
+        if is_recovered && !matches!(stop.run_until_cancelled(node.confirm_routes()).await, Some(Ok(()))) {
+            // The store reports these sessions again.
+            sessions.clear();
+            continue;
+        }
+        sessions.retain(|ended| node.inbox.incarnation(&ended.inbox) != Some(ended.incarnation));
         let all: Vec<_> = sessions.iter().map(|ended| (ended.inbox.clone(), ended.incarnation)).collect();
         let members: Vec<_> = sessions.iter().map(Ended::as_member).collect();
         let removed = node.dist.remove(sessions.drain(..).flat_map(Ended::into_routes).collect()).await;
@@ -281,5 +289,27 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
         if let Err(error) = settled {
             debug!(%error, "subscription routes of ended sessions could not be removed yet; tries again when the store reports these sessions again");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Cluster, persistent};
+    use base_types::QoS;
+    use mqtt_codec::Version;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_session_that_ended_only_in_an_undone_recovery_keeps_its_routes() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe("a", QoS::AtLeastOnce).await;
+        let (inbox, incarnation, filter, _) = subscriptions(node, None, None).await.unwrap().subscriptions.remove(0);
+        let (count, (sender, ended)) = (node.dist.route_count(), mpsc::channel(1));
+        sender.send(Ended { inbox, incarnation, subscriptions: vec![filter] }).await.unwrap();
+        drop(sender);
+        Box::pin(run_ended(Arc::clone(node), ended, CancellationToken::new())).await;
+        assert_eq!(node.dist.route_count(), count);
     }
 }
