@@ -1,8 +1,11 @@
 //! Backups, restores and recoveries. Each tells the checker the loss that the product has announced, and no more.
 
+use super::accounting::Ledger;
+use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
 use super::{access, bridge, setup, tenants};
 use crate::lab::checker::Loss;
+use crate::wire::{Connect, Level};
 use serde_json::Value;
 use std::io;
 use std::time::Duration;
@@ -123,6 +126,62 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     site.until_ready()?;
     site.holds_fault = false;
     Ok(())
+}
+
+/// Recovers one store on a node that has missed a subscription's change from QoS 0 to 1, or the whole session. The
+/// surviving session store has the subscription, so later messages must arrive.
+pub(super) fn recover_one_store(site: &mut Site<'_>) -> io::Result<()> {
+    // `RecoveryBalancer` would recover the other stores too.
+    if site.setup.is("balancers", "bifromq") {
+        return Ok(());
+    }
+    site.without_fault(|site| {
+        let (mut ledger, stale) = (Ledger::open(site)?, site.draw_working()?);
+        let others: Vec<_> = site.members.iter().copied().filter(|node| *node != stale).collect();
+        if site.step.is("store", "dist") {
+            roll_routes_back(site, &ledger, stale, &others)?;
+        } else {
+            recover_sessions_by_mistake(site, &ledger, stale, &others)?;
+        }
+        site.until_healthy()?;
+        site.load.direct_to(&site.members);
+        ledger.publish(site, "data", 5, 1)?;
+        ledger.collect(site, "data", "the recovery of one store")?;
+        ledger.close(site)
+    })
+}
+
+fn roll_routes_back(site: &mut Site<'_>, ledger: &Ledger, stale: usize, others: &[usize]) -> io::Result<()> {
+    let tenant = ledger.tenant.clone();
+    site.retry(move |mqtt, _| {
+        tenants::login(mqtt, &tenant, Connect::persistent(Level::V5, "sleeper"))?.subscribe("data", 0)
+    })?;
+    site.load.fault();
+    site.cluster.kill(stale)?;
+    ledger.fetch(site, "data")?;
+    others.iter().try_for_each(|node| site.cluster.kill(*node))?;
+    site.launch(stale)?;
+    site.until(TIMEOUT, |site| {
+        let (_, output) = site.run(&["recover", "--yes", "--store", "dist"])?;
+        Ok((!output.contains("goes on as")).then_some(output))
+    })?;
+    others.iter().try_for_each(|node| site.launch(*node))
+}
+
+fn recover_sessions_by_mistake(site: &mut Site<'_>, ledger: &Ledger, stale: usize, others: &[usize]) -> io::Result<()> {
+    site.load.direct_to(others);
+    site.load.break_connections();
+    site.strike(FaultKind::Isolation, stale, TIMEOUT)?;
+    site.pass(site.tolerable(Duration::from_secs(8)))?;
+    ledger.fetch(site, "data")?;
+    let command = site.cluster.command_as("cut-off", stale, &["recover", "--yes", "--store", "inbox"])?;
+    site.outcome(command)?;
+    site.end_fault()?;
+    // A message makes the node repair the routes, whether or not it is accepted.
+    let (mqtt, tenant) = (site.cluster.mqtt(stale), ledger.tenant.clone());
+    let publish =
+        move || tenants::login(mqtt, &tenant, Connect::clean(Level::V5, "sensor"))?.publish("other", "0", 1, false);
+    site.beside_clients(TIMEOUT, publish).map(drop)
 }
 
 /// Kills nodes, gives them up, and returns the time of their loss.
