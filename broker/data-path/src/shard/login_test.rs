@@ -3,7 +3,7 @@
 use crate::records::counters;
 use crate::testing::{Cluster, Device, clean, persistent, publish, until};
 use async_trait::async_trait;
-use base_types::{ClientId, QoS, TenantId, TopicName, WallMs};
+use base_types::{ClientId, QoS, TenantId, TopicFilter, TopicName, WallMs};
 use bytes::Bytes;
 use management::model::BanKind;
 use mqtt_auth::{
@@ -14,6 +14,7 @@ use mqtt_codec::{Auth, Connect, ConnectProperties, Packet, ReasonCode, Version, 
 use retain_store::RetainConfig;
 use std::sync::Arc;
 use std::time::Duration;
+use stream_api::{Stage, Stream, StreamId};
 
 /// Provider that accepts a client with the password `badge:USER`, or with this text by the authentication method
 /// `BADGE`. The badge ends after the number of milliseconds behind a second colon, or at the time behind `@`.
@@ -31,7 +32,7 @@ impl Provider for Badges {
             return Answer::Refuse(Refusal::Invalid("the badge has ended"));
         }
         let topics = if millis == "narrow" { "other" } else { "badges/#" };
-        let rules = Rules::parse(&format!("rules: [{{allow: all, topics: '{topics}'}}]")).unwrap();
+        let rules = Rules::parse(&format!("rules: [{{allow: all, topics: ['{topics}', '$stream/#']}}]")).unwrap();
         Answer::Accept(Grant {
             tenant: TenantId::default(),
             client: (name == "renamed").then(|| ClientId::new("other-id").unwrap()),
@@ -138,6 +139,29 @@ async fn a_connected_client_can_renew_its_login_but_not_become_somebody_else() {
     device.send(by_auth(ReasonCode::ReAuthenticate, "badge:bob")).await;
     assert_eq!(reason(&mut device).await, ReasonCode::NotAuthorized);
     device.closed().await;
+}
+
+#[tokio::test]
+async fn the_rights_of_a_renewed_login_pause_and_resume_a_stream() {
+    let cluster = start(false).await;
+    let (node, filters) = (&cluster.members[0].node, vec![TopicFilter::new("#").unwrap()]);
+    let settings = stream_api::Settings { filters, ..stream_api::Settings::default() };
+    let (tenant, name) = (TenantId::default(), "t".to_owned());
+    let stream = Stream { tenant, name, id: StreamId::new(1), revision: 1, stage: Stage::Open, settings };
+    node.inbox.streams().define(&stream).await.unwrap();
+    node.dist.add(node.dist.routes_of(&stream)).await.unwrap();
+    let mut worker = cluster.connect(0, with_method("badge:ann")).await;
+    worker.subscribe("$share/stream:t:g/badges/#", QoS::AtLeastOnce).await;
+
+    worker.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
+    assert_eq!(reason(&mut worker).await, ReasonCode::Success);
+    until("the subscription is paused", || node.metrics.node().denied.get(counters::STREAM) > 0).await;
+    let mut device = cluster.connect(0, with_badge(clean(Version::V5, "device"), "badge:bob")).await;
+    device.publish(publish("badges/x", "kept", QoS::AtLeastOnce, 1)).await;
+
+    worker.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann")).await;
+    assert_eq!(reason(&mut worker).await, ReasonCode::Success);
+    assert_eq!(worker.payload().await, "kept");
 }
 
 #[tokio::test]
