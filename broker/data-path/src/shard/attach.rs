@@ -117,6 +117,9 @@ impl Shard {
         let id = ClientKey { tenant: conn.identity.tenant.id.clone(), client: request.client_id.detached() };
         let (user, accepted) = (UserName::new(&conn.identity.user), conn.identity.accepted.take());
         let principal = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted };
+        if let Some(will) = &mut request.will {
+            self.node.record_will_rules(&principal, &mut will.message);
+        }
         conn.identity.principal = Some(principal);
         drop_server_will(conn.identity.permissions(&self.node.access), &mut request);
         if let Some(will) = &request.will {

@@ -8,22 +8,15 @@ use super::write::OUTBOX_HIGH;
 use super::{Moment, Shard};
 use crate::records::counters;
 use crate::records::refusals::Reason;
-use mqtt_auth::{Principal, Ruling, UserName};
+use mqtt_auth::Ruling;
 use mqtt_codec::Packet;
-use mqtt_session::{Action, AttachRequest, CloseReason, Delivery, Event};
+use mqtt_session::{Action, CloseReason, Delivery, Event};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use telemetry::PacketKind;
 use tracing::debug;
 
 impl Shard {
-    fn record_will_rules(&self, conn: &Conn, request: &mut AttachRequest) {
-        let Some(will) = &mut request.will else { return };
-        let (tenant, client) = (conn.identity.tenant.id.clone(), request.client_id.clone());
-        let (user, accepted) = (UserName::new(&conn.identity.user), conn.identity.accepted.clone());
-        self.node.record_will_rules(&Principal { tenant, user, client, accepted }, &mut will.message);
-    }
-
     /// Passes an event to a session, and performs the resulting actions. Messages that the client published are
     /// appended to `published`.
     pub(super) fn handle(self: &Rc<Self>, conn: &mut Conn, at: Moment, event: Event, published: &mut Vec<Published>) {
@@ -111,10 +104,7 @@ impl Shard {
                     Action::Fetch { from_seq, max } => events.extend(self.fetch(conn, from_seq, max)),
                     Action::Commit { op, commit } => self.commit(conn, op, commit),
                     Action::Authenticate(request) => events.extend(self.authenticate(conn, *request)),
-                    Action::Attach(mut request) => {
-                        self.record_will_rules(conn, &mut request);
-                        events.extend(self.attach(conn, *request));
-                    }
+                    Action::Attach(request) => events.extend(self.attach(conn, *request)),
                     Action::Subscribe { op, entries } => self.subscribe(conn, op, entries),
                     Action::Unsubscribe { op, filters } => self.unsubscribe(conn, op, filters),
                     Action::Detach { expiry_secs, will } => self.detach(conn, expiry_secs, will),
