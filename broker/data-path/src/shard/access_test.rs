@@ -191,3 +191,22 @@ async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
         assert_eq!(device.next_message().await.is_some(), expected);
     }
 }
+
+#[tokio::test]
+async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_publish() {
+    let (allow, deny) = ("rules: [{allow: all, topics: t}]", "rules: [{deny: all, topics: t}]");
+    for (old, new) in [(deny, allow), (allow, deny)] {
+        let cluster = Cluster::start(2).await;
+        let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
+        let range = &cluster.members[1].to_inboxes;
+        range.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        set_rules(&cluster, old);
+        device.send_together([Packet::Publish(publish("t", "x", QoS::AtLeastOnce, 1)), Packet::PingReq]).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp));
+        set_rules(&cluster, new);
+        range.is_electing.store(false, Ordering::Relaxed);
+        let Some(Packet::PubAck(ack)) = device.answer().await else { panic!("no PUBACK") };
+        assert_eq!(ack.reason_code == ReasonCode::NotAuthorized, new == deny);
+    }
+}

@@ -5,6 +5,7 @@ use super::ask::{ask, publishing};
 use super::connection::Conn;
 use super::detach::WillTarget;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
+use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
@@ -16,7 +17,7 @@ use crate::tenants::usage::Recount;
 use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
 use futures_util::FutureExt;
-use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, QueueLimits, SessionVersion, WillFate};
+use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, InboxError, QueueLimits, SessionVersion, WillFate};
 use mqtt_auth::{Permissions, Principal, Ruling, UserName};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{AttachRequest, Event, SubscribeEntry};
@@ -183,7 +184,7 @@ impl Shard {
         let ends_with_connection = request.expiry_secs == 0;
         let limits = conn.identity.bridge.as_ref().map(|bridge| bridge.queue);
         let limits = limits.unwrap_or_else(|| self.node.tenants.settings(&id.tenant).queue_limits());
-        let mut opening = Box::pin(Rc::clone(self).open_session(id.clone(), request, claimed, limits));
+        let mut opening = Box::pin(Rc::clone(self).open_session(conn.me, id.clone(), request, claimed, limits));
         if let Some(result) = (&mut opening).now_or_never() {
             return self.attached(conn, id, ends_with_connection, result);
         }
@@ -204,6 +205,7 @@ impl Shard {
     /// Ends an older connection of a client, and takes over its stored session.
     async fn open_session(
         self: Rc<Self>,
+        me: SessionRef,
         id: ClientKey,
         request: AttachRequest,
         claimed: Claimed,
@@ -216,8 +218,16 @@ impl Shard {
         }
         if let Some(announcement) = announcement {
             announcement.arrived().await;
+            // A node that has missed the removal of a user must not let that user delete its session.
+            if request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
+                let is_admitted = tokio::time::timeout(FRESH_WAIT, Box::pin(self.confirm_access(me))).await;
+                if is_admitted != Ok(true) {
+                    let cause = "its access could not be confirmed".to_owned();
+                    return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
+                }
+            }
         }
-        if waits && self.node.registry.find_claim(&id).is_none_or(|(_, claim)| claim.stamp != stamp) {
+        if waits && self.node.registry.find(&id) != Some(me) {
             return Err(AttachError::Superseded);
         }
         let attach = Attach {

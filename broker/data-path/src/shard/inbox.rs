@@ -63,7 +63,7 @@ impl Shard {
 
     /// Waits until this node has the current users, rules and bans, and applies them to a client. Returns whether the
     /// client is still connected.
-    async fn confirm_access(self: &Rc<Self>, me: SessionRef) -> bool {
+    pub(super) async fn confirm_access(self: &Rc<Self>, me: SessionRef) -> bool {
         loop {
             let is_current = self.node.confirm_routes().await.is_ok() && self.node.refresh_access();
             let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) else { return false };

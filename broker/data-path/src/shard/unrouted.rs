@@ -7,8 +7,9 @@ use super::{Moment, Shard};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::gate::{Closed, Entrance, Pass};
 use crate::records::counters;
-use base_types::{Message, QoS};
+use base_types::QoS;
 use inbox_api::WillFate;
+use mqtt_auth::Ruling;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, PublishOutcome};
 use std::cell::RefCell;
@@ -67,9 +68,10 @@ impl Shard {
     ) {
         let mut conn_ref = conn.borrow_mut();
         let must_ask = self.must_ask_owner(&conn_ref);
-        let is_stored = |message: &Message| message.qos > QoS::AtMostOnce;
+        // A denied message waits too if it gets an answer, because the rules of this node may be stale.
+        let needs_routes = |next: &Published| next.message.qos > QoS::AtMostOnce || must_ask && next.is_allowed();
         let is_first = !conn_ref.has_unrouted();
-        if is_first && !published.iter().any(|next| next.is_allowed() && (must_ask || is_stored(&next.message))) {
+        if is_first && !published.iter().any(needs_routes) {
             return;
         }
         let (me, unrouted) = (conn_ref.me, &mut conn_ref.rare().publishing.unrouted);
@@ -77,10 +79,9 @@ impl Shard {
         let is_overdue = waited.is_some_and(|waited| waited > self.node.confirmation.timeout());
         for next in std::mem::take(published) {
             let message = &next.message;
-            let waits = must_ask
-                || is_stored(message)
-                || unrouted.iter().any(|(_, earlier)| earlier.message.topic == message.topic);
-            if !next.is_allowed() || !waits {
+            let waits = needs_routes(&next)
+                || next.is_allowed() && unrouted.iter().any(|(_, earlier)| earlier.message.topic == message.topic);
+            if !waits {
                 published.push(next);
             } else if next.op.is_some() || !is_overdue || unrouted.len() < UNROUTED_MAX {
                 // QoS 1 and 2 are limited by what the client may have unacknowledged. QoS 0 has no such limit.
@@ -163,7 +164,10 @@ impl Shard {
             }
         }
         let closed = match pass {
-            Ok(pass) => return self.route_as_owner(conn, at, pass, waited),
+            Ok(pass) => {
+                self.authorize_again(&mut conn.borrow_mut(), &mut waited);
+                return self.route_as_owner(conn, at, pass, waited);
+            }
             Err(closed) => closed,
         };
         debug!(client = ?conn.borrow().session.client_id(), count = waited.len(), "refused messages of a client: {closed}");
@@ -172,6 +176,18 @@ impl Shard {
         self.count_dropped(counters::UNAVAILABLE, (count - refused.len()) as u64);
         let outcome = PublishOutcome::Failed(ReasonCode::ServerBusy);
         self.dispatch_all(conn, at, refused.into_iter().map(|op| Event::PublishDone(op, outcome)));
+    }
+
+    /// Applies the users and rules that came with a confirmation to the messages that have waited for it.
+    fn authorize_again(&self, conn: &mut Conn, waited: &mut [Published]) {
+        self.node.refresh_access();
+        for Published { message, ruling, .. } in waited {
+            if !conn.identity.permissions(&self.node.access).may_publish(&message.topic, message.qos, message.retain) {
+                *ruling = Ruling::Denied;
+            } else if *ruling == Ruling::Denied && conn.may_publish(message) == Some(Ruling::Allowed) {
+                *ruling = Ruling::Allowed;
+            }
+        }
     }
 
     /// Routes messages unless another connection has taken over the session. The new connection is then responsible for
