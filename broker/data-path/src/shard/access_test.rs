@@ -23,18 +23,20 @@ fn set_rules(cluster: &Cluster, rules: &str) {
 
 #[tokio::test]
 async fn a_banned_session_keeps_queuing_under_mosquitto_rules() {
-    let cluster = Cluster::start(1).await;
-    set_rules(&cluster, "topic readwrite t");
-    let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
-    device.subscribe("t", QoS::AtLeastOnce).await;
-    device.send(Packet::Disconnect(Default::default())).await;
-    device.closed().await;
-    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
-    for (end, payload) in [(Some(WallMs(u64::MAX)), "during"), (None, "after")] {
-        cluster.members[0].node.bans.set(&TenantId::default(), BanKind::Client, "device", end);
-        publisher.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
+    for filter in ["t", "$share/g/t", "$oshare/g/t"] {
+        let cluster = Cluster::start(1).await;
+        set_rules(&cluster, "topic readwrite t");
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe(filter, QoS::AtLeastOnce).await;
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        for (end, payload) in [(Some(WallMs(u64::MAX)), "during"), (None, "after")] {
+            cluster.members[0].node.bans.set(&TenantId::default(), BanKind::Client, "device", end);
+            publisher.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
+        }
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "during");
     }
-    assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "during");
 }
 
 #[tokio::test]

@@ -49,9 +49,14 @@ impl Node {
         if group.inboxes.is_empty() && nodes.is_empty() {
             return pick_live();
         }
+        // If all members are locked out, one of them keeps the message until it may connect again.
+        let pick_banned = || {
+            let allowed = group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, &message.topic));
+            self.pick_ordered(allowed, message.publisher.as_ref(), &[], || None)
+        };
         if shared.mode == SharedMode::Ordered {
             let inboxes = group.inboxes.iter().filter(may_receive);
-            return self.pick_ordered(inboxes, message.publisher.as_ref(), &nodes, pick_live);
+            return self.pick_ordered(inboxes, message.publisher.as_ref(), &nodes, pick_live).or_else(pick_banned);
         }
         let connected = |m: &&InboxMatch| self.is_connected(tenant, &m.client);
         let (online, away): (SmallVec<[&InboxMatch; 8]>, SmallVec<[&InboxMatch; 8]>) =
@@ -76,7 +81,7 @@ impl Node {
         let allowed = || from.iter().chain(earlier).copied().filter(may_receive);
         // An offline member with QoS 0 has no queue for the message.
         let member = allowed().find(|member| member.options.qos > QoS::AtMostOnce).or_else(|| allowed().next());
-        member.cloned().map(Picked::Inbox)
+        member.cloned().map(Picked::Inbox).or_else(pick_banned)
     }
 
     /// Chooses the member of an ordered shared subscription (`$oshare`) that always gets the messages of a publisher.
