@@ -91,3 +91,27 @@ async fn a_node_that_cannot_install_its_snapshot_keeps_no_other_one_from_getting
     cluster.assert_alike().await;
     cluster.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_restarts_while_it_installs_a_snapshot_needs_no_room_for_a_second_one() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    let leader = cluster.leader().await;
+    let away = (leader + 1) % 3;
+    cluster.kill(away).await;
+    outgrow_the_log(&cluster, leader).await;
+    cluster.isolate(away);
+    cluster.start(away).await;
+    cluster.fill_up(away, true);
+    cluster.hub.heal();
+    until("the snapshot has arrived", || !cluster.staged(away).is_empty()).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    cluster.kill(away).await;
+    soon(cluster.range(leader).mutate(command(1000))).await.unwrap();
+    cluster.fill_up(away, false);
+    cluster.leave_free(away, 99);
+    cluster.start(away).await;
+    soon(cluster.range(away).ready()).await;
+    cluster.assert_alike().await;
+    cluster.shutdown().await;
+}

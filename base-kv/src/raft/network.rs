@@ -4,7 +4,7 @@ use super::catch_up::{CatchUp, CatchUpRate};
 use super::heartbeats::Heartbeats;
 use super::outgoing::{Outgoing, Unsent};
 use super::wire::{self, Address, Refusal, kind};
-use super::{Fence, Host, Image, InSync, LeaderId, LogId, Snapshot, Types, Vote};
+use super::{Fence, Host, Image, InSync, LeaderId, LogId, LogStore, Snapshot, Types, Vote};
 use base_kv_api::{RangeId, ReplicaId};
 use base_rpc::{CallError, CallFuture, Lane, Mesh, Service};
 use base_types::NodeId;
@@ -29,6 +29,7 @@ use std::time::Duration;
 /// Network of a replica, which reaches the other replicas of its range over the [`Mesh`] of the node.
 #[derive(Clone)]
 pub(crate) struct Peers {
+    pub(crate) log: LogStore,
     pub(crate) range: RangeId,
     pub(crate) from: ReplicaId,
     pub(crate) network: Arc<SharedNetwork>,
@@ -61,6 +62,8 @@ pub(crate) struct Peer {
     heartbeat: bool,
     /// Reason why the last attempt to send a snapshot failed, without its numbers; `None` if it succeeded.
     unsent: Option<String>,
+    /// Last entry of a snapshot whose installation the replica has not confirmed.
+    pub(super) offered: Option<LogId>,
 }
 
 /// Maximum number of append requests in flight to a replica. Together with `WINDOW_BYTES`, it limits how much waits to
@@ -120,12 +123,12 @@ impl RaftNetworkFactory<Types> for Peers {
         if let Some(in_sync) = &self.in_sync {
             in_sync.forget(to);
         }
-        Peer { address, node: host.0, peers: self.clone(), heartbeat: false, unsent: None }
+        Peer { address, node: host.0, peers: self.clone(), heartbeat: false, unsent: None, offered: None }
     }
 
     async fn new_heartbeat_client(&mut self, to: ReplicaId, host: &Host) -> Peer {
         let address = Address { range: self.range, from: self.from, to };
-        Peer { address, node: host.0, peers: self.clone(), heartbeat: true, unsent: None }
+        Peer { address, node: host.0, peers: self.clone(), heartbeat: true, unsent: None, offered: None }
     }
 }
 
@@ -227,7 +230,7 @@ impl RaftNetworkV2<Types> for Peer {
         };
         match sent {
             Ok(vote) => {
-                self.unsent = None;
+                (self.unsent, self.offered) = (None, None);
                 Ok(SnapshotResponse::new(vote))
             }
             Err(error) => {
@@ -409,7 +412,9 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::{Engine, MemEngine, Sync};
     use crate::raft::{Entry, Promise, Proposal};
+    use crate::raft::{LogWriter, Slot};
     use base_rpc::{MemHub, Reply};
     use base_types::{Incarnation, NodeRun};
     use futures_util::StreamExt;
@@ -431,7 +436,10 @@ mod tests {
             catch_up: CatchUpRate::default(),
             append_deadline: Duration::from_secs(60),
         };
+        let disk: Arc<dyn Engine> = Arc::new(MemEngine::default());
+        let writer = Arc::new(LogWriter::start(Arc::clone(&disk), Sync::Now, Arc::new(())).unwrap());
         Peers {
+            log: LogStore::open(Slot(1), Arc::clone(&disk), disk, writer, Arc::default()).unwrap(),
             range: RANGE,
             from: ReplicaId { store: 1, counter: 1 },
             network: Arc::new(network),

@@ -3,12 +3,14 @@
 use super::image::{Encoder, Format};
 use super::network::{Failed, Peer, SharedNetwork};
 use super::wire::{self, kind};
-use super::{Image, Snapshot, Vote};
+use super::{Entry, Image, LogId, Snapshot, Vote};
 use crate::off_thread::off_thread;
 use base_kv_api::KvError;
 use base_rpc::{Lane, Service};
 use base_types::wire::{Reader, WireError};
 use bytes::{BufMut, BytesMut};
+use openraft::RaftLogReader;
+use openraft::raft::AppendEntriesRequest;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -52,7 +54,7 @@ impl Peer {
     /// Sends a snapshot, once the receiving node has confirmed that it has the replica and enough room. Returns the
     /// current Raft vote (term and leader) of that replica.
     pub(super) async fn send_image(
-        &self,
+        &mut self,
         network: &SharedNetwork,
         vote: &Vote,
         snapshot: Snapshot,
@@ -60,13 +62,52 @@ impl Peer {
         let Image::Live(machine) = snapshot.snapshot else {
             return Err(KvError { doing: "send a snapshot", cause: "it is not one of a running replica".into() }.into());
         };
+        let last = snapshot.meta.last_log_id;
+        if let Some(last) = last
+            && self.continue_from_offered(network, vote, last).await?
+        {
+            return Ok(*vote);
+        }
         let measured = Arc::clone(&machine);
         let (stored, uncompressed) = read(move || Ok((measured.size(), measured.uncompressed_size()))).await?;
         let format = self.ask_for_room(network, stored, uncompressed).await?;
         // Waiting can't fail, because the semaphore is never closed.
         let turn = network.outgoing.turn.acquire().await.ok();
         let encoder = read(move || Encoder::new(machine, format)).await?;
+        self.offered = last;
         self.send_chunks(network, vote, encoder, turn).await
+    }
+
+    /// Brings the replica up to the entry `last` from the log, if it has installed the previous snapshot after all,
+    /// for example when it restarted. Returns whether that has worked.
+    ///
+    /// openraft retries a snapshot until one is confirmed (`SnapshotTransmitter::stream_snapshot`). A second one would
+    /// need room beside the data of the first.
+    async fn continue_from_offered(
+        &mut self,
+        network: &SharedNetwork,
+        vote: &Vote,
+        last: LogId,
+    ) -> Result<bool, Failed> {
+        let mut entries = Vec::new();
+        while let Some(prev) = self.offered {
+            let upto = entries.last().map_or(prev, |entry: &Entry| entry.log_id);
+            let request =
+                AppendEntriesRequest { vote: *vote, prev_log_id: Some(prev), entries, leader_commit: Some(upto) };
+            let body = wire::append_request(&self.address, &request).freeze();
+            let reply = network.ask(self.node, Lane::Raft, Service::RAFT, body, ROOM_DEADLINE).await?;
+            if !wire::read_append_reply(reply, Some(prev), Some(upto))?.is_ok_and(|matched| matched == Some(upto)) {
+                break;
+            }
+            if upto >= last {
+                return Ok(true);
+            }
+            let next = upto.index + 1;
+            entries = self.peers.log.limited_get_log_entries(next, last.index + 1).await.unwrap_or_default();
+            // The entries may have been purged.
+            self.offered = entries.first().is_some_and(|entry| entry.log_id.index == next).then_some(upto);
+        }
+        Ok(false)
     }
 
     /// Asks the other node whether it has the replica, and room for a snapshot of data with these sizes. Returns the

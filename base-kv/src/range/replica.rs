@@ -248,6 +248,7 @@ impl Replica {
         let has_next = Arc::default();
         let members = Arc::clone(&machine);
         let peers = Peers {
+            log: log.clone(),
             range,
             from: id,
             network,
