@@ -13,6 +13,7 @@ use super::{Lineages, LogId, Origin, Proposal, StoredMembership, Types, io_error
 use crate::budget::Share;
 use crate::copying::Copying;
 use crate::engine::{Engine, Frozen, NO_SPACE_WAIT, Sync, is_no_space};
+use crate::off_thread::step_aside_if_long;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, Layer, Overlay, RangeId, Visit, Writes};
 use base_types::WallMs;
 use bytes::Bytes;
@@ -416,7 +417,7 @@ impl Machine {
 
     /// Lets the coprocessor execute the commands of a batch on the current data. The effects are not visible yet.
     fn prepare(&self, entries: Vec<Pending>) -> Result<Prepared, KvError> {
-        let mut applied = self.applied.lock().clone();
+        let (began, mut applied) = (Instant::now(), self.applied.lock().clone());
         let unwritten = self.unwritten.lock().writes();
         let mut coproc = self.coproc.lock();
         let now = EngineView(&*self.data);
@@ -446,6 +447,7 @@ impl Machine {
                                     &mut applied,
                                     &mut **coproc,
                                     &mut overlay,
+                                    began,
                                 )?);
                             }
                         }
@@ -469,6 +471,7 @@ impl Machine {
         applied: &mut Applied,
         coproc: &mut dyn Coproc,
         space: &mut Overlay<'_>,
+        began: Instant,
     ) -> Result<Option<(Origin, Outcome)>, KvError> {
         let origin = proposal.origin().map_err(damaged)?;
         let verdict = match &origin {
@@ -483,7 +486,8 @@ impl Machine {
         if verdict == Verdict::Apply {
             for command in proposal.commands().map_err(damaged)? {
                 let command = command.map_err(damaged)?;
-                let reply = coproc.mutate(at, &command, space)?;
+                // A small entry can cause much work, such as acknowledgments that remove long queues from disk.
+                let reply = step_aside_if_long(began, || coproc.mutate(at, &command, space))?;
                 at.position += 1;
                 replies.push(reply);
             }
