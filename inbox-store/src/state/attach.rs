@@ -361,7 +361,7 @@ impl State {
         let found: Vec<u64> =
             self.inboxes.range(from..).filter(|(_, inbox)| stale(inbox)).map(|(&i, _)| i).take(max).collect();
         for &incarnation in &found {
-            self.fence(incarnation);
+            self.interrupt(incarnation);
             self.leave(cx, incarnation, fate, space)?;
         }
         let next = if found.len() < max { None } else { found.last().map(|last| last + 1) };

@@ -600,7 +600,7 @@ async fn a_crash_of_a_node_detaches_what_its_earlier_runs_held_and_nothing_else(
     let old = node.attach(Attach { node: earlier, ..with_will(attach("old", 5), 0) }).await;
     let now = node.attach(attach("now", 5)).await;
     assert_eq!(node.store.detach_node(earlier).await, Ok(1));
-    assert_eq!(node.told(), [TestAnswer::Fenced(inbox("old"), old), TestAnswer::Will(inbox("old"), old)]);
+    assert_eq!(node.told(), [TestAnswer::Interrupted(inbox("old"), old), TestAnswer::Will(inbox("old"), old)]);
     assert_eq!(node.store.fetch(&inbox("old"), old, 1, 1, 1).await, Err(InboxError::Fenced));
     assert_eq!(node.fetch("now", now, 1).await, []);
     node.pass(Duration::from_secs(5));
