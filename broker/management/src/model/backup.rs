@@ -100,11 +100,13 @@ pub struct Restored {
     pub acls: u64,
     /// Number of balancers whose settings were changed.
     pub balancers: u64,
+    /// Number of sessions that were skipped because their client ids belong to other users.
+    pub skipped_sessions: u64,
     /// Names of the first 20 users.
     pub user_names: Vec<String>,
     /// Names of the first 20 API tokens.
     pub token_names: Vec<String>,
-    /// Settings that were left out, or that the operator should check.
+    /// Sessions and settings that were left out, or that the operator should check.
     pub warnings: Vec<String>,
 }
 
@@ -142,6 +144,7 @@ impl std::ops::Add for Restored {
             bridges: self.bridges + other.bridges,
             acls: self.acls + other.acls,
             balancers: self.balancers + other.balancers,
+            skipped_sessions: self.skipped_sessions + other.skipped_sessions,
             user_names: self.user_names.into_iter().chain(other.user_names).take(Self::NAMES_MAX).collect(),
             token_names: self.token_names.into_iter().chain(other.token_names).take(Self::NAMES_MAX).collect(),
             warnings: [self.warnings, other.warnings].concat(),

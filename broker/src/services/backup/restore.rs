@@ -281,6 +281,14 @@ impl Backups {
         for session in &mut sessions {
             let is_known = self.node.inbox.incarnation(&session.inbox).is_some();
             let Some(state) = &mut session.state else { continue };
+            if self.node.inbox.owner(&session.inbox).is_some_and(|owner| owner != state.owner) {
+                added.skipped_sessions += 1;
+                added.warnings.push(format!(
+                    "skipped the session {:?} of tenant {:?}: its client id belongs to another user",
+                    session.inbox.client.as_str(),
+                    session.inbox.tenant.as_str()
+                ));
+            }
             // The time between backup and restore does not count for the expiry of a session: its client could not
             // connect.
             let asleep_for = |at: WallMs| progress.wanted.at_millis.saturating_sub(at.0);

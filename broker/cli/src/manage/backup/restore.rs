@@ -117,7 +117,7 @@ impl RestoreArgs {
             (all.sessions, all.messages) = (sent.sessions, sent.messages);
         }
         output::line(if self.is_whole() {
-            format!("restored {}", content(&all))
+            full_outcome(&all, added.as_ref().map_or(0, |added| added.skipped_sessions))
         } else {
             outcome(&sent, added.as_ref())?
         })?;
@@ -219,6 +219,14 @@ impl RestoreArgs {
     }
 }
 
+/// Describes the effect of a full restore.
+fn full_outcome(all: &Totals, skipped_sessions: u64) -> String {
+    match skipped_sessions {
+        0 => format!("restored {}", content(all)),
+        skipped => format!("skipped {} and restored the rest of {}", count(skipped, "session"), content(all)),
+    }
+}
+
 /// Describes the effect of a partial restore, which has sent the `selected` records.
 fn outcome(selected: &Totals, added: Option<&Restored>) -> Result<String, CliError> {
     let Some(added) = added else { return Ok(format!("restored whatever was missing of {}", content(selected))) };
@@ -279,6 +287,13 @@ fn put(node: &Node, run: &str, records: Vec<u8>) -> Result<Option<Restored>, Cli
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_restore_reports_the_skipped_sessions_of_all_requests() {
+        let part = Restored { skipped_sessions: 1, ..Restored::default() };
+        let text = full_outcome(&Totals { sessions: 3, ..Totals::default() }, (part.clone() + part).skipped_sessions);
+        assert!(text.starts_with("skipped 2 sessions and restored the rest of 3 sessions"), "{text}");
+    }
 
     #[test]
     fn the_api_reports_each_count_of_a_backup_under_the_same_name() {
