@@ -184,6 +184,9 @@ fn import_metadata(node: &Node, archive: &str) -> Result<(), CliError> {
         let path = format!("/recovery/archive/import-metadata?replica={}&after={}", escape(archive), escape(&after));
         let part: ImportedMetadata = read(node.post(&path, &Value::Null)?)?;
         part.added.iter().try_for_each(|added| output::line(format_args!("added {added}")))?;
+        for conflict in &part.conflicts {
+            output::warn(format_args!("skipped {conflict}: the cluster has a different one"));
+        }
         next = part.next;
     }
     Ok(())

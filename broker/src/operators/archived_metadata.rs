@@ -32,16 +32,21 @@ fn page(tables: Tables<'_>, after: Option<&Key>) -> Result<Vec<(Key, Row)>, KvEr
     Ok(Vec::new())
 }
 
-/// Adds the rows that are absent, except to deleted tenants, and returns their names.
-fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> Vec<String> {
-    let (now, mut added) = (draft.now(), Vec::new());
+/// Adds the rows that are absent, except to deleted tenants. Returns their names, and those of conflicting rows.
+fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> (Vec<String>, Vec<String>) {
+    let (now, mut added, mut conflicts) = (draft.now(), Vec::new(), Vec::new());
     for (key, row) in rows.iter().filter(|(_, row)| !row.has_expired(now)) {
-        if draft.get(key).is_none_or(|row| row.has_expired(now)) && refuse_if_deleted(draft, &key.tenant).is_ok() {
+        let name = format!("{} {}", key.table.rows_name().trim_end_matches('s'), name_of(key));
+        if let Some(existing) = draft.get(key).filter(|row| !row.has_expired(now)) {
+            if existing.value != row.value || existing.until != row.until {
+                conflicts.push(name);
+            }
+        } else if refuse_if_deleted(draft, &key.tenant).is_ok() {
             draft.put(key.clone(), row.value.clone(), row.until);
-            added.push(format!("{} {}", key.table.rows_name().trim_end_matches('s'), name_of(key)));
+            added.push(name);
         }
     }
-    added
+    (added, conflicts)
 }
 
 impl Nodes {
@@ -66,9 +71,9 @@ impl Nodes {
         // One change per request, so that a failure can't hide what was added before it.
         let size = |(key, row): &(Key, Row)| key.tenant.as_str().len() + key.name.len() + row.value.len();
         let rows = Editor::batches(&rows, size).next().unwrap_or_default();
-        let added = editor.edit("import an archive", |draft| Ok(add_absent(draft, rows))).await?;
+        let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, rows))).await?;
         let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));
-        Ok(ImportedMetadata { archive: part.replica, added, next })
+        Ok(ImportedMetadata { archive: part.replica, added, conflicts, next })
     }
 
     /// Reads the tables of an archive. They count as empty until their import is complete.

@@ -288,6 +288,9 @@ pub struct ImportedMetadata {
     pub archive: String,
     /// Kind and name of each item that was added.
     pub added: Vec<String>,
+    /// Entries that were skipped because the cluster has different ones with the same names.
+    #[serde(default)]
+    pub conflicts: Vec<String>,
     /// Value of the parameter `after` for the next part; `null` if the import is complete.
     pub next: Option<String>,
 }
