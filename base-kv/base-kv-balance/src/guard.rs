@@ -88,8 +88,8 @@ pub(crate) fn has_room_for_split(landscape: &Landscape, single: &ReplicaView) ->
     }
     let full: Vec<String> = full.into_iter().map(|(id, _)| id.to_string()).collect();
     Err(format!(
-        "the data stays in a single range, because these nodes lack free disk space for two to three times its size: \
-         {}. Free space there, or add {missing} more node{} with that much space",
+        "the data stays in a single range, because these nodes lack free disk space for two to three times its size, \
+         plus up to 512 MiB for Raft logs: {}. Free space there, or add {missing} more node{} with that much space",
         full.join(", "),
         if missing == 1 { "" } else { "s" }
     ))

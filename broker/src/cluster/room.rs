@@ -22,6 +22,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time over which the load of the single range is averaged.
 const BUSY_OVER: Duration = Duration::from_secs(60);
 
+/// Upper estimate of the disk space that the Raft logs take during a split, including purged entries that RocksDB has
+/// not deleted yet.
+const SPLIT_LOGS_MAX: u64 = 512 << 20;
+
 /// Disk space of a node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Space {
@@ -32,6 +36,8 @@ struct Space {
     replica: u64,
     /// Size and load of the single range, until it is split. Release 0.3.0 does not share them.
     single: Load,
+    /// Additional space that a split of the single range needs, because the Raft logs hold the copies uncompressed.
+    logs: u64,
 }
 
 /// Measures how busy the single range has been while this node led it. A follower is also busy when it catches up.
@@ -59,23 +65,25 @@ impl Space {
         let (single, parts): (Vec<_>, Vec<_>) = host.sizes(SESSIONS).into_iter().partition(|(id, _)| *id == 0);
         let sizes = || parts.iter().map(|(_, bytes)| *bytes);
         if node.inbox.is_spread() {
-            return Some(Self { left, replica: sizes().max().unwrap_or(0), single: Load::default() });
+            return Some(Self { left, replica: sizes().max().unwrap_or(0), ..Self::default() });
         }
         // The size on disk lacks the newest data, and the size of the queues counts a shared message for each receiver.
         let (stats, engine) = (node.inbox.stats(), host.stats());
         let stored = single.first().map_or(0, |(_, bytes)| bytes + engine.unflushed_bytes);
-        let bytes = stored.min(stats.queued_bytes + stats.stream_bytes + 512 * stats.inboxes);
+        let uncompressed = stats.queued_bytes + stats.stream_bytes + 512 * stats.inboxes;
+        let bytes = stored.min(uncompressed);
+        let logs = (uncompressed - bytes).min(SPLIT_LOGS_MAX);
         let range = engine.ranges.iter().find(|range| range.store == SESSIONS && range.range.id == 0);
         let busy_percent = range.map_or(0, |range| busy.observe(Instant::now(), range.busy, range.leads));
         let (replica, single) = (bytes / 2, Load { bytes, busy_percent });
-        Some(Self { left: if left == 0 { 0 } else { left + sizes().sum::<u64>() }, replica, single })
+        Some(Self { left: if left == 0 { 0 } else { left + sizes().sum::<u64>() }, replica, single, logs })
     }
 
     /// Keeps the first four bits of each number, so that few changes have to be shared.
     fn rounded(self) -> Self {
         let round = |bytes: u64| bytes & u64::MAX << bytes.checked_ilog2().unwrap_or(0).saturating_sub(3);
         let single = Load { bytes: round(self.single.bytes), ..self.single };
-        Self { left: round(self.left), replica: round(self.replica), single }
+        Self { left: round(self.left), replica: round(self.replica), single, logs: round(self.logs) }
     }
 
     /// Returns the size of a replica that another node may have to take. If no node is left without a vote, each one
@@ -89,7 +97,7 @@ impl Space {
         let number = |name: &str| pairs.iter().find(|(key, _)| key == name)?.1.parse().ok();
         let busy_percent = number("busy").and_then(|percent: u64| u8::try_from(percent).ok()).unwrap_or(0);
         let single = Load { bytes: number("bytes").unwrap_or(0), busy_percent };
-        Some(Self { left: number("left")?, replica: number("replica")?, single })
+        Some(Self { left: number("left")?, replica: number("replica")?, single, logs: number("logs").unwrap_or(0) })
     }
 }
 
@@ -103,16 +111,28 @@ fn room(left: u64, replica: u64) -> Room {
     }
 }
 
+/// Like [`room`], but a node has enough only if `logs` bytes fit too.
+fn room_with_logs(left: u64, replica: u64, logs: u64) -> Room {
+    match room(left, replica) {
+        Room::Enough if room(left.saturating_sub(logs), replica) != Room::Enough => Room::Little,
+        other => other,
+    }
+}
+
 /// Sets the room and the load of each node in the landscape of the sessions.
 pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
     let live = landscape.nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
     let spaces: Vec<_> = live.clone().filter_map(|(id, _)| Some((*id, Space::shared_by(*id, facts)?))).collect();
     let singles = live.clone().flat_map(|(_, node)| &node.replicas).filter(|it| it.range.id == 0 && !it.changing);
     let voters = singles.map(|single| single.voters.len()).max();
+    // Once the split has begun, the logs reduce the free space by themselves.
+    let has_begun = live.clone().flat_map(|(_, node)| &node.replicas).any(|it| it.range.id != 0);
+    let logs = if has_begun { 0 } else { spaces.iter().map(|(_, space)| space.logs).max().unwrap_or(0) };
     let takers = live.filter(|(_, node)| node.region != RegionState::Standby && !node.draining).count();
     let replica = spaces.iter().map(|(_, space)| space.to_take(takers <= voters.unwrap_or(0))).max().unwrap_or(0);
     for (id, space) in spaces {
-        landscape.nodes.entry(id).and_modify(|node| (node.room, node.load) = (room(space.left, replica), space.single));
+        let room = room_with_logs(space.left, replica, logs);
+        landscape.nodes.entry(id).and_modify(|node| (node.room, node.load) = (room, space.single));
     }
 }
 
@@ -130,9 +150,14 @@ pub(crate) async fn share(cluster: Cluster, node: Arc<Node>, host: Arc<Host>, st
         else {
             continue;
         };
-        let Space { left, replica, single } = space;
-        let pairs =
-            [("left", left), ("replica", replica), ("bytes", single.bytes), ("busy", single.busy_percent.into())];
+        let Space { left, replica, single, logs } = space;
+        let pairs = [
+            ("left", left),
+            ("replica", replica),
+            ("bytes", single.bytes),
+            ("busy", single.busy_percent.into()),
+            ("logs", logs),
+        ];
         match cluster.publish(KEY, encode_pairs(pairs.map(|(key, bytes)| (key.to_owned(), bytes.to_string())))) {
             Ok(()) => shared = Some(space),
             Err(error) => warn!(%error, "this node can't report its free disk space to the other nodes: {error}"),
@@ -146,8 +171,14 @@ mod tests {
 
     #[test]
     fn a_split_needs_more_room_on_three_nodes_than_on_four() {
-        let space = Space { left: 0, replica: 150, single: Load { bytes: 300, busy_percent: 0 } };
+        let space = Space { left: 0, replica: 150, single: Load { bytes: 300, busy_percent: 0 }, logs: 0 };
         assert_eq!([false, true].map(|all_vote| room(700, space.to_take(all_vote))), [Room::Enough, Room::Little]);
+    }
+
+    #[test]
+    fn a_split_of_compressed_data_needs_room_for_the_uncompressed_logs() {
+        let rooms = [60, 320, 560].map(|left| room_with_logs(left, 36, 365));
+        assert_eq!(rooms, [Room::Short, Room::Little, Room::Enough]);
     }
 
     #[test]
