@@ -141,6 +141,12 @@ impl ClientConnections {
         announcement
     }
 
+    /// Makes the next announcement arrive before its connection waits for it, as if that thread were preempted.
+    #[cfg(test)]
+    pub(crate) fn confirm_in_advance(&self) {
+        self.queue.lock().announcement.0.cancel();
+    }
+
     /// Sets which nodes are in other regions.
     pub fn set_distant(&self, nodes: BTreeSet<NodeId>) {
         *self.distant.lock() = nodes;

@@ -212,3 +212,14 @@ async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_publish() 
         assert_eq!(ack.reason_code == ReasonCode::NotAuthorized, new == deny);
     }
 }
+
+#[tokio::test]
+async fn a_clean_start_succeeds_if_it_has_nothing_to_wait_for() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+    let _old = cluster.connect(0, persistent(Version::V5, "device")).await;
+    let node = &cluster.members[1].node;
+    node.confirm_routes().await.unwrap();
+    node.client_connections.confirm_in_advance();
+    cluster.connect(1, clean(Version::V5, "device")).await.subscribe("t", QoS::AtLeastOnce).await;
+}

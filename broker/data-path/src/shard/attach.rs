@@ -220,6 +220,8 @@ impl Shard {
             announcement.arrived().await;
             // A node that has missed the removal of a user must not let that user delete its session.
             if request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
+                // `take_session` still borrows the connection if nothing has had to wait so far.
+                tokio::task::yield_now().await;
                 let is_admitted = tokio::time::timeout(FRESH_WAIT, Box::pin(self.confirm_access(me))).await;
                 if is_admitted != Ok(true) {
                     let cause = "its access could not be confirmed".to_owned();
