@@ -5,6 +5,8 @@ use base_types::{ClientId, ClientKey, QoS, TenantId, TopicName};
 use bytes::Bytes;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version, Will};
+use mqtt_session::Settings;
+use std::sync::Arc;
 
 pub(super) fn with_will(connect: Connect) -> Connect {
     let will = Will {
@@ -97,4 +99,16 @@ async fn a_reconnect_does_not_overtake_the_disconnect_before_it() {
         drop(again);
         assert!(!gets_will(&cluster, &mut watcher).await, "node {node}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disconnect_that_was_read_does_not_wait_for_the_bandwidth_limit() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let settings = Settings { in_bound_band_width: 40, ..Settings::default() };
+    node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+    let mut meter = cluster.connect(0, with_will(clean(Version::V5, "meter"))).await;
+    let reading = mqtt_codec::Publish { payload: vec![0; 15_000].into(), ..publish("t", "", QoS::AtMostOnce, 0) };
+    meter.send_together([Packet::Publish(reading), Packet::Disconnect(Disconnect::default())]).await;
+    until("the connection has ended", || node.inbox.stats().attached == 0).await;
 }

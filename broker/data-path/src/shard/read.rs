@@ -83,6 +83,11 @@ impl Input {
         is_publish(self.bytes.first())
     }
 
+    /// Returns whether the next packet is a DISCONNECT of the usual size that has arrived completely.
+    pub(super) fn begins_with_disconnect(&self) -> bool {
+        matches!(&self.bytes[..], [0xe0, length, rest @ ..] if *length < 0x80 && rest.len() >= usize::from(*length))
+    }
+
     /// Returns whether all received bytes are decoded.
     pub(super) fn is_empty(&self) -> bool {
         self.bytes.is_empty()

@@ -158,12 +158,14 @@ impl Shard {
     /// Returns whether packets may be read from the client now. If not, the task of the connection is woken when they
     /// may.
     fn may_read(&self, conn: &mut Conn, now: Instant) -> bool {
-        conn.input.is_paused = conn.is_paused() || conn.has_unrouted() && self.node.unrouted.is_high();
+        // No limit delays a DISCONNECT that was read already, because the keep-alive could expire and publish the will.
+        let is_limited = !conn.input.begins_with_disconnect();
+        conn.input.is_paused = conn.is_paused() || is_limited && conn.has_unrouted() && self.node.unrouted.is_high();
         if conn.input.is_paused {
             conn.input.packet_due = None;
             return false;
         }
-        conn.input.throttle.next_start(now).is_none() && !conn.turn.is_waiting()
+        (!is_limited || conn.input.throttle.next_start(now).is_none()) && !conn.turn.is_waiting()
     }
 
     /// Removes a connection whose transport is gone. If the connection owned the session of its client,
