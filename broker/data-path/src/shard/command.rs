@@ -7,7 +7,7 @@ use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::records::counters;
 use crate::records::refusals::Reason;
-use inbox_api::{SessionVersion, WillFate};
+use inbox_api::{DEFERRED_SECS, SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
 use std::cell::RefCell;
@@ -64,7 +64,12 @@ impl Shard {
         if let Some(conn) = self.find(session)
             && conn.borrow().attachment.inbox == Some(version)
         {
-            self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard });
+            // A takeover has settled the will. After a recovery, the store may still count this client as connected.
+            let will = match reason {
+                ReasonCode::SessionTakenOver => WillFate::Discard,
+                _ => WillFate::Defer { secs: DEFERRED_SECS },
+            };
+            self.dispatch_to(&conn, Event::Disconnect { reason, will });
         }
     }
 

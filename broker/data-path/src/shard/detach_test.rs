@@ -1,5 +1,6 @@
 //! Tests that a client's DISCONNECT discards its will, whatever else ends the connection at that moment.
 
+use crate::delivery::mailbox::ShardCommand;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use base_types::{ClientId, ClientKey, QoS, TenantId, TopicName};
 use bytes::Bytes;
@@ -111,4 +112,16 @@ async fn a_disconnect_that_was_read_does_not_wait_for_the_bandwidth_limit() {
     let reading = mqtt_codec::Publish { payload: vec![0; 15_000].into(), ..publish("t", "", QoS::AtMostOnce, 0) };
     meter.send_together([Packet::Publish(reading), Packet::Disconnect(Disconnect::default())]).await;
     until("the connection has ended", || node.inbox.stats().attached == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_a_recovery_interrupts_keeps_its_will() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let _meter = cluster.connect(0, with_will(persistent(Version::V5, "meter"))).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter").unwrap() };
+    let version = node.inbox.view(&id, 0, 0).unwrap().unwrap().summary.version;
+    let session = node.registry.find(&id).unwrap();
+    node.shards[usize::from(session.shard)].send(ShardCommand::Fenced(session, version, ReasonCode::ServerBusy));
+    until("the will is pending", || node.inbox.stats().wills == 1).await;
 }
