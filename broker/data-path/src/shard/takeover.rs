@@ -20,6 +20,8 @@ use tracing::warn;
 /// Maximum time that CONNECT waits until an older connection of the client has ended. Then it waits at most the same
 /// time again until the wills of the client are published.
 pub(super) const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
+/// Maximum number of unread messages that are still accepted from the older connection.
+const LAST_MESSAGES: usize = 16;
 
 impl Shard {
     /// Ends an older connection of a client, and waits until it has released the session. The wait can be short,
@@ -37,21 +39,25 @@ impl Shard {
         }
     }
 
-    /// Handles what has arrived from a connection that is being taken over, up to its next PUBLISH. The client may have
-    /// sent DISCONNECT just before it connected again, and its will must not be published then.
+    /// Handles the packets that have arrived from a connection that is being taken over. The client may have sent a
+    /// message and DISCONNECT just before it connected again, and its will must not be published then.
     pub(super) fn read_last_packets(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {
-        isolate(conn, || {
-            let mut conn_ref = conn.borrow_mut();
-            conn_ref.allow_disconnect();
-            let may_read = conn_ref.is_open() && conn_ref.session.is_connected() && !conn_ref.is_paused();
-            let Some(waker) = conn_ref.waker.clone().filter(|_| may_read) else { return };
-            let mut step = Step { at: self.moment(), size: 0, published: Vec::new() };
-            let _ = self.poll_packets(&mut conn_ref, &mut Context::from_waker(&waker), &mut step);
-            drop(conn_ref);
-            if !step.published.is_empty() {
-                self.route(conn, step.at, step.published);
-            }
-        });
+        // The first step routes the messages for which the DISCONNECT waits.
+        for size in [LAST_MESSAGES, 0] {
+            isolate(conn, || {
+                let mut conn_ref = conn.borrow_mut();
+                conn_ref.allow_disconnect();
+                let may_read = conn_ref.is_open() && conn_ref.session.is_connected() && !conn_ref.is_paused();
+                let Some(waker) = conn_ref.waker.clone().filter(|_| may_read) else { return };
+                let size = if self.node.is_congested() { 0 } else { size };
+                let mut step = Step { at: self.moment(), size, published: Vec::new() };
+                let _ = self.poll_packets(&mut conn_ref, &mut Context::from_waker(&waker), &mut step);
+                drop(conn_ref);
+                if !step.published.is_empty() {
+                    self.route(conn, step.at, step.published);
+                }
+            });
+        }
     }
 }
 
