@@ -37,6 +37,7 @@ impl Shard {
     /// clients with the same shared subscription.
     pub(super) fn detach(self: &Rc<Self>, conn: &mut Conn, expiry_secs: Option<u32>, will: WillFate) {
         let unfinished = conn.rare.as_mut().and_then(|rare| rare.unfinished.take());
+        let differences = self.last_differences(conn);
         self.remove_subscriptions(conn);
         if let Some(unfinished) = unfinished {
             conn.rare().shares.leave(&self.node, &unfinished);
@@ -67,6 +68,9 @@ impl Shard {
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
+            if let Some(differences) = differences {
+                Box::pin(shard.correct_later(differences)).await;
+            }
             let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
             let after_first = || {
                 if let Some(id) = claimed {

@@ -14,6 +14,8 @@
 //!   behind or elects a leader. So the connection waits until that group works, compares again a second later, and only
 //!   then sends the retained message too.
 
+mod parting;
+
 use super::Shard;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
@@ -274,26 +276,10 @@ impl Shard {
         let now = self.node.clock.now();
         let is_silent = |_: &TopicName, sent: &mut Sent| now.saturating_duration_since(sent.at) >= SILENT;
         let silent: Vec<_> = latest.topics.extract_if(is_silent).collect();
-        for (topic, sent) in silent.into_iter().filter(|(_, sent)| sent.value.is_some()) {
-            let Ok(retained) = self.retained_message(&id, &topic) else { continue };
-            if retained.is_none() && sent.expires_at.is_some_and(|at| at <= self.node.clock.wall()) {
-                continue;
-            }
-            let Some(message) = conn.rare().latest.correction(topic.clone(), sent, retained.as_deref()) else {
-                continue;
-            };
-            let is_own = message.publisher.as_ref() == Some(&id.client);
-            let Some(subscription_identifiers) = conn.identifiers_for(&topic, is_own) else { continue };
+        for (topic, sent) in silent {
+            let Some(correction) = self.compare(&conn, &topic, sent) else { continue };
             if sent.check == Check::Last {
-                let receiver = InboxReceiver {
-                    client: id.client.clone(),
-                    incarnation: version.incarnation,
-                    qos: sent.qos.min(message.qos),
-                    retain: retained.is_some(),
-                    subscription_identifiers,
-                    groups: Default::default(),
-                };
-                self.queue_correction(me, &id, receiver, message, sent);
+                self.queue_correction(me, correction, sent);
             } else {
                 conn.rare().latest.topics.insert(topic, Sent { check: Check::Differed, ..sent });
             }
@@ -303,18 +289,29 @@ impl Shard {
         latest.has_task
     }
 
+    /// Returns the correction for a topic whose retained message differs from the last one that the client got.
+    fn compare(&self, conn: &Conn, topic: &TopicName, sent: Sent) -> Option<Insert> {
+        let (id, version) = sent.value.and(conn.inbox())?;
+        let retained = self.retained_message(&id, topic).ok()?;
+        if retained.is_none() && sent.expires_at.is_some_and(|at| at <= self.node.clock.wall()) {
+            return None;
+        }
+        let message = conn.rare.as_ref()?.latest.correction(topic.clone(), sent, retained.as_deref())?;
+        let is_own = message.publisher.as_ref() == Some(&id.client);
+        let receiver = InboxReceiver {
+            client: id.client,
+            incarnation: version.incarnation,
+            qos: sent.qos.min(message.qos),
+            retain: retained.is_some(),
+            subscription_identifiers: conn.identifiers_for(topic, is_own)?,
+            groups: Default::default(),
+        };
+        Some(Insert { tenant: id.tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None })
+    }
+
     /// Queues the retained message that differs from the last one that the client got on its topic (`sent`).
-    fn queue_correction(
-        self: &Rc<Self>,
-        me: SessionRef,
-        id: &ClientKey,
-        receiver: InboxReceiver,
-        message: Arc<Message>,
-        sent: Sent,
-    ) {
-        let topic = message.topic.clone();
-        let insert =
-            Insert { tenant: id.tenant.clone(), message, receivers: vec![receiver], origin: Origin::None, chain: None };
+    fn queue_correction(self: &Rc<Self>, me: SessionRef, insert: Insert, sent: Sent) {
+        let topic = insert.message.topic.clone();
         let (queued, shard) = (self.node.inbox.insert(insert), Rc::clone(self));
         self.spawn_for(me, async move {
             if queued.await.is_err()
@@ -406,6 +403,17 @@ mod tests {
         queue(&cluster, "older").await;
         assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
         assert!(cluster.members[0].to_inboxes.has_come());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_retained_message_follows_an_older_one_although_the_client_leaves_at_once() {
+        let cluster = Cluster::start(2).await;
+        let mut subscriber = subscriber(&cluster, "newest").await;
+        queue(&cluster, "older").await;
+        assert_eq!(subscriber.payload().await, "older");
+        subscriber.send(Packet::Disconnect(Default::default())).await;
+        subscriber.closed().await;
+        assert_eq!(cluster.connect(1, persistent(Version::V5, "subscriber")).await.payload().await, "newest");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

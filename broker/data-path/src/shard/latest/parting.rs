@@ -1,0 +1,70 @@
+//! Completes the comparisons of a connection that ends. Many devices read their queue and disconnect at once, so their
+//! corrections are queued for their next connection.
+
+use super::SILENT;
+use crate::shard::connection::Conn;
+use crate::shard::{SHARD, Shard};
+use base_types::{ClientKey, TopicName};
+use foldhash::HashMap;
+use futures_util::future::join_all;
+use inbox_api::{Insert, SessionVersion};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Limits for the search of the unread messages, which delays the release of the session.
+const SEARCH_MAX: Duration = Duration::from_millis(250);
+const PAGE_ENTRIES: usize = 1024;
+const PAGE_BYTES: usize = 256 * 1024;
+
+/// Topics whose retained message differed from the last one that a client got before it left.
+pub(in crate::shard) struct Differences {
+    owner: (ClientKey, SessionVersion),
+    read_upto: u64,
+    corrections: HashMap<TopicName, Insert>,
+}
+
+impl Shard {
+    /// Compares all remembered topics of a connection that ends. Call this while it still has its subscriptions.
+    pub(in crate::shard) fn last_differences(&self, conn: &Conn) -> Option<Box<Differences>> {
+        let latest = &conn.rare.as_ref().filter(|_| self.node.other_nodes.is_in_cluster())?.latest;
+        let topics = latest.topics.iter();
+        let corrections: HashMap<_, _> =
+            topics.filter_map(|(topic, sent)| Some((topic.clone(), self.compare(conn, topic, *sent)?))).collect();
+        let owner = conn.inbox().filter(|_| !corrections.is_empty())?;
+        Some(Box::new(Differences { owner, read_upto: latest.read_upto, corrections }))
+    }
+
+    /// Starts to correct the topics that have no unread message. Call this before the session is released.
+    pub(in crate::shard) async fn correct_later(self: &Rc<Self>, mut differences: Box<Differences>) {
+        if tokio::time::timeout(SEARCH_MAX, self.remove_unread(&mut differences)).await == Ok(true) {
+            SHARD.spawn_local(self.detaching.track_future(Rc::clone(self).correct_lasting(differences)));
+        }
+    }
+
+    /// Removes the topics that the next connection compares itself. Returns whether others remain.
+    async fn remove_unread(&self, differences: &mut Differences) -> bool {
+        let Differences { owner: (id, version), read_upto, corrections } = differences;
+        while !corrections.is_empty()
+            && let Ok(unread) = self.node.inbox.fetch(id, *version, *read_upto, PAGE_ENTRIES, PAGE_BYTES).await
+        {
+            let Some(last) = unread.last() else { return true };
+            *read_upto = last.seq + 1;
+            unread.iter().for_each(|entry| drop(corrections.remove(&entry.message.topic)));
+        }
+        false
+    }
+
+    /// Queues the retained messages that are still the same a second after their store has worked.
+    async fn correct_lasting(self: Rc<Self>, differences: Box<Differences>) {
+        let Differences { owner: (id, _), corrections, .. } = *differences;
+        if self.node.retain.fresh().await.is_err() {
+            return;
+        }
+        tokio::time::sleep(SILENT).await;
+        let is_lasting = |Insert { message, .. }: &Insert| {
+            let retained = self.retained_message(&id, &message.topic);
+            retained.is_ok_and(|now| now.map(|now| now.payload.clone()).unwrap_or_default() == message.payload)
+        };
+        join_all(corrections.into_values().filter(is_lasting).map(|insert| self.node.inbox.insert(insert))).await;
+    }
+}
