@@ -7,6 +7,7 @@
 use crate::command::{Change, Copies, Step};
 use crate::range::{Copied, Pass, RecordedChanges, SessionRange};
 use crate::schema::body::BodyId;
+use crate::schema::incarnation_of;
 use crate::schema::spreading::{Spreading, Stage};
 use crate::state::Home;
 use crate::store::InboxStore;
@@ -22,6 +23,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Size of the copies in one command.
 const BATCH_BYTES: usize = if cfg!(test) { 4096 } else { 256 << 10 };
+/// Maximum number of sessions in one command once the new ranges have loaded them. They read each changed session
+/// again, and a message to a fleet changes thousands with a few bytes each.
+const BATCH_SESSIONS: usize = 128;
 /// Factor for the time limits. Tests must pass on a machine of any speed.
 pub(super) const SLOWDOWN: u64 = if cfg!(test) { 1000 } else { 1 };
 /// Time in which the latest changes are copied if there are hardly any. Then the single range is frozen.
@@ -179,7 +183,14 @@ impl InboxStore {
         let chosen = single.spreading().filter(|it| it.stage == Stage::Chosen).filter(is_used);
         let creation = chosen.ok_or_else(|| of_move(InboxError::Fenced))?.creation;
         let attempt = single.next_attempt(0, Step::Begin, creation).await.map_err(of_move)?;
-        let copier = Copier { single, ranges, attempt, sent: vec![0; ranges.all().len()], told: Instant::now() };
+        let copier = Copier {
+            single,
+            ranges,
+            attempt,
+            sent: vec![0; ranges.all().len()],
+            told: Instant::now(),
+            is_loaded: false,
+        };
         let copied = tokio::select! {
             biased;
             copied = copier.run(creation, followed) => copied,
@@ -207,6 +218,8 @@ struct Copier<'a> {
     sent: Vec<u64>,
     /// Time of the last step with the progress of this attempt.
     told: Instant,
+    /// Whether the new ranges have taken [`Step::Load`].
+    is_loaded: bool,
 }
 
 fn unreadable(error: KvError) -> InboxError {
@@ -227,6 +240,7 @@ impl Copier<'_> {
         single.settled().await?;
         self.send_all(Pass::Store, &changes).await?;
         self.step_all(Step::Load).await?;
+        self.is_loaded = true;
         self.send_all(Pass::Load, &changes).await?;
         self.catch_up(&changes).await?;
         let mut followed = std::pin::pin!(followed);
@@ -358,7 +372,7 @@ impl Copier<'_> {
                 Home::Nobody => continue,
             };
             for batches in &mut batches[homes] {
-                if batches.last().is_none_or(|batch| batch.bytes >= BATCH_BYTES) {
+                if batches.last().is_none_or(|batch| batch.is_full(self.is_loaded)) {
                     batches.push(Batch::default());
                 }
                 if let Some(batch) = batches.last_mut() {
@@ -384,10 +398,15 @@ impl Copier<'_> {
 struct Batch {
     copies: Copies,
     bodies: BTreeSet<BodyId>,
+    sessions: BTreeSet<u64>,
     bytes: usize,
 }
 
 impl Batch {
+    fn is_full(&self, is_loaded: bool) -> bool {
+        self.bytes >= BATCH_BYTES || is_loaded && self.sessions.len() >= BATCH_SESSIONS
+    }
+
     fn add(&mut self, change: &Change, body: Option<&(BodyId, Bytes)>) {
         if let Some((id, message)) = body
             && self.bodies.insert(*id)
@@ -400,6 +419,8 @@ impl Batch {
             Change::Delete { key } => key.len(),
             Change::DeleteRange { start, end } => start.len() + end.len(),
         };
+        let (Change::Put { key, .. } | Change::Delete { key } | Change::DeleteRange { start: key, .. }) = change;
+        self.sessions.extend(incarnation_of(key));
         self.copies.changes.push(change.clone());
     }
 }
