@@ -413,7 +413,7 @@ fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_r
     assert_eq!(new.run(0, &["status"])?.0, Some(2));
     assert_eq!(new.run(0, &["backup", "create", &format!("{file}.empty")])?.0, Some(1));
     assert_eq!(new.run(0, &["restore", &file])?.0, Some(0));
-    let is_subscribed = new.get(0, "/api/v1/subscriptions?topic=a")?.1.contains("$bridge/new");
+    let is_subscribed = new.ask(0, "GET /api/v1/subscriptions?topic=a", "")?.1.contains("$bridge/new");
     assert!(is_subscribed || fs::read_to_string(new.log(0))?.contains("has not subscribed"), "the restore waits");
     new.kill(0)?;
     new.launch_all(LIMIT)?;

@@ -119,7 +119,10 @@ fn a_new_bridge_subscribes_when_the_first_node_has_restarted() -> io::Result<()>
     cluster.change_arguments(vec![format!("-Dbridges={{added: {}}}", keys(&centre))]);
     cluster.launch(follower)?;
     wait_until("the bridge has subscribed", LIMIT, || {
-        Ok(cluster.get((follower + 1) % 3, "/api/v1/subscriptions?topic=sensors/1")?.1.contains("$bridge/added"))
+        Ok(cluster
+            .ask((follower + 1) % 3, "GET /api/v1/subscriptions?topic=sensors/1", "")?
+            .1
+            .contains("$bridge/added"))
     })
 }
 
