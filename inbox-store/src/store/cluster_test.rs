@@ -206,7 +206,7 @@ async fn the_sessions_of_a_node_that_died_are_detached_by_another_once() {
     // The node is alive after all, and its connections are notified.
     let [leader, other, taken_for_dead] = cluster.all_told();
     assert_eq!((leader, other), (vec![], vec![]));
-    assert!(taken_for_dead.contains(&TestAnswer::Fenced(inbox("dead"), dead)), "{taken_for_dead:?}");
+    assert!(taken_for_dead.contains(&TestAnswer::Interrupted(inbox("dead"), dead)), "{taken_for_dead:?}");
     let commit = Commit { sent_upto: Some(1), ..Commit::default() };
     assert_eq!(cluster.store(2).commit(&inbox("dead"), dead, commit).await, Err(InboxError::Fenced));
 
