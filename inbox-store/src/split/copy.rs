@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// Size of the keys and values that are read at once.
+/// Minimum size of the keys and values that are read at once.
 const PAGE_BYTES: usize = if cfg!(test) { 2048 } else { 256 << 10 };
 /// Size from which on no more changed keys are read at once.
 const CHANGED_BYTES: usize = if cfg!(test) { 2048 } else { 4 << 20 };
@@ -91,7 +91,14 @@ impl SessionRange {
     }
 
     /// Reads the next keys of this range after the key `after`. Also returns the last key unless there are no more.
-    pub(crate) fn read_keys(&self, pass: Pass, after: &[u8]) -> Result<(Vec<Copied>, Option<Vec<u8>>), KvError> {
+    /// The page is about as large as `wanted` bytes, within limits.
+    pub(crate) fn read_keys(
+        &self,
+        pass: Pass,
+        after: &[u8],
+        wanted: usize,
+    ) -> Result<(Vec<Copied>, Option<Vec<u8>>), KvError> {
+        let page_bytes = wanted.clamp(PAGE_BYTES, CHANGED_BYTES);
         let (mut found, mut bytes) = (Vec::new(), 0);
         let kinds: &[KeyKind] = if pass == Pass::Store { &COPIED } else { &OF_EACH_SESSION };
         let size = |key: &[u8], value: &[u8]| match pass {
@@ -100,14 +107,14 @@ impl SessionRange {
         };
         self.range.read(&mut |keys| {
             for all in kinds.iter().map(|kind| kind.all()) {
-                if bytes >= PAGE_BYTES || after >= &all.end[..] {
+                if bytes >= page_bytes || after >= &all.end[..] {
                     continue;
                 }
                 let start = if after < &all.start[..] { all.start.to_vec() } else { [after, &[0]].concat() };
                 keys.scan(&start..&all.end, &mut |key, value| {
                     bytes += size(key, value);
                     found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value), None));
-                    if bytes >= PAGE_BYTES { Visit::Enough } else { Visit::More }
+                    if bytes >= page_bytes { Visit::Enough } else { Visit::More }
                 })?;
             }
             found.iter_mut().try_for_each(|(key, value, body)| {
@@ -115,7 +122,7 @@ impl SessionRange {
                 Ok(())
             })
         })?;
-        let last = found.last().filter(|_| bytes >= PAGE_BYTES).map(|(key, ..)| key.to_vec());
+        let last = found.last().filter(|_| bytes >= page_bytes).map(|(key, ..)| key.to_vec());
         let state = self.handle.shared.state.lock();
         let mut copied = Vec::with_capacity(found.len());
         for (key, value, body) in found {

@@ -288,14 +288,15 @@ impl Copier<'_> {
     /// Sends the keys of the single range, and changes of those that were sent before.
     async fn send_all(&mut self, pass: Pass, changes: &RecordedChanges<'_>) -> Result<(), InboxError> {
         let total = self.single.count_keys().max(1);
-        let (mut after, mut count) = (Vec::new(), 0);
+        let (mut after, mut count, mut changed) = (Vec::new(), 0, 0);
         loop {
             let began = Instant::now();
-            let (page, last) = self.read(move |single| single.read_keys(pass, &after)).await?;
+            // With pages of a fixed size, the copy might never reach the end of a busy stream.
+            let (page, last) = self.read(move |single| single.read_keys(pass, &after, 2 * changed)).await?;
             count += page.len() as u64;
             let reading = began.elapsed();
             let upto = last.as_deref().filter(|_| pass == Pass::Store);
-            self.send_changes(page, changes, upto, Vec::new()).await?;
+            changed = self.send_changes(page, changes, upto, Vec::new()).await?;
             let Some(last) = last else { return Ok(()) };
             after = last;
             self.tell(if pass == Pass::Store { (100 * count / total).min(99) } else { 99 }).await?;
@@ -333,15 +334,16 @@ impl Copier<'_> {
     }
 
     /// Sends `copied`, then the changes of the single range since the last call, and then `others`. Leaves out changed
-    /// keys after `upto`, which are read later.
+    /// keys after `upto`, which are read later. Returns the size of all changes, including an estimate for those.
     async fn send_changes(
         &mut self,
         mut copied: Vec<Copied>,
         changes: &RecordedChanges<'_>,
         upto: Option<&[u8]>,
         others: Vec<Copied>,
-    ) -> Result<(), InboxError> {
+    ) -> Result<usize, InboxError> {
         let changed = changes.take()?;
+        let (all, mut count, mut bytes) = (changed.keys.len(), 0, 0);
         let deleted = changed.deleted.into_iter().map(|(start, end)| {
             let change = Change::DeleteRange { start: start.into(), end: end.into() };
             Copied { home: Home::All, change, body: None }
@@ -352,13 +354,15 @@ impl Copier<'_> {
         while !keys.is_empty() {
             let (read, left) = self.read(move |single| single.read_changed(&mut keys).map(|read| (read, keys))).await?;
             keys = left;
+            count += read.len();
+            bytes += read.iter().map(|it| size_of_change(&it.change)).sum::<usize>();
             copied.extend(read);
             if !keys.is_empty() {
                 self.send(std::mem::take(&mut copied)).await?;
             }
         }
         copied.extend(others);
-        self.send(copied).await
+        self.send(copied).await.map(|()| all * (bytes / count.max(1)))
     }
 
     /// Sends copies to their ranges: to all ranges at the same time, and to each in the order of the list.
@@ -414,13 +418,17 @@ impl Batch {
             self.bytes += message.len();
             self.copies.bodies.push((*id, message.clone()));
         }
-        self.bytes += match change {
-            Change::Put { key, value } => key.len() + value.len(),
-            Change::Delete { key } => key.len(),
-            Change::DeleteRange { start, end } => start.len() + end.len(),
-        };
+        self.bytes += size_of_change(change);
         let (Change::Put { key, .. } | Change::Delete { key } | Change::DeleteRange { start: key, .. }) = change;
         self.sessions.extend(incarnation_of(key));
         self.copies.changes.push(change.clone());
+    }
+}
+
+fn size_of_change(change: &Change) -> usize {
+    match change {
+        Change::Put { key, value } => key.len() + value.len(),
+        Change::Delete { key } => key.len(),
+        Change::DeleteRange { start, end } => start.len() + end.len(),
     }
 }

@@ -503,7 +503,7 @@ async fn a_range_that_was_recovered_with_half_of_its_copies_serves_and_has_no_se
     let cluster = Cluster::new();
     let (name, range) = (name_in(0), &cluster.new_ranges()[0]);
     cluster.attach(1, attach(&name, 100)).await;
-    let (copied, _) = cluster.stores[0].whole.only().unwrap().read_keys(Pass::Store, &[]).unwrap();
+    let (copied, _) = cluster.stores[0].whole.only().unwrap().read_keys(Pass::Store, &[], 0).unwrap();
     let copies = Copies { changes: copied.into_iter().map(|it| it.change).collect(), ..Copies::default() };
     range.fill(7, CREATION).await.unwrap();
     range.copy(7, 0, &copies).await.unwrap();

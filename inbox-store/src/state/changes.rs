@@ -46,7 +46,7 @@ impl Changes {
 
     /// Records that readers see all changes so far.
     pub(super) fn settle(&mut self) {
-        self.visible.keys.append(&mut self.pending.keys);
+        self.visible.keys.extend(std::mem::take(&mut self.pending.keys));
         self.visible.deleted.append(&mut self.pending.deleted);
     }
 
