@@ -6,7 +6,8 @@ use base_types::wire::{Reader, WireError, put_varint};
 use bytes::BufMut;
 use std::sync::Arc;
 
-/// Hash that identifies a shared subscription among those that match a topic. Its name may be far larger than a message.
+/// Hash that identifies a shared subscription among those that match a topic. Its name may be far larger than a
+/// message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupId(u64);
 

@@ -8,8 +8,8 @@
 //! node has assigned or received, and CONNACK waits until the other nodes of the region have received the number. So a
 //! client's next connection is newer, whatever the clocks say. They decide only at nodes that did not answer in time.
 //!
-//! A node confirms an announcement when its older connections have released their sessions. Otherwise the new connection
-//! could reach the session store before the old one's DISCONNECT, and publish its will.
+//! A node confirms an announcement when its older connections have released their sessions. Otherwise the new
+//! connection could reach the session store before the old one's DISCONNECT, and publish its will.
 //!
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
 //! not confirm an announcement, gets the complete list of connections from each other node.
