@@ -42,10 +42,13 @@ pub(crate) async fn run_dead_nodes(node: Arc<Node>, cluster: Option<Cluster>, st
             View { members, evicted, drops_absent: start.elapsed() > ABSENCE_MAX }
         });
         let is_dead = |run: NodeRun| run != node.run && view.as_ref().is_none_or(|view| view.is_dead(run));
+        // A standalone node that leads its stores finds everything in one search.
+        let mut is_complete = cluster.is_none() && node.dist.leads() && node.inbox.leads();
         remove_routes(&node, is_dead).await;
         // A worker of an absent node would hold up its group, and has no will that could be published too early.
         let is_absent = |run| start.elapsed() > STARTING && view.as_ref().is_some_and(|view| view.is_absent(run));
         if let Err(error) = node.inbox.streams().evict(|run| is_dead(run) || is_absent(run)).await {
+            is_complete = false;
             debug!(%error, "workers on a crashed or restarted node can't be removed from their groups yet; tries again");
         }
         // A node without a cluster does this before it accepts clients (`Running::resume_sessions`). Here it only
@@ -63,7 +66,7 @@ pub(crate) async fn run_dead_nodes(node: Arc<Node>, cluster: Option<Cluster>, st
         tokio::select! {
             () = stop.cancelled() => return,
             goes_on = changed => if !goes_on { return },
-            () = sleep(if start.elapsed() < STARTING { SEARCH_AT_START } else { SEARCH_EVERY }) => {}
+            () = sleep(if start.elapsed() < STARTING && !is_complete { SEARCH_AT_START } else { SEARCH_EVERY }) => {}
         }
     }
 }
