@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// Session that gets one copy of a message, however many of its subscriptions match.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Target {
     pub(crate) session: SessionRef,
     /// QoS of the delivery.
@@ -17,6 +17,15 @@ pub struct Target {
     pub(crate) identifiers: SmallVec<[u32; 1]>,
     /// Shared subscription that has chosen the session, and chooses another if it ends first. `None` with QoS 0.
     pub(crate) group: Option<Arc<(TenantId, SharedFilter)>>,
+}
+
+// Most messages clone their targets, and `SmallVec` would use an iterator even for an empty list.
+impl Clone for Target {
+    #[inline]
+    fn clone(&self) -> Self {
+        let identifiers = if self.identifiers.is_empty() { SmallVec::new() } else { self.identifiers.clone() };
+        Self { identifiers, group: self.group.clone(), ..*self }
+    }
 }
 
 impl Target {
