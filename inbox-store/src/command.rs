@@ -25,7 +25,7 @@ use crate::schema::subscription::{self, Due};
 use crate::streams::StreamCommand;
 use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
-use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions};
+use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
 use inbox_api::{Attach, Commit, Detach, Freeing, InboxReceiver, SessionVersion, WillFate};
 
@@ -74,9 +74,10 @@ const ATTACH_STAMPED: u8 = 28;
 /// [`RESUME`] that disconnects no session.
 const DEFER_WILLS: u8 = 29;
 const RETAINED_PAGE: u8 = 30;
+const RESUME_EXPIRY: u8 = 31;
 
-/// First format version of the Raft log with [`DEFER_WILLS`].
-pub(crate) const DEFER_WILLS_FORMAT: u32 = 5;
+/// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
+pub(crate) const RESTORE_END_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`RESUME`], and with the seconds of [`WillFate::Defer`]. Older versions
 /// deferred each will by [`DEFERRED_SECS_BEFORE`].
 pub(crate) const DEFERRING_FORMAT: u32 = 3;
@@ -165,6 +166,13 @@ pub(crate) enum Command {
         /// `None` leaves all sessions connected.
         current: Option<NodeRun>,
         secs: u32,
+        from: u64,
+        max: u64,
+    },
+    /// Lets up to `max` paused sessions expire again, from the session number `from` on. The time since `paused_at`
+    /// does not count.
+    ResumeExpiry {
+        paused_at: WallMs,
         from: u64,
         max: u64,
     },
@@ -438,6 +446,12 @@ pub(crate) fn defer_wills(secs: u32, from: u64, max: u64) -> Bytes {
     out.into()
 }
 
+pub(crate) fn resume_expiry(paused_at: WallMs, from: u64, max: u64) -> Bytes {
+    let mut out = begin(RESUME_EXPIRY, 24);
+    [paused_at.0, from, max].into_iter().for_each(|number| put_varint(&mut out, number));
+    out.into()
+}
+
 pub(crate) fn expire(incarnations: &[u64]) -> Bytes {
     let mut out = begin(EXPIRE, 10 + 5 * incarnations.len());
     put_numbers(&mut out, incarnations.iter().copied());
@@ -570,6 +584,7 @@ impl Command {
                 from: r.varint()?,
                 max: r.varint()?,
             },
+            RESUME_EXPIRY => Self::ResumeExpiry { paused_at: WallMs(r.varint()?), from: r.varint()?, max: r.varint()? },
             EXPIRE => Self::Expire { incarnations: read_list(&mut r, Reader::varint)? },
             DISCARD => Self::Discard { version: read_version(&mut r)?, seqs: read_list(&mut r, Reader::varint)? },
             kind @ (ABANDON | ABANDON_KEPT) => {

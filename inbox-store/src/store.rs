@@ -447,17 +447,18 @@ impl InboxStore {
         sum(join_all(self.ranges().all().iter().map(|range| range.resume(current, inbox_api::DEFERRED_SECS))).await)
     }
 
-    /// Defers all waiting wills until at least `secs` from now. Clients that connect in this time cancel their wills.
-    /// Does nothing before log format 5.
+    /// Gives clients time to return after a full restore. Each paused session gets the time that it had left at the
+    /// moment of the `backup`. Waiting wills are deferred until at least `will_secs` from now, and clients that connect
+    /// in this time cancel them. Does nothing before log format 5.
     ///
     /// # Errors
     /// When a Raft group refuses the change or does not answer.
-    pub async fn defer_wills(&self, secs: u32) -> Result<(), InboxError> {
-        let defer = |()| {
-            let deferred = join_all(self.ranges().all().iter().map(|range| range.defer_wills(secs)));
-            async { deferred.await.into_iter().collect::<Result<(), InboxError>>() }
+    pub async fn end_restore(&self, backup: WallMs, will_secs: u32) -> Result<(), InboxError> {
+        let end = |()| {
+            let ended = join_all(self.ranges().all().iter().map(|range| range.end_restore(backup, will_secs)));
+            async { ended.await.into_iter().collect::<Result<(), InboxError>>() }
         };
-        self.dispatch((), defer).await
+        self.dispatch((), end).await
     }
 
     /// Returns the node processes to which persistent sessions are connected, in order, each with the number of its

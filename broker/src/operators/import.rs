@@ -182,6 +182,7 @@ impl Nodes {
         Ok(ImportedState {
             is_restored: false,
             has_empty_queue: false,
+            is_paused: false,
             owner: self.node.owners.owner(user.as_deref().and_then(UserName::new).as_ref()),
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),

@@ -22,6 +22,7 @@ const SINCE: u8 = 0b100;
 const HANDS_ON: u8 = 0b1000;
 const ROLLBACK: u8 = 0b1_0000;
 const WAS_CHOSEN: u8 = 0b10_0000;
+const PAUSED: u8 = 0b100_0000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InboxRecord {
@@ -41,6 +42,8 @@ pub(crate) struct InboxRecord {
     pub(crate) hands_on: bool,
     /// Whether the queue has ever had an entry with [`inbox_api::Groups`]. Such an entry may outlast its subscription.
     pub(crate) was_chosen: bool,
+    /// See [`crate::ImportedState::is_paused`].
+    pub(crate) is_paused: bool,
     pub(crate) rollback: Option<Box<Rollback>>,
 }
 
@@ -65,7 +68,9 @@ impl InboxRecord {
     /// Returns when the session expires, unless its client connects before.
     pub(crate) fn expires_at(&self) -> Option<WallMs> {
         match self.holder {
-            Holder::DetachedAt(at) if self.expiry_secs != u32::MAX => Some(at.plus_secs(u64::from(self.expiry_secs))),
+            Holder::DetachedAt(at) if self.expiry_secs != u32::MAX && !self.is_paused => {
+                Some(at.plus_secs(u64::from(self.expiry_secs)))
+            }
             _ => None,
         }
     }
@@ -149,7 +154,8 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     let rollback = if record.rollback.is_some() { ROLLBACK } else { 0 };
     let was_chosen = if record.was_chosen { WAS_CHOSEN } else { 0 };
     let will = if record.will_delay.is_some() { WILL } else { 0 };
-    out.put_u8(attached | will | since | hands_on | rollback | was_chosen);
+    let paused = if record.is_paused { PAUSED } else { 0 };
+    out.put_u8(attached | will | since | hands_on | rollback | was_chosen | paused);
     match record.holder {
         Holder::Attached(run) => {
             out.put_u64(run.node.0);
@@ -212,6 +218,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
         since,
         hands_on,
         was_chosen: flags & WAS_CHOSEN != 0,
+        is_paused: flags & PAUSED != 0,
         rollback,
     })
 }
@@ -232,7 +239,7 @@ mod tests {
             owner in "[a-z]{0,9}",
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
-            (will_delay, since, hands_on, was_chosen) in any::<(Option<u32>, u64, bool, bool)>(),
+            (will_delay, since, hands_on, was_chosen, is_paused) in any::<(Option<u32>, u64, bool, bool, bool)>(),
             rollback in any::<Option<(u64, u64, u64, u8)>>(),
         ) -> InboxRecord {
             InboxRecord {
@@ -250,6 +257,7 @@ mod tests {
                 since,
                 hands_on,
                 was_chosen,
+                is_paused,
                 rollback: rollback.map(|(recovered_at, start, end, unanswered)| {
                     Box::new(Rollback { recovered_at, unfreed: start..end, unanswered })
                 }),

@@ -153,6 +153,7 @@ impl State {
             since: if from.is_restored { super::attach::RESTORED } else { 0 },
             hands_on,
             was_chosen: false,
+            is_paused: from.is_paused,
             rollback: None,
         };
         if let Some(at) = record.expires_at() {

@@ -89,6 +89,7 @@ impl State {
             since: attach.since,
             hands_on,
             was_chosen: before.is_some_and(|before| before.was_chosen),
+            is_paused: false,
             rollback: before.and_then(|before| before.rollback.clone()),
         };
         let is_rolled_back =

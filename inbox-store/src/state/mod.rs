@@ -227,6 +227,7 @@ impl State {
                 self.detach_runs(cx, current, (from, max), fate, space)
             }
             Command::Resume { current, secs, from, max } => self.resume(cx, current, secs, (from, max), space),
+            Command::ResumeExpiry { paused_at, from, max } => Ok(self.resume_expiry(cx, paused_at, (from, max), space)),
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),
             Command::Abandon { inbox, run, token, ends } => self.abandon(cx, &inbox, run, token, ends, space),

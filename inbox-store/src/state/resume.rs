@@ -1,5 +1,5 @@
-//! Gives clients time to reconnect before their wills are published: after a promotion, a restore, or a restart of
-//! their only node.
+//! Gives clients time to reconnect before their wills are published or their sessions expire: after a promotion, a
+//! restore, or a restart of their only node.
 
 use super::{State, Timer};
 use crate::corrupt;
@@ -49,6 +49,34 @@ impl State {
             self.defer_will(version, until, space)?;
         }
         Ok(reply::detached_runs(count, last.checked_add(1)))
+    }
+
+    /// Lets up to `max` paused sessions expire again, each after the time that it had left at `paused_at`. Begins with
+    /// the session number `from`.
+    pub(super) fn resume_expiry(
+        &mut self,
+        cx: &ApplyCx,
+        paused_at: WallMs,
+        (from, max): (u64, u64),
+        space: &mut dyn KvSpace,
+    ) -> Bytes {
+        let paused = self.inboxes.range_mut(from..).filter(|(_, inbox)| inbox.record.is_paused);
+        let mut resumed = Vec::new();
+        for (&incarnation, inbox) in paused.take(usize::try_from(max).unwrap_or(usize::MAX)) {
+            if let Holder::DetachedAt(at) = &mut inbox.record.holder {
+                *at = WallMs(cx.stamped.0.saturating_sub(paused_at.since(*at)));
+            }
+            inbox.record.is_paused = false;
+            inbox.save_record(space);
+            self.journal.record(&inbox.id);
+            resumed.push((incarnation, inbox.record.expires_at()));
+        }
+        for &(incarnation, expires_at) in &resumed {
+            if let Some(at) = expires_at {
+                self.set_timer(at, Timer::Expire(incarnation));
+            }
+        }
+        reply::detached_runs(resumed.len() as u64, resumed.last().map(|(last, _)| last + 1))
     }
 
     /// Makes a waiting will due at a later time. If its client connects before that, the will is cancelled, as after

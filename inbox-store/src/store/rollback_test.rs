@@ -29,6 +29,7 @@ async fn import(node: &Node, is_restored: bool) {
     let state = ImportedState {
         is_restored,
         has_empty_queue: true,
+        is_paused: false,
         owner: "ann".into(),
         expiry_secs: 100,
         limits: LIMITS,

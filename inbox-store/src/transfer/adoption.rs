@@ -58,6 +58,8 @@ pub(crate) struct Inbox {
     /// For a session from a backup: number below which later restores skip messages, even if this one is interrupted.
     /// `None` before [`RESUMABLE_FORMAT`], where they skip the whole queue.
     pub(crate) covered: Option<u64>,
+    /// See [`crate::ImportedState::is_paused`]. Requires `covered`.
+    pub(crate) is_paused: bool,
     /// Will of the last connection.
     pub(crate) will: Option<WillRecord>,
 }
@@ -69,10 +71,11 @@ const ENTRIES: u8 = 3;
 const WILL: u8 = 4;
 const RESTORED_INBOX: u8 = 5;
 const RESUMABLE_INBOX: u8 = 6;
+const PAUSED_INBOX: u8 = 7;
 
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
-/// First format version of the Raft log with [`RESUMABLE_INBOX`].
+/// First format version of the Raft log with [`RESUMABLE_INBOX`] and [`PAUSED_INBOX`].
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
@@ -84,7 +87,7 @@ impl Part {
         match self {
             Self::Inbox(inbox) => {
                 if let Some(covered) = inbox.covered {
-                    out.put_u8(RESUMABLE_INBOX);
+                    out.put_u8(if inbox.is_paused { PAUSED_INBOX } else { RESUMABLE_INBOX });
                     put_varint(out, covered);
                 } else {
                     out.put_u8(if inbox.is_restored { RESTORED_INBOX } else { INBOX });
@@ -133,8 +136,9 @@ impl Part {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
         Ok(match r.u8()? {
-            kind @ (INBOX | RESTORED_INBOX | RESUMABLE_INBOX) => Self::Inbox(Box::new(Inbox {
-                covered: if kind == RESUMABLE_INBOX { Some(r.varint()?) } else { None },
+            kind @ (INBOX | RESTORED_INBOX | RESUMABLE_INBOX | PAUSED_INBOX) => Self::Inbox(Box::new(Inbox {
+                covered: if matches!(kind, RESUMABLE_INBOX | PAUSED_INBOX) { Some(r.varint()?) } else { None },
+                is_paused: kind == PAUSED_INBOX,
                 id: inbox::decode_key(&r.prefixed()?)?,
                 owner: r.text("user name")?,
                 expiry_secs: read_u32(r, "a session expiry")?,
@@ -381,6 +385,7 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         inbound: Vec::new(),
         is_restored: false,
         covered: None,
+        is_paused: false,
         will,
     })
 }

@@ -127,6 +127,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
                 inbound: from.inbound,
                 is_restored: false,
                 has_empty_queue: false,
+                is_paused: false,
                 will: from.will.map(due),
             };
             ImportedSession { state: Some(state), ..of(from.id) }

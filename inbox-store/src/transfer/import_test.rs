@@ -27,6 +27,7 @@ fn session() -> ImportedSession {
         state: Some(ImportedState {
             is_restored: false,
             has_empty_queue: false,
+            is_paused: false,
             owner: "ann".into(),
             expiry_secs: 100,
             limits: LIMITS,
@@ -196,4 +197,23 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
     assert_eq!(queue, session().messages);
     new.store.attach(attach("live", 0)).await.unwrap();
     assert_eq!(new.store.stats().wills, 0, "a client that connects in time cancels its will");
+}
+
+#[tokio::test]
+async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
+    let (node, backup) = (Node::new(), START.plus_secs(40));
+    for (number, name) in (1..).zip(["in time", "late"]) {
+        let paused = |state| ImportedState { is_restored: true, is_paused: true, detached_at: Some(START), ..state };
+        let session = ImportedSession { inbox: inbox(name), number, state: session().state.map(paused), ..session() };
+        node.store.import(session).await.unwrap();
+    }
+    let node = node.restarted();
+    node.pass(Duration::from_secs(1_000));
+    node.store.end_restore(backup, 600).await.unwrap();
+    node.pass(Duration::from_secs(59));
+    // A repeated call grants no more time.
+    node.store.end_restore(backup, 600).await.unwrap();
+    assert!(node.store.attach(attach("in time", 100)).await.unwrap().session_present);
+    node.pass(Duration::from_secs(1));
+    eventually(|| (node.store.stats().expired_sessions == 1).then_some(())).await;
 }

@@ -241,6 +241,7 @@ mod tests {
         let state = ImportedState {
             is_restored: true,
             has_empty_queue: true,
+            is_paused: false,
             owner: "".into(),
             expiry_secs: 3600,
             limits: Settings::default().queue_limits(),

@@ -49,6 +49,7 @@ pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
         inbound: Vec::new(),
         is_restored: true,
         has_empty_queue: false,
+        is_paused: false,
         will: state.will.map(|StoredWill { will, due }| DueWill { will, due }),
     });
     ImportedSession { inbox: client, source, number, state, subscriptions, messages }

@@ -290,9 +290,12 @@ impl Backups {
                 ));
             }
             // The time between backup and restore does not count for the expiry of a session: its client could not
-            // connect.
-            let asleep_for = |at: WallMs| progress.wanted.at_millis.saturating_sub(at.0);
-            state.detached_at = state.detached_at.map(|at| WallMs(now.0.saturating_sub(asleep_for(at))));
+            // connect. Neither can it during a full restore.
+            let backup = WallMs(progress.wanted.at_millis);
+            let asleep_for = state.detached_at.map_or(0, |at| backup.since(at));
+            state.is_paused = is_whole && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
+            let counted_until = if state.is_paused { backup } else { now };
+            state.detached_at = Some(WallMs(counted_until.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
             state.will = state.will.take().filter(|_| is_whole && !is_known).map(|will| later(will, now));
         }
@@ -331,7 +334,8 @@ impl Backups {
         if progress.is_whole() {
             Box::pin(bridges.subscribe_unattended()).await;
             // Clients can return only from now on, however long the restore has taken.
-            self.node.inbox.defer_wills(RETURN_SECS).await.map_err(|error| AskError::Failed(error.to_string()))?;
+            let ended = self.node.inbox.end_restore(WallMs(progress.wanted.at_millis), RETURN_SECS).await;
+            ended.map_err(|error| AskError::Failed(error.to_string()))?;
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         }
         self.notes.set(&progress.name(), Value::Null).await.map_err(not_agreed)?;
