@@ -27,6 +27,8 @@ use tracing::{info, warn};
 
 /// Format of the Raft log with which nodes can use a store that is spread over several ranges.
 const SPREAD_FORMAT: u32 = 3;
+/// Format of the first release that compresses its snapshots and reports all the room that a split needs.
+const SPLIT_FORMAT: u32 = 5;
 
 /// Runs the balancers of one store, and carries out their commands on this node.
 pub(crate) struct Control {
@@ -157,11 +159,12 @@ impl Control {
         }
     }
 
-    /// Returns a live node with a release that can't use a store with several ranges.
-    fn knows_one_range(&self) -> Option<NodeId> {
+    /// Returns a live node whose release is too old to create several ranges, or to split the existing one safely.
+    fn too_old_for_ranges(&self) -> Option<NodeId> {
+        let needed = if self.host.replicas(self.store).is_empty() { SPREAD_FORMAT } else { SPLIT_FORMAT };
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
         let mut others = members.live_peers().map(|member| member.run.node);
-        others.find(|node| log_format::published(&facts, *node).reads < SPREAD_FORMAT)
+        others.find(|node| log_format::published(&facts, *node).reads < needed)
     }
 
     /// Logs the decisions of the balancers since the last call, each with its outcome.
@@ -189,8 +192,8 @@ impl Setting for Control {
     }
 
     fn objection(&self, command: &Command) -> Option<String> {
-        let node = matches!(command, Command::CreateRanges { .. }).then(|| self.knows_one_range()).flatten()?;
-        Some(format!("node {node} knows only stores with a single range, because not all nodes run this release"))
+        let node = matches!(command, Command::CreateRanges { .. }).then(|| self.too_old_for_ranges()).flatten()?;
+        Some(format!("the store keeps a single range while node {node} runs an older release; upgrade that node"))
     }
 
     fn recovered(&self, report: RecoveryReport) {
