@@ -128,6 +128,9 @@ enum Command {
         /// Size of the queued messages before compression. A smaller size needs no snapshot.
         #[arg(long, default_value_t = 10_000, value_parser = RangedU64ValueParser::<usize>::new().range(200..))]
         megabytes: usize,
+        /// Stores the sessions in eight ranges, which need eight times the size.
+        #[arg(long)]
+        spread: bool,
     },
     /// Measures how soon a node without a replica of the sessions serves clients, while all sessions keep reconnecting.
     Waves {
@@ -201,7 +204,7 @@ fn main() -> ExitCode {
             return end(measure_spread(hermod, &nodes, Queueing { messages, payload: 256, window, is_json: false }));
         }
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
-        Command::Snapshot { hermod, megabytes } => return end(measure_snapshots(hermod, megabytes)),
+        Command::Snapshot { hermod, megabytes, spread } => return end(measure_snapshots(hermod, megabytes, spread)),
         Command::Waves { hermod, sessions } => return end(measure_waves(hermod, sessions)),
         Command::Soak(options) => return end(options.run()),
         Command::Regions(options) => return end(options.run()),
@@ -318,9 +321,9 @@ fn measure_growth(hermod: Option<PathBuf>, messages: usize, runs: usize) -> io::
     Ok(code)
 }
 
-fn measure_snapshots(hermod: Option<PathBuf>, megabytes: usize) -> io::Result<ExitCode> {
+fn measure_snapshots(hermod: Option<PathBuf>, megabytes: usize, spread: bool) -> io::Result<ExitCode> {
     let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
-    let lost = snapshots(&program(hermod.as_ref())?, directory.path(), megabytes, &|line| println!("{line}"))?;
+    let lost = snapshots(&program(hermod.as_ref())?, directory.path(), megabytes, spread, &|line| println!("{line}"))?;
     println!("{lost} messages refused or lost");
     Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -17,14 +17,26 @@ const PAYLOAD: usize = 10_000;
 
 /// Queues JSON in a cluster of three nodes, and replaces a node twice by an empty one while a client publishes. The
 /// second time, the new node is killed while it receives its snapshot, and again while it installs it. Passes each
-/// result to `say`. Returns the number of published messages that the sessions don't get in the end.
+/// result to `say`. Returns the number of published messages that the sessions don't get in the end. With
+/// `spreads_sessions`, they are in eight ranges.
 ///
 /// # Errors
 /// A node fails or does not catch up, or the data is so small that it needs no snapshot.
-pub fn snapshots(program: &Path, directory: &Path, megabytes: usize, say: &dyn Fn(String)) -> io::Result<usize> {
+pub fn snapshots(
+    program: &Path,
+    directory: &Path,
+    megabytes: usize,
+    spreads_sessions: bool,
+    say: &dyn Fn(String),
+) -> io::Result<usize> {
     let (net, messages) = (Net::loopback(3), megabytes * 1_000_000 / PAYLOAD);
     let arguments = vec!["-DtenantSettings.SessionInboxSize=1000000".to_owned()];
-    let setup = ClusterSetup { replace_after: Some(5), arguments, ..ClusterSetup::plain(program.to_owned(), 3) };
+    let setup = ClusterSetup {
+        replace_after: Some(5),
+        spreads_sessions,
+        arguments,
+        ..ClusterSetup::plain(program.to_owned(), 3)
+    };
     let mut cluster = Cluster::start(&net, setup, directory, TIMEOUT)?;
     sleep(&cluster)?;
     publish(&cluster, Queueing { messages, payload: PAYLOAD, window: 2, is_json: true })?;
