@@ -50,6 +50,9 @@ pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
 pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
     let Some(old) = add_standby(site)? else { return Ok(()) };
     site.without_fault(|site| {
+        if site.step.is("during", "split") {
+            begin_split(site)?;
+        }
         site.pass(Duration::from_secs(3))?;
         lose(site, &old)?;
         let loss = take_over(site, &old)?;
@@ -79,6 +82,14 @@ pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
         })
     })?;
     remove(site, &old)
+}
+
+/// Has the sessions split by their size, and returns at a random moment of their move.
+fn begin_split(site: &mut Site<'_>) -> io::Result<()> {
+    site.insist(&["balancer", "set", "RangeSplitBalancer", "fromBytes=1", "--store", "inbox"])?;
+    site.until(TIMEOUT, |site| Ok((!site.cluster.is_spread()).then(|| "the split does not begin".to_owned())))?;
+    let delay = Duration::from_millis(site.random.below(8_000));
+    site.pass(delay)
 }
 
 fn lose(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
