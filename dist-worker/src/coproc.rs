@@ -66,8 +66,12 @@ impl Coproc for DistCoproc {
                     space.put(&entry.key, &entry.value);
                     // A client that reconnects subscribes again to the filters that it had. Then only the owner of the
                     // route changes, which the index does not store.
-                    if seen(&stored).is_none() || seen(&stored) != seen(&entry.route) {
+                    let (old, new) = (seen(&stored), seen(&entry.route));
+                    if old.is_none() || old != new {
                         self.changes.push(Change::Add(entry.route));
+                    }
+                    if old.map(|(incarnation, _)| incarnation) != new.map(|(incarnation, _)| incarnation) {
+                        self.changes.push(Change::Remove(stored));
                     }
                 }
                 (Op::Add, None) => {
@@ -77,12 +81,12 @@ impl Coproc for DistCoproc {
                     self.changes.push(Change::Add(entry.route));
                 }
                 (Op::Remove | Op::Forget, None) => {}
-                (Op::Remove | Op::Forget, Some(_)) => {
+                (Op::Remove | Op::Forget, Some((stored, _))) => {
                     space.delete(&entry.key);
                     self.count -= 1;
                     self.count_out(&entry.route);
                     self.lost |= op == Op::Forget && entry.route.receiver == Receiver::Node(self.index.own());
-                    self.changes.push(Change::Remove(entry.route));
+                    self.changes.push(Change::Remove(stored));
                 }
             }
         }

@@ -239,8 +239,8 @@ impl State {
         self.rooms.values().copied().min().unwrap_or(u64::MAX)
     }
 
-    /// Adds a route to the index. If the client already has a route from this filter, replaces its subscription options
-    /// and the number of its session.
+    /// Adds a route to the index. If the session already has a route from this filter, replaces its subscription
+    /// options. A route to an earlier session of the same client stays until it is removed.
     pub(crate) fn add(&mut self, route: &Route, own: NodeRun) {
         if is_left_out(route, own) {
             return;

@@ -316,7 +316,7 @@ impl InboxStore {
     /// §4.3.2). A QoS 2 publisher with a persistent session sends the same packet id again, by which
     /// [`Origin::Inbound`](inbox_api::Origin::Inbound) recognizes the repetition.
     pub fn insert(&self, mut insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
-        if insert.has_members() && !self.ranges().all().iter().all(|range| range.range.may_write(GROUPS_FORMAT)) {
+        if !self.ranges().all().iter().all(|range| range.range.may_write(GROUPS_FORMAT)) {
             insert.forget_groups();
         }
         self.dispatch_insert(insert)

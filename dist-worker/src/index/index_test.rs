@@ -2,7 +2,7 @@
 //! concurrent readers.
 
 use super::*;
-use crate::testing::{Model, OWN, inbox_route, node_route, routes, run, topic};
+use crate::testing::{Model, OWN, identity, inbox_route, node_route, routes, run, topic};
 use proptest::prelude::*;
 
 fn index_of(routes: &[Route]) -> RouteIndex {
@@ -46,6 +46,13 @@ fn a_node_that_matches_by_two_filters_stands_once() {
 fn an_inbox_that_matches_by_two_filters_stands_twice() {
     let index = index_of(&[inbox_route("t", "a/b", "c", 1), inbox_route("t", "a/#", "c", 1)]);
     assert_eq!(matches(&index, "a/b").inboxes.len(), 2);
+}
+
+#[test]
+fn the_sessions_of_a_filter_are_in_the_order_of_their_numbers() {
+    let routes = [("a", 3), ("b", 1), ("c", 2)].map(|(client, number)| inbox_route("t", "all", client, number));
+    let found = matches(&index_of(&routes), "all");
+    assert_eq!(Vec::from_iter(found.inboxes.iter().map(|it| it.incarnation)), [1, 2, 3]);
 }
 
 #[test]
@@ -98,9 +105,9 @@ proptest! {
         let index = RouteIndex::new(OWN);
         let mut model = Model::default();
         for (route, add) in &changes {
+            let stored = model.routes().find(|stored| identity(stored) == identity(route)).cloned();
             model.change(route, *add);
-            let route = route.clone();
-            publish(&index, std::iter::once(if *add { Change::Add(route) } else { Change::Remove(route) }));
+            publish(&index, stored.map(Change::Remove).into_iter().chain(add.then(|| Change::Add(route.clone()))));
         }
         model.check(&index);
         let mut rebuilt = State::default();

@@ -84,7 +84,9 @@ impl Routes {
                     more.streams.remove(&stream.name);
                 }
             }
-            (SubscriptionFilter::Normal(_), Receiver::Inbox { client, .. }) => self.inboxes.remove(client, clients),
+            (SubscriptionFilter::Normal(_), Receiver::Inbox { client, incarnation, .. }) => {
+                self.inboxes.remove(client, *incarnation, clients);
+            }
             (SubscriptionFilter::Normal(_), Receiver::Node(run)) => {
                 if let Some(more) = &mut self.more {
                     more.nodes.remove(run);
@@ -165,22 +167,26 @@ impl Group {
             Receiver::Node(run) => {
                 self.nodes.remove(run);
             }
-            Receiver::Inbox { client, .. } => self.inboxes.remove(client, clients),
+            Receiver::Inbox { client, incarnation, .. } => self.inboxes.remove(client, *incarnation, clients),
             Receiver::Stream(_) => {}
         }
     }
 }
 
-/// Persistent sessions that have subscribed to a filter, one for each client.
+/// Persistent sessions that have subscribed to a filter.
 #[derive(Debug, Default)]
 enum Inboxes {
     #[default]
     None,
     One(Inbox),
-    /// At least two persistent sessions, by the number of their client in [`Clients`].
+    /// At least two sessions. They are in the order in which the session store needs the receivers of a message, because
+    /// sorting a million of them would block the publisher's thread for 0.1 s.
     #[expect(clippy::box_collection, reason = "this case is rare; without the box it would enlarge the common ones")]
-    Many(Box<BTreeMap<u32, Inbox>>),
+    Many(Box<BTreeMap<Place, SubscriptionOptions>>),
 }
+
+/// Number of a session, and the number of its client in [`Clients`].
+type Place = (u64, u32);
 
 #[derive(Clone, Copy, Debug)]
 struct Inbox {
@@ -190,6 +196,14 @@ struct Inbox {
 }
 
 impl Inbox {
+    fn at((incarnation, client): Place, options: SubscriptionOptions) -> Self {
+        Self { incarnation, client, options }
+    }
+
+    fn place(&self) -> Place {
+        (self.incarnation, self.client)
+    }
+
     fn found(&self, clients: &Clients) -> Option<InboxMatch> {
         let client = clients.get(self.client)?.clone();
         Some(InboxMatch { client, incarnation: self.incarnation, options: self.options })
@@ -201,7 +215,7 @@ impl Inboxes {
         match self {
             Self::None => {}
             Self::One(inbox) => visit(inbox),
-            Self::Many(inboxes) => inboxes.values().for_each(visit),
+            Self::Many(inboxes) => inboxes.iter().for_each(|(place, options)| visit(&Inbox::at(*place, *options))),
         }
     }
 
@@ -212,35 +226,35 @@ impl Inboxes {
                 *self = Self::One(inbox);
                 false
             }
-            Self::One(one) if one.client == inbox.client => {
+            Self::One(one) if one.place() == inbox.place() => {
                 *one = inbox;
                 true
             }
             Self::One(one) => {
-                *self = Self::Many(Box::new([*one, inbox].map(|inbox| (inbox.client, inbox)).into()));
+                *self = Self::Many(Box::new([*one, inbox].map(|inbox| (inbox.place(), inbox.options)).into()));
                 false
             }
-            Self::Many(inboxes) => inboxes.insert(inbox.client, inbox).is_some(),
+            Self::Many(inboxes) => inboxes.insert(inbox.place(), options).is_some(),
         };
         if replaced {
             clients.give_back(inbox.client);
         }
     }
 
-    fn remove(&mut self, client: &ClientId, clients: &mut Clients) {
+    fn remove(&mut self, client: &ClientId, incarnation: u64, clients: &mut Clients) {
         let Some(number) = clients.find(client) else { return };
         let removed = match self {
-            Self::One(one) if one.client == number => {
+            Self::One(one) if one.place() == (incarnation, number) => {
                 *self = Self::None;
                 true
             }
             Self::None | Self::One(_) => false,
             Self::Many(inboxes) => {
-                let removed = inboxes.remove(&number).is_some();
+                let removed = inboxes.remove(&(incarnation, number)).is_some();
                 if inboxes.len() == 1
-                    && let Some((_, last)) = inboxes.pop_first()
+                    && let Some((place, options)) = inboxes.pop_first()
                 {
-                    *self = Self::One(last);
+                    *self = Self::One(Inbox::at(place, options));
                 }
                 removed
             }

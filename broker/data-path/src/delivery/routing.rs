@@ -178,7 +178,8 @@ fn to_receiver(found: InboxMatch, message: &Message, qos: QoS) -> InboxReceiver 
 /// Merges the receivers that are the same session, as [`merge_overlapping`](super::live::merge_overlapping) does for
 /// connections. Routes to an earlier session with the same client id may remain. They count as another session.
 fn merge_sessions(receivers: &mut Vec<InboxReceiver>) {
-    receivers.sort_unstable_by(|a, b| (a.incarnation, &a.client).cmp(&(b.incarnation, &b.client)));
+    // The sessions of each filter are sorted already, and only the stable sort profits from that.
+    receivers.sort_by(|a, b| (a.incarnation, &a.client).cmp(&(b.incarnation, &b.client)));
     receivers.dedup_by(|next, kept| {
         let is_same = next.incarnation == kept.incarnation && next.client == kept.client;
         if is_same {
