@@ -2,6 +2,7 @@
 
 use crate::api::RetainListener;
 use crate::command::{Command, Reply};
+use crate::head::{Head, Heads, TopicHash};
 use crate::order::Order;
 use crate::schema::{self, KeyKind};
 use crate::stored::{self, Sent, Stored};
@@ -10,7 +11,6 @@ use base_types::wire::WireError;
 use base_types::{ConnectionOrder, Message, TenantId, WallMs};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -19,10 +19,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 /// suspended, or cut off, may still try to publish the will in this time.
 const WILL_SECS: u64 = 600;
 
+/// Default size to which the cache of updated topics may grow, in bytes.
+const CACHE_BYTES: usize = 8 << 20;
+
 /// Replicated state machine of the retained messages.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct RetainCoproc {
     total: usize,
+    /// Number of topics with a retained message or a tombstone.
+    values: usize,
     /// Total size of the payloads of all retained messages, in bytes.
     payload_bytes: u64,
     /// Highest timestamp in all applied messages, in milliseconds. Both the time of a message and the start time of its
@@ -32,7 +37,25 @@ pub struct RetainCoproc {
     /// see the changes up to the log entry `upto`.
     to_tell: Vec<(TenantId, Arc<Message>)>,
     upto: u64,
+    heads: Heads,
     figures: Arc<RetainFigures>,
+}
+
+/// Key of a topic, with the value that is stored under it before a change.
+struct Found<'a> {
+    key: &'a [u8],
+    hash: TopicHash,
+    old: Option<Head>,
+}
+
+impl Found<'_> {
+    fn has_message(&self) -> bool {
+        self.old.is_some_and(|old| !old.is_mark())
+    }
+
+    fn is_later_than(&self, new: &Head) -> bool {
+        self.old.is_some_and(|old| old.is_later_than(new))
+    }
 }
 
 /// Retained messages of one tenant.
@@ -99,34 +122,53 @@ impl RetainCoproc {
     /// Creates the state machine of a replica, and the counters that it updates.
     #[must_use]
     pub fn new() -> (Self, Arc<RetainFigures>) {
-        let coproc = Self::default();
-        let figures = Arc::clone(&coproc.figures);
+        let (figures, heads) = (Arc::<RetainFigures>::default(), Heads::new(CACHE_BYTES));
+        let (total, values, payload_bytes, newest_stamp, to_tell, upto) = Default::default();
+        let coproc =
+            Self { total, values, payload_bytes, newest_stamp, to_tell, upto, heads, figures: Arc::clone(&figures) };
         (coproc, figures)
+    }
+
+    /// Sets the size to which the cache of updated topics may grow, in bytes. The default is 8 MiB.
+    #[must_use]
+    pub fn with_cache(self, bytes: usize) -> Self {
+        Self { heads: Heads::new(bytes), ..self }
+    }
+
+    fn find<'a>(&self, key: &'a [u8], space: &dyn KvSpace) -> Result<Found<'a>, KvError> {
+        let hash = TopicHash::of(key);
+        let old = match self.heads.get(hash) {
+            Some(head) => Some(head),
+            // If the cache has all topics, this one is new.
+            None if self.heads.len() == self.values => None,
+            None => read(key, space)?.as_ref().map(Head::of),
+        };
+        Ok(Found { key, hash, old })
     }
 
     fn set(
         &mut self,
         cx: &ApplyCx,
-        key: &[u8],
+        topic: &Found<'_>,
         topics_max: Option<u64>,
         new: Stored,
         value: &[u8],
         space: &mut dyn KvSpace,
-    ) -> Result<Reply, KvError> {
-        let old = read(key, space)?;
-        if old.as_ref().is_some_and(|old| old.is_later_than(&new)) {
-            return Ok(Reply::Outdated);
+    ) -> Reply {
+        let head = Head::of(&new);
+        if topic.is_later_than(&head) {
+            return Reply::Outdated;
         }
         self.saw(new.sent);
-        if new.is_mark() {
-            self.replace(key, old.as_ref(), new.into_mark(cx.stamped), space);
-            return Ok(Reply::Done);
+        if head.is_mark() {
+            self.leave_mark(topic, Some(new), cx.stamped, space);
+            return Reply::Done;
         }
-        if !is_message(old.as_ref()) && topics_max.is_some_and(|max| self.figures.usage_at(key).topics >= max) {
-            return Ok(Reply::TooMany);
+        if !topic.has_message() && topics_max.is_some_and(|max| self.figures.usage_at(topic.key).topics >= max) {
+            return Reply::TooMany;
         }
-        self.replace(key, old.as_ref(), Some((new, value.into())), space);
-        Ok(Reply::Done)
+        self.replace(topic, Some((head, value)), space);
+        Reply::Done
     }
 
     /// Applies a decoded command.
@@ -135,7 +177,7 @@ impl RetainCoproc {
             Command::Set { topics_max, tenant, stored, encoded, tell } => {
                 let key = schema::retained_key(&tenant, stored.message.topic.as_str());
                 let message = tell.then(|| stored.message.clone());
-                let reply = self.set(cx, &key, topics_max, stored, &encoded, space)?;
+                let reply = self.set(cx, &self.find(&key, space)?, topics_max, stored, &encoded, space);
                 if let Some(message) = message
                     && reply != Reply::Outdated
                 {
@@ -151,17 +193,17 @@ impl RetainCoproc {
             }
             Command::Adopt { tenant, stored, encoded } => {
                 let key = schema::retained_key(&tenant, stored.message.topic.as_str());
-                if is_message(read(&key, space)?.as_ref()) {
+                let topic = self.find(&key, space)?;
+                if topic.has_message() {
                     Reply::Repeated
                 } else {
                     // Ignore the limit of topics, which is meant for new messages.
-                    self.set(cx, &key, None, stored, &encoded, space)?
+                    self.set(cx, &topic, None, stored, &encoded, space)
                 }
             }
             Command::Clear { tenant, topic } => {
                 let key = schema::retained_key(&tenant, topic.as_str());
-                let old = read(&key, space)?;
-                self.replace(&key, old.as_ref(), None, space);
+                self.replace(&self.find(&key, space)?, None, space);
                 Reply::Done
             }
             Command::Purge { max } => Reply::Purged(self.purge(cx.stamped, max, space)?),
@@ -183,7 +225,7 @@ impl RetainCoproc {
             let newer = match &publish {
                 Command::Set { tenant, stored, .. } => {
                     let key = schema::retained_key(tenant, stored.message.topic.as_str());
-                    read(&key, space)?.is_some_and(|there| there.is_later_than(stored))
+                    self.find(&key, space)?.is_later_than(&Head::of(stored))
                 }
                 _ => false,
             };
@@ -206,35 +248,38 @@ impl RetainCoproc {
         self.newest_stamp = self.newest_stamp.max(sent.map_or(0, |sent| sent.newest_stamp()));
     }
 
-    /// Replaces or deletes the retained message under a key, and updates its expiry key and the counters.
-    fn replace(
-        &mut self,
-        key: &[u8],
-        old: Option<&Stored>,
-        new: Option<(Stored, Cow<'_, [u8]>)>,
-        space: &mut dyn KvSpace,
-    ) {
-        let expiry = |stored: &Stored| stored.message.expires_at.map(|at| schema::expiry_key(at, key));
+    /// Replaces the value of a topic by the tombstone of `removed`, or deletes it if there is none.
+    fn leave_mark(&mut self, topic: &Found<'_>, removed: Option<Stored>, now: WallMs, space: &mut dyn KvSpace) {
+        let mark = removed.and_then(|removed| removed.into_mark(now));
+        self.replace(topic, mark.as_ref().map(|(mark, value)| (Head::of(mark), &value[..])), space);
+    }
+
+    /// Replaces or deletes the value of a topic, and updates its expiry key, the cache and the counters.
+    fn replace(&mut self, topic: &Found<'_>, new: Option<(Head, &[u8])>, space: &mut dyn KvSpace) {
+        let Found { key, hash, old } = *topic;
+        let expiry = |head: Head| head.expires_at.map(|at| schema::expiry_key(at, key));
         if let Some(expiry) = old.and_then(expiry) {
             space.delete(&expiry);
         }
-        match &new {
+        match new {
             Some((_, value)) => space.put(key, value),
             None if old.is_some() => space.delete(key),
             None => {}
         }
         let new = new.map(|(new, _)| new);
-        if let Some(expiry) = new.as_ref().and_then(expiry) {
+        if let Some(expiry) = new.and_then(expiry) {
             space.put(&expiry, &[]);
         }
-        space.freed(usage(old).bytes.saturating_sub(usage(new.as_ref()).bytes));
-        self.count(key, old, new.as_ref());
+        self.heads.set(hash, new);
+        space.freed(usage(old).bytes.saturating_sub(usage(new).bytes));
+        self.count(key, old, new);
     }
 
     /// Updates the counters, because the value under a key changes from `old` to `new`.
-    fn count(&mut self, key: &[u8], old: Option<&Stored>, new: Option<&Stored>) {
-        let payload = |stored: Option<&Stored>| stored.map_or(0, |stored| stored.message.payload.len() as u64);
+    fn count(&mut self, key: &[u8], old: Option<Head>, new: Option<Head>) {
+        let payload = |head: Option<Head>| head.map_or(0, |head| u64::from(head.payload_bytes));
         self.payload_bytes = self.payload_bytes + payload(new) - payload(old);
+        self.values = self.values + usize::from(new.is_some()) - usize::from(old.is_some());
         let (before, now) = (usage(old), usage(new));
         if before == now {
             return;
@@ -270,17 +315,16 @@ impl RetainCoproc {
                 continue;
             }
             let old = read(key, space)?;
-            let mark = old.clone().filter(|old| !old.is_mark()).and_then(|old| old.into_mark(now));
-            self.replace(key, old.as_ref(), mark, space);
+            let topic = Found { key, hash: TopicHash::of(key), old: old.as_ref().map(Head::of) };
+            self.leave_mark(&topic, old.filter(|old| !old.is_mark()), now, space);
         }
         Ok(keys.len() as u64)
     }
 }
 
 /// Returns what a stored value adds to the usage of its tenant.
-fn usage(stored: Option<&Stored>) -> RetainUsage {
-    let bytes = stored.filter(|stored| !stored.is_mark()).map_or(0, |stored| stored.message.cost() as u64);
-    RetainUsage { topics: is_message(stored).into(), bytes }
+fn usage(head: Option<Head>) -> RetainUsage {
+    head.map(|head| head.usage()).unwrap_or_default()
 }
 
 impl Coproc for RetainCoproc {
@@ -303,7 +347,8 @@ impl Coproc for RetainCoproc {
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
         self.figures.tenants.lock().clear();
-        (self.total, self.payload_bytes) = (0, 0);
+        self.heads.clear();
+        (self.total, self.values, self.payload_bytes) = (0, 0, 0);
         let all = schema::keys(KeyKind::Retained);
         let mut failed = None;
         keys.scan(&all.start..&all.end, &mut |key, value| {
@@ -315,7 +360,7 @@ impl Coproc for RetainCoproc {
                 }
             };
             self.saw(stored.sent);
-            self.count(key, None, Some(&stored));
+            self.count(key, None, Some(Head::of(&stored)));
             Visit::More
         })?;
         if let Some(error) = failed {
@@ -355,10 +400,6 @@ impl Coproc for RetainCoproc {
 /// Returns the retained message or tombstone that is stored under a key.
 fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<Stored>, KvError> {
     space.get(key)?.map(Stored::decode).transpose().map_err(damaged)
-}
-
-fn is_message(stored: Option<&Stored>) -> bool {
-    stored.is_some_and(|stored| !stored.is_mark())
 }
 
 /// Converts a decoding error of a stored message into one that stops the replica, because the storage must be damaged.

@@ -96,6 +96,24 @@ fn marked(message: &Message, now: u64) -> Message {
     Message { payload: Bytes::new(), expires_at: Some(WallMs(now + MARK_MS)), ..message.clone() }
 }
 
+#[test]
+fn topics_that_the_cache_has_dropped_are_read_from_the_store() {
+    const TOPICS: usize = 600;
+    let mut replica = CoprocHarness::new(|| RetainCoproc::new().0.with_cache(0));
+    for (connection, payload, expected) in [(2, "xx", Reply::Done), (1, "old", Reply::Outdated), (3, "x", Reply::Done)]
+    {
+        let sent = Sent { from: ConnectionOrder { incarnation: 1, number: connection }, at: WallMs(0) };
+        for topic in 0..TOPICS {
+            let message = of("c", message(&topic.to_string(), payload, None));
+            let reply = replica.apply(WallMs(0), Command::encode_set(&tenant("t"), &message, &sent, None));
+            assert_eq!(Reply::decode(reply).as_ref(), Ok(&expected), "{topic}");
+        }
+    }
+    let RetainCoproc { heads, figures, .. } = replica.coproc();
+    assert!(heads.len() < TOPICS);
+    assert_eq!((figures.topics(), figures.payload_bytes()), (TOPICS, TOPICS as u64));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
@@ -235,7 +253,7 @@ proptest! {
         // A topic stays clear if it was cleared after the other cluster set its message.
         want.retain(|key, value| {
             let here = read(key, winner.space()).unwrap();
-            here.is_none_or(|here| !here.is_later_than(&Stored::decode(value.clone()).unwrap()))
+            here.is_none_or(|here| !Head::of(&here).is_later_than(&Head::of(&Stored::decode(value.clone()).unwrap())))
         });
         want.extend(retained(&winner));
         for _ in 0..2 {

@@ -16,6 +16,7 @@ mod backup;
 mod command;
 mod coproc;
 mod export;
+mod head;
 mod order;
 mod schema;
 mod store;

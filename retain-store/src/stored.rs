@@ -9,8 +9,6 @@
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{ConnectionOrder, Message, WallMs};
 use bytes::{BufMut, Bytes};
-use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::time::Duration;
 
 const ALONE: u8 = 1;
@@ -100,25 +98,15 @@ impl Stored {
         self.sent.is_some() && self.message.payload.is_empty()
     }
 
-    /// Returns whether this retained message was sent after `other`, as far as that is known.
-    pub(crate) fn is_later_than(&self, other: &Self) -> bool {
-        let (Some(own), Some(others)) = (self.sent, other.sent) else { return false };
-        let same = self.message.publisher.is_some() && self.message.publisher == other.message.publisher;
-        match own.from.partial_cmp(&others.from).filter(|_| same) {
-            Some(order) => order == Ordering::Greater,
-            None => u128::from(own.at.since(others.at)) > CLEARLY_LATER.as_millis(),
-        }
-    }
-
     /// Returns the tombstone that this retained message leaves when it is removed at `now`, and the encoded form of the
     /// tombstone. Messages that older versions stored without the connection leave no tombstone.
-    pub(crate) fn into_mark(self, now: WallMs) -> Option<(Self, Cow<'static, [u8]>)> {
+    pub(crate) fn into_mark(self, now: WallMs) -> Option<(Self, Vec<u8>)> {
         let sent = self.sent?;
         let expires_at = Some(now.plus_secs(MARK_SECS));
         let message = Message { payload: Bytes::new(), properties: Bytes::new(), expires_at, ..self.message };
         let mut value = Vec::with_capacity(encoded_len_max(&message));
         encode_to(&message, &sent, &mut value);
-        Some((Self { sent: Some(sent), message }, value.into()))
+        Some((Self { sent: Some(sent), message }, value))
     }
 }
 

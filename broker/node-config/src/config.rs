@@ -270,8 +270,9 @@ section! {
         /// older clients get no acknowledgment. QoS 0, existing connections and operations that free space keep
         /// working. Regardless of this value, Hermod keeps 64 MiB free. 100: never.
         disk_refuse_percent: u16 = 95, "diskRefusePercent" in 1..=100, "%";
-        /// Maximum memory for RocksDB's cache and write buffers, at least 32 MiB. The cache grows only while stored
-        /// keys are updated often, such as retained messages. 0: an eighth of the machine's or container's memory.
+        /// Maximum memory for the caches and write buffers of stored data. RocksDB gets three quarters, but at least
+        /// 32 MiB, and the rest caches about 150 bytes per updated retained topic. The caches grow only while keys are
+        /// updated. 0: an eighth of the machine's or container's memory.
         engine_memory_bytes: u64 = 0, "engineMemoryBytes" in 0..=u64::MAX, "B";
         /// The route store, which maps topic filters to subscribers, and holds users, tokens, bans and settings.
         dist_worker: StoreConfig = StoreConfig::default(), "distWorkerConfig";

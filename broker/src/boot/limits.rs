@@ -54,8 +54,8 @@ pub(crate) fn output_bytes_max(wanted: u64) -> usize {
     usize::try_from(if wanted == 0 { memory() / 4 } else { wanted }).unwrap_or(usize::MAX)
 }
 
-/// Returns the memory that RocksDB may use for the data, in bytes. This is the configured size `wanted`. If 0 is
-/// configured, it is an eighth of the memory.
+/// Returns the memory for the caches and write buffers of stored data, in bytes. This is the configured size `wanted`.
+/// If 0 is configured, it is an eighth of the memory.
 pub(crate) fn engine_bytes_max(wanted: u64) -> u64 {
     if wanted == 0 { memory() / 8 } else { wanted }
 }

@@ -71,7 +71,7 @@ impl Stores {
 
         let (coproc, figures) = RetainCoproc::new();
         figures.listen(events.clone());
-        host.register(RangeSpec::whole(STORES[2]), Box::new(coproc))?;
+        host.register(RangeSpec::whole(STORES[2]), Box::new(coproc.with_cache(retained_cache_bytes(config))))?;
         let retain = RetainStore::new(client(2), figures, clock, RetainConfig::default());
         let retain = if network.cluster.is_some() { retain.in_cluster() } else { retain };
 
@@ -108,10 +108,16 @@ impl Stores {
     }
 }
 
+/// Returns the part of `engineMemoryBytes` that caches updated retained topics. RocksDB gets the rest.
+fn retained_cache_bytes(config: &NodeConfig) -> usize {
+    usize::try_from(limits::engine_bytes_max(config.state_store.engine_memory_bytes) / 4).unwrap_or(usize::MAX)
+}
+
 fn kv_config(config: &NodeConfig) -> KvConfig {
     // One command must have room for the largest message and the list of its receivers, and the queue for several
     // commands.
     let command_bytes = config.tenant.max_packet_size() as usize + (2 << 20);
+    let engine_bytes = limits::engine_bytes_max(config.state_store.engine_memory_bytes);
     KvConfig {
         command_bytes,
         queue_bytes: (8 << 20).max(4 * command_bytes),
@@ -123,6 +129,6 @@ fn kv_config(config: &NodeConfig) -> KvConfig {
         archive_age: Duration::from_secs(u64::from(config.state_store.archive_max_days) * 24 * 3600),
         ..KvConfig::default()
     }
-    .sized(limits::engine_bytes_max(config.state_store.engine_memory_bytes), limits::cores())
+    .sized(engine_bytes - retained_cache_bytes(config) as u64, limits::cores())
     .stretched(config.cluster.timing_factor)
 }
