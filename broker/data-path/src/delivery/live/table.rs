@@ -41,7 +41,7 @@ pub(crate) enum Matching {
 #[derive(Debug, Default)]
 struct Tenant {
     filters: TopicTrie<Subscribers>,
-    groups: HashMap<SharedFilter, Group>,
+    groups: HashMap<SharedFilter, Group, foldhash::fast::RandomState>,
     subscriptions: u64,
 }
 

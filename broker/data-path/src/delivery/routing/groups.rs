@@ -39,7 +39,6 @@ impl Node {
         tried: &[NodeId],
     ) -> Option<Picked> {
         let shared: &SharedFilter = &group.filter;
-        let members = live.member_count(tenant, shared);
         let pick_live = || live.pick(tenant, shared, message, &self.access).map(Picked::Live);
         let may_receive = |member: &&InboxMatch| {
             !self.is_session_banned(tenant, &member.client) && self.may_receive(tenant, &member.client, &message.topic)
@@ -62,6 +61,7 @@ impl Node {
         let (online, away): (SmallVec<[&InboxMatch; 8]>, SmallVec<[&InboxMatch; 8]>) =
             group.inboxes.iter().partition(connected);
         let turn = group.turn.fetch_add(1, Ordering::Relaxed);
+        let members = live.member_count(tenant, shared);
         let ready = members + nodes.len() + online.len();
         let first = turn % ready.max(1);
         let mut live_is_denied = false;
