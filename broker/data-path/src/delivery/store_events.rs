@@ -110,14 +110,14 @@ impl InboxListener for StoreEvents {
 impl RetainListener for StoreEvents {
     fn published(&self, upto: Position, messages: &[(TenantId, Arc<Message>)]) {
         let Some(node) = self.node.get() else { return };
-        let mut commands: Vec<Vec<ShardCommand>> = node.shards.iter().map(|_| Vec::new()).collect();
-        let mut targets = Vec::new();
+        let (mut commands, mut targets) = (Vec::new(), Vec::new());
         {
             // A SUBSCRIBE needs the write lock. So it begins either before these messages and receives them here, or
             // after them and reads them from the store of the retained messages.
             let live = node.live_read();
             live.advance_to(upto);
-            for (tenant, message) in messages {
+            for (tenant, message) in messages.iter().filter(|(tenant, _)| live.subscriptions_of(tenant) > 0) {
+                commands.resize_with(node.shards.len(), Vec::new);
                 let publisher = message.publisher.clone().map(|client| ClientKey { tenant: tenant.clone(), client });
                 let from = publisher.and_then(|publisher| node.registry.find(&publisher));
                 live.matches(tenant, message, from, Matching::Ordered, &mut targets);

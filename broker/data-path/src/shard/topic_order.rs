@@ -30,18 +30,22 @@ impl TopicOrder {
 
     /// Returns the path that the next message to a topic must take: directly to its subscribers, or through a store.
     pub(super) fn of(&self, topic: &TopicName) -> DeliveryPath {
-        let topic = self.hasher.hash_one(topic.as_str());
+        self.of_hash(self.hasher.hash_one(topic.as_str()))
+    }
+
+    fn of_hash(&self, topic: u64) -> DeliveryPath {
         self.latest.get(&topic).or_else(|| self.earlier.get(&topic)).copied().unwrap_or_default()
     }
 
     /// Makes later messages to a topic take this path too, so that they can't overtake earlier ones.
     pub(super) fn require(&mut self, topic: &TopicName, path: DeliveryPath) {
-        let path = path.and(self.of(topic));
+        let topic = self.hasher.hash_one(topic.as_str());
+        let path = path.and(self.of_hash(topic));
         if self.latest.len() >= TOPICS {
             std::mem::swap(&mut self.earlier, &mut self.latest);
             self.latest.clear();
         }
-        self.latest.insert(self.hasher.hash_one(topic.as_str()), path);
+        self.latest.insert(topic, path);
     }
 }
 
