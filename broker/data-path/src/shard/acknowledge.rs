@@ -54,7 +54,11 @@ impl Shard {
         }
         let mut conn_ref = conn.borrow_mut();
         let (me, publishing) = (conn_ref.me, &mut conn_ref.rare().publishing);
-        publishing.committing.extend(committing);
+        if publishing.committing.is_empty() {
+            publishing.committing = committing.into();
+        } else {
+            publishing.committing.extend(committing);
+        }
         if !std::mem::replace(&mut publishing.is_committing, true) {
             self.spawn_for(me, Rc::clone(self).acknowledge_in_order(Rc::clone(conn)));
         }

@@ -146,6 +146,9 @@ impl Shard {
         let mut batch = self.begin_batch(conn, at, pass);
         let count = published.len();
         batch.receivers.begin_batch(count > 1);
+        if count > 1 && published[0].op.is_some() {
+            batch.done.reserve(count);
+        }
         for published in published {
             if published.is_allowed() {
                 self.publish(&mut batch, published);

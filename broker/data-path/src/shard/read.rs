@@ -23,6 +23,9 @@ const SHORT_READ_BYTES: usize = 1024;
 /// The same while several tenants have clients.
 const SHARED_READ_BYTES: usize = 16 * 1024;
 
+/// Size of a PUBLISH, from which the number of messages in a read is estimated.
+const USUAL_PUBLISH_BYTES: usize = 256;
+
 /// Maximum size of an incomplete packet that is copied to the read buffer of the shard, which all its connections use
 /// in turn. A longer packet has a buffer of its own.
 const COPIED_MAX: usize = 16 * 1024;
@@ -310,6 +313,9 @@ impl Shard {
         let Step { at, size, ref mut published } = *step;
         let (mut packets, mut has_metered, over_quota_until) = (false, false, conn.over_quota_until(at.now));
         conn.input.has_more = false;
+        if is_publish(bytes.first()) {
+            published.reserve(size.min(bytes.len() / USUAL_PUBLISH_BYTES));
+        }
         while conn.is_open() && !conn.session.inbound_paused() && !conn.must_wait(bytes.first(), !published.is_empty())
         {
             if is_metered(bytes.first()) {
