@@ -2,7 +2,7 @@
 
 mod routes;
 
-use crate::api::{DistListener, Matches, Receiver, Route};
+use crate::api::{DistListener, InboxMatch, Matches, Receiver, Route};
 use crate::clients::Clients;
 use crate::index::routes::Routes;
 use base_types::{NodeRun, TenantId, TopicFilter, TopicName};
@@ -95,12 +95,26 @@ impl RouteIndex {
 
     /// Finds the receivers of messages to `topic`, and appends them to `into`.
     pub fn matches(&self, tenant: &TenantId, topic: &TopicName, into: &mut Matches) {
+        let mut sessions = std::mem::take(&mut into.inboxes);
+        self.matches_as(tenant, topic, into, &mut sessions, Some);
+        into.inboxes = sessions;
+    }
+
+    /// See [`DistWorker::matches_as`](crate::DistWorker::matches_as).
+    pub(crate) fn matches_as<T>(
+        &self,
+        tenant: &TenantId,
+        topic: &TopicName,
+        into: &mut Matches,
+        sessions: &mut Vec<T>,
+        convert: impl Fn(InboxMatch) -> Option<T>,
+    ) {
         if self.filters.load(Ordering::Acquire) == 0 {
             return;
         }
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(tenant) = state.tenants.get(tenant) {
-            tenant.filters.for_each_match(topic.as_str(), |routes| routes.append_to(&tenant.clients, into));
+        if let Some(Tenant { filters, clients }) = state.tenants.get(tenant) {
+            filters.for_each_match(topic.as_str(), |routes| routes.append_to(clients, into, sessions, &convert));
         }
     }
 

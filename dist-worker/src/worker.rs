@@ -1,7 +1,7 @@
 //! Access of a node to the replicated subscription routes: proposes changes to their Raft group, and finds the
 //! receivers of a topic in the node's index.
 
-use crate::api::{DistError, DistListener, InboxLives, Matches, Receiver, Route, StreamMatch};
+use crate::api::{DistError, DistListener, InboxLives, InboxMatch, Matches, Receiver, Route, StreamMatch};
 use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
@@ -275,6 +275,19 @@ impl DistWorker {
     /// microsecond when little matches.
     pub fn matches(&self, tenant: &TenantId, topic: &TopicName, into: &mut Matches) {
         self.index.matches(tenant, topic, into);
+    }
+
+    /// Like [`Self::matches`], but converts the persistent sessions and appends them to `sessions`, so that a large
+    /// fleet needs only one list. `convert` runs while the index is locked.
+    pub fn matches_as<T>(
+        &self,
+        tenant: &TenantId,
+        topic: &TopicName,
+        into: &mut Matches,
+        sessions: &mut Vec<T>,
+        convert: impl Fn(InboxMatch) -> Option<T>,
+    ) {
+        self.index.matches_as(tenant, topic, into, sessions, convert);
     }
 
     /// Returns the routes that a stream needs, in the newest form that all nodes can read.

@@ -29,11 +29,18 @@ impl Routes {
         matches!(self.inboxes, Inboxes::None) && self.more.is_none()
     }
 
-    pub(crate) fn append_to(&self, clients: &Clients, into: &mut Matches) {
+    /// Appends the persistent sessions to `sessions`, and all other receivers to `into`.
+    pub(crate) fn append_to<T>(
+        &self,
+        clients: &Clients,
+        into: &mut Matches,
+        sessions: &mut Vec<T>,
+        convert: impl Fn(InboxMatch) -> Option<T>,
+    ) {
         if let Inboxes::Many(inboxes) = &self.inboxes {
-            into.inboxes.reserve(inboxes.len());
+            sessions.reserve(inboxes.len());
         }
-        self.inboxes.for_each(|inbox| into.inboxes.extend(inbox.found(clients)));
+        self.inboxes.for_each(|inbox| sessions.extend(inbox.found(clients).and_then(&convert)));
         let Some(more) = &self.more else { return };
         for node in &more.nodes {
             if !into.nodes.contains(node) {

@@ -175,6 +175,11 @@ fn to_receiver(found: InboxMatch, message: &Message, qos: QoS) -> InboxReceiver 
     }
 }
 
+/// Returns whether a subscription with No Local matches a message of its own client, which it does not get.
+fn is_echo(found: &InboxMatch, message: &Message) -> bool {
+    found.options.no_local && message.publisher.as_ref() == Some(&found.client)
+}
+
 /// Merges the receivers that are the same session, as [`merge_overlapping`](super::live::merge_overlapping) does for
 /// connections. Routes to an earlier session with the same client id may remain. They count as another session.
 fn merge_sessions(receivers: &mut Vec<InboxReceiver>) {
@@ -205,12 +210,10 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
 }
 
 impl Node {
-    /// Returns whether a matching subscription of a persistent session gets a message. A subscription with No Local
-    /// gets no messages that its own client published. With rules of Mosquitto, a client may subscribe to more than it
-    /// may receive, and the other messages must not fill its queue.
-    fn may_get(&self, tenant: &TenantId, found: &InboxMatch, message: &Message) -> bool {
-        !(found.options.no_local && message.publisher.as_ref() == Some(&found.client))
-            && (!self.access.accepts_wide_filters() || self.may_receive(tenant, &found.client, &message.topic))
+    /// Returns whether a persistent session with a matching subscription gets a message. With rules of Mosquitto, a
+    /// client may subscribe to more than it may receive, and the other messages must not fill its queue.
+    fn may_get(&self, tenant: &TenantId, client: &ClientId, message: &Message) -> bool {
+        !self.access.accepts_wide_filters() || self.may_receive(tenant, client, &message.topic)
     }
 
     /// Finds the receivers of `message`. `from` is the session of its publisher, if that is on this node.
@@ -242,8 +245,9 @@ impl Node {
         if !path.ordered {
             live.matches(tenant, message, from, Matching::Direct, &mut into.live);
         }
-        self.dist.matches(tenant, &message.topic, &mut into.matches);
-        if into.matches.is_empty() {
+        let convert = |found| (!is_echo(&found, message)).then(|| to_receiver(found, message, QoS::ExactlyOnce));
+        self.dist.matches_as(tenant, &message.topic, &mut into.matches, &mut into.inboxes, convert);
+        if into.matches.is_empty() && into.inboxes.is_empty() {
             if path == DeliveryPath::default() {
                 into.keep(message);
             }
@@ -255,9 +259,10 @@ impl Node {
             let alive = into.matches.nodes.iter().filter(|run| self.other_nodes.is_alive(**run));
             into.nodes.extend(alive.map(|run| (run.node, BatchTarget::Subscribers)));
         }
-        into.inboxes.reserve_exact(into.matches.inboxes.len() + into.matches.groups.len() + into.matches.streams.len());
-        let found = into.matches.inboxes.drain(..).filter(|found| self.may_get(tenant, found, message));
-        into.inboxes.extend(found.map(|found| to_receiver(found, message, QoS::ExactlyOnce)));
+        into.inboxes.reserve_exact(into.matches.groups.len() + into.matches.streams.len());
+        if self.access.accepts_wide_filters() {
+            into.inboxes.retain(|receiver| self.may_get(tenant, &receiver.client, message));
+        }
         if !into.matches.groups.is_empty() {
             let groups_max = usize::try_from(self.tenants.settings(tenant).max_group_fanout).unwrap_or(usize::MAX);
             if let Some(over @ 1..) = into.matches.groups.len().checked_sub(groups_max) {
@@ -329,7 +334,8 @@ impl Node {
         // The streams have the message already.
         matches.streams.clear();
         let is_known = move |client: &ClientId| known.iter().any(|sessions| sessions.contains(client));
-        matches.inboxes.drain(..).filter(move |m| !is_known(&m.client) && self.may_get(tenant, m, message))
+        let gets = move |found: &InboxMatch| !is_echo(found, message) && self.may_get(tenant, &found.client, message);
+        matches.inboxes.drain(..).filter(move |found| !is_known(&found.client) && gets(found))
     }
 
     /// Returns the persistent sessions that subscribe to a retained message and are not `known`, as receivers that get
