@@ -272,6 +272,12 @@ impl Permissions {
         self.rules.as_deref()
     }
 
+    /// Returns whether any ACL rules apply to the client.
+    #[must_use]
+    pub fn has_rules(&self) -> bool {
+        self.rules.is_some()
+    }
+
     /// Returns whether the client may connect and stay connected. Returns false if the client's user no longer exists,
     /// or if an access rule denies the connection.
     #[must_use]

@@ -169,6 +169,16 @@ impl Confirmation {
         }
     }
 
+    /// Returns whether the users and rules are recent enough to deliver stored messages: 250 ms, or more if the nodes
+    /// are far apart. With [`BOUND`], such nodes would wait for a round trip at each read. Also requests the next
+    /// confirmation.
+    pub(crate) fn covers_delivery(&self, now: Instant) -> bool {
+        self.is_confirmed(now) || {
+            let confirmed_at = self.latest();
+            confirmed_at != 0 && self.ms(now).saturating_sub(confirmed_at) <= millis(self.timeout / 4)
+        }
+    }
+
     /// Returns whether the leaders have confirmed nothing for longer than they need while a majority works.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         self.needed && self.ms(now).saturating_sub(self.latest()) > millis(self.timeout)

@@ -10,7 +10,7 @@ use mqtt_auth::{
     Access, AccessConfig, Answer, ClusterRules, ConnectInfo, Grant, Principal, Provider, Rights, Rules, Standing,
     UserName,
 };
-use mqtt_codec::{Packet, ReasonCode, Version};
+use mqtt_codec::{Connect, Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -192,6 +192,31 @@ async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
         range.is_electing.store(false, Ordering::Relaxed);
         assert_eq!(device.next_message().await.is_some(), expected);
     }
+}
+
+/// Checks that a subscriber on the second of two nodes gets nothing after a revocation that its node receives late.
+pub(super) async fn check_late_revocation(cluster: &Cluster, connect: Connect, filter: &'static str) {
+    set_rules(cluster, "rules: [{allow: all, topics: [t, '$stream/#']}]");
+    let mut device = cluster.connect(1, connect).await;
+    device.subscribe(filter, QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("t", "before", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(device.payload().await, "before");
+
+    let range = &cluster.members[1].to_inboxes;
+    range.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(11));
+    let reads = range.reads.load(Ordering::Relaxed);
+    publisher.publish(publish("t", "after", QoS::AtLeastOnce, 1)).await;
+    until("the node requests a confirmation", || range.reads.load(Ordering::Relaxed) > reads).await;
+    set_rules(cluster, "rules: [{deny: connect, clients: device}]");
+    range.is_electing.store(false, Ordering::Relaxed);
+    assert_eq!(device.next_message().await, None);
+}
+
+#[tokio::test]
+async fn a_node_that_was_cut_off_catches_up_before_it_continues_to_deliver_a_queue() {
+    check_late_revocation(&Cluster::start(2).await, persistent(Version::V5, "device"), "t").await;
 }
 
 #[tokio::test]

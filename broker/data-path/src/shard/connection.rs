@@ -65,8 +65,9 @@ pub(super) struct Rare {
     /// Time until which the tenant's bandwidth quota holds back all packets except pings and acknowledgments.
     pub(super) over_quota_until: Option<Instant>,
     pub(super) asking: Asking,
-    /// Whether the client was authorized again after this node had confirmed that its users and rules are current.
-    pub(super) is_access_confirmed: bool,
+    /// Value of [`Confirmation::resumed`](crate::delivery::confirmation::Confirmation::resumed) when the client was
+    /// last authorized with confirmed users and rules.
+    pub(super) access_confirmed: Option<u64>,
     pub(super) remembered: Remembered,
     pub(super) streams: Readings,
     /// Last message that the client got on each topic with recent messages. It is compared with the retained message of

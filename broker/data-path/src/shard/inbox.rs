@@ -48,27 +48,42 @@ impl Shard {
         }
     }
 
-    /// Returns whether stale users or rules could leak or drop these messages: they are the connection's first, or one
-    /// is denied. After a partition, a node's session store can catch up long before its route store does.
+    /// Returns whether stale users or rules could leak or drop these messages.
     fn needs_current_access(&self, conn: &mut Conn, entries: &[Entry]) -> bool {
         if entries.is_empty() || !self.node.other_nodes.is_in_cluster() {
             return false;
         }
-        if !conn.identity.user.is_empty() && !conn.rare().is_access_confirmed {
+        if self.has_stale_access(conn) {
             return true;
         }
         let permissions = conn.identity.permissions(&self.node.access);
         entries.iter().any(|entry| !permissions.may_receive(&entry.message.topic))
     }
 
+    /// Returns whether a client must pass [`Self::confirm_access`] before it gets stored messages. After a partition, a
+    /// node's session store can catch up long before its route store does. Anonymous clients without rules never wait.
+    pub(super) fn has_stale_access(&self, conn: &mut Conn) -> bool {
+        let node = &self.node;
+        if !node.other_nodes.is_in_cluster()
+            || conn.identity.user.is_empty() && !conn.identity.permissions(&node.access).has_rules()
+        {
+            return false;
+        }
+        // The changes that arrive after a pause may not have reached this connection yet.
+        !node.confirmation.covers_delivery(node.clock.now())
+            || conn.rare().access_confirmed != Some(node.confirmation.resumed())
+    }
+
     /// Waits until this node has the current users, rules and bans, and applies them to a client. Returns whether the
     /// client is still connected.
     pub(super) async fn confirm_access(self: &Rc<Self>, me: SessionRef) -> bool {
         loop {
-            let is_current = self.node.confirm_routes().await.is_ok() && self.node.refresh_access();
+            let is_confirmed = self.node.confirm_routes().await.is_ok();
+            let resumed = self.node.confirmation.resumed();
+            let is_current = is_confirmed && self.node.refresh_access();
             let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) else { return false };
             if is_current {
-                conn.borrow_mut().rare().is_access_confirmed = true;
+                conn.borrow_mut().rare().access_confirmed = Some(resumed);
                 let Some(reason) = self.reason_to_leave(&mut conn.borrow_mut()) else { return true };
                 self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard });
                 return false;

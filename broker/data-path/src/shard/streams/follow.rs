@@ -219,6 +219,16 @@ impl Follower {
                 Vec::new()
             }
         };
+        if parts.iter().any(|part| !part.records.is_empty())
+            && self.shard.find(self.me).is_some_and(|conn| self.shard.has_stale_access(&mut conn.borrow_mut()))
+        {
+            match timeout(self.shard.node.confirmation.timeout(), self.shard.confirm_access(self.me)).await {
+                Ok(true) => {}
+                Ok(false) => return true,
+                // Another worker may have the partitions by now, so they are read again.
+                Err(_) => parts.clear(),
+            }
+        }
         for Part { records, dates, .. } in &mut parts {
             records.iter_mut().for_each(|record| record.time = dates.of(record.time));
         }

@@ -2,6 +2,7 @@
 
 use crate::delivery::node::Node;
 use crate::records::counters;
+use crate::shard::access_test::check_late_revocation;
 use crate::testing::{Cluster, Device, clean, persistent, publish};
 use base_types::{ClientId, QoS, TenantId, TopicFilter};
 use inbox_store::{Catalog, TenantLimits};
@@ -249,4 +250,11 @@ async fn a_message_that_would_fill_the_quota_of_its_tenant_is_refused() {
     for (bytes, expected) in [(600, ReasonCode::QuotaExceeded), (1, ReasonCode::Success)] {
         assert_eq!(code(device.publish(sized(bytes, QoS::AtLeastOnce)).await), Some(expected));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_cut_off_catches_up_before_it_continues_to_deliver_a_stream() {
+    let cluster = Cluster::start(2).await;
+    define(&cluster.members[0].node, &stream()).await;
+    check_late_revocation(&cluster, clean(Version::V5, "device"), "$share/stream:t/t").await;
 }
