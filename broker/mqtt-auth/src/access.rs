@@ -5,7 +5,7 @@ mod explain;
 mod listeners;
 mod wills;
 
-use crate::account_files::DynamicSecurityFile;
+use crate::account_files::{DynamicSecurityFile, UsersFile};
 use crate::accounts::Passwords;
 use crate::certificate::Certificate;
 use crate::cluster_users::ClusterAccounts;
@@ -406,13 +406,17 @@ impl Access {
             }
         }
         let mut acceptance = self.acceptance(Some(provider), grant.rights.clone());
+        // A user who is added to the cluster later overrides the entry in a file.
+        let has_accounts =
+            |name: &str| [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&name);
         if let Some(user) = &grant.user
-            && self.providers.get(provider).is_some_and(|(name, _)| name == ClusterAccounts::NAME)
+            && self.providers.get(provider).is_some_and(|(name, _)| has_accounts(name))
+            && self.providers.iter().take(provider + 1).any(|(name, _)| name == ClusterAccounts::NAME)
         {
             let Ok(user) = self.cluster_users.connect(&grant.tenant, user) else {
                 return Decision::Refuse(Refusal::Unavailable);
             };
-            acceptance.user = Some(user);
+            acceptance.user = user;
         }
         Decision::Accept(Box::new(grant), acceptance)
     }
@@ -480,12 +484,14 @@ impl Access {
         }
     }
 
-    /// Returns the rights of a client now. The provider that accepted a connected client answers for it. For a client
-    /// of which only the stored session is known, all providers are asked: the same name from two providers is the same
-    /// user.
+    /// Returns the rights of a client now. The provider that accepted a connected client answers for it, unless the
+    /// cluster has its user by now. For a client of which only the stored session is known, all providers are asked:
+    /// the same name from two providers is the same user.
     fn standing(&self, client: &Principal) -> Standing {
-        if let Some(Acceptance { user: Some(user), .. }) = &client.accepted {
-            return user.standing();
+        if let Some(Acceptance { user: Some(user), .. }) = &client.accepted
+            && let Some(standing) = user.standing()
+        {
+            return standing;
         }
         if let Some(Acceptance { provider: Some(index), rights, .. }) = &client.accepted {
             return match self.providers.get(*index).map(|(_, provider)| provider.standing(client)) {

@@ -115,8 +115,13 @@ impl ClusterUsers {
     }
 
     /// Returns the rights of a user who has just logged in. They follow all changes while the caller keeps them.
-    pub(crate) fn connect(&self, tenant: &TenantId, name: &str) -> Result<Arc<ConnectedUser>, UsersUnavailable> {
-        self.0.connected.get_or_load(&**self.0.source.get().ok_or(UsersUnavailable)?, tenant, name)
+    /// Returns `None` if there is no source yet.
+    pub(crate) fn connect(
+        &self,
+        tenant: &TenantId,
+        name: &str,
+    ) -> Result<Option<Arc<ConnectedUser>>, UsersUnavailable> {
+        self.0.source.get().map(|source| self.0.connected.get_or_load(&**source, tenant, name)).transpose()
     }
 
     fn has_tenants(&self) -> bool {

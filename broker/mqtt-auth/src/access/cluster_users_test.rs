@@ -40,7 +40,7 @@ struct Node {
     access: Access,
     users: ClusterUsers,
     source: Source,
-    _files: Files,
+    files: Files,
 }
 
 impl Node {
@@ -51,7 +51,7 @@ impl Node {
         let mut files = Files::new(&[("ann", "file")], rules);
         files.config.providers.insert(0, ProviderSpec { name: "clusterUsers".into(), options: json!({}) });
         files.config.cluster_users = users.clone();
-        Self { access: files.open(), users, source, _files: files }
+        Self { access: files.open(), users, source, files }
     }
 
     /// Returns whether connected clients have to be checked again.
@@ -102,6 +102,18 @@ async fn a_name_in_the_cluster_and_in_a_file_belongs_to_the_cluster() {
     node.store("ann", None);
     node.store("bob", None);
     assert_eq!([logs_in("ann", "file").await, logs_in("bob", "b").await], [Ok(()), Err(Refusal::BadCredentials)]);
+}
+
+#[tokio::test]
+async fn a_client_from_the_file_follows_its_user_into_the_cluster() {
+    let node = Node::new(None);
+    let ann = node.connect("ann", "file").await.unwrap();
+    assert!(!node.set("bob", "x", None) && node.may_publish(&ann, "other"));
+    assert!(node.set("ann", "file", Some(json!({ "pub": ["own"] }))));
+    node.files.write("users", &format!("eve:{}\n", hash_password(b"e", HashCost::minimal()).unwrap()));
+    node.access.reload().unwrap();
+    assert_eq!(["own", "other"].map(|topic| node.may_publish(&ann, topic)), [true, false]);
+    assert!(node.store("ann", None) && !node.access.permissions(&ann).may_connect());
 }
 
 #[tokio::test]

@@ -26,6 +26,8 @@ pub(crate) struct ConnectedUser {
 #[derive(Debug)]
 enum State {
     Unread,
+    /// The cluster has no such user yet. The clients have logged in through a file, which the user would override.
+    Absent,
     /// The user was removed, or is unreadable. This is final: a new user with the same name gets a new entry.
     Gone,
     Present {
@@ -73,28 +75,35 @@ impl ConnectedUsers {
 }
 
 impl ConnectedUser {
-    pub(crate) fn standing(&self) -> Standing {
+    /// Returns `None` if the cluster has not had this user since the login.
+    pub(crate) fn standing(&self) -> Option<Standing> {
         match &*self.state.lock() {
-            State::Present { rights, .. } => Standing::Listed(rights.clone()),
-            State::Unread | State::Gone => Standing::Unknown,
+            State::Present { rights, .. } => Some(Standing::Listed(rights.clone())),
+            State::Unread | State::Gone => Some(Standing::Unknown),
+            State::Absent => None,
         }
     }
 
     /// Updates `state`, and returns whether the rights have changed.
     fn read(&self, source: &dyn UserSource, state: &mut State) -> Result<bool, UsersUnavailable> {
         let known = match &*state {
-            State::Unread => None,
+            State::Unread | State::Absent => None,
             State::Gone => return Ok(false),
             State::Present { incarnation, .. } => *incarnation,
         };
         let (tenant, name) = &self.id;
         let incarnation = source.incarnation(tenant, name)?.or(known);
-        let account = source.get(tenant, name)?.as_deref().and_then(Account::from_json);
+        let json = source.get(tenant, name)?;
+        if json.is_none() && !matches!(state, State::Present { .. }) {
+            // The user may have been added and removed since the last read, and have logged in meanwhile.
+            return Ok(matches!(std::mem::replace(state, State::Absent), State::Absent));
+        }
+        let account = json.as_deref().and_then(Account::from_json);
         let Some(account) = account.filter(|_| known.is_none() || known == incarnation) else {
             if let Some(all) = self.all.upgrade() {
                 all.0.lock().remove(&self.id);
             }
-            return Ok(matches!(std::mem::replace(state, State::Gone), State::Present { .. }));
+            return Ok(!matches!(std::mem::replace(state, State::Gone), State::Unread));
         };
         let digest = account.acl().map(|rules| digest(&rules.to_string()));
         if let State::Present { rules_digest, incarnation: stored, .. } = &mut *state
