@@ -183,7 +183,7 @@ impl Nodes {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
-            owner: self.node.owners.owner(user.as_deref().and_then(UserName::new).as_ref()),
+            owner: self.node.owners.owner(tenant, user.as_deref().and_then(UserName::new).as_ref()),
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),
             detached_at: state.asleep_since_millis.map(WallMs),

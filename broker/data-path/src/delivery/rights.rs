@@ -118,7 +118,7 @@ impl Node {
     fn principals(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
         let (tenant, id) = (&client.tenant, &client.client);
         let principal = |user| Principal { tenant: tenant.clone(), user, client: id.clone(), accepted: None };
-        self.owners.names(owner).into_iter().map(principal).collect()
+        self.owners.names(tenant, owner).into_iter().map(principal).collect()
     }
 
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.

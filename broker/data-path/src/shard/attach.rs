@@ -304,7 +304,7 @@ impl Shard {
             }
         };
         let principal = conn.identity.principal.as_ref();
-        let owner = self.node.owners.owner(principal.and_then(|principal| principal.user.as_ref()));
+        let owner = self.node.owners.owner(&id.tenant, principal.and_then(|principal| principal.user.as_ref()));
         let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
         let adopts = self.node.owners.adopts(&owner, may_adopt);
         let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));

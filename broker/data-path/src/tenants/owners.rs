@@ -1,5 +1,6 @@
 //! Decides whose sessions a client may take over, also after users were renamed.
 
+use base_types::TenantId;
 use bytestring::ByteString;
 use inbox_api::Adopts;
 use mqtt_auth::UserName;
@@ -8,8 +9,9 @@ use std::collections::HashMap;
 /// Rules that decide which sessions belong to a user, and which others the user may take over.
 #[derive(Debug, Default)]
 pub struct Owners {
-    /// Map from the new name of each renamed user to the old name.
-    renamed: HashMap<ByteString, ByteString>,
+    /// Map from the new name of each renamed user to the old name. Outside the default tenant, both begin with
+    /// `TENANT/`.
+    renamed: HashMap<String, String>,
     /// Whether no client can have a user name. All clients then count as the same user, and may take over sessions of
     /// former users.
     no_users: bool,
@@ -18,34 +20,39 @@ pub struct Owners {
 impl Owners {
     /// Creates the rules from pairs of an old and a new user name.
     pub fn new(renamed: impl IntoIterator<Item = (String, String)>, no_users: bool) -> Self {
-        Self { renamed: renamed.into_iter().map(|(old, new)| (new.into(), old.into())).collect(), no_users }
+        Self { renamed: renamed.into_iter().map(|(old, new)| (new, old)).collect(), no_users }
     }
 
     /// Returns the name under which the sessions of a client are stored: the oldest name of its user, from before all
     /// renamings, or an empty one for a client without a user. This node also sends this name to other nodes, instead
     /// of the current one.
-    pub fn owner(&self, user: Option<&UserName>) -> ByteString {
-        user.map_or_else(ByteString::new, |user| self.oldest(user.as_bytestring()))
+    pub fn owner(&self, tenant: &TenantId, user: Option<&UserName>) -> ByteString {
+        match user {
+            None => ByteString::new(),
+            Some(user) if self.renamed.is_empty() => user.as_bytestring().clone(),
+            Some(user) => self.oldest(&prefix(tenant), user).into(),
+        }
     }
 
-    fn oldest(&self, user: &ByteString) -> ByteString {
+    fn oldest<'a>(&'a self, prefix: &str, user: &'a str) -> &'a str {
         let mut name = user;
         // Two users that exchanged their names form a cycle, so the number of steps is limited.
         for _ in 0..self.renamed.len() {
-            match self.renamed.get(name) {
-                Some(old) if old != user => name = old,
+            match self.renamed.get(&format!("{prefix}{name}")).and_then(|old| old.strip_prefix(prefix)) {
+                Some(old) if old != user && !old.is_empty() => name = old,
                 _ => break,
             }
         }
-        name.clone()
+        name
     }
 
     /// Returns the names that a user can have now whose sessions are stored under the name `owner`. `None` stands for a
     /// client without a user name.
-    pub(crate) fn names(&self, owner: &ByteString) -> Vec<Option<UserName>> {
-        let anonymous = (self.no_users || owner.is_empty()).then_some(None);
-        let names = self.renamed.keys().chain([owner]).filter(|name| self.oldest(name) == *owner);
-        anonymous.into_iter().chain(names.filter_map(|name| UserName::new(name)).map(Some)).collect()
+    pub(crate) fn names(&self, tenant: &TenantId, owner: &str) -> Vec<Option<UserName>> {
+        let (anonymous, prefix) = ((self.no_users || owner.is_empty()).then_some(None), prefix(tenant));
+        let renamed = self.renamed.keys().filter_map(|name| name.strip_prefix(prefix.as_str()));
+        let names = renamed.chain([owner]).filter(|name| self.oldest(&prefix, name) == owner);
+        anonymous.into_iter().chain(names.filter_map(UserName::new).map(Some)).collect()
     }
 
     /// Returns which sessions of other owners a client may take over. A session that was created without a user name
@@ -59,21 +66,45 @@ impl Owners {
     }
 }
 
+/// Returns the text that precedes the names of a tenant's users in a login.
+fn prefix(tenant: &TenantId) -> String {
+    if *tenant == TenantId::default() { String::new() } else { format!("{}/", tenant.as_str()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_renamed_user_keeps_its_sessions_over_several_names() {
+        let tenant = TenantId::default();
         let pairs = [("a", "b"), ("b", "c"), ("x", "y"), ("y", "x")];
         let owners = Owners::new(pairs.map(|(old, new)| (old.to_owned(), new.to_owned())), false);
         for (user, owner) in [("c", "a"), ("b", "a"), ("a", "a"), ("other", "other"), ("", ""), ("x", "y"), ("y", "x")]
         {
             let user = UserName::new(user);
-            assert_eq!(owners.owner(user.as_ref()), owner, "{user:?}");
-            assert!(owners.names(&owner.into()).contains(&user));
+            assert_eq!(owners.owner(&tenant, user.as_ref()), owner, "{user:?}");
+            assert!(owners.names(&tenant, owner).contains(&user));
         }
-        assert!(!owners.names(&"x".into()).contains(&UserName::new("x")), "the user x has the sessions of y");
+        assert!(!owners.names(&tenant, "x").contains(&UserName::new("x")), "the user x has the sessions of y");
+    }
+
+    #[test]
+    fn a_rename_applies_only_to_the_tenant_that_it_names() {
+        let pairs = [("a", "b"), ("acme/old", "acme/new")];
+        let owners = Owners::new(pairs.map(|(old, new)| (old.to_owned(), new.to_owned())), false);
+        for (tenant, user, owner) in [
+            ("acme", "b", "b"),
+            ("acme", "new", "old"),
+            ("other", "new", "new"),
+            ("default", "new", "new"),
+            ("default", "acme/new", "acme/old"),
+        ] {
+            let (tenant, user) = (TenantId::new(tenant).unwrap(), UserName::new(user));
+            assert_eq!(owners.owner(&tenant, user.as_ref()), owner, "{tenant:?} {user:?}");
+            assert!(owners.names(&tenant, owner).contains(&user));
+        }
+        assert_eq!(owners.names(&TenantId::new("acme").unwrap(), "a"), [UserName::new("a")]);
     }
 
     #[test]
