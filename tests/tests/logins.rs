@@ -224,6 +224,10 @@ fn a_token_lets_a_client_in_until_it_expires() -> io::Result<()> {
     wait_until("the log has the reason", LIMIT, || Ok(node.log().contains("the token has expired")))?;
 
     let (long, other) = (token("acme", 3600)?, token("other", 3600)?);
+    let misplaced = Connect { login: Some((long.as_str(), "")), ..Connect::clean(Level::V5, "misplaced") };
+    assert_eq!(Client::refused(node.mqtt(), &misplaced)?, 0x86);
+    wait_until("the log has the refusal", LIMIT, || Ok(node.log().contains("misplaced")))?;
+    assert!(!node.log().contains(&long[..60]), "a JWT in the username is not logged");
     let mut reader = Client::connect(node.mqtt(), &connect("reader", &long))?;
     let mut stranger = Client::connect(node.mqtt(), &connect("reader", &other))?;
     assert_eq!((reader.subscribe("a", 1)?, reader.subscribe("b", 1)?), (1, 0x87));

@@ -18,7 +18,7 @@ use crate::registry::{Fetch, ProviderKind, Setup};
 use crate::watched_file::{Parsed, WatchedFile, digest};
 use crate::{
     Answer, ClusterUsers, ConnectInfo, Decision, Grant, LoginLimit, Permissions, Principal, Provider, ProviderSpec,
-    Refusal, Registry, Rights, Rules, Standing,
+    Refusal, Registry, Rights, Rules, Standing, without_jwt,
 };
 use arc_swap::ArcSwap;
 use base_types::{ClientId, TenantId};
@@ -570,7 +570,7 @@ fn read_rules(path: &Path) -> Result<Parsed<Rules>, ProviderError> {
 /// Returns the first 100 characters of a user name, escaped for log messages: a client may send up to 64 KiB of any
 /// characters.
 fn shown(name: &str) -> String {
-    let start: String = name.chars().take(100).collect();
+    let start: String = without_jwt(name).chars().take(100).collect();
     format!("{start:?}")
 }
 

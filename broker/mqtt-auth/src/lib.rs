@@ -58,5 +58,5 @@ pub use provider::{
 };
 pub use registry::{Fetch, ProviderKind, ProviderSpec, Registry, Reply, Request, Setup};
 pub use rules::{RuleText, Rules};
-pub use user_name::UserName;
+pub use user_name::{UserName, without_jwt};
 pub use users::{Users, UsersError};

@@ -1,5 +1,6 @@
 //! Verified names of users.
 
+use base64ct::{Base64UrlUnpadded, Encoding};
 use bytestring::ByteString;
 use std::fmt;
 use std::ops::Deref;
@@ -38,5 +39,32 @@ impl Deref for UserName {
 impl fmt::Debug for UserName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", &**self)
+    }
+}
+
+/// Returns an unverified username for events and log messages. A JWT is a credential, so it is left out, even if other
+/// text surrounds it.
+#[must_use]
+pub fn without_jwt(name: &str) -> &str {
+    let has_claims = |part: &str| {
+        let json = Base64UrlUnpadded::decode_vec(part.trim_end_matches('='));
+        json.is_ok_and(|json| json.trim_ascii().starts_with(b"{") && json.trim_ascii().ends_with(b"}"))
+    };
+    if name.split('.').skip(1).any(has_claims) { "(JWT)" } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_contain_a_jwt_are_hidden() {
+        let jwt = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ.c2lnbmF0dXJl";
+        for name in [jwt.to_owned(), format!("Bearer {jwt}\n")] {
+            assert_eq!(without_jwt(&name), "(JWT)");
+        }
+        for name in ["", "ann", "pump.eye.example.org", "ann.lee@example.org"] {
+            assert_eq!(without_jwt(name), name);
+        }
     }
 }

@@ -275,7 +275,7 @@ impl Shard {
             return Some(condition.row().reason_code);
         }
         if let Some(kind) = self.find_ban(conn, None) {
-            conn.identity.user = info.username.clone().unwrap_or_default();
+            conn.set_refused_user(info);
             conn.report.refusal = Some(Reason::Banned(kind));
             return Some(ReasonCode::Banned);
         }

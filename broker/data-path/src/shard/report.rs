@@ -9,7 +9,7 @@ use crate::records::refusals::{Reason, Refusal};
 use crate::records::trace::{Interest, Trace};
 use base_types::{ClientId, Message, TenantId, TopicName, WallMs};
 use management::model::EventKind;
-use mqtt_auth::{ConnectInfo, Refusal as LoginRefusal};
+use mqtt_auth::{ConnectInfo, Refusal as LoginRefusal, without_jwt};
 use mqtt_codec::{Packet, ReasonCode, Version};
 use std::cell::Cell;
 use std::fmt::Display;
@@ -37,10 +37,14 @@ impl Conn {
     /// Sets the reason why the authentication provider refuses a client.
     pub(super) fn set_login_refusal(&mut self, refusal: LoginRefusal, info: &ConnectInfo) {
         if self.identity.principal.is_none() {
-            // This name is not verified. It is only used to report the refusal.
-            self.identity.user = info.username.clone().unwrap_or_default();
+            self.set_refused_user(info);
         }
         self.report.refusal = Some(Reason::Login(refusal));
+    }
+
+    /// Records the unverified username of a refused client. It is only used to report the refusal.
+    pub(super) fn set_refused_user(&mut self, info: &ConnectInfo) {
+        self.identity.user = without_jwt(info.username.as_deref().unwrap_or_default()).into();
     }
 
     /// Returns whether packets of the client must be compared with the traces that operators watch.
