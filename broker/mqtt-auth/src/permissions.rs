@@ -328,6 +328,35 @@ impl Permissions {
         rules.subscribing(filter, qos).0
     }
 
+    /// Returns whether SUBSCRIBE has rules of its own, without which [`Self::revokes`] is never true.
+    #[must_use]
+    pub fn has_subscribe_rules(&self) -> bool {
+        self.rules().is_some_and(|rules| rules.subscribe.is_some())
+    }
+
+    /// Returns whether an existing subscription must end: it would be refused now, and [`Self::may_receive`] would not
+    /// stop the messages to which the client has lost access. Streams have their own check, [`Self::stream_denial`].
+    #[must_use]
+    pub fn revokes(&self, whole: &SubscriptionFilter, qos: QoS) -> bool {
+        let is_denied = |filter: &SubscriptionFilter| self.may_subscribe(filter, qos) == Subscribing::Denied;
+        let Some(rules) = self.rules().filter(|_| whole.stream().is_none() && is_denied(whole)) else { return false };
+        let filter = whole.topic_filter().as_str();
+        for Entry { allow, pattern, .. } in &rules.receive {
+            if pattern.covers(filter) {
+                return *allow;
+            }
+            // The client may keep the part of the filter to which it could still subscribe.
+            if let Pattern::Filter(part) = pattern
+                && *allow
+                && pattern.overlaps(filter)
+                && SubscriptionFilter::parse(part).is_ok_and(|part| is_denied(&part))
+            {
+                return self.has_subscribe_rules();
+            }
+        }
+        false
+    }
+
     /// Returns why the client may not read a stream with this filter, if it may not.
     #[must_use]
     pub fn stream_denial(&self, stream: &StreamReading, filter: &SubscriptionFilter, qos: QoS) -> Option<StreamDenial> {

@@ -46,7 +46,7 @@ pub(crate) enum Reason {
     RightsChanged,
     /// The client's certificate was revoked after the TLS handshake, or its CA was removed.
     CertificateRevoked,
-    /// The authorization service denies a subscription that it had allowed.
+    /// The ACL or the authorization service denies a subscription that it had allowed.
     SubscriptionWithdrawn,
     /// The tenant of the client has reached a quota.
     Quota { setting: &'static str, text: &'static str },
@@ -86,7 +86,9 @@ impl Reason {
             Self::WillUndecided => "the will could not be authorized: the authorization service is unavailable",
             Self::RightsChanged => "the users or access rules have changed, and deny the connection now",
             Self::CertificateRevoked => "the client's certificate is revoked, or its CA is no longer trusted",
-            Self::SubscriptionWithdrawn => "the authorization service now denies a subscription of the client",
+            Self::SubscriptionWithdrawn => {
+                "the ACL or the authorization service now denies a subscription of the client"
+            }
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::OtherGroup => "the tenant of the client has another group of nodes than this node",

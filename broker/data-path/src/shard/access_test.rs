@@ -248,3 +248,45 @@ async fn a_clean_start_succeeds_if_it_has_nothing_to_wait_for() {
     node.client_connections.confirm_in_advance();
     cluster.connect(1, clean(Version::V5, "device")).await.subscribe("t", QoS::AtLeastOnce).await;
 }
+
+const EXACT_DENIAL: &str = "rules: [{deny: subscribe, topics: 'a/#', exact: true}, {allow: all, topics: '#'}]";
+
+#[tokio::test]
+async fn a_client_loses_a_subscription_that_the_rules_no_longer_allow() {
+    let cluster = Cluster::start(1).await;
+    let mut live = cluster.connect(0, clean(Version::V5, "live")).await;
+    let mut stored = cluster.connect(0, persistent(Version::V5, "stored")).await;
+    for device in [&mut live, &mut stored] {
+        device.subscribe_all(["a/#", "b"], QoS::AtLeastOnce).await;
+    }
+    set_rules(&cluster, EXACT_DENIAL);
+    cluster.members[0].node.recheck_access();
+    assert_eq!([live.next_message().await, stored.next_message().await], [None, None]);
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("a/x", "secret", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(cluster.connect(0, persistent(Version::V5, "stored")).await.next_message().await, None);
+    publisher.publish(publish("b", "open", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(cluster.connect(0, persistent(Version::V5, "stored")).await.payload().await, "open");
+}
+
+#[tokio::test]
+async fn a_node_that_is_catching_up_removes_no_subscription_by_its_old_rules() {
+    let cluster = Cluster::start(2).await;
+    let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+    device.subscribe("a/#", QoS::AtLeastOnce).await;
+    device.send(Packet::Disconnect(Default::default())).await;
+    device.closed().await;
+    let range = &cluster.members[1].to_inboxes;
+    range.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(11));
+    set_rules(&cluster, EXACT_DENIAL);
+    let reads = range.reads.load(Ordering::Relaxed);
+    let mut device = Device::begin(cluster.members[1].at, persistent(Version::V5, "device")).await;
+    until("the node requests a confirmation", || range.reads.load(Ordering::Relaxed) > reads).await;
+    set_rules(&cluster, "rules: [{allow: all, topics: '#'}]");
+    range.is_electing.store(false, Ordering::Relaxed);
+    assert!(matches!(device.answer().await, Some(Packet::ConnAck(_))));
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("a/x", "kept", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(device.payload().await, "kept");
+}

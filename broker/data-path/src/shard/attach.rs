@@ -63,14 +63,14 @@ struct Claimed {
     announcement: Option<Announcement>,
     /// Older connection of the client on this node.
     older: Option<SessionRef>,
-    /// The client, if a service decides what it may do.
+    /// The client, whose stored subscriptions are authorized again.
     reviewed: Option<Principal>,
 }
 
 /// Session that a connection has taken over.
 struct Opened {
     attached: Attached,
-    /// Whether the service has withdrawn subscriptions of the session, so that the client must be disconnected.
+    /// Whether subscriptions of the session were withdrawn, so that the client must be disconnected.
     has_withdrawn: bool,
 }
 
@@ -250,7 +250,7 @@ impl Shard {
         // Wills of earlier connections are published before the messages of this one. A will that can't be published
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
-        let has_withdrawn = match reviewed {
+        let has_withdrawn = match reviewed.filter(|_| !attached.subscriptions.is_empty()) {
             Some(client) => Box::pin(self.review_stored(&client, &id, &mut attached)).await,
             None => false,
         };
@@ -320,7 +320,7 @@ impl Shard {
         self.node.tenants.enter(&conn.identity.tenant, self.index);
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
         conn.attachment.young_until = Some(now + SETTLES);
-        let reviewed = conn.identity.principal.as_ref().filter(|client| client.answers().is_some()).cloned();
+        let reviewed = conn.identity.principal.clone();
         Ok(Claimed { admission, owner, adopts, stamp, announcement, older, reviewed })
     }
 

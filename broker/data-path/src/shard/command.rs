@@ -137,8 +137,11 @@ impl Shard {
     }
 
     /// Applies the rules of a client's new token, although the node's rules have not changed. Returns an event if the
-    /// session has room for more messages now.
+    /// client must leave, or the session has room for more messages now.
     pub(super) fn apply_renewed_rules(self: &Rc<Self>, conn: &mut Conn) -> Option<Event> {
+        if self.has_revoked_subscription(conn) {
+            return Some(conn.subscription_is_withdrawn());
+        }
         conn.rare().streams.generation = 0;
         self.apply_rules_to_streams(conn);
         self.drop_denied(conn).then_some(Event::Queued)
@@ -181,10 +184,10 @@ impl Shard {
             return None;
         }
         let may_connect = conn.identity.permissions(&self.node.access).may_connect();
-        if may_connect {
+        if may_connect && !self.has_revoked_subscription(conn) {
             return None;
         }
-        conn.report.refusal = Some(Reason::RightsChanged);
+        conn.report.refusal = Some(if may_connect { Reason::SubscriptionWithdrawn } else { Reason::RightsChanged });
         Some(ReasonCode::NotAuthorized)
     }
 

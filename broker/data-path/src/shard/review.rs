@@ -1,5 +1,5 @@
-//! Asks the authorization service again about the subscriptions that it has allowed, and withdraws those that it now
-//! denies: once a minute, and before a persistent session is resumed.
+//! Withdraws subscriptions that are no longer authorized. The authorization service is asked again once a minute, and
+//! the ACL is checked when it changes. Both are checked before a persistent session is resumed.
 
 use super::Shard;
 use super::ask::ask_subscriptions;
@@ -8,7 +8,7 @@ use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, pass_on};
 use crate::records::counters;
 use crate::records::refusals::Reason;
-use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, TopicName};
+use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use dist_worker::api::Route;
 use inbox_api::{Attached, Commit, InboxError, SessionVersion, WillFate};
 use mqtt_auth::{Principal, Ruling};
@@ -29,7 +29,7 @@ const PAGE: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
 
 /// The subscriptions of a connection whose options are needed later, by their text: those that a service decides about,
-/// and stored ones with No Local or an identifier.
+/// and stored ones with No Local or an identifier. Rules of a user can depend on the QoS, which is 1 for the others.
 #[derive(Default)]
 pub(super) struct Remembered(HashMap<Box<str>, SubscribeEntry>);
 
@@ -48,7 +48,10 @@ impl Conn {
 
     /// Records the options of a subscription, if they are needed later.
     pub(super) fn remember_options(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
-        if self.has_service() || (options.no_local || options.identifier.is_some()) && self.attachment.inbox.is_some() {
+        // A session that is being resumed has no inbox yet.
+        let is_stored = self.attachment.inbox.is_some() && (self.session.has_inbox() || !self.session.is_connected());
+        let needs_qos = options.qos != QoS::AtLeastOnce && !self.identity.user.is_empty();
+        if self.has_service() || is_stored && (options.no_local || options.identifier.is_some() || needs_qos) {
             let entry = SubscribeEntry { filter: filter.detached(), options };
             self.rare().remembered.0.insert(filter.to_text().into(), entry);
         } else if let Some(rare) = &mut self.rare {
@@ -90,6 +93,20 @@ impl Conn {
 }
 
 impl Shard {
+    /// Returns whether the ACL has revoked a subscription of a connected client, which must then be disconnected. That
+    /// ends a clean session, and [`Self::review_stored`] removes the subscription from a persistent one.
+    pub(super) fn has_revoked_subscription(&self, conn: &mut Conn) -> bool {
+        let (tenant, me) = (conn.identity.tenant.id.clone(), conn.me);
+        let permissions = conn.identity.permissions(&self.node.access);
+        let is_revoked = |text: &str| {
+            let Ok(filter) = SubscriptionFilter::parse(&text.into()) else { return false };
+            let remembered = conn.rare.as_ref().and_then(|rare| rare.remembered.0.get(text)).map(|entry| entry.options);
+            let options = remembered.or_else(|| self.node.live_read().options(&tenant, &filter, me));
+            permissions.revokes(&filter, options.map_or(QoS::AtLeastOnce, |options| options.qos))
+        };
+        permissions.has_subscribe_rules() && conn.subscriptions.filters.iter().any(|text| is_revoked(text))
+    }
+
     /// Reviews one connection at a time, so that each shard has at most one request in flight.
     pub(super) async fn review_loop(self: Rc<Self>) {
         loop {
@@ -159,9 +176,20 @@ impl Shard {
         let entry =
             |(filter, options): &(SubscriptionFilter, _)| SubscribeEntry { filter: filter.clone(), options: *options };
         let entries: Vec<_> = session.subscriptions.iter().map(entry).collect();
+        let rulings = if client.answers().is_some() { ask_subscriptions(client, &entries).await } else { Vec::new() };
+        let mut permissions = self.node.access.permissions(client);
+        if entries.iter().any(|entry| permissions.revokes(&entry.filter, entry.options.qos)) {
+            // Stale rules must not remove a subscription.
+            if self.node.confirm_routes().await.is_err() || !self.node.refresh_access() {
+                (session.subscriptions, session.retained_due) = Default::default();
+                return true;
+            }
+            permissions = self.node.access.permissions(client);
+        }
         let (mut denied, mut kept) = (Vec::new(), Vec::new());
-        for (ruling, entry) in ask_subscriptions(client, &entries).await.into_iter().zip(entries) {
-            if ruling == Ruling::Denied { &mut denied } else { &mut kept }.push(entry.filter);
+        for (index, SubscribeEntry { filter, options }) in entries.into_iter().enumerate() {
+            let is_denied = rulings.get(index) == Some(&Ruling::Denied) || permissions.revokes(&filter, options.qos);
+            if is_denied { &mut denied } else { &mut kept }.push(filter);
         }
         if denied.is_empty() {
             return false;
