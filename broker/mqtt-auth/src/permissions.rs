@@ -197,7 +197,13 @@ impl Compiled {
     }
 
     /// Adds rules that decide where these do not.
-    pub(crate) fn or_else(mut self, next: Self) -> Self {
+    pub(crate) fn or_else(mut self, mut next: Self) -> Self {
+        // Mosquitto's files let clients retain whatever they may publish. That must not cover the other rules' topics.
+        for rules in [&mut self, &mut next] {
+            if matches!(&rules.retain[..], [Entry { allow: true, pattern: Pattern::Everything, rule: 0, .. }]) {
+                rules.retain.clone_from(&rules.publish);
+            }
+        }
         if self.subscribe.is_some() || next.subscribe.is_some() {
             let separate = |rules: Option<Vec<FilterEntry>>, receive: &[Entry]| {
                 let within = |entry: &Entry| FilterEntry {
@@ -217,10 +223,6 @@ impl Compiled {
             }
             subscribe.extend(separate(next.subscribe, &next.receive).into_iter().chain(last));
             self.subscribe = Some(subscribe);
-        }
-        // Mosquitto's files let clients retain whatever they may publish. That must not cover the topics of `next`.
-        if matches!(&self.retain[..], [Entry { allow: true, pattern: Pattern::Everything, rule: 0, .. }]) {
-            self.retain.clone_from(&self.publish);
         }
         self.publish.extend(next.publish);
         self.retain.extend(next.retain);

@@ -65,6 +65,14 @@ fn a_mosquitto_file_can_be_the_rules_of_the_cluster() {
 }
 
 #[test]
+fn a_mosquitto_file_allows_retaining_only_on_its_own_topics() {
+    let cluster = "rules: [{allow: publish, topics: [a, b]}]";
+    let access = open(Standing::Listed(Rights::Node), Some(cluster), Some("user ann\ntopic b"));
+    let may = access.permissions(&principal(Some("ann"), "c"));
+    assert_eq!(["a", "b"].map(|name| may.may_publish(&topic(name), Q1, true)), [false, true]);
+}
+
+#[test]
 fn a_mosquitto_file_of_the_cluster_does_not_lift_the_next_rules_for_subscribing() {
     let cluster = "user ann\ntopic a/#";
     let granted = |may: Permissions| {
