@@ -10,6 +10,7 @@ use crate::accounts::Passwords;
 use crate::certificate::Certificate;
 use crate::cluster_users::ClusterAccounts;
 use crate::fingerprint::{Fingerprint, Fingerprints};
+use crate::http_service::HttpService;
 use crate::known_devices::KnownDevices;
 use crate::limiter::{Limiter, Verdict};
 use crate::mosquitto::AclFile;
@@ -142,8 +143,8 @@ struct Guess<'a> {
     counted_as: Cow<'a, str>,
     peer: IpAddr,
     password: Fingerprint,
-    /// Generation of the users at the beginning of the login. The password may be right after a later change.
-    generation: u64,
+    /// Digest of everything else on which the result depends. The password may be right in another context.
+    context: u64,
 }
 
 impl Access {
@@ -429,12 +430,17 @@ impl Access {
         let name = info.username.as_deref().filter(|_| !self.providers.is_empty() && info.exchange.is_none())?;
         let password = self.fingerprints.of(&self.realm_of(name), info.password.as_deref().unwrap_or_default());
         let counted_as = self.known_devices.counted_as(name, &info.client_id);
-        Some(Guess { name, counted_as, peer: info.peer, password, generation: self.generation_of_all() })
+        let mut context = self.generation_of_all();
+        // A service may refuse the password only for this client ID or certificate.
+        if self.providers.iter().any(|(name, _)| name == HttpService::NAME) {
+            context ^= self.fingerprints.of(&info.client_id, info.certificate.as_deref().unwrap_or_default()).short();
+        }
+        Some(Guess { name, counted_as, peer: info.peer, password, context })
     }
 
     /// Refuses a client without asking the providers, if it has sent too many wrong passwords, or the same one before.
-    fn refuse_guess(&self, Guess { name, counted_as, peer, password, generation }: &Guess<'_>) -> Option<Refusal> {
-        match self.limiter.look(counted_as, *peer, password, *generation, Instant::now()) {
+    fn refuse_guess(&self, Guess { name, counted_as, peer, password, context }: &Guess<'_>) -> Option<Refusal> {
+        match self.limiter.look(counted_as, *peer, password, *context, Instant::now()) {
             Verdict::KeptOut => Some(Refusal::TooManyFailures),
             Verdict::Wrong { again } => {
                 if again == self.limiter.limit().failures {
@@ -450,8 +456,8 @@ impl Access {
         }
     }
 
-    fn was_wrong(&self, Guess { name, counted_as, peer, password, generation }: &Guess<'_>) {
-        if self.limiter.failed(counted_as, *peer, password, *generation, Instant::now()) {
+    fn was_wrong(&self, Guess { name, counted_as, peer, password, context }: &Guess<'_>) {
+        if self.limiter.failed(counted_as, *peer, password, *context, Instant::now()) {
             let LoginLimit { failures, penalty, .. } = self.limiter.limit();
             let seconds = penalty.as_secs();
             warn!(

@@ -195,6 +195,23 @@ async fn a_device_with_an_old_password_does_not_keep_out_those_that_share_its_ac
 }
 
 #[tokio::test]
+async fn devices_that_a_service_refuses_do_not_keep_out_those_with_the_same_password() {
+    let fetch: Fetch = |request| {
+        let status = if format!("{:?}", request.json).contains("retired") { 403 } else { 200 };
+        Box::pin(
+            async move { Ok(crate::Reply { status, max_age: None, content: r#"{"ok": {"userId": "fleet"}}"#.into() }) },
+        )
+    };
+    let providers = vec![ProviderSpec { name: "http".into(), options: json!({ "url": "http://127.0.0.1:1" }) }];
+    let access = Access::open(AccessConfig { providers, fetch: Some(fetch), ..AccessConfig::default() }).unwrap();
+    let from = |client: String| ConnectInfo { client_id: client.into(), ..connect(Some("fleet"), "secret", THERE) };
+    for number in 0..20 {
+        assert_eq!(login(&access, &from(format!("retired-{number}"))).await, Err(Refusal::BadCredentials));
+    }
+    assert_eq!(login(&access, &from("registered".to_owned())).await, accepted(Some("fleet")));
+}
+
+#[tokio::test]
 async fn somebody_who_guesses_keeps_out_no_device_that_has_logged_in() {
     let access = Files::new(&[("fleet", "secret")], None).open();
     let from = |client: &'static str, password| ConnectInfo {

@@ -54,8 +54,8 @@ pub(crate) struct Limiter {
 
 #[derive(Debug)]
 struct Failures {
-    /// First 64 bits of the fingerprint of each different wrong password, and the generation of the users when it was
-    /// last found wrong.
+    /// First 64 bits of the fingerprint of each different wrong password, and the context in which it was last found
+    /// wrong.
     wrong: Vec<(u64, u64)>,
     /// Number of logins that repeated one of the passwords in `wrong`.
     again: u32,
@@ -73,19 +73,12 @@ impl Limiter {
     }
 
     /// Decides whether the password of a login must be checked. Counts the login if it repeats a password which was
-    /// wrong before. After a change of the users, which raises `generation`, that password may be right.
-    pub(crate) fn look(
-        &self,
-        user: &str,
-        peer: IpAddr,
-        password: &Fingerprint,
-        generation: u64,
-        now: Instant,
-    ) -> Verdict {
+    /// wrong before. In another `context`, such as after a change of the users, that password may be right.
+    pub(crate) fn look(&self, user: &str, peer: IpAddr, password: &Fingerprint, context: u64, now: Instant) -> Verdict {
         let mut pairs = self.pairs.lock();
         match pairs.get_mut(&self.key(user, peer)).filter(|failures| !self.is_over(failures, now)) {
             Some(failures) if self.is_full(failures) => Verdict::KeptOut,
-            Some(failures) if failures.wrong.contains(&(password.short(), generation)) => {
+            Some(failures) if failures.wrong.contains(&(password.short(), context)) => {
                 failures.again = failures.again.saturating_add(1);
                 Verdict::Wrong { again: failures.again }
             }
@@ -103,14 +96,7 @@ impl Limiter {
 
     /// Records a wrong password of a user from an address. Returns whether this password reached the limit and started
     /// the penalty.
-    pub(crate) fn failed(
-        &self,
-        user: &str,
-        peer: IpAddr,
-        password: &Fingerprint,
-        generation: u64,
-        now: Instant,
-    ) -> bool {
+    pub(crate) fn failed(&self, user: &str, peer: IpAddr, password: &Fingerprint, context: u64, now: Instant) -> bool {
         let key = self.key(user, peer);
         let mut pairs = self.pairs.lock();
         if pairs.len() >= PAIRS_MAX && !pairs.contains_key(&key) {
@@ -131,13 +117,13 @@ impl Limiter {
         }
         // Several devices may have sent the same password, and had it checked, at the same time.
         if let Some((_, found)) = failures.wrong.iter_mut().find(|(wrong, _)| *wrong == password.short()) {
-            *found = generation;
+            *found = context;
             return false;
         }
         if self.is_full(failures) {
             return false;
         }
-        failures.wrong.push((password.short(), generation));
+        failures.wrong.push((password.short(), context));
         let is_full = self.is_full(failures);
         if is_full {
             failures.since = now;
