@@ -281,16 +281,20 @@ fn a_refused_import_says_what_it_has_changed() -> io::Result<()> {
 }
 
 #[test]
-fn a_partial_restore_names_the_users_that_it_revives() -> io::Result<()> {
+fn a_partial_restore_names_the_users_that_it_revives_and_skips_those_whose_login_is_taken() -> io::Result<()> {
     let (node, scratch) = (node_with_users()?, TempDir::new()?);
     let file = scratch.path().join("backup").display().to_string();
     for name in ["ann", "bob"] {
         run(&node, &["user", "add", "--generate", "--tenant", "acme"], &[name])?;
     }
+    run(&node, &["user", "add", "--generate", "--tenant", "acme"], &["eve"])?;
     run(&node, &["backup", "create"], &[&file])?;
+    run(&node, &["user", "remove", "--tenant", "acme"], &["eve"])?;
+    run(&node, &["user", "add", "--generate"], &["acme/eve"])?;
     run(&node, &["user", "remove", "--tenant", "acme"], &["bob"])?;
     let text = run(&node, &["restore", "--tenant", "acme"], &[&file])?;
     assert!(text.contains("The restore has added 1 user (\"bob\")."), "{text}");
+    assert!(text.contains("another user logs in as \"acme/eve\""), "{text}");
     Ok(())
 }
 

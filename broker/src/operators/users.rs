@@ -2,12 +2,12 @@
 //! file of a node only be listed. A users file has only users of the default tenant.
 
 use super::Nodes;
-use crate::services::editor::{Editor, refuse_if_deleted};
+use crate::services::editor::{Editor, check_login, refuse_if_deleted};
 use base_types::TenantId;
 use management::AskError;
 use management::model::{Hidden, User, UserEdit};
-use metadata_store::{Draft, Key, Row, Scope, Table, Unavailable, View};
-use mqtt_auth::{Account, ClusterUsers, HashCost, PasswordError, Users, check_random, hash_password, is_slow_hash};
+use metadata_store::{Key, Row, Scope, Table, Unavailable, View};
+use mqtt_auth::{Account, HashCost, PasswordError, Users, check_random, hash_password, is_slow_hash};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,23 +106,6 @@ fn names(
     }
     names.truncate(limit);
     Ok(names)
-}
-
-/// Refuses a new user who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`, and
-/// `acme/ann` of the default tenant. `in_file` are the users in this node's file.
-fn check_login(draft: &mut Draft<'_>, tenant: &TenantId, name: &str, in_file: Option<&Users>) -> Result<(), AskError> {
-    let (login, is_taken) = if *tenant == TenantId::default() {
-        let other = ClusterUsers::split_login(name).and_then(|(tenant, name)| draft.get(&key(&tenant, name)));
-        (name.to_owned(), other.is_some())
-    } else if tenant.as_str().contains('/') {
-        return Err(refused("a tenant with a slash in its name can't have users, because they log in as TENANT/USER"));
-    } else {
-        let login = format!("{}/{name}", tenant.as_str());
-        let is_in_file = in_file.is_some_and(|users| users.hash(&login).is_some());
-        let is_taken = draft.get(&key(&TenantId::default(), &login)).is_some() || is_in_file;
-        (login, is_taken)
-    };
-    if is_taken { Err(AskError::conflict(format!("another user logs in as {login:?} already"))) } else { Ok(()) }
 }
 
 async fn blocking<T: Send + 'static>(

@@ -54,6 +54,7 @@ use retain_store::RetainedSnapshot;
 use serde_json::json;
 use settings::Settings;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -87,6 +88,7 @@ pub(crate) struct Backups {
     turn: Arc<Mutex<()>>,
     exports: Arc<Exports>,
     streams: StreamService,
+    users_file: Option<PathBuf>,
 }
 
 impl Backups {
@@ -102,6 +104,7 @@ impl Backups {
             turn: Arc::default(),
             exports: Arc::default(),
             streams: StreamService::new(parts.node, parts.membership),
+            users_file: parts.loaded.config.auth.users_file.clone(),
         }
     }
 

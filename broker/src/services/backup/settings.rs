@@ -3,13 +3,13 @@
 use super::{Backups, balancers};
 use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
-use crate::services::editor::{DELETED, Editor};
+use crate::services::editor::{DELETED, Editor, check_login};
 use backup_file::{Head, Record, SettingKind};
 use base_types::TenantId;
 use management::AskError;
 use management::model::Restored;
 use metadata_store::{Key, Row, Scope, Table, Tables, View};
-use mqtt_auth::Account;
+use mqtt_auth::{Account, Users};
 use mqtt_bridge::Definition;
 use serde_json::Value;
 use std::io;
@@ -181,19 +181,32 @@ impl Backups {
                 }
             }
         }
+        let has_tenant_users =
+            rows.iter().any(|(key, ..)| key.table == Table::Users && key.tenant != TenantId::default());
+        let in_file = self.users_file.as_deref().filter(|_| has_tenant_users).and_then(|path| Users::read(path).ok());
         let editor = Editor::committing(&self.store, self.membership.as_deref());
         for some in Editor::batches(&rows, |(key, value, _)| key.tenant.as_str().len() + key.name.len() + value.len()) {
-            let keys = editor.edit("restore a backup", |draft| {
-                let mut keys = Vec::new();
+            let edited = editor.edit("restore a backup", |draft| {
+                let (mut keys, mut warnings) = (Vec::new(), Vec::new());
                 for (key, value, until) in some {
-                    if draft.get(key).is_none_or(|row| row.has_expired(now)) {
+                    if draft.get(key).is_some_and(|row| !row.has_expired(now)) {
+                        continue;
+                    }
+                    if key.table == Table::Users
+                        && let Err(why) = check_login(draft, &key.tenant, &key.name, in_file.as_ref())
+                    {
+                        let (name, tenant) = (&key.name, key.tenant.as_str());
+                        warnings.push(format!("the user {name:?} of the tenant {tenant:?} was not restored: {why}"));
+                    } else {
                         draft.put(key.clone(), value.clone(), *until);
                         keys.push(key.clone());
                     }
                 }
-                Ok(keys)
+                Ok((keys, warnings))
             });
-            for key in keys.await? {
+            let (keys, warnings) = edited.await?;
+            added.warnings.extend(warnings);
+            for key in keys {
                 match key.table {
                     Table::Users => added.add_user(&key.name),
                     Table::Tokens => added.add_token(&key.name),
