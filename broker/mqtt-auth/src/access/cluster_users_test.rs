@@ -210,3 +210,49 @@ async fn a_new_user_with_the_same_name_does_not_revive_the_clients_of_a_removed_
     node.source.1.fetch_add(1, Ordering::Relaxed);
     assert!(node.set("bob", "newer", None) && !node.access.permissions(&new).may_connect());
 }
+
+fn will_to(name: &str) -> base_types::Message {
+    let (payload, properties) = Default::default();
+    base_types::Message {
+        topic: topic(name),
+        payload,
+        qos: Q1,
+        retain: false,
+        properties,
+        expires_at: None,
+        publisher: None,
+    }
+}
+
+#[tokio::test]
+async fn a_will_outlasts_a_new_password_and_a_restore_but_not_its_user() {
+    let (node, stored) = (Node::new(None), principal(Some("bob"), "c"));
+    node.set("bob", "old", None);
+    let stamp =
+        async |password| match node.access.will_rules(&node.connect("bob", password).await.unwrap(), &will_to("a")) {
+            Some(WillRules::ClusterUser(stamp)) => stamp,
+            other => panic!("{other:?}"),
+        };
+    let first = stamp("old").await;
+    node.set("bob", "new", None);
+    assert!(node.access.has_cluster_user(&stored, first));
+    let second = stamp("new").await;
+    node.source.1.fetch_add(1, Ordering::Relaxed);
+    assert!(node.access.has_cluster_user(&stored, second), "a restore changes only the incarnation");
+    node.store("bob", None);
+    assert!(!node.access.has_cluster_user(&stored, second));
+    node.set("bob", "other", None);
+    assert!(!node.access.has_cluster_user(&stored, second));
+}
+
+#[tokio::test]
+async fn the_rules_apply_to_the_will_of_a_removed_user_although_a_jwt_could_have_its_name() {
+    let files = Files::new(&[("ann", "a")], Some("rules: [{allow: publish, topics: open}]"));
+    let access = files.open().with_providers([Arc::new(ByName(OWN_RULES)) as _]);
+    let Decision::Accept(_, accepted) = access.login(&connect(Some("ann"), "a", HERE)).await else { panic!("refused") };
+    let stored = principal(Some("ann"), "c");
+    let rules = access.will_rules(&Principal { accepted: Some(accepted), ..stored.clone() }, &will_to("open")).unwrap();
+    files.write("users", &format!("bob:{}\n", hash_password(b"b", HashCost::minimal()).unwrap()));
+    access.reload().unwrap();
+    assert_eq!(["open", "denied"].map(|name| access.allows_will(&stored, rules, &will_to(name))), [true, false]);
+}

@@ -106,6 +106,15 @@ impl Access {
     /// allows; when it connects again, only the rules of its listener decide.
     #[must_use]
     pub fn of_stored(&self, client: &Principal) -> Vec<Permissions> {
+        self.at_each_listener(client, |access| access.permissions_here(client))
+    }
+
+    /// Like [`Self::of_stored`], but `permissions` decides for each listener.
+    pub(super) fn at_each_listener(
+        &self,
+        client: &Principal,
+        permissions: impl Fn(&Self) -> Permissions,
+    ) -> Vec<Permissions> {
         if client.client.is_bridge() {
             return vec![self.permissions(client)];
         }
@@ -115,7 +124,7 @@ impl Access {
         };
         let mut all = Vec::new();
         for access in self.everywhere().filter(could_log_in) {
-            all.push(access.permissions_here(client));
+            all.push(permissions(access));
             all.extend(access.permissions_by_certificate(client));
         }
         all

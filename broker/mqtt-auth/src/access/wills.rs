@@ -1,13 +1,14 @@
-//! Authorizes the wills of clients that no provider lists, such as those with a JWT. Their usernames don't tell which
-//! rules apply, so that is determined at CONNECT and stored with the will.
+//! Authorizes the wills of authenticated clients. A username doesn't tell which provider accepted the client, so the
+//! rules that apply are determined at CONNECT and stored with the will.
 
 use super::Access;
+use super::cluster_rules::SharedRules;
 use crate::certificate::Certificate;
-use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing};
+use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing, UserStamp};
 use base_types::Message;
 use std::sync::Arc;
 
-/// Topic rules that apply to the will of a client that no provider lists.
+/// Topic rules that apply to the will of an authenticated client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WillRules {
     /// The client's own rules allow the will, and take precedence over all others.
@@ -16,6 +17,10 @@ pub enum WillRules {
     Service,
     /// The cluster's rules and the rules file decide.
     Shared,
+    /// The current rules of a user in a file decide.
+    Listed,
+    /// The current rules of a user of the cluster decide. Removing that user cancels the will.
+    ClusterUser(UserStamp),
 }
 
 fn has_no_list((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
@@ -34,10 +39,11 @@ impl Access {
     /// Returns the rules for the will of a connected client, or `None` if [`Self::of_stored`] can find them later.
     #[must_use]
     pub fn will_rules(&self, client: &Principal, will: &Message) -> Option<WillRules> {
-        let accepted = client.accepted.as_ref().filter(|accepted| accepted.user.is_none())?;
+        let accepted = client.accepted.as_ref()?;
         let access = self.of(client);
         if !has_no_list(access.providers.get(accepted.provider?)?, client) {
-            return None;
+            let stamp = accepted.user.as_ref().and_then(|_| self.cluster_users.stamp(client));
+            return Some(stamp.map_or(WillRules::Listed, WillRules::ClusterUser));
         }
         Some(match &accepted.rights {
             Rights::Node => WillRules::Shared,
@@ -45,7 +51,7 @@ impl Access {
             Rights::Rules(rules) => {
                 let own = rules.entries(client.client.as_str(), client.user.as_deref());
                 let is_undecided = own.publishing(&will.topic, will.qos, will.retain).is_none();
-                let is_shared = is_undecided && access.allows_will_here(client, WillRules::Shared, will);
+                let is_shared = is_undecided && allows(&access.shared_permissions(client), will);
                 if is_shared { WillRules::Shared } else { WillRules::Own }
             }
         })
@@ -54,21 +60,46 @@ impl Access {
     /// Returns whether `rules` now allow a will, at any listener that its client may have used.
     #[must_use]
     pub fn allows_will(&self, client: &Principal, rules: WillRules, will: &Message) -> bool {
+        match rules {
+            WillRules::Own => self.at_any_unlisted(client, |shared| shared.refusal(&Rights::Node, client).is_none()),
+            WillRules::Service => {
+                self.at_any_unlisted(client, |shared| allows(&shared.beside_service(client, self.generation()), will))
+            }
+            WillRules::Shared => self.at_any_unlisted(client, |shared| {
+                allows(&shared.permissions(&Rights::Node, client, self.generation()), will)
+            }),
+            WillRules::Listed | WillRules::ClusterUser(_) => {
+                // If the user has left its file, no JWT or service has authorized the will.
+                let permissions = |access: &Self| match access.standing(client) {
+                    Standing::NoList => access.shared_permissions(client),
+                    Standing::Listed(_) | Standing::Unknown => access.permissions_here(client),
+                };
+                self.at_each_listener(client, permissions).iter().any(|permissions| allows(permissions, will))
+            }
+        }
+    }
+
+    /// Returns whether a client's name still belongs to the user of the cluster who had this stamp.
+    #[must_use]
+    pub fn has_cluster_user(&self, client: &Principal, stamp: UserStamp) -> bool {
+        self.cluster_users.stamp(client).is_some_and(|current| current.is_same_user(stamp))
+    }
+
+    /// Returns whether `allows` accepts the rules of any listener at which a client can log in without being listed.
+    fn at_any_unlisted(&self, client: &Principal, allows: impl Fn(SharedRules) -> bool) -> bool {
         let could_log_in = |access: &&Self| access.providers.iter().any(|provider| has_no_list(provider, client));
         let mut listeners: Vec<&Self> = self.everywhere().filter(could_log_in).collect();
         // The provider may be configured only on the client's node.
         if listeners.is_empty() {
             listeners.push(self);
         }
-        listeners.iter().any(|access| access.allows_will_here(client, rules, will))
+        listeners.into_iter().filter_map(Self::shared_rules).any(allows)
     }
 
-    fn allows_will_here(&self, client: &Principal, rules: WillRules, will: &Message) -> bool {
-        let Some(shared) = self.shared_rules() else { return false };
-        match rules {
-            WillRules::Own => shared.refusal(&Rights::Node, client).is_none(),
-            WillRules::Service => allows(&shared.beside_service(client, self.generation()), will),
-            WillRules::Shared => allows(&shared.permissions(&Rights::Node, client, self.generation()), will),
-        }
+    /// Returns the permissions that the cluster's rules and the rules file give a client.
+    fn shared_permissions(&self, client: &Principal) -> Permissions {
+        let generation = self.generation();
+        let permissions = self.shared_rules().map(|shared| shared.permissions(&Rights::Node, client, generation));
+        permissions.unwrap_or_else(|| Permissions::nothing(generation))
     }
 }
