@@ -667,6 +667,23 @@ async fn clients_that_the_file_of_dynamic_security_does_not_know_get_at_most_its
 }
 
 #[test]
+fn the_rules_of_the_cluster_precede_the_anonymous_group_of_dynamic_security() {
+    let files = Files::new(&[], None);
+    let acls = json!([{"acltype": "publishClientSend", "topic": "a/#", "allow": true}]);
+    let json = json!({
+        "anonymousGroup": "g",
+        "groups": [{"groupname": "g", "roles": [{"rolename": "r"}]}],
+        "roles": [{"rolename": "r", "acls": acls}]
+    });
+    files.write("dynamic.json", &json.to_string());
+    let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path("dynamic.json")) }];
+    let access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+    access.set_cluster_rules(ClusterRules::parse("rules: [{deny: all, topics: a/x}]").unwrap());
+    let guest = access.permissions(&principal(None, "c"));
+    assert_eq!(["a/x", "a/y", "b"].map(|name| guest.may_publish(&topic(name), Q1, false)), [false, true, false]);
+}
+
+#[test]
 fn an_acl_file_without_rules_denies_everything() {
     let files = Files::new(&[], None);
     let open = |name: &str| {
