@@ -6,7 +6,6 @@ use bytestring::ByteString;
 use mqtt_auth::{Permissions, Principal, UserStamp, WillRules};
 use parking_lot::RwLock;
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
@@ -144,11 +143,10 @@ impl Node {
         if self.bans.is_empty() {
             return false;
         }
-        // The address of the client is unknown.
-        let (address, now) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), self.calendar.wall());
+        let now = self.calendar.wall();
         let (banned, others): (Vec<_>, Vec<_>) = self.principals(client, owner).into_iter().partition(|it| {
             let user = it.user.as_deref().unwrap_or_default();
-            self.bans.find(&client.tenant, client.client.as_str(), &[user], address, now).is_some()
+            self.bans.find(&client.tenant, client.client.as_str(), &[user], None, now).is_some()
         });
         // A renamed user may still log in with its other name.
         let may_log_in =

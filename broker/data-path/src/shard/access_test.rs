@@ -290,3 +290,13 @@ async fn a_node_that_is_catching_up_removes_no_subscription_by_its_old_rules() {
     publisher.publish(publish("a/x", "kept", QoS::AtLeastOnce, 1)).await;
     assert_eq!(device.payload().await, "kept");
 }
+
+#[tokio::test]
+async fn a_ban_of_the_unspecified_address_affects_neither_bridges_nor_wills() {
+    let cluster = Cluster::start(1).await;
+    cluster.members[0].node.bans.set(&TenantId::default(), BanKind::Address, "0.0.0.0", Some(WallMs(u64::MAX)));
+    let mut bridge = cluster.connect_bridge(0, "$bridge/up").await;
+    bridge.subscribe("state", QoS::AtLeastOnce).await;
+    drop(cluster.connect(0, with_will(clean(Version::V5, "device"))).await);
+    assert_eq!(bridge.payload().await, "will");
+}

@@ -312,7 +312,8 @@ impl Shard {
             users = ["", ""];
             ""
         };
-        self.node.bans.find(&conn.identity.tenant.id, client, &users, conn.peer.addr.ip(), self.node.calendar.wall())
+        let address = conn.identity.bridge.is_none().then(|| conn.peer.addr.ip());
+        self.node.bans.find(&conn.identity.tenant.id, client, &users, address, self.node.calendar.wall())
     }
 }
 

@@ -46,16 +46,17 @@ impl Bans {
         tenant: &TenantId,
         client: &str,
         users: &[&str],
-        address: IpAddr,
+        address: Option<IpAddr>,
         now: WallMs,
     ) -> Option<BanKind> {
         if self.is_empty() {
             return None;
         }
         let bans = self.all.read();
-        let others = [(BanKind::Client, client.to_owned()), (BanKind::Address, address.to_canonical().to_string())];
+        let address = address.map(|address| (BanKind::Address, address.to_canonical().to_string()));
+        let others = [(BanKind::Client, client.to_owned())].into_iter().chain(address);
         let users = users.iter().map(|user| (BanKind::User, (*user).to_owned()));
-        let mut keys = others.into_iter().chain(users).map(|(kind, value)| (tenant_of(tenant, kind), kind, value));
+        let mut keys = others.chain(users).map(|(kind, value)| (tenant_of(tenant, kind), kind, value));
         keys.find(|key| bans.get(key).is_some_and(|until| *until > now)).map(|(_, kind, _)| kind)
     }
 }
@@ -73,7 +74,7 @@ mod tests {
         bans.set(&tenant, BanKind::User, "ann", FOREVER);
         bans.set(&tenant, BanKind::Address, "10.0.0.7", FOREVER);
         let find = |client: &str, user: &str, address: &str, now| {
-            bans.find(&TenantId::default(), client, &["", user], address.parse().unwrap(), WallMs(now))
+            bans.find(&TenantId::default(), client, &["", user], Some(address.parse().unwrap()), WallMs(now))
         };
         assert_eq!(find("c", "", "10.0.0.1", 999), Some(BanKind::Client));
         assert_eq!(find("c", "", "10.0.0.1", 1000), None);
@@ -92,7 +93,7 @@ mod tests {
         bans.set(&acme, client, "c", FOREVER);
         bans.set(&acme, address, "10.0.0.7", FOREVER);
         let find = |tenant: &TenantId, client: &str, address: &str| {
-            bans.find(tenant, client, &[], address.parse().unwrap(), WallMs(0))
+            bans.find(tenant, client, &[], Some(address.parse().unwrap()), WallMs(0))
         };
         let ours = TenantId::default();
         assert_eq!((find(&acme, "c", "10.0.0.1"), find(&ours, "c", "10.0.0.1")), (Some(client), None));
