@@ -132,6 +132,7 @@ pub(super) fn for_bridge(settings: &Settings) -> Arc<Settings> {
         maximum_qos: settings.maximum_qos.max(QoS::AtLeastOnce),
         max_topic_filters_per_sub: u16::MAX,
         max_topic_filters_per_inbox: u32::MAX,
+        retain_message_match_limit: 0,
         ..settings.clone()
     })
 }

@@ -71,7 +71,7 @@ mod tests {
     use crate::tenants::quotas::Quota;
     use crate::testing::{Cluster, persistent, publish, until};
     use base_types::{QoS, TenantId};
-    use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+    use mqtt_codec::{Connect, Packet, Publish, ReasonCode, Version};
     use mqtt_session::Settings;
     use std::sync::Arc;
     use std::time::Duration;
@@ -104,6 +104,7 @@ mod tests {
             max_topic_filters_per_sub: 1,
             max_topic_filters_per_inbox: 1,
             max_persistent_fanout: 1,
+            retain_message_match_limit: 1,
             total_connections: 1,
             total_persistent_sessions: 1,
             total_persistent_subscriptions: 1,
@@ -120,5 +121,11 @@ mod tests {
         assert!(node.inbox.view(&sessions()[0].inbox, 0, 0).unwrap().unwrap().expiry_secs > 1);
         meter.publish(publish("b", "x", QoS::AtLeastOnce, 1)).await;
         assert_eq!([meter.payload().await, bridge.payload().await], ["x", "x"]);
+
+        for topic in ["c/1", "c/2"] {
+            meter.publish(Publish { retain: true, ..publish(topic, topic, QoS::AtLeastOnce, 1) }).await;
+        }
+        bridge.subscribe("c/#", QoS::AtLeastOnce).await;
+        assert_eq!([bridge.payload().await, bridge.payload().await], ["c/1", "c/2"]);
     }
 }
