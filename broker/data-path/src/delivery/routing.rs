@@ -160,6 +160,11 @@ impl Receivers {
     }
 }
 
+/// Returns the highest QoS at which a message is queued for a session. A bridge must keep those with QoS 0 too.
+pub(crate) fn queued_qos(client: &ClientId, message: &Message) -> QoS {
+    if client.is_bridge() { message.qos.max(QoS::AtLeastOnce) } else { message.qos }
+}
+
 /// Turns a matching subscription of a persistent session into a receiver of the message. `qos` limits the QoS of the
 /// delivery.
 fn to_receiver(found: InboxMatch, message: &Message, qos: QoS) -> InboxReceiver {
@@ -349,8 +354,11 @@ impl Node {
         let mut matches = Matches::default();
         let late = self.unknown_matches(tenant, message, known, &mut matches);
         let late = late.filter(|found| found.options.retain_handling != RetainHandling::DontSend);
-        let mut late =
-            late.map(|found| InboxReceiver { retain: true, ..to_receiver(found, message, message.qos) }).collect();
+        let answer = |found: InboxMatch| {
+            let qos = queued_qos(&found.client, message);
+            InboxReceiver { retain: true, ..to_receiver(found, message, qos) }
+        };
+        let mut late = late.map(answer).collect();
         merge_sessions(&mut late);
         late
     }

@@ -20,6 +20,7 @@ use super::Shard;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::delivery::publish::as_answer;
+use crate::delivery::routing::queued_qos;
 use base_types::{ClientKey, Message, QoS, TopicFilter, TopicName, WallMs};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -298,10 +299,11 @@ impl Shard {
         }
         let message = conn.rare.as_ref()?.latest.correction(topic.clone(), sent, retained.as_deref())?;
         let is_own = message.publisher.as_ref() == Some(&id.client);
+        let qos = sent.qos.min(queued_qos(&id.client, &message));
         let receiver = InboxReceiver {
             client: id.client,
             incarnation: version.incarnation,
-            qos: sent.qos.min(message.qos),
+            qos,
             retain: retained.is_some(),
             subscription_identifiers: conn.identifiers_for(topic, is_own)?,
             groups: Default::default(),

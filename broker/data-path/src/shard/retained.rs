@@ -7,6 +7,7 @@ use crate::delivery::confirmation::BOUND;
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::publish::as_answer;
+use crate::delivery::routing::queued_qos;
 use base_rpc::LogLimit;
 use base_types::ClientKey;
 use base_types::{
@@ -242,7 +243,7 @@ impl Shard {
             let (mut direct, mut queued) = (Vec::new(), Vec::new());
             for message in page {
                 if conn.identity.permissions(&self.node.access).may_receive(&message.topic) {
-                    let is_queued = conn.session.has_inbox() && self.goes_to_inbox(options.qos, &message);
+                    let is_queued = conn.session.has_inbox() && self.goes_to_inbox(conn, options.qos, &message);
                     if is_queued { queued.push(message) } else { direct.push(message) }
                 }
             }
@@ -276,9 +277,10 @@ impl Shard {
 
     /// Returns whether a persistent session gets a retained message through its stored queue, like the messages that
     /// are published later.
-    fn goes_to_inbox(&self, subscribed: QoS, message: &Message) -> bool {
+    fn goes_to_inbox(&self, conn: &Conn, subscribed: QoS, message: &Message) -> bool {
         if message.topic.as_str().starts_with('$') {
-            return subscribed.min(message.qos) > QoS::AtMostOnce;
+            let qos = conn.session.client_id().map_or(message.qos, |client| queued_qos(client, message));
+            return subscribed.min(qos) > QoS::AtMostOnce;
         }
         subscribed > QoS::AtMostOnce || self.node.other_nodes.is_in_cluster()
     }
@@ -355,7 +357,7 @@ impl Shard {
             let receiver = InboxReceiver {
                 client: id.client.clone(),
                 incarnation: version.incarnation,
-                qos: options.qos.min(message.qos),
+                qos: options.qos.min(queued_qos(&id.client, &message)),
                 retain: true,
                 subscription_identifiers: options.identifier.into_iter().collect(),
                 groups: Default::default(),
@@ -474,6 +476,17 @@ mod tests {
         subscriber.subscribe("t", QoS::AtLeastOnce).await;
         assert_eq!(subscriber.payload().await, "kept");
         assert!(inboxes.has_come());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_bridge_has_to_acknowledge_an_existing_retained_message_with_qos_0() {
+        let cluster = Cluster::start(1).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.send(Packet::Publish(Publish { retain: true, ..publish("t", "kept", QoS::AtMostOnce, 0) })).await;
+        until("the message is retained", || cluster.members[0].node.retain.topic_count() == 1).await;
+        let mut bridge = cluster.connect_bridge(0, "$bridge/centre").await;
+        bridge.subscribe("t", QoS::AtLeastOnce).await;
+        assert_eq!(bridge.unacknowledged().await.qos, QoS::AtLeastOnce);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
