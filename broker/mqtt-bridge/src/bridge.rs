@@ -124,6 +124,9 @@ pub struct Bridge {
     /// Whether incoming retained messages can replace local ones that the bridge sends.
     shares_retained: bool,
     catch_up: Option<CatchUp>,
+    /// Whether the bridge has ignored a message with QoS 1 on the current connection to the remote broker, for lack of
+    /// room. It then ignores all later ones too, and the broker repeats them in order on the next connection.
+    has_deferred: bool,
     queue: Option<Arc<dyn LocalQueue>>,
     /// Set if the bridge runs in a node, and messages wait for it at the remote broker.
     witness: Option<Witness>,
@@ -168,6 +171,7 @@ impl Bridge {
             shares_retained: local.destination.retains && remote.destination.retains && topics.share_local_topics(),
             links: [local.link, remote.link],
             catch_up: None,
+            has_deferred: false,
             queue: None,
             witness: None,
             told: None,
@@ -289,7 +293,17 @@ impl Bridge {
                 }
             }
         }
+        if self.has_deferred && !self.ways[REMOTE].owes_puback() {
+            let why = "the bridge closed it to receive the messages again for which it had no room";
+            return Err((REMOTE, ClientError::Broken(io::Error::other(why))));
+        }
         Ok(())
+    }
+
+    /// Returns whether the bridge has no room for another message of the remote broker. Before MQTT 5.0, a broker may
+    /// send any number of messages that are not acknowledged.
+    fn is_flooded(&mut self) -> bool {
+        self.ways[REMOTE].is_overfull() && self.links[REMOTE].client().is_some_and(|it| it.version() < Version::V5)
     }
 
     /// Returns whether the bridge may subscribe at the remote broker; see [`CatchUp`].
@@ -313,10 +327,12 @@ impl Bridge {
     async fn wait(&mut self, now: Instant) -> Option<(usize, Event)> {
         let timers = self.ways.iter().flat_map(Way::timers).chain(self.links.iter().filter_map(Link::trusted_from));
         let timer = timers.chain(self.catch_up.as_ref().map(CatchUp::look_at)).filter(|at| *at > now).min();
+        // The local broker may refuse messages until the outgoing queue shrinks, which takes the remote PUBACKs.
+        let may_defer = self.is_persistent[REMOTE] && self.ways[REMOTE].lasting_refusal().is_some();
+        let may_read = may_defer || !self.is_flooded();
         let [local, remote] = &mut self.links;
         let attends_remote = match remote.client() {
-            // Before MQTT 5.0, a broker may send any number of messages that are not acknowledged.
-            Some(client) => client.version() == Version::V5 || !self.ways[REMOTE].is_full(),
+            Some(_) => may_read,
             // A node that has lost the local session must not take the remote one from the node that has it now.
             None => local.client().is_some(),
         };
@@ -336,9 +352,11 @@ impl Bridge {
     }
 
     fn received(&mut self, broker: usize, incoming: Incoming) {
+        let lacks_room = self.has_deferred || self.is_flooded();
         let [out, back] = &mut self.ways;
         match incoming {
             Incoming::Message(message) if broker == LOCAL => out.add(message, |_| false),
+            Incoming::Message(message) if lacks_room && message.packet_id.is_some() => self.has_deferred = true,
             Incoming::Message(message) => {
                 back.add(message, |topic| self.shares_retained && out.has_retained(topic, self.queue.as_deref()));
             }
@@ -401,6 +419,7 @@ impl Bridge {
             self.ways[broker].subscriptions.missed_connack();
         }
         self.ways[broker].lost_sender();
+        self.has_deferred &= broker != REMOTE;
         if self.ways[1 - broker].lost_receiver(error, is_quiet) {
             link.has_worked();
         }

@@ -172,6 +172,28 @@ async fn a_quota_blocks_the_bridge_visibly_and_drops_nothing_although_other_topi
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_leave_while_the_local_broker_refuses_a_flood_from_an_mqtt_3_broker() {
+    for (qos, count) in [(QoS::AtMostOnce, 10_100), (QoS::AtLeastOnce, 20_100)] {
+        let rig = Rig::connected(Version::V4, "{topic: out}, {topic: 'in/#', direction: in}").await;
+        rig.remote.state().window = usize::MAX;
+        rig.local.react(except(|message| topic(message) == "in/stored", Reaction::Refuse(ReasonCode::QuotaExceeded)));
+        rig.remote.publish(&message("in/stored", "first"));
+        rig.until("the bridge is blocked", |rig| rig.is_blocked_by("Quota Exceeded")).await;
+        let flood: Vec<_> = (0..count).map(|number| number.to_string()).collect();
+        flood.iter().for_each(|number| rig.remote.publish(&Publish { qos, ..message("in/flood", number) }));
+        let wanted = rig.publish_numbers("out", 300);
+        rig.until("the outgoing queue is empty", |rig| rig.local.state().queue.is_empty()).await;
+        assert_eq!(rig.remote.payloads(), wanted);
+
+        rig.local.react(|_| Reaction::Accept);
+        rig.drain().await;
+        let passed = rig.local.payloads();
+        assert_eq!(passed.len() + rig.left_out(), 1 + count, "{qos:?}");
+        assert!(passed[0] == "first" && (qos == QoS::AtMostOnce || passed[1..] == flood));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn throttling_slows_the_bridge_to_the_limit_without_reconnects() {
     let rig = Rig::offline(Version::V5, ALL).await;
     rig.remote.react(limited(100.0, Reaction::Refuse(ReasonCode::QuotaExceeded)));

@@ -42,6 +42,8 @@ pub(super) struct State {
     /// Whether the next connection closes between CONNECT and CONNACK.
     pub(super) loses_connack: bool,
     pub(super) is_copying: bool,
+    /// Maximum number of unacknowledged messages to the bridge.
+    pub(super) window: usize,
     pub(super) react: Box<dyn FnMut(&Publish) -> Reaction + Send>,
     pub(super) grant: Grant,
     /// Broker to which another bridge forwards the accepted messages.
@@ -82,6 +84,7 @@ impl Mock {
             is_slow: false,
             loses_connack: false,
             is_copying: false,
+            window: 100,
             react: Box::new(|_| Reaction::Accept),
             grant: Box::new(|_| Some(ReasonCode::GrantedQoS1)),
             forwards_to: None,
@@ -263,7 +266,7 @@ impl State {
 
     fn deliverable(&mut self) -> Vec<Packet> {
         let mut packets = Vec::new();
-        while let Some(message) = self.queue.get(self.sent).filter(|_| self.sent < 100).cloned() {
+        while let Some(message) = self.queue.get(self.sent).filter(|_| self.sent < self.window).cloned() {
             match message.packet_id {
                 Some(_) => (self.queue[self.sent].dup, self.sent) = (true, self.sent + 1),
                 None => _ = self.queue.remove(self.sent),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Number and size of the messages above which those with QoS 0 are dropped. Those with QoS 1 are limited by the
-/// Receive Maximum of the bridge.
+/// Receive Maximum of the bridge, or before MQTT 5.0 by twice these values.
 const MESSAGES_MAX: usize = 10_000;
 const BYTES_MAX: usize = 64 << 20;
 /// First pause after throttling.
@@ -125,6 +125,16 @@ impl Outbox {
 
     pub(crate) fn is_full(&self) -> bool {
         self.entries.len() >= MESSAGES_MAX || self.bytes >= BYTES_MAX
+    }
+
+    /// Returns whether messages with QoS 1 have used up the room that those with QoS 0 leave them.
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.entries.len() >= 2 * MESSAGES_MAX || self.bytes >= 2 * BYTES_MAX
+    }
+
+    /// Returns whether the sending broker waits for a PUBACK.
+    pub(crate) fn owes_puback(&self) -> bool {
+        self.entries.iter().any(|entry| entry.message.packet_id.is_some())
     }
 
     pub(crate) fn finished(&self) -> u64 {

@@ -100,8 +100,12 @@ impl Way {
         (self.report)(Report::LeftOut(Some(format!("left out a message with the topic {:?}: {why}", topic(message)))));
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.outbox.is_full()
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.outbox.is_overfull()
+    }
+
+    pub(crate) fn owes_puback(&self) -> bool {
+        self.outbox.owes_puback()
     }
 
     pub(crate) fn progress(&self) -> Progress {
@@ -114,10 +118,16 @@ impl Way {
         self.outbox.is_retrying()
     }
 
+    /// Returns the reason of the receiving broker if it keeps refusing messages.
+    pub(crate) fn lasting_refusal(&self) -> Option<&str> {
+        let (count, why) = self.refusals.as_ref()?;
+        (*count >= REFUSALS_MAX && self.is_retrying()).then_some(why.as_str())
+    }
+
     /// Returns why messages don't pass although both brokers are connected.
     pub(crate) fn obstacle(&self) -> Option<String> {
-        let refused = self.refusals.as_ref().filter(|(count, _)| *count >= REFUSALS_MAX && self.is_retrying());
-        let refused = refused.map(|(_, why)| format!("the {} broker refuses messages for now: {why}", self.receiver()));
+        let refused =
+            self.lasting_refusal().map(|why| format!("the {} broker refuses messages for now: {why}", self.receiver()));
         refused.or_else(|| Some(format!("the {} broker refused {}", NAMES[self.from], self.subscriptions.refusal()?)))
     }
 
