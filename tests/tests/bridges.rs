@@ -169,6 +169,12 @@ fn a_removed_topic_counts_its_messages_as_dropped_and_a_removed_bridge_shows_its
 
     let hall = Node::start(NodeSetup { data_dir: Some(data.path().join("data")), ..NodeSetup::default() })?;
     wait_until("the queue is listed", LIMIT, || Ok(hall.run(&["bridges"])?.1.contains("no longer configured")))?;
+    let mut meter = Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "meter"))?;
+    assert_eq!(meter.publish("meters/1", "x", 1, false)?, 0);
+    let file = hall.scratch().join("centre.yml");
+    fs::write(&file, keys(&centre))?;
+    let (is_done, why) = hall.run(&["bridges", "set", "centre", &file.to_string_lossy()])?;
+    assert!(!is_done && why.contains("1 waiting message, and those for meters/# would be lost"), "{why}");
     let (is_done, why) = hall.run(&["bridges", "remove", "centre"])?;
     assert!(is_done, "{why}");
     wait_until("the session has ended", LIMIT, || {

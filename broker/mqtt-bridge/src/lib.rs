@@ -22,3 +22,4 @@ mod witness;
 pub use bridge::{Bridge, BridgeError, Incident, Pipe, Report};
 pub use file::{BridgeFile, Definition, yaml_as_json};
 pub use local_queue::LocalQueue;
+pub use witness::WITNESS_PREFIX;

@@ -6,6 +6,9 @@ use base_types::{PacketId, QoS, RetainHandling};
 use mqtt_client::{Client, ClientError, explain};
 use mqtt_codec::{SubAck, Subscribe, SubscribeFilter};
 
+/// Start of the topic filter with which the local session of a bridge records its remote session.
+pub const WITNESS_PREFIX: &str = "$remote-session-";
+
 pub(crate) struct Witness {
     filter: String,
     state: State,
@@ -25,7 +28,7 @@ impl Witness {
     /// Creates the witness for one client id at one broker. A bridge that is moved elsewhere has lost no session.
     pub(crate) fn new(client_id: &str, url: &str) -> Self {
         let remote = crc32fast::hash(format!("{client_id}@{url}").as_bytes());
-        Self { filter: format!("$remote-session-{remote:08x}"), state: State::Blank }
+        Self { filter: format!("{WITNESS_PREFIX}{remote:08x}"), state: State::Blank }
     }
 
     /// Takes the record out of the subscriptions of the local session.

@@ -121,8 +121,7 @@ impl Bridges {
             let state = match running.get(&name) {
                 Some(running) => Bridge { node: Some(self.name.clone()), ..running.state() },
                 None => {
-                    let session = self.node.inbox.view(&definition.session, 0, 0).ok().flatten();
-                    let (messages, bytes) = session.map_or((0, 0), |it| (it.summary.messages, it.summary.bytes));
+                    let (messages, bytes) = self.queued(&definition.session).unwrap_or_default();
                     Bridge { fault: Some(why.to_owned()), messages, bytes, ..Bridge::default() }
                 }
             };
@@ -133,8 +132,15 @@ impl Bridges {
         };
         let definitions = self.definitions();
         self.forget_former_orphans(&definitions);
-        let orphans: Vec<_> = self.orphans.lock().keys().map(describe_orphan).collect();
+        let orphans: Vec<_> =
+            self.orphans.lock().keys().filter_map(|it| Some(describe_orphan(it, self.queued(it)?))).collect();
         definitions.into_iter().map(describe).chain(orphans).collect()
+    }
+
+    /// Returns the number and size of the messages in a session, if this node has a replica of it.
+    fn queued(&self, session: &ClientKey) -> Option<(u64, u64)> {
+        let summary = self.node.inbox.view(session, 0, 0).ok()??.summary;
+        Some((summary.messages, summary.bytes))
     }
 
     async fn find_orphans(&self, definitions: &BTreeMap<String, Definition>) {
@@ -188,7 +194,9 @@ impl Bridges {
             ));
         }
         let mut others = self.definitions();
-        others.remove(&name);
+        if others.remove(&name).is_none() {
+            self.check_orphan(&bridge, waiting.zip(bytes)).await?;
+        }
         if let Some(other) = others.values().find(|other| other.competes_with(&bridge)) {
             let why =
                 format!("the bridge {:?} has this client id at the same broker; choose another `clientId`", other.name);
@@ -209,6 +217,16 @@ impl Bridges {
         // By then, the other nodes use the new routes too.
         sleep(BOUND).await;
         Ok(())
+    }
+
+    /// Refuses a new bridge that would drop messages from the queue that an earlier one has left. `reported` is the
+    /// number and size of these messages according to the leader of the session.
+    async fn check_orphan(&self, new: &Definition, reported: Option<(u64, u64)>) -> Result<(), AskError> {
+        let filters = orphans::filters(&self.node, &new.session).await;
+        let filters = filters.map_err(|error| AskError::Failed(error.to_string()))?;
+        let (waiting, bytes) = self.queued(&new.session).or(reported).unzip();
+        check_topics(filters, new, waiting)?;
+        if self.node.inbox.incarnation(&new.session).is_some() { check_fit(new, bytes) } else { Ok(()) }
     }
 
     /// Lets this node run bridges, and waits until all bridges queue their messages.
@@ -393,11 +411,11 @@ fn warn_of_missed(bridges: &[Definition]) {
     }
 }
 
-fn describe_orphan(session: &ClientKey) -> Bridge {
+fn describe_orphan(session: &ClientKey, (messages, bytes): (u64, u64)) -> Bridge {
     let name = orphans::name(session).to_owned();
     let fault =
         format!("no longer configured, but its queue still grows; delete it with `hermod bridges remove {name}`");
-    Bridge { name, tenant: other_tenant(&session.tenant), fault: Some(fault), ..Bridge::default() }
+    Bridge { name, tenant: other_tenant(&session.tenant), fault: Some(fault), messages, bytes, ..Bridge::default() }
 }
 
 /// Refuses a change of a bridge after which its `waiting` messages would not reach the remote broker.
@@ -405,9 +423,14 @@ fn check_change(old: &Definition, new: &Definition, waiting: Option<u64>) -> Res
     if old.session != new.session {
         return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
     }
+    check_topics(old.local_filters(), new, waiting)
+}
+
+/// Refuses a bridge that lacks one of the `old` filters, for which messages may be `waiting`.
+fn check_topics(old: Vec<TopicFilter>, new: &Definition, waiting: Option<u64>) -> Result<(), AskError> {
     let kept = new.local_filters();
     let is_removed = |old: &TopicFilter| !kept.iter().any(|new| filter_covers(new.as_str(), old.as_str()));
-    let Some(removed) = old.local_filters().into_iter().find(is_removed) else { return Ok(()) };
+    let Some(removed) = old.into_iter().find(is_removed) else { return Ok(()) };
     let has = match waiting {
         Some(0) => return Ok(()),
         Some(waiting) => format!("has {}", count(waiting, "waiting message")),
@@ -421,7 +444,12 @@ fn check_change(old: &Definition, new: &Definition, waiting: Option<u64>) -> Res
 
 /// Refuses to lower the queue limit of a bridge below the `bytes` that are queued.
 fn check_limit(old: &Definition, new: &Definition, bytes: Option<u64>) -> Result<(), AskError> {
-    if new.queue_bytes >= old.queue_bytes || bytes.is_some_and(|bytes| bytes <= new.queue_bytes) {
+    if new.queue_bytes >= old.queue_bytes { Ok(()) } else { check_fit(new, bytes) }
+}
+
+/// Refuses a bridge unless the `bytes` that are queued are known to be within its limit.
+fn check_fit(new: &Definition, bytes: Option<u64>) -> Result<(), AskError> {
+    if bytes.is_some_and(|bytes| bytes <= new.queue_bytes) {
         return Ok(());
     }
     let queued = bytes.map_or_else(|| "an unknown amount".to_owned(), size);

@@ -18,7 +18,9 @@ pub(super) fn routes() -> [Route; 3] {
         Route::new(PUT, "/bridges", Administer, "Adds or changes a bridge")
             .take(async |management, caller, edit: BridgeEdit| {
                 let name = edit.name.clone();
-                let old = management.bridges().await.into_iter().find(|it| it.name == name && !it.is_orphan());
+                // Several tenants can have an orphan with this name, so the longest queue counts.
+                let same = management.bridges().await.into_iter().filter(|it| it.name == name);
+                let old = same.max_by_key(|it| (!it.is_orphan(), it.bytes));
                 let (waiting, bytes) = old.and_then(|old| old.waiting().zip(Some(old.bytes))).unzip();
                 let changed = management.commit(&caller, ask::SetBridge { edit, waiting, bytes }).await?;
                 audit!(management.gate, &caller, {}, "set the bridge {name:?}");

@@ -47,10 +47,10 @@ impl Bridge {
         self.remote.is_empty()
     }
 
-    /// Returns the number of waiting messages. Only the node that runs the bridge knows it.
+    /// Returns the number of waiting messages. Only the node that runs the bridge or reports the orphan knows it.
     #[must_use]
     pub fn waiting(&self) -> Option<u64> {
-        self.node.as_ref().map(|_| self.messages)
+        (self.node.is_some() || self.is_orphan()).then_some(self.messages)
     }
 
     /// Returns the age of the oldest waiting message in words.
