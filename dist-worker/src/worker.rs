@@ -122,9 +122,14 @@ impl DistWorker {
         Ok((found, next))
     }
 
+    /// Changes routes. They can be removed although the disk is nearly full.
     async fn change(&self, op: Op, routes: &[Route]) -> Result<(), DistError> {
+        self.commit(op, routes, matches!(op, Op::Remove)).await
+    }
+
+    async fn commit(&self, op: Op, routes: &[Route], from_reserve: bool) -> Result<(), DistError> {
         let mut replies = stream::iter(Command::encode(op, routes))
-            .map(|command| self.propose(op, command))
+            .map(|command| self.propose(command, from_reserve))
             .buffered(COMMANDS_AT_ONCE);
         while let Some(reply) = replies.next().await {
             if *reply? != [Reply::Done as u8] {
@@ -136,11 +141,11 @@ impl DistWorker {
         Ok(())
     }
 
-    /// Proposes a command until its outcome is known. Routes can be removed although the disk is nearly full.
-    async fn propose(&self, op: Op, command: Bytes) -> Result<Bytes, DistError> {
-        patiently(|| match op {
-            Op::Remove => self.range.mutate_from_reserve(command.clone()),
-            _ => self.range.mutate(command.clone()),
+    /// Proposes a command until its outcome is known.
+    async fn propose(&self, command: Bytes, from_reserve: bool) -> Result<Bytes, DistError> {
+        patiently(|| match from_reserve {
+            true => self.range.mutate_from_reserve(command.clone()),
+            false => self.range.mutate(command.clone()),
         })
         .await
     }
@@ -187,6 +192,16 @@ impl DistWorker {
     pub async fn add(&self, mut routes: Vec<Route>) -> Result<(), DistError> {
         routes.retain(|route| route.filter.stream().is_none());
         self.change(Op::Add, &routes).await
+    }
+
+    /// Works as [`DistWorker::add`], but also while the disk is nearly full. Use it only for routes that replace stored
+    /// ones, or whose number has a small limit.
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer.
+    pub async fn renew(&self, mut routes: Vec<Route>) -> Result<(), DistError> {
+        routes.retain(|route| route.filter.stream().is_none());
+        self.commit(Op::Add, &routes, true).await
     }
 
     /// Adds only those routes that are missing in this node's replica, and returns their number. Otherwise works as

@@ -227,8 +227,16 @@ impl SessionRange {
         let marks_due = marks_due && self.range.may_write(command::RESUMING_FORMAT);
         let command = self.extended(command::subscribe(version, &subscriptions, marks_due));
         let first = match self.range.mutate(command.clone()).await {
-            // A new subscription must not use the disk space that is reserved for changes that remove data.
-            Err(full @ MutateError::NoSpace { .. }) => return Err(refused(full)),
+            // A subscription that would queue more messages must not use the disk space that is reserved for changes
+            // that remove data. But many clients repeat their subscriptions before they read their queues.
+            Err(full @ MutateError::NoSpace { .. }) => {
+                for (filter, _) in subscriptions.iter().filter(|(filter, _)| filter.stream().is_none()) {
+                    if !self.has_subscription(version.incarnation, filter).await? {
+                        return Err(refused(full));
+                    }
+                }
+                self.range.mutate_from_reserve(command.clone())
+            }
             first => Box::pin(std::future::ready(first)),
         };
         let (reply, is_repeated) = self.change_surely(command, first).await?;

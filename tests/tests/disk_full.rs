@@ -304,6 +304,8 @@ fn what_is_queued_is_read_and_acknowledged_while_the_disk_is_full() -> io::Resul
         // A returning client finds its session, reads its messages and acknowledges them.
         let mut reader = Client::connect(node.mqtt(), &me)?;
         assert!(reader.session_present());
+        assert_eq!(reader.subscribe(&name, 2)?, 2, "the session has this subscription already");
+        assert!(level == Level::V4 || reader.subscribe("new", 2)? >= 0x80);
         let mut all: Vec<_> = reader.messages(1500)?.into_iter().map(|(_, payload)| payload).collect();
         all.extend(reader.drain()?.into_iter().map(|message| message.payload));
         drop(reader);
@@ -423,6 +425,8 @@ fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_and_deleted(
     let mut worker = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "worker"))?;
     assert_eq!(worker.subscribe("$share/stream:t:g/#", 1)?, 1);
     assert_eq!(worker.messages(stored)?[0].1, "first");
+    let mut persistent = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "persistent"))?;
+    assert_eq!(persistent.subscribe("$share/stream:t:other/#", 1)?, 1);
     let (is_deleted, why) = node.run(&["stream", "delete", "t", "--yes"])?;
     assert!(is_deleted, "{why}");
     assert_eq!(device.publish("dev/a", "x", 1, false)?, 0x10);

@@ -115,7 +115,8 @@ async fn of_sleeper(
     let route = vec![Route::to_inbox(id.clone(), version.into(), filter.clone(), options.unwrap_or_default())];
     let changed = match options {
         Some(options) => match node.inbox.subscribe(&id, version, vec![(filter, options)]).await {
-            Ok(_) => node.dist.add(route).await.map_err(NotChanged::failed),
+            Ok(_) if is_new => node.dist.add(route).await.map_err(NotChanged::failed),
+            Ok(_) => node.dist.renew(route).await.map_err(NotChanged::failed),
             Err(error) => Err(NotChanged::failed(error)),
         },
         None => match node.inbox.unsubscribe(&id, version, vec![filter]).await {

@@ -367,7 +367,9 @@ impl Shard {
                     if let Some(conn) = shard.find(me) {
                         conn.borrow_mut().rare().latest.record_backlog(next_seq);
                     }
-                    shard.add_routes(&id, version, routes, began).await.map(|()| existed)
+                    let is_new = |filter: &SubscriptionFilter| added.iter().any(|text| **text == filter.to_text());
+                    let has_new = granted.iter().any(|(_, it)| it.filter.stream().is_none() && is_new(&it.filter));
+                    shard.add_routes(&id, version, routes, has_new, began).await.map(|()| existed)
                 }
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());
@@ -437,15 +439,17 @@ impl Shard {
     }
 
     /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. `began` is
-    /// the time of the SUBSCRIBE.
+    /// the time of the SUBSCRIBE. Unless it `has_new` routes, this also works while the disk is full.
     async fn add_routes(
         self: &Rc<Self>,
         id: &ClientKey,
         version: SessionVersion,
         routes: Vec<Route>,
+        has_new: bool,
         began: Instant,
     ) -> Result<(), String> {
-        let added = self.node.dist.add(routes.clone()).await;
+        let dist = &self.node.dist;
+        let added = if has_new { dist.add(routes.clone()).await } else { dist.renew(routes.clone()).await };
         if self.node.clock.now().saturating_duration_since(began) > CLIENT_TIMEOUT {
             // SUBACK does not wait for this check, which may take long.
             let (shard, id) = (Rc::clone(self), id.clone());
