@@ -408,7 +408,7 @@ fn from_the_alarm_on_only_the_tenant_that_fills_the_disk_is_refused() -> io::Res
 }
 
 #[test]
-fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_and_deleted() -> io::Result<()> {
+fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_changed_and_deleted() -> io::Result<()> {
     let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
     let node = start(&disk.data_dir())?;
     assert!(node.run(&["stream", "create", "t", "dev/#", "--max-size", "1MB"])?.0);
@@ -427,6 +427,8 @@ fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_and_deleted(
     assert_eq!(worker.messages(stored)?[0].1, "first");
     let mut persistent = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "persistent"))?;
     assert_eq!(persistent.subscribe("$share/stream:t:other/#", 1)?, 1);
+    let (is_changed, why) = node.run(&["stream", "change", "t", "--keep", "1d"])?;
+    assert!(is_changed, "{why}");
     let (is_deleted, why) = node.run(&["stream", "delete", "t", "--yes"])?;
     assert!(is_deleted, "{why}");
     assert_eq!(device.publish("dev/a", "x", 1, false)?, 0x10);

@@ -191,10 +191,13 @@ impl StreamService {
     /// Adds the routes that a stream lacks, and removes those of its earlier revisions. `routes` are those of all
     /// streams.
     async fn route(&self, stream: &Stream, routes: &[Route]) -> Result<(), AskError> {
-        let failed = |error| AskError::Failed(format!("the routes of the stream can't be changed yet: {error}"));
+        let failed = |error| {
+            AskError::Failed(format!("the change is stored, but the stream's routes can't follow yet: {error}"))
+        };
         let wanted = self.node.dist.routes_of(stream);
         let missing = wanted.iter().filter(|route| !routes.contains(route)).cloned().collect();
-        self.node.dist.add(missing).await.map_err(failed)?;
+        // The definition is stored even on a full disk, where an operator may need to shrink the stream.
+        self.node.dist.renew(missing).await.map_err(failed)?;
         let is_outdated = |route: &&Route| {
             matches!(&route.receiver, Receiver::Stream(to) if to.name == stream.name && to.revision < stream.revision)
                 && route.tenant == stream.tenant
