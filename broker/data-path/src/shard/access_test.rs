@@ -40,6 +40,19 @@ async fn a_banned_session_keeps_queuing_under_mosquitto_rules() {
 }
 
 #[tokio::test]
+async fn a_denied_filter_of_a_stream_subscription_is_named_in_the_suback() {
+    let cluster = Cluster::start(1).await;
+    set_rules(&cluster, "rules: [{deny: subscribe, topics: secret}, {allow: all, topics: '#'}]");
+    for connect in [clean(Version::V5, "clean"), persistent(Version::V5, "persistent")] {
+        let mut worker = cluster.connect(0, connect).await;
+        worker.ask_for("$share/stream:s:g/secret", QoS::AtLeastOnce).await;
+        let Some(Packet::SubAck(ack)) = worker.answer().await else { panic!("no SUBACK") };
+        let why = ack.properties.and_then(|it| it.reason_string);
+        assert_eq!(why.as_deref(), Some("the access rules don't let the client subscribe to secret"));
+    }
+}
+
+#[tokio::test]
 async fn a_client_that_loses_its_access_while_it_waits_for_its_session_is_refused() {
     let cluster = Cluster::start(1).await;
     let member = &cluster.members[0];

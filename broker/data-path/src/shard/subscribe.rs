@@ -30,6 +30,9 @@ use tracing::{debug, warn};
 /// another node. Each takes up to [`FRESH_WAIT`].
 const LATE_ROUTE_TRIES: u32 = 8;
 
+/// Reason string for a subscription to a stream that exceeds a limit.
+const TOO_MANY: &str = "the client or its tenant has reached the maximum number of subscriptions";
+
 /// Id for changes of subscriptions that an operator requested. The session of the client ignores their outcomes.
 pub(super) const OF_OPERATOR: OpId = OpId(u64::MAX);
 
@@ -76,6 +79,8 @@ struct Request {
     granted: Vec<(usize, SubscribeEntry)>,
     /// Outcomes for all filters of the SUBSCRIBE.
     outcomes: Vec<SubscribeOutcome>,
+    /// Cause for which a subscription to a stream was refused; empty if none was.
+    why: String,
 }
 
 /// Subscription to a stream that is being opened.
@@ -118,14 +123,14 @@ impl Shard {
         allowed: &[bool],
         recount: Option<Recount>,
     ) {
-        let (granted, outcomes) = self.check_filters(conn, entries, allowed);
+        let (granted, outcomes, why) = self.check_filters(conn, entries, allowed);
         for (_, entry) in &granted {
             conn.remember_options(&entry.filter, entry.options);
         }
         let is_stored = conn.session.has_inbox();
         let stored = granted.iter().filter(|_| is_stored).map(|(_, entry)| &entry.filter);
         let turn = conn.subscriptions.begin(stored);
-        let mut request = Request { me: conn.me, op, turn, granted, outcomes };
+        let mut request = Request { me: conn.me, op, turn, granted, outcomes, why };
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
         {
@@ -155,12 +160,14 @@ impl Shard {
             let is_new = !conn.subscriptions.filters.contains(&text);
             if is_new && conn.subscriptions.filters.len() >= limit {
                 request.outcomes[index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
+                TOO_MANY.clone_into(&mut request.why);
                 continue;
             }
             let (quota, mut live) = (tenant.transient_subscriptions_max(recount), self.node.live_write());
             if is_new && live.subscriptions_of(&tenant.id) >= quota {
                 drop(live);
                 request.outcomes[index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
+                TOO_MANY.clone_into(&mut request.why);
                 self.report_over_quota(conn, Quota::TransientSubscriptions, &[text]);
                 continue;
             }
@@ -176,9 +183,15 @@ impl Shard {
         ToStream { index, filter: entry.filter.detached(), is_new, opening: self.read_stream(conn, entry) }
     }
 
-    /// Waits until subscriptions to streams are open, and records their outcomes. Returns the cause of a refusal.
-    async fn until_open(&self, me: SessionRef, streams: Vec<ToStream>, outcomes: &mut [SubscribeOutcome]) -> String {
-        let mut why = String::new();
+    /// Waits until subscriptions to streams are open, and records their outcomes. Writes the cause of a refusal to
+    /// `why`.
+    async fn until_open(
+        &self,
+        me: SessionRef,
+        streams: Vec<ToStream>,
+        outcomes: &mut [SubscribeOutcome],
+        why: &mut String,
+    ) {
         for ToStream { index, filter, is_new, opening } in streams {
             let (Ok(Err(refused)), Some(conn)) = (opening.await, self.find(me)) else { continue };
             let mut conn = conn.borrow_mut();
@@ -187,24 +200,23 @@ impl Shard {
                 conn.subscriptions.filters.remove(&*filter.to_text());
                 self.node.live_write().remove(&conn.identity.tenant.id, &filter, me);
             }
-            (outcomes[index], why) = (refused.outcome, refused.why);
+            (outcomes[index], *why) = (refused.outcome, refused.why);
         }
-        why
     }
 
     /// Checks which filters the client is allowed to subscribe to. Returns the allowed filters with their indexes in
-    /// the SUBSCRIBE, and one outcome for each filter of the SUBSCRIBE.
+    /// the SUBSCRIBE, one outcome for each filter of the SUBSCRIBE, and [`Request::why`].
     fn check_filters(
         &self,
         conn: &mut Conn,
         entries: Vec<SubscribeEntry>,
         allowed: &[bool],
-    ) -> (Vec<(usize, SubscribeEntry)>, Vec<SubscribeOutcome>) {
+    ) -> (Vec<(usize, SubscribeEntry)>, Vec<SubscribeOutcome>, String) {
         let tenant = conn.identity.tenant.id.clone();
         let permissions = conn.identity.permissions(&self.node.access);
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut granted = Vec::with_capacity(entries.len());
-        let (mut denied, mut first_denied) = (0, None);
+        let (mut denied, mut first_denied, mut why) = (0, None, String::new());
         let mut is_covered = !conn.session.has_inbox();
         for (index, mut entry) in entries.into_iter().enumerate() {
             if entry.filter.stream().is_some() {
@@ -219,6 +231,12 @@ impl Shard {
                 Subscribing::Allowed { .. } | Subscribing::Denied => {
                     self.node.metrics.node().denied.inc(counters::SUBSCRIBE);
                     denied += 1;
+                    if entry.filter.stream().is_some() {
+                        why = format!(
+                            "the access rules don't let the client subscribe to {}",
+                            entry.filter.topic_filter()
+                        );
+                    }
                     first_denied.get_or_insert_with(|| entry.filter.to_text());
                     let (wall, client) = (self.node.clock.wall(), conn.session.client_id());
                     self.trace_denied(wall, &tenant, client, None, format_args!("subscription to {}", entry.filter));
@@ -232,7 +250,7 @@ impl Shard {
         {
             self.node.events.denied.add(&client, counters::SUBSCRIBE, denied, &filter);
         }
-        (granted, outcomes)
+        (granted, outcomes, why)
     }
 
     /// Adds the topic filters of a SUBSCRIBE for a persistent session to [`Subscriptions::filters`]. Refuses filters
@@ -256,6 +274,9 @@ impl Shard {
                 added.push(text);
             } else {
                 request.outcomes[*index] = SubscribeOutcome::Refused(ReasonCode::QuotaExceeded);
+                if entry.filter.stream().is_some() {
+                    TOO_MANY.clone_into(&mut request.why);
+                }
             }
             has_room
         });
@@ -276,7 +297,7 @@ impl Shard {
         streams: Vec<ToStream>,
         recount: Option<Recount>,
     ) {
-        let Request { me, op, mut turn, granted, mut outcomes } = request;
+        let Request { me, op, mut turn, granted, mut outcomes, mut why } = request;
         let limit = conn.session.settings().max_topic_filters_per_inbox as usize;
         let members_max = conn.session.settings().max_shared_group_members as usize;
         let tenant = conn.identity.tenant.id.clone();
@@ -323,7 +344,7 @@ impl Shard {
                 // The commit shows that there is a leader again.
                 shard.update_retained().await;
             }
-            let why = shard.until_open(me, streams, &mut outcomes).await;
+            shard.until_open(me, streams, &mut outcomes, &mut why).await;
             turn.wait().await;
             for (index, filter, options, existed) in &added {
                 // The route of a subscription that existed before is committed already. But an earlier SUBSCRIBE that
@@ -349,10 +370,10 @@ impl Shard {
         added: Vec<Box<str>>,
         streams: Vec<ToStream>,
     ) {
-        let Request { me, op, mut turn, mut granted, mut outcomes } = request;
+        let Request { me, op, mut turn, mut granted, mut outcomes, mut why } = request;
         let (shard, began) = (Rc::clone(self), self.node.clock.now());
         self.spawn_for(me, async move {
-            let why = shard.until_open(me, streams, &mut outcomes).await;
+            shard.until_open(me, streams, &mut outcomes, &mut why).await;
             granted.retain(|(index, _)| matches!(outcomes[*index], SubscribeOutcome::Granted(_)));
             let list: Vec<_> = granted.iter().map(|(_, e)| (e.filter.detached(), e.options)).collect();
             let route = |(filter, options): &(SubscriptionFilter, SubscriptionOptions)| {
