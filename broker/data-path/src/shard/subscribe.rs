@@ -388,7 +388,8 @@ impl Shard {
                     if let Some(conn) = shard.find(me) {
                         conn.borrow_mut().rare().latest.record_backlog(next_seq);
                     }
-                    let is_new = |filter: &SubscriptionFilter| added.iter().any(|text| **text == filter.to_text());
+                    let added: HashSet<&str> = added.iter().map(AsRef::as_ref).collect();
+                    let is_new = |filter: &SubscriptionFilter| added.contains(&*filter.to_text());
                     let has_new = granted.iter().any(|(_, it)| it.filter.stream().is_none() && is_new(&it.filter));
                     shard.add_routes(&id, version, routes, has_new, began).await.map(|()| existed)
                 }
