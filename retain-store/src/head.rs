@@ -1,7 +1,7 @@
 //! The few fields of a stored value that a change of its topic needs, and a cache of them.
 //!
-//! Among a million topics, reading the old value from RocksDB would cost as much as the rest of an update. RocksDB's own
-//! cache helps little, and holds whole blocks of payloads.
+//! Among a million topics, reading the old value from RocksDB would cost as much as the rest of an update. RocksDB's
+//! own cache helps little, and holds whole blocks of payloads.
 
 use crate::RetainUsage;
 use crate::stored::{CLEARLY_LATER, Sent, Stored};

@@ -186,8 +186,8 @@ enum Inboxes {
     #[default]
     None,
     One(Inbox),
-    /// At least two sessions. They are in the order in which the session store needs the receivers of a message, because
-    /// sorting a million of them would block the publisher's thread for 0.1 s.
+    /// At least two sessions. They are in the order in which the session store needs the receivers of a message,
+    /// because sorting a million of them would block the publisher's thread for 0.1 s.
     #[expect(clippy::box_collection, reason = "this case is rare; without the box it would enlarge the common ones")]
     Many(Box<BTreeMap<Place, SubscriptionOptions>>),
 }
