@@ -207,6 +207,9 @@ pub(crate) enum Command {
         range: Option<u8>,
         /// See `hands_on` of [`Command::Attach`].
         hands_on: bool,
+        /// Whether a client that is connected, or connects before its imported will is published, cancels that will.
+        /// Set by [`extended`].
+        cancels_wills: bool,
     },
     /// Confirms that no subscription routes lead to these ended sessions any more.
     SettleEnded {
@@ -373,7 +376,7 @@ pub(crate) fn subscribe(
     out.into()
 }
 
-/// Sets the flag at the end of a command that changes subscriptions. Needs [`EXTENDED_FORMAT`].
+/// Sets the flag at the end of a command that changes subscriptions or imports a will. Needs [`EXTENDED_FORMAT`].
 pub(crate) fn extended(command: &[u8]) -> Bytes {
     command.iter().copied().chain([1]).collect()
 }
@@ -594,7 +597,8 @@ impl Command {
             kind @ (ADOPT | ADOPT_HANDING | ADOPT_RANGED) => {
                 let range = if kind == ADOPT_RANGED { Some(r.u8()?) } else { None };
                 let (lineage, incarnation, part) = (r.u64()?, r.varint()?, Part::decode(&mut r)?);
-                Self::Adopt { lineage, incarnation, part, range, hands_on: kind != ADOPT }
+                let cancels_wills = read_extended(&mut r)?;
+                Self::Adopt { lineage, incarnation, part, range, hands_on: kind != ADOPT, cancels_wills }
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },
             SWEEP => Self::Sweep { incarnation: r.varint()?, max: r.varint()? },

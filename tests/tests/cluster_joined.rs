@@ -3,7 +3,7 @@
 //! the other cluster.
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
-use hermod_tests::wire::{Connect, Level};
+use hermod_tests::wire::{Connect, Level, Will};
 use hermod_tests::{Client, wait_until};
 use std::collections::BTreeSet;
 use std::io;
@@ -18,6 +18,12 @@ const HALVES: [[usize; 2]; 2] = [[0, 1], [2, 3]];
 
 fn persistent(at: SocketAddr, client_id: &str) -> io::Result<Client> {
     Client::connect(at, &Connect::persistent(Level::V5, client_id))
+}
+
+/// Connects a client with a clean session, whose will is its client id.
+fn with_will(at: SocketAddr, client_id: &str) -> io::Result<Client> {
+    let will = Some(Will { topic: "wills", payload: client_id, delay: 0 });
+    Client::connect(at, &Connect { will, ..Connect::clean(Level::V5, client_id) })
 }
 
 fn publish(at: SocketAddr, topic: &str, payload: &str, retain: bool) -> io::Result<()> {
@@ -96,8 +102,10 @@ fn refuses(cluster: &Cluster) -> io::Result<usize> {
 fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = apart(&net, &scratch)?;
+    let mut devices = Vec::new();
     for (half, [node, _]) in HALVES.into_iter().enumerate() {
         let at = cluster.mqtt(node);
+        devices.extend([with_will(at, &format!("back-{half}"))?, with_will(at, &format!("gone-{half}"))?]);
         // Each cluster has a session of its own client, and one of a client that uses both clusters.
         for client_id in [&format!("of-{half}"), "of-both"] {
             let mut session = persistent(at, client_id)?;
@@ -142,6 +150,9 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     let [asked, _] = HALVES[goes];
     archive(&cluster, asked, &["create", "--yes"])?;
     cluster.wait_whole(LIMIT)?;
+    devices.push(with_will(cluster.mqtt(asked), &format!("back-{goes}"))?);
+    let mut watcher = persistent(cluster.mqtt(asked), "watcher")?;
+    watcher.subscribe("wills", 1)?;
     for _ in 0..2 {
         let told = archive(&cluster, asked, &["import"])?;
         assert!(told.contains("was imported"), "{told}");
@@ -150,6 +161,7 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
         let archived = cluster.run(asked, &["stream", "read", copy])?.1;
         assert!(archived.lines().count() == 1 && archived.contains(&format!("queued/{goes}  before")), "{archived}");
     }
+    assert_eq!(watcher.message()?.payload, format!("gone-{goes}"), "only the will of the absent client is published");
 
     for half in 0..2 {
         publish(cluster.mqtt(3 - half), &format!("queued/{half}"), "after", false)?;

@@ -116,7 +116,8 @@ impl Nodes {
         let began_anew =
             is_spread && found.fork.is_none() && found.successor.is_some_and(|it| it.succeeds(&found.range))
                 || self.began_empty(&found.store, found.range.id).await;
-        let (parts, next) = match (is_spread, began_anew) {
+        // Only the session store knows which form of its commands all nodes can read.
+        let (parts, next) = match (found.store == SESSIONS, began_anew) {
             (true, _) => self.import_sessions(&found, after, began_anew).await?,
             (false, true) => self.host.import_into_recreated(found.replica, after).await.map_err(AskError::conflict)?,
             (false, false) => self.host.import_archive(found.replica, after).await.map_err(AskError::conflict)?,

@@ -63,7 +63,7 @@ impl State {
         cx: &ApplyCx,
         (lineage, incarnation): (u64, u64),
         part: &Part,
-        (range, hands_on): (Option<u8>, bool),
+        (range, hands_on, cancels_wills): (Option<u8>, bool, bool),
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let attach = match part {
@@ -76,7 +76,7 @@ impl State {
         let before = size(&self.ledger.stats);
         let adopted = match (part, known) {
             (Part::Inbox(inbox), None) => {
-                let adopted = self.adopt_inbox(cx, inbox, (range, hands_on), space)?;
+                let adopted = self.adopt_inbox(cx, inbox, (range, hands_on, cancels_wills), space)?;
                 if inbox.is_restored {
                     let covered = inbox.covered.unwrap_or(inbox.next.saturating_sub(EVERY));
                     without_known(adopted, incarnation, covered, space)?
@@ -89,7 +89,7 @@ impl State {
                 if inbox.covered.is_some() && !self.inboxes.contains_key(&target) =>
             {
                 let inbox = adoption::Inbox { will: None, ..(**inbox).clone() };
-                let adopted = self.adopt_inbox(cx, &inbox, (range, hands_on), space)?;
+                let adopted = self.adopt_inbox(cx, &inbox, (range, hands_on, cancels_wills), space)?;
                 without_known(adopted, incarnation, inbox.covered.unwrap_or(0), space)?
             }
             // Another restore may have added messages while this one was interrupted.
@@ -101,7 +101,7 @@ impl State {
                 Adopted { next_seq: adopted.next_seq.max(stored.map_or(0, |it| it.next_seq)), ..adopted }
             }
             (Part::Will { will, .. }, None) => {
-                self.adopt_will(cx, will, range, space)?;
+                self.adopt_will(cx, will, (range, cancels_wills), space)?;
                 Adopted::default()
             }
             (Part::Subscriptions(subscriptions), Some(adopted)) => {
@@ -125,7 +125,7 @@ impl State {
         &mut self,
         cx: &ApplyCx,
         from: &adoption::Inbox,
-        (range, hands_on): (Option<u8>, bool),
+        (range, hands_on, cancels_wills): (Option<u8>, bool, bool),
         space: &mut dyn KvSpace,
     ) -> Result<Adopted, KvError> {
         if let Some(inbox) = self.names.get(&from.id).and_then(|incarnation| self.inboxes.get(incarnation)) {
@@ -137,7 +137,7 @@ impl State {
             // Publish a will that was waiting for its delay. A will whose connection was still open is dropped, because
             // the client has a session here.
             if let Some(will) = from.will.as_ref().filter(|will| will.due.is_some()) {
-                self.adopt_will(cx, will, range, space)?;
+                self.adopt_will(cx, will, (range, cancels_wills), space)?;
             }
             return Ok(Adopted { target, next_seq: 0, whole: false });
         }
@@ -183,7 +183,11 @@ impl State {
             space.put(&will::key(version), &will::encode(id, &will.owner, None, will));
             let delay = will.delay_secs.min(from.expiry_secs);
             let due = due.unwrap_or_else(|| State::after_delay(cx, delay));
-            self.will_falls_due(cx, version, due, later(cx.stamped, WILL_WAIT), space)?;
+            let earliest = later(cx.stamped, WILL_WAIT);
+            self.will_falls_due(cx, version, due, earliest, space)?;
+            if cancels_wills && due < earliest {
+                self.defer_will(version, earliest, space)?;
+            }
         }
         Ok(Adopted { target: version.incarnation, next_seq: 0, whole: true })
     }
@@ -192,12 +196,21 @@ impl State {
         &mut self,
         cx: &ApplyCx,
         from: &WillRecord,
-        range: Option<u8>,
+        (range, cancels_wills): (Option<u8>, bool),
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
+        // The will would follow the messages of the client's newer connection (P11).
+        let is_newer =
+            |record: &InboxRecord| record.owner == from.will.owner && (record.is_attached() || from.due.is_none());
+        let inbox = self.names.get(&from.id).and_then(|incarnation| self.inboxes.get(incarnation));
+        if cancels_wills && inbox.is_some_and(|inbox| is_newer(&inbox.record)) {
+            return Ok(());
+        }
         let version = self.allot(cx, range, space);
         space.put(&will::key(version), &will::encode(&from.id, &from.will.owner, None, &from.will));
-        self.will_falls_due(cx, version, from.due.unwrap_or(cx.stamped), later(cx.stamped, WILL_WAIT), space)
+        let (due, earliest) = (from.due.unwrap_or(cx.stamped), later(cx.stamped, WILL_WAIT));
+        // A client can only cancel a will that is not due yet.
+        self.will_falls_due(cx, version, if cancels_wills { due.max(earliest) } else { due }, earliest, space)
     }
 
     fn adopt_subscriptions(

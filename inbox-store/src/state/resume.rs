@@ -81,7 +81,12 @@ impl State {
 
     /// Makes a waiting will due at a later time. If its client connects before that, the will is cancelled, as after
     /// [`WillFate::Defer`].
-    fn defer_will(&mut self, version: SessionVersion, due: WallMs, space: &mut dyn KvSpace) -> Result<(), KvError> {
+    pub(super) fn defer_will(
+        &mut self,
+        version: SessionVersion,
+        due: WallMs,
+        space: &mut dyn KvSpace,
+    ) -> Result<(), KvError> {
         let Some(waiting) = self.wills.get_mut(&version) else { return Ok(()) };
         self.timers.remove(&(waiting.tell_at, Timer::Will(version)));
         (waiting.due, waiting.tell_at) = (due, due);

@@ -142,9 +142,9 @@ impl InboxStore {
         self.dispatch((), adopt).await
     }
 
-    /// Imports the will of a client without a persistent session. The will is cancelled if the client connects before
-    /// the will is due. `origin` has the number of the import, which is the same for all of its parts, and the numbers
-    /// of the session and of the connection within the import. A repeated call has no further effect.
+    /// Imports the will of a client without a persistent session. The will is cancelled if the client is connected, or
+    /// connects before the will is due. `origin` has the number of the import, which is the same for all of its parts,
+    /// and the numbers of the session and of the connection within the import. A repeated call has no further effect.
     ///
     /// # Errors
     /// When the Raft group refuses the change or does not answer.

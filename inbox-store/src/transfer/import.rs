@@ -125,7 +125,9 @@ impl SessionRange {
 
     /// Returns the command that imports a part of the session `number` from `source`.
     fn adopt_command(&self, (source, number): (u64, u64), part: &Part) -> Bytes {
-        command::adopt(source, number, part, self.number, self.range.may_write(command::HANDING_FORMAT))
+        let adopt = command::adopt(source, number, part, self.number, self.range.may_write(command::HANDING_FORMAT));
+        let may_have_will = matches!(part, Part::Inbox(_) | Part::Will { .. });
+        if may_have_will && self.range.may_write(command::EXTENDED_FORMAT) { command::extended(&adopt) } else { adopt }
     }
 
     /// Sends the commands of one session, which have an effect only in their order. Returns that effect, if known.

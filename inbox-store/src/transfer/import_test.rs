@@ -4,8 +4,8 @@ use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
 use crate::{Added, DueWill, Exported, ImportedSession, ImportedState, RangeChoice};
 use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
-use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions};
-use inbox_api::{AttachError, Entry};
+use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
+use inbox_api::{AttachError, Entry, PendingWill};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -216,4 +216,40 @@ async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
     assert!(node.store.attach(attach("in time", 100)).await.unwrap().session_present);
     node.pass(Duration::from_secs(1));
     eventually(|| (node.store.stats().expired_sessions == 1).then_some(())).await;
+}
+
+/// Imports a will of the user `ann` for the client `c`, with or without a session.
+async fn import_will(node: &Node, has_session: bool, due: Option<WallMs>) {
+    let will = DueWill { will: PendingWill { owner: "ann".into(), ..will(0) }, due };
+    if has_session {
+        let state = session().state.map(|state| ImportedState { will: Some(will), ..state });
+        node.store.import(ImportedSession { state, ..session() }).await.unwrap();
+    } else {
+        node.store.import_will(inbox("c"), (5, 1, 1), will).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_imported_will_is_cancelled_if_its_client_connects_before_or_just_after_the_import() {
+    for (has_session, expiry) in [(false, 0), (true, 100)] {
+        for due in [None, Some(START), Some(START.plus_secs(600))] {
+            let (before, after) = (Node::new(), Node::new());
+            before.attach(with_will(attach("c", expiry), 0)).await;
+            import_will(&before, has_session, due).await;
+            import_will(&after, has_session, due).await;
+            assert_eq!((before.store.stats().wills, after.store.stats().wills), (0, 1), "{has_session} {due:?}");
+            after.attach(with_will(attach("c", expiry), 0)).await;
+            assert_eq!(after.store.stats().wills, 0, "{has_session} {due:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn neither_another_user_nor_an_older_log_format_cancels_an_imported_will() {
+    for (format, owner) in [(NEWEST_LOG_FORMAT, "bob"), (4, "ann")] {
+        let (node, _) = Node::restricted(format);
+        node.attach(inbox_api::Attach { owner: owner.into(), ..with_will(attach("c", 0), 0) }).await;
+        import_will(&node, false, None).await;
+        assert_eq!(node.store.stats().wills, 1, "{owner}");
+    }
 }
