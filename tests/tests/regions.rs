@@ -58,6 +58,10 @@ fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
     until_says(&cluster, 0, "status", true, "region west: standby, 1 node, ")?;
     until_says(&cluster, 2, "region promote west --yes", false, "east still works")?;
     assert!(cluster.get(0, "/metrics")?.1.contains("hermod_region_lag_seconds{region=\"west\"} "));
+    until_says(&cluster, 2, "drain n2", true, "")?;
+    let (status, why) = cluster.ask(0, "POST /api/v1/regions/west/switch", "")?;
+    assert!(status == 409 && why.contains("hermod drain NODE --undo"), "{why}");
+    until_says(&cluster, 2, "drain n2 --undo", true, "")?;
 
     // Without a majority, the standby falls behind, and a new node gets no replica.
     cluster.kill(1)?;

@@ -182,6 +182,12 @@ impl Status {
         lacking.map(|(node, _)| self.shown(node)).collect()
     }
 
+    /// Returns whether each running node of a region is drained or being stopped.
+    pub(crate) fn is_drained(&self, region: &str) -> bool {
+        let nodes = self.controls.first().map(|control| control.landscape().nodes).unwrap_or_default();
+        nodes.values().filter(|node| is_running(node) && node.region_name() == Some(region)).all(|node| node.draining)
+    }
+
     pub(crate) fn regions(&self) -> Regions {
         let (agent, active) = (&self.active_region.agent, self.active_region.get());
         let stores: Vec<Landscape> = self.controls.iter().map(|control| control.landscape()).collect();

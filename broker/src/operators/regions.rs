@@ -168,12 +168,18 @@ fn check_limit(Regions { regions, .. }: &Regions, seconds: u64) -> Result<(), As
     })
 }
 
-/// Refuses a switch that would leave nodes without a region, or that would let the clients wait.
+/// Refuses a switch that would leave nodes without a region, or that would let the clients wait or refuse them.
 fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
     let lacking = status.without_region();
     if !lacking.is_empty() {
         let why = format!("these nodes lack the label {REGION}: {}; set it in clusterConfig.labels", list(&lacking));
         return Err(AskError::conflict(why));
+    }
+    if status.is_drained(&target.name) {
+        return Err(AskError::conflict(format!(
+            "all running nodes of the region {} are drained or stopping; run `hermod drain NODE --undo` first",
+            target.name
+        )));
     }
     if target.state == RegionState::Standby.name() { check_follows(target) } else { Ok(()) }
 }
