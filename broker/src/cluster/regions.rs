@@ -167,6 +167,13 @@ impl Status {
         })
     }
 
+    /// Returns why a promotion in progress may need `node`: for its replicas, or for the quorum that ends the leases.
+    pub(crate) fn delays_promotion_without(&self, node: NodeId) -> Option<String> {
+        let (name, all) = (self.active_region.get().filter(|it| it.is_promoting)?.name, self.with_regions()?);
+        let is_needed = all.nodes.get(&node).is_some_and(|it| is_running(it) && it.region_name() == Some(&*name));
+        is_needed.then(|| format!("the promotion of {name} may never complete; wait until it has"))
+    }
+
     /// Returns the lag of the region of this node in milliseconds, if it is a standby that has caught up.
     pub(crate) fn own_lag(&self) -> Option<u64> {
         let all = self.with_regions()?;

@@ -231,7 +231,8 @@ impl Drain {
 
 /// Returns why clients would be refused if the node `stopped` stopped, although all ranges keep their majority.
 pub(crate) fn refusal_without(stopped: NodeId, node: &Node, status: &Status) -> Option<String> {
-    node.tenants.groups.load().lack_node_without(stopped).or_else(|| status.lacks_lease_without(stopped))
+    let of_regions = || status.lacks_lease_without(stopped).or_else(|| status.delays_promotion_without(stopped));
+    node.tenants.groups.load().lack_node_without(stopped).or_else(of_regions)
 }
 
 /// Waits until all live nodes know that this one is drained. Then, of two nodes that are drained at once, the later one

@@ -58,7 +58,7 @@ pub struct Member {
     /// this node stopped. These ranges could then store no data. The list is empty if the node can be stopped safely.
     pub stop_breaks: Vec<String>,
     /// Reason why clients would be refused if this node stopped, although all ranges keep their majority: it is the
-    /// last one of a group, or the active region needs this standby node.
+    /// last one of a group, the active region needs this standby node, or its region is being promoted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_refuses: Option<String>,
     /// Stores whose Raft group the node leads. After its stop, writes to these stores wait for a new leader.
