@@ -195,3 +195,24 @@ fn the_status_names_the_limit_for_the_lag_after_the_standby_was_evicted() -> io:
     until_says(&cluster, 0, "region max-lag off", true, "")?;
     until_says(&cluster, 0, "status", true, "")
 }
+
+#[test]
+fn the_last_of_three_sites_recovers_although_a_switch_was_in_progress() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(3)?, scratch.path())?;
+    for (node, labels) in ["region=east", "region=west", "region=north"].into_iter().enumerate() {
+        launch(&mut cluster, node, labels)?;
+    }
+    cluster.wait_whole(LIMIT)?;
+    until_says(&cluster, 0, "balancer set ReplicaCntBalancer spreadVotersOver=region", true, "")?;
+    cluster.kill(1)?;
+    // East fails before it can commit the end of the switch.
+    wait_until("the switch begins", LIMIT, || Ok(cluster.ask(0, "POST /api/v1/regions/east/switch", "")?.0 == 200))?;
+    cluster.kill(0)?;
+    wait_until("north lacks a quorum", LIMIT, || Ok(cluster.unready(2).is_some()))?;
+    wait_until("north serves", LIMIT, || {
+        let (_, said) = cluster.run(2, &["recover", "--force"])?;
+        assert!(!said.contains("region promote"), "{said}");
+        Ok(cluster.unready(2).is_none())
+    })
+}

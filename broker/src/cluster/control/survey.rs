@@ -73,7 +73,8 @@ impl Control {
     fn needs_promotion(&self, survey: &Survey) -> Option<String> {
         let (active, landscape) = (self.active_region.get()?.name, self.landscape());
         let best = survey.members.iter().find(|member| Some(member.replica) == survey.best)?;
-        let survivor = landscape.nodes.get(&best.node)?;
+        // A region that always votes is no standby, so it can't be promoted.
+        let survivor = landscape.nodes.get(&best.node).filter(|node| node.region != RegionState::Voting)?;
         // Gossip needs some seconds to declare the nodes of a lost region dead.
         let is_silent = |node: &NodeView| {
             let node = (node.liveness == Liveness::Alive).then_some(node.run.node);
