@@ -216,3 +216,24 @@ fn the_last_of_three_sites_recovers_although_a_switch_was_in_progress() -> io::R
         Ok(cluster.unready(2).is_none())
     })
 }
+
+/// Starts a node in east that forms a cluster by itself.
+fn with_one_node<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
+    let arguments = vec!["-DclusterConfig.labels=region=east".to_owned()];
+    let mut cluster = Cluster::prepare(net, ClusterSetup { voters: 3, arguments, ..ClusterSetup::of(2)? }, directory)?;
+    cluster.launch_with_seeds(0, &[0])?;
+    Ok(cluster)
+}
+
+#[test]
+fn a_switch_right_after_the_first_start_lasts() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_node(&net, scratch.path())?;
+    let switch = || cluster.ask(0, "POST /api/v1/regions/east/switch", "");
+    wait_until("the switch succeeds", LIMIT, || Ok(switch().is_ok_and(|(status, _)| status == 200)))?;
+    cluster.kill(0)?;
+    cluster.launch_with_seeds(0, &[0])?;
+    wait_until("the node serves", LIMIT, || Ok(cluster.unready(0).is_none()))?;
+    assert_eq!(cluster.json(0, "/api/v1/regions")?["active"], "east");
+    Ok(())
+}

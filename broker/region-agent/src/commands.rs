@@ -55,6 +55,10 @@ impl Agent {
     /// # Errors
     /// Fails if the route store has no quorum.
     pub async fn change(&self, site: &impl Site, change: Change) -> Result<(), CommandError> {
+        // Joining the cluster later would discard the plan.
+        if !self.follow_lineage(site).await {
+            return Err(CommandError::Uncommitted("this node has not joined its cluster yet; try again".to_owned()));
+        }
         for _ in 0..ATTEMPTS {
             self.follow_committed(site).await;
             let next = self.with_record(|record| record.changed(change.clone()).map(|plan| record.committing(plan)));

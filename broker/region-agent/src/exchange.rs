@@ -135,11 +135,11 @@ impl Agent {
     /// Shares the record by gossip, and takes over newer ones from other nodes and from the committed plan.
     pub(crate) async fn follow_gossip(&self, site: &impl Site) {
         let (cluster, mut changes) = (&self.parts.cluster, self.machine());
-        let (mut published, mut seen) = (Record::default(), BTreeMap::new());
+        let (mut published, mut seen, mut seen_in) = (Record::default(), BTreeMap::new(), 0);
         loop {
-            let lineage = self.lineage(site).filter(|lineage| self.with_record(|record| record.lineage != *lineage));
-            if let Some(lineage) = lineage {
-                self.observe(Event::Joined(lineage)).await;
+            self.follow_lineage(site).await;
+            let lineage = self.with_record(|record| record.lineage);
+            if std::mem::replace(&mut seen_in, lineage) != lineage {
                 seen.clear();
             }
             let facts = cluster.facts().borrow().clone();
@@ -171,6 +171,15 @@ impl Agent {
     pub(crate) async fn follow_committed(&self, site: &impl Site) {
         if let Some(record) = site.committed().and_then(|plan| self.with_record(|record| record.with_plan(plan))) {
             self.observe(Event::Told(&record)).await;
+        }
+    }
+
+    /// Starts a new record if this node has joined another cluster. Returns whether the record belongs to a cluster.
+    pub(crate) async fn follow_lineage(&self, site: &impl Site) -> bool {
+        let own = self.with_record(|record| record.lineage);
+        match self.lineage(site) {
+            Some(lineage) => lineage == own || self.observe(Event::Joined(lineage)).await,
+            None => own != Record::default().lineage || self.with_record(Record::is_in_use),
         }
     }
 
