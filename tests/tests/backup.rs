@@ -399,6 +399,20 @@ fn a_backup_is_restored_although_a_client_was_back_first_but_only_once() -> io::
 }
 
 #[test]
+fn a_backup_without_sessions_is_restored_neither_twice_nor_into_its_origin() -> io::Result<()> {
+    let (old, new) = (Node::start_default()?, Node::start_default()?);
+    let path = |name: &str| old.scratch().join(name).display().to_string();
+    run(&old, &["stream", "create", "t", "data", "--max-size", "10MB"])?;
+    run(&old, &["backup", "create", &path("empty")])?;
+    assert!(guest(old.mqtt())?.publish("data", "x", 1, false)? < 0x80);
+    run(&old, &["backup", "create", &path("filled")])?;
+    assert!(refused(&old, &["restore", &path("filled")])?.contains("it has 1 stream message"));
+    run(&new, &["restore", &path("empty")])?;
+    assert!(refused(&new, &["restore", &path("empty")])?.contains("it has the data of backup"));
+    Ok(())
+}
+
+#[test]
 fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_restart() -> io::Result<()> {
     let (_old, file) = backed_up_pump()?;
     let port = hermod_tests::free_port()?;

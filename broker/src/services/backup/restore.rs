@@ -21,10 +21,11 @@ use management::model::{Restore, RestoreEnd, Restored, ToRestore};
 use management::words::{count, list};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::Piece;
+use stream_api::{Piece, Stage, StreamView};
 use tokio_util::sync::CancellationToken;
 
 /// Name of the shared setting with the full restore in progress. A partial one is named `restore/TENANT`.
@@ -234,13 +235,19 @@ impl Backups {
             return Err(AskError::Failed(why));
         }
         let users = self.count_users().await?;
+        let has_streams = node.inbox.streams().are_known();
+        let streams = if has_streams { self.streams.catalog().await?.streams } else { BTreeMap::new() };
+        let open = || streams.values().filter(|view| view.stream.stage == Stage::Open);
+        let is_older = |view: &StreamView| view.oldest.is_some_and(|oldest| oldest <= backup);
         let found = [
             count(sessions, "session"),
             count(node.retain.topic_count() as u64, "retained message"),
+            count(open().map(|view| view.messages).sum(), "stream message"),
             count(users, "user"),
         ];
-        let found: Vec<String> = found.into_iter().filter(|found| !found.starts_with("0 ")).collect();
-        if found.is_empty() || users == 0 && self.has_only_newer_data(backup) {
+        let mut found: Vec<String> = found.into_iter().filter(|found| !found.starts_with("0 ")).collect();
+        found.extend(self.notes.get(RESTORED).value.as_str().map(|backup| format!("the data of backup {backup}")));
+        if found.is_empty() || users == 0 && !open().any(is_older) && self.has_only_newer_data(backup) {
             return Ok(());
         }
         let begun = self.restoring().filter(Progress::is_whole);
