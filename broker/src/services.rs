@@ -93,6 +93,7 @@ impl Services {
         service("bridges", stop, Arc::clone(&bridges).run(stopped()));
         let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX));
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
+        service("abandoned restore", stop, backups.resume_abandoned(stopped()));
 
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));
         service("history", stop, Arc::clone(&history).run(own(), stopped()));

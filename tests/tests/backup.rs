@@ -472,6 +472,32 @@ fn a_backup_goes_through_a_pipe_and_a_cut_one_fails_until_it_is_repeated_whole()
 }
 
 #[test]
+fn an_abandoned_restore_is_reported_and_its_sessions_expire() -> io::Result<()> {
+    let ((old, file), mut new) = (backed_up_pump()?, Node::start_default()?);
+    let _brief = Client::connect(old.mqtt(), &Connect { session_expiry: 1, ..Connect::persistent(Level::V5, "a") })?;
+    let (mut client, large) = (guest(old.mqtt())?, "x".repeat(100_000));
+    for _ in 0..30 {
+        client.publish("orders", &large, 1, false)?;
+    }
+    fs::remove_file(&file)?;
+    run(&old, &["backup", "create", &file])?;
+    let backup = fs::read(&file)?;
+    let mut cut = new.command(&["restore", "-"])?.stdin(Stdio::piped()).spawn()?;
+    cut.stdin.take().map_or(Ok(()), |mut input| input.write_all(&backup[..backup.len() - 1]))?;
+    assert!(!cut.wait()?.success());
+    run(&new, &["client", "a"])?;
+
+    // This spares the wait of two minutes.
+    let notes = new.data_dir().join("backups.json");
+    fs::write(&notes, fs::read_to_string(&notes)?.replace("\"activeMillis\"", "\"activeMillis\": 1, \"was\""))?;
+    new.restart()?;
+    assert!(refused(&new, &["status"])?.contains("serves clients with incomplete data"));
+    wait_until("the session expires", LIMIT, || Ok(!new.run(&["client", "a"])?.0))?;
+    run(&new, &["restore", &file])?;
+    wait_until("the status is well", LIMIT, || Ok(new.run(&["status"])?.0))
+}
+
+#[test]
 fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::Result<()> {
     let (node, large) = (Node::start_default()?, "x".repeat(100_000));
     run(&node, &["stream", "create", "t", "data", "--max-size", "50MB"])?;

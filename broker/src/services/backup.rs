@@ -116,6 +116,11 @@ impl Backups {
         restore::keep_clients_away(Arc::clone(&self.node), Arc::clone(&self.notes), awaits, stop)
     }
 
+    /// See [`restore::resume_abandoned`].
+    pub(crate) fn resume_abandoned(&self, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+        restore::resume_abandoned(Arc::clone(&self.node), Arc::clone(&self.notes), stop)
+    }
+
     /// See [`commit_all`].
     pub(crate) async fn commit_all(&self) -> Result<u64, AskError> {
         commit_all(&self.node).await

@@ -27,11 +27,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{Piece, Stage, StreamView};
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
 /// Name of the shared setting with the full restore in progress. A partial one is named `restore/TENANT`.
 const RESTORE: &str = "restore";
 /// Name of the shared setting with the number of the backup from which the whole cluster was restored.
 const RESTORED: &str = "restored";
+/// Name of the shared setting with [`Progress::active_millis`] of the last abandoned restore whose sessions expire.
+const ABANDONED: &str = "abandoned";
 /// Number of records that are sent to a store at the same time.
 const AT_ONCE: usize = 512;
 /// Time after a restore within which clients can connect before their wills are published, in seconds. Many of them
@@ -44,6 +47,8 @@ const ROUTES_WITHIN: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// Time between two messages to the other nodes that the restore goes on.
 const NOTED_EVERY: Duration = Duration::from_secs(30);
+/// Time between two checks for an abandoned restore.
+const CHECKED_EVERY: Duration = Duration::from_secs(1);
 
 /// Restore in progress, as all nodes know it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,18 +111,48 @@ pub(crate) async fn keep_clients_away(
     let mut changes = notes.entries();
     loop {
         changes.mark_unchanged();
-        let since = Progress::read(&notes)
-            .filter(Progress::is_whole)
-            .map(|it| node.clock.wall().since(WallMs(it.active_millis)));
+        let progress = Progress::read(&notes).filter(Progress::is_whole);
+        let since = progress.as_ref().map(|it| node.clock.wall().since(WallMs(it.active_millis)));
         let left = since.and_then(|since| SILENCE_MAX.checked_sub(Duration::from_millis(since)));
         let is_awaited = awaits && notes.get(RESTORED).value.is_null();
         node.conditions.set(Condition::Restoring, left.is_some() || is_awaited);
+        match progress.filter(|_| left.is_none() && !is_awaited) {
+            Some(Progress { run, wanted, .. }) => {
+                let cause = format!(
+                    "the restore of backup {} was interrupted, so the cluster serves clients with incomplete data \
+                     (`POST /api/v1/restore/{run}/end` accepts that for good)",
+                    wanted.backup
+                );
+                node.conditions.set_because(Condition::RestoreAbandoned, cause);
+            }
+            None => _ = node.conditions.set(Condition::RestoreAbandoned, false),
+        }
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(left.unwrap_or(SILENCE_MAX)) => {}
             changed = changes.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Lets the sessions of an abandoned restore expire, because their clients can connect again, until `stop`. One node
+/// does this once for each interruption, because it also defers all waiting wills.
+pub(crate) async fn resume_abandoned(node: Arc<Node>, notes: Arc<SharedSettings>, stop: CancellationToken) {
+    let resume = async {
+        loop {
+            tokio::time::sleep(CHECKED_EVERY).await;
+            if node.conditions.has(Condition::RestoreAbandoned)
+                && node.dist.leads()
+                && let Some(Progress { wanted, active_millis, .. }) = Progress::read(&notes)
+                && notes.get(ABANDONED).value != active_millis
+                && node.inbox.end_restore(WallMs(wanted.at_millis), RETURN_SECS).await.is_ok()
+                && let Err(error) = notes.set(ABANDONED, json!(active_millis)).await
+            {
+                debug!(%error, "not all nodes know yet that the sessions of the abandoned restore expire");
+            }
+        }
+    };
+    stop.run_until_cancelled(resume).await;
 }
 
 /// Records of one request, by the store that gets them.
