@@ -399,6 +399,22 @@ fn a_backup_is_restored_although_a_client_was_back_first_but_only_once() -> io::
 }
 
 #[test]
+fn a_restored_will_outwaits_the_expiry_of_its_session() -> io::Result<()> {
+    let ((old, file), new) = (backed_up_pump()?, Node::start_default()?);
+    let will = Some(wire::Will { topic: "orders", payload: "gone", delay: 3600 });
+    let brief = Connect { session_expiry: 1, will, ..Connect::persistent(Level::V5, "brief") };
+    let _connected = Client::connect(old.mqtt(), &brief)?;
+    fs::remove_file(&file)?;
+    run(&old, &["backup", "create", &file])?;
+    run(&new, &["restore", &file])?;
+    wait_until("the session expires", LIMIT, || Ok(!new.run(&["client", "brief"])?.0))?;
+    // A will that is due precedes the CONNACK, and one that is not is cancelled.
+    persistent(new.mqtt(), "brief")?;
+    assert_eq!(orders(&new)?, ["open"]);
+    Ok(())
+}
+
+#[test]
 fn a_backup_without_sessions_is_restored_neither_twice_nor_into_its_origin() -> io::Result<()> {
     let (old, new) = (Node::start_default()?, Node::start_default()?);
     let path = |name: &str| old.scratch().join(name).display().to_string();

@@ -339,7 +339,9 @@ impl Backups {
             let counted_until = if state.is_paused { backup } else { now };
             state.detached_at = Some(WallMs(counted_until.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
-            state.will = state.will.take().filter(|_| is_whole && !is_known).map(|will| later(will, now));
+            let will = state.will.take().filter(|_| is_whole && !is_known);
+            let session_secs = u64::from(state.expiry_secs).saturating_sub(asleep_for.div_ceil(1000));
+            state.will = will.map(|will| later(will, session_secs, backup, now));
         }
         let import = |session: ImportedSession| async move {
             // A session can span several requests, and counts in the first one.
@@ -354,7 +356,7 @@ impl Backups {
         let added = in_turns(sessions, import).await?.into_iter().try_fold(added, |sum, more| Some(sum + more?));
         let wills = if is_whole { wills } else { Vec::new() };
         in_turns(wills, |(client, number, connection, StoredWill { will, due })| {
-            let will = later(DueWill { will, due }, now);
+            let will = later(DueWill { will, due }, 0, WallMs(progress.wanted.at_millis), now);
             self.node.inbox.import_will(client, (source, number, connection), will)
         })
         .await?;
@@ -404,10 +406,12 @@ async fn in_turns<T, R, F: Future<Output = Result<R, InboxError>>>(
     Ok(results)
 }
 
-/// Gives a client time to connect before its will is published.
-fn later(DueWill { will, due }: DueWill, now: WallMs) -> DueWill {
-    let earliest = now.plus_secs(u64::from(RETURN_SECS.max(will.delay_secs)));
-    DueWill { will, due: Some(due.unwrap_or(earliest).max(earliest)) }
+/// Gives a client time to connect before its will is published: the time that it had left at the moment of the
+/// `backup`, and at least [`RETURN_SECS`]. That time ends with the `session_secs` that its session had left. So if the
+/// session expires within [`RETURN_SECS`], the end of the restore defers the will, and the expiry does not publish it.
+fn later(DueWill { will, due }: DueWill, session_secs: u64, backup: WallMs, now: WallMs) -> DueWill {
+    let left = due.map_or(u64::from(will.delay_secs), |due| due.since(backup).div_ceil(1000));
+    DueWill { will, due: Some(now.plus_secs(left.min(session_secs).max(u64::from(RETURN_SECS)))) }
 }
 
 #[cfg(test)]
