@@ -237,3 +237,27 @@ fn a_switch_right_after_the_first_start_lasts() -> io::Result<()> {
     assert_eq!(cluster.json(0, "/api/v1/regions")?["active"], "east");
     Ok(())
 }
+
+#[test]
+fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_node(&net, scratch.path())?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 1, "status", true, " s behind")?;
+    cluster.kill(0)?;
+    until_says(&cluster, 1, "region promote west --yes", true, "")?;
+    // West fails before east has new replicas.
+    until_says(&cluster, 1, "balancer disable ReplicaCntBalancer", true, "")?;
+    launch(&mut cluster, 0, "region=east")?;
+    until_says(&cluster, 0, "region", true, "region west: active")?;
+    // After a restart, gossip no longer shows the replicas of west.
+    [1, 0].into_iter().try_for_each(|node| cluster.kill(node))?;
+    launch(&mut cluster, 0, "region=east")?;
+    until_says(&cluster, 0, "status", false, "no running node has a replica")?;
+    until_says(&cluster, 0, "recover --force", true, "")?;
+    until_says(&cluster, 0, "status", false, "only standby nodes run")?;
+    until_says(&cluster, 0, "region promote east --yes", false, "all ranges have a quorum without west")?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    wait_until("east serves", LIMIT, || Ok(cluster.unready(0).is_none()))
+}

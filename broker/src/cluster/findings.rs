@@ -87,6 +87,8 @@ impl Status {
         all.extend(refusals);
         all.extend(log_format::missing_upgrades(self).into_iter().map(|why| Condition::UpgradeMissing.because(why)));
         all.extend(self.without_room());
+        // A lost quorum has its own remedy, the promotion.
+        all.extend(self.only_standby_runs().filter(|_| has_majority));
         all.extend(self.problems_of_regions());
         all.extend(away);
         all.extend(self.unreached_pairs());
@@ -191,6 +193,14 @@ impl Status {
                     false => "Another node gets the vote by itself, within a minute".to_owned(),
                 });
                 alarm(Condition::ReplicaProblem).remedies(Vec::from_iter(to_do))
+            }
+            ProblemKind::NotMade { .. } if self.active_region.agent.holds_balancers(&control.landscape()) => {
+                let to_do = [
+                    "Start the nodes that are down, and check the network between the regions",
+                    "If their data is lost, `hermod recover --force` creates the store again, empty",
+                ];
+                let alarm = Condition::RangeUnavailable.because("no running node has a replica".to_owned());
+                alarm.of_store(control.store()).remedies(to_do.map(str::to_owned).into())
             }
             ProblemKind::NoLeader | ProblemKind::NotFound { .. } | ProblemKind::NotMade { .. } => {
                 alarm(Condition::RangeUnavailable).remedies(problem.to_do())

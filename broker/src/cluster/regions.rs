@@ -254,6 +254,18 @@ impl Status {
             .then(|| alarm.of(format!("region {name}")).remedies(vec![to_do]))
     }
 
+    /// Returns a problem if all running nodes are in standby regions.
+    pub(super) fn only_standby_runs(&self) -> Option<Alarm> {
+        let (active, all) = (self.active_region.get()?.name, self.with_regions()?);
+        let switch = format!("hermod region switch {}", shell(all.nodes.get(&all.me)?.region_name()?));
+        all.nodes.values().filter(|node| is_running(node)).all(|node| node.region == RegionState::Standby).then(|| {
+            let cause = "no node accepts clients, because only standby nodes run".to_owned();
+            Condition::NoNodeAccepts
+                .because(cause)
+                .remedies(vec![format!("Start the nodes of {active}, or run `{switch}`")])
+        })
+    }
+
     /// Returns whether too few nodes of the active region run to grant leases. It needs a majority until all members
     /// have stored the end of a switch or promotion.
     pub(crate) fn lacks_own_quorum(&self, active: &str) -> bool {

@@ -26,8 +26,12 @@ pub(super) fn is_active(name: &str) -> AskError {
     AskError::conflict(format!("{name} is the active region already; `hermod status` shows whether it works"))
 }
 
-pub(super) fn still_works(old: &str, name: &str) -> AskError {
-    AskError::conflict(format!("{old} still works; `hermod region switch {}` loses nothing", shell(name)))
+pub(super) fn still_works(regions: &Regions, old: &str, name: &str) -> AskError {
+    let state = match find(regions, old) {
+        Ok(_) => format!("{old} still works"),
+        Err(_) => format!("all ranges have a quorum without {old}"),
+    };
+    AskError::conflict(format!("{state}; `hermod region switch {}` loses nothing", shell(name)))
 }
 
 pub(super) fn no_standby(name: &str) -> AskError {
@@ -111,7 +115,7 @@ impl Nodes {
         let Regions { active: Some(old), last_promotion, .. } = &regions else { return Err(no_standby(name)) };
         let waiting = active.agent.waiting();
         match () {
-            () if old != name && works => Err(still_works(old, name)),
+            () if old != name && works => Err(still_works(&regions, old, name)),
             () if old != name && region.state == RegionState::Standby.name() => Ok(true),
             () if old != name => Err(no_standby(name)),
             () if regions.is_promoting => {

@@ -48,7 +48,7 @@ impl Nodes {
                 Active { is_promoting: true, complete_before_millis: None, ..active }
             }
             Some(Active { name: old, .. }) if unavailable(status).is_empty() => {
-                return Err(still_works(&old, name));
+                return Err(still_works(&regions, &old, name));
             }
             Some(_) if region.state == RegionState::Standby.name() => Active {
                 name: name.to_owned(),
