@@ -151,6 +151,8 @@ fn a_backup_without_quorum_has_the_sessions_that_a_stuck_promotion_has_frozen() 
     wait_until("the promotion begins", LIMIT, || Ok(cluster.ask(2, promote, "")?.0 == 200))?;
     cluster.resume(0)?;
     until_says(&cluster, 0, "status", false, "until its promotion is complete")?;
+    let why = cluster.unready(0).unwrap_or_default();
+    assert!(why.contains("has frozen this replica"), "{why}");
     let nodes = cluster.json(2, "/api/v1/cluster")?["nodes"].take();
     let standby = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == "n2"));
     let refusal = standby.and_then(|node| node["stopRefuses"].as_str());

@@ -51,6 +51,9 @@ impl Replica {
         if let Some(promise) = self.fence.promise() {
             let (range, to) = (self.range, promise.to);
             return Some(match promise.survivor {
+                _ if self.fence.is_frozen() => {
+                    format!("the promotion of a region has frozen this replica of range {range}")
+                }
                 None => format!(
                     "a recovery has continued range {range} as {to} without this replica, which no longer takes part"
                 ),
