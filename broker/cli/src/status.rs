@@ -48,7 +48,7 @@ fn is_healthy(status: &ClusterStatus, cluster_only: bool) -> bool {
 
 /// Returns whether a running node accepts no clients for this reason.
 fn accepts_none(node: &NodeStatus, reason: Condition) -> bool {
-    node.member.is_there() && node.takes_no_clients.as_deref() == Some(reason.name())
+    node.member.is_there() && node.member.takes_no_clients.as_deref() == Some(reason.name())
 }
 
 /// Colours the first line and the problems, if standard output is a terminal and `NO_COLOR` is not set.

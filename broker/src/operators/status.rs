@@ -130,7 +130,6 @@ impl Nodes {
                 mqtt: about.mqtt,
                 api: about.api,
                 draining: about.draining,
-                takes_no_clients: takes_no_clients(node, &facts).map(|reason| reason.name().to_owned()),
                 evicted: evicted.iter().any(is_gone),
                 me: node == members.me,
                 member: Member {
@@ -140,6 +139,7 @@ impl Nodes {
                     state: state.to_owned(),
                     for_seconds: since.map(|since| since.elapsed().as_secs()),
                     is_draining: about.draining,
+                    takes_no_clients: takes_no_clients(node, &facts).map(|reason| reason.name().to_owned()),
                     stop_breaks: status.would_break_without(node),
                     stop_refuses: refusal_without(node, &self.node, status),
                     leads: leads(&id),

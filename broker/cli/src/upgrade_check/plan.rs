@@ -104,7 +104,7 @@ fn of_node(node: &NodeStatus) -> Option<Advice> {
         "dead" => Some(Advice::new(format!("node {name} does not answer"), [start(), evict()])),
         "left" => Some(Advice::new(format!("node {name} was shut down"), [start(), evict()])),
         "suspect" => Some(Advice::new(format!("node {name} has not answered for a moment"), [again()])),
-        _ if node.takes_no_clients.as_deref() == Some(Condition::Drained.name()) => Some(Advice::new(
+        _ if node.member.takes_no_clients.as_deref() == Some(Condition::Drained.name()) => Some(Advice::new(
             format!("node {name} is drained"),
             [
                 "If its upgrade is under way, start it with the new program".to_owned(),

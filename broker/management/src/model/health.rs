@@ -54,6 +54,8 @@ pub struct Member {
     /// Whether the node is stopping or in maintenance. A node in maintenance runs, but hands its clients and Raft
     /// leaderships over to other nodes.
     pub is_draining: bool,
+    /// Reason why the node accepts no clients: `drained`, `standby` or `full`.
+    pub takes_no_clients: Option<String>,
     /// Ranges (parts of the stores, each with a Raft group of its own) that would lose the majority of their voters if
     /// this node stopped. These ranges could then store no data. The list is empty if the node can be stopped safely.
     pub stop_breaks: Vec<String>,

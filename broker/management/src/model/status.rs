@@ -96,8 +96,6 @@ pub struct NodeStatus {
     pub api: String,
     /// Same as `isDraining`.
     pub draining: bool,
-    /// Reason why the node accepts no clients: `drained`, `standby` or `full`.
-    pub takes_no_clients: Option<String>,
     /// Whether an operator has evicted the node since its last start.
     pub evicted: bool,
     /// Whether this node has answered the request.

@@ -113,14 +113,19 @@ fn worst(health: &Health) -> Vec<bool> {
 
 fn serves(health: &Health, nodes: &[NodeFigures]) -> String {
     let clients = nodes.iter().map(|node| node.clients).sum();
-    let serve = if nodes.len() == 1 { "serves" } else { "serve" };
+    let is_idle = |node: &NodeFigures| {
+        let reason = health.nodes.iter().find(|it| it.id == node.id).and_then(|it| it.takes_no_clients.as_deref());
+        reason.is_some() && node.clients == 0
+    };
+    let serving = nodes.iter().filter(|node| !is_idle(node)).count();
+    let serve = if serving == 1 { "serves" } else { "serve" };
     // Each CONNECT has to look for a stored session of the client.
     let refused = match findings::session_ranges(health) {
         _ if findings::serves(health, "inbox") => "",
         Some((1.., _)) => " Some new connections are refused.",
         _ => " New connections are refused.",
     };
-    format!("{} {serve} {}.{refused}", count(nodes.len() as u64, "node"), count(clients, "client"))
+    format!("{} {serve} {}.{refused}", count(serving as u64, "node"), count(clients, "client"))
 }
 
 fn tiles(
@@ -175,4 +180,22 @@ fn charts(moments: &[Moment], span: Span, knows_sessions: bool) -> Vec<Chart> {
         chart(("latency", "Write latency"), " ms", &stored),
     ];
     all.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Member;
+
+    #[test]
+    fn a_standby_node_does_not_count_as_serving() {
+        let node = |(id, reason, clients): (&str, Option<&str>, u64)| {
+            let member = Member { id: id.into(), takes_no_clients: reason.map(str::to_owned), ..Member::default() };
+            (member, NodeFigures { id: id.into(), clients, ..NodeFigures::default() })
+        };
+        let all = [("a", None, 0), ("b", Some("full"), 7), ("c", Some("standby"), 0)];
+        let (nodes, figures): (Vec<_>, Vec<_>) = all.into_iter().map(node).unzip();
+        let text = serves(&Health { nodes, ..Health::default() }, &figures);
+        assert!(text.starts_with("2 nodes serve 7 clients."), "{text}");
+    }
 }
