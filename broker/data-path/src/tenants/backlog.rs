@@ -11,13 +11,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Smallest limit for commits. Fewer messages would not be worth the fsync.
-pub(super) const COMMITS_MIN: u64 = 32;
+/// Smallest limit for commits. A range applies this many messages in about 2 ms, so a longer wait has another cause,
+/// such as a busy core, and a lower limit would only cost throughput.
+pub(super) const COMMITS_MIN: u64 = 256;
 /// Smallest limit for deliveries. A message to another node has the weight 1, but may have thousands of receivers
 /// there.
-pub(super) const DELIVERIES_MIN: u64 = 2;
+pub(super) const DELIVERIES_MIN: u64 = 16;
 /// Limit that a tenant gets without using it, as a multiple of the smallest one.
-const UNUSED_FACTOR: u64 = 16;
+const UNUSED_FACTOR: u64 = 2;
 const LIMIT_MAX: u64 = 16 * 1024;
 /// Messages pass quickly if they need less than three times the shortest recent time, plus this. It is about
 /// as long as a thread waits for a core on a busy machine, which a smaller backlog would not shorten.
@@ -182,7 +183,8 @@ mod tests {
         for (base, each) in [(300, 10), (2000, 10), (10_000, 20), (2000, 100)] {
             let (base, each) = (Duration::from_micros(base), Duration::from_micros(each));
             let (longest, busy) = flood(base, each);
-            assert!(longest < 4 * (base + each * 16) + 2 * SLACK && busy > 0.9, "{base:?}: {longest:?}, {busy}");
+            let short = (4 * (base + each * 16) + 2 * SLACK).max(base + each * (COMMITS_MIN as u32 + 16));
+            assert!(longest < short && busy > 0.9, "{base:?}: {longest:?}, {busy}");
         }
     }
 
