@@ -475,8 +475,9 @@ stateStoreConfig:
   # clients get no acknowledgment. QoS 0, existing connections and operations that free space keep working. Regardless
   # of this value, Hermod keeps 64 MiB free. 100: never. (1 to 100 %)
   diskRefusePercent: 95
-  # Maximum memory for RocksDB's cache and write buffers, at least 32 MiB. The cache grows only while stored keys are
-  # updated often, such as retained messages. 0: an eighth of the machine's or container's memory. (0 to 2⁶⁴-1 B)
+  # Maximum memory for the caches and write buffers of stored data. RocksDB gets three quarters, but at least 32 MiB,
+  # and the rest caches about 150 bytes per updated retained topic. The caches grow only while keys are updated. 0: an
+  # eighth of the machine's or container's memory. (0 to 2⁶⁴-1 B)
   engineMemoryBytes: 0
 
   # The route store, which maps topic filters to subscribers, and holds users, tokens, bans and settings.
