@@ -303,7 +303,7 @@ conditions! {
         );
     RestoreAbandoned "restore_abandoned" =>
         row("restore", Warning, Cluster, "a restore was interrupted, so the cluster serves clients with incomplete data")
-        .remedy("Repeat `hermod restore` with the same backup");
+        .remedy("Repeat `hermod restore FILE` with the same backup");
     BalancerFailed "balancer_failed" => row("balancer", Warning, Cluster, "a balancer does not work");
     RegionMissing "region_missing" => row("regions", Warning, Cluster, "a node lacks the label of its region");
     StandbyBehind "standby_behind" => row("region", Warning, Cluster, "a standby region lacks the latest data")
