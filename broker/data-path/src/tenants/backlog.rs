@@ -19,6 +19,8 @@ pub(super) const COMMITS_MIN: u64 = 256;
 pub(super) const DELIVERIES_MIN: u64 = 16;
 /// Limit that a tenant gets without using it, as a multiple of the smallest one.
 const UNUSED_FACTOR: u64 = 2;
+/// Factor by which the limit is divided while the time of an empty queue is measured, even below the smallest limit.
+const PROBE: u64 = 8;
 const LIMIT_MAX: u64 = 16 * 1024;
 /// Messages pass quickly if they need less than three times the shortest recent time, plus this. It is about
 /// as long as a thread waits for a core on a busy machine, which a smaller backlog would not shorten.
@@ -80,7 +82,7 @@ impl Drop for Load {
 }
 
 impl Backlog {
-    /// Creates a backlog with its smallest limit. The first messages then measure how fast an empty queue is.
+    /// Creates a backlog whose first messages measure how fast an empty queue is.
     pub(super) fn new(limit_min: u64) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State::new(limit_min))))
     }
@@ -88,7 +90,7 @@ impl Backlog {
     /// Returns the weight that may enter now. It is none, or enough for a batch that is worth its cost.
     pub(crate) fn room(&self, now: Instant) -> u64 {
         let mut state = self.0.lock();
-        state.room(now).next_multiple_of(state.limit_min.max(state.limit / 8))
+        state.room(now).next_multiple_of(state.limit_min.max(state.limit / 8).min(state.limit))
     }
 
     pub(crate) fn limit(&self) -> u64 {
@@ -102,7 +104,7 @@ impl Backlog {
 
 impl State {
     fn new(limit_min: u64) -> Self {
-        let (limit, loads, shortest) = (limit_min, VecDeque::new(), [COUNTS_FOR; 2]);
+        let (limit, loads, shortest) = (limit_min / PROBE, VecDeque::new(), [COUNTS_FOR; 2]);
         Self { limit, limit_min, waiting: 0, loads, first: 0, lowered_at: 0, shortest, period_ends: None }
     }
 
@@ -132,7 +134,7 @@ impl State {
         if self.period_ends.is_none_or(|end| end <= now) {
             // A full queue would hide how fast an empty one is.
             if self.period_ends.is_some() && tests_limit {
-                self.lower_to(self.limit / 8);
+                self.lower_to(self.limit.max(self.limit_min) / PROBE);
             }
             (self.shortest, self.period_ends) = ([COUNTS_FOR, self.shortest[0]], Some(now + PERIOD));
         }
@@ -140,16 +142,19 @@ impl State {
         let quick = 3 * self.shortest[0].min(self.shortest[1]) + SLACK;
         if number < self.lowered_at {
             // These messages say nothing about the new limit.
-        } else if took < quick && (tests_limit || self.limit < UNUSED_FACTOR * self.limit_min) {
+            return;
+        }
+        if took < quick && (tests_limit || self.limit < UNUSED_FACTOR * self.limit_min) {
             let growth = (self.limit / 8).clamp(1, GROWTH);
             self.limit = (self.limit + (growth * weight).div_ceil(self.limit).min(GROWTH)).min(LIMIT_MAX);
         } else if took >= quick && tests_limit {
             self.lower_to(if took < 4 * quick { self.limit * 7 / 8 } else { self.limit / 2 });
         }
+        self.limit = self.limit.max(self.limit_min);
     }
 
     fn lower_to(&mut self, limit: u64) {
-        (self.limit, self.lowered_at) = (limit.max(self.limit_min), self.first + self.loads.len() as u64);
+        (self.limit, self.lowered_at) = (limit, self.first + self.loads.len() as u64);
     }
 }
 
@@ -192,7 +197,7 @@ mod tests {
     fn messages_that_hang_stop_the_tenant_only_for_a_short_time() {
         let (mut state, now) = (State::new(COMMITS_MIN), Instant::now());
         let hanging = state.enter(COMMITS_MIN, now);
-        assert_eq!([now, now + COUNTS_FOR].map(|at| state.room(at)), [0, COMMITS_MIN]);
+        assert_eq!([now, now + COUNTS_FOR].map(|at| state.room(at)), [0, COMMITS_MIN / PROBE]);
         state.leave(hanging, now + 50 * COUNTS_FOR);
         assert_eq!(state.waiting, 0);
     }
