@@ -50,7 +50,11 @@ impl Disk {
     /// # Errors
     /// The file system is in use.
     pub fn unmount(&self) -> io::Result<()> {
-        run(Command::new("umount").arg(self.path()))
+        run(Command::new("umount").arg(self.path()))?;
+        // A mount namespace that was created meanwhile has a copy of the mount. It would keep the file system alive, so
+        // that the next mount would still be shut down. Removing the directory detaches all copies.
+        std::fs::remove_dir(self.path())?;
+        std::fs::create_dir(self.path())
     }
 
     /// Creates a file that takes so much space that `percent` of the file system are in use.
