@@ -187,6 +187,8 @@ async fn messages_leave_while_the_local_broker_refuses_a_flood_from_an_mqtt_3_br
 
         rig.local.react(|_| Reaction::Accept);
         rig.drain().await;
+        // Messages with QoS 0 have left the remote queue while they still wait in the bridge.
+        rig.until("the flood has passed", |rig| rig.local.payloads().len() + rig.left_out() > count).await;
         let passed = rig.local.payloads();
         assert_eq!(passed.len() + rig.left_out(), 1 + count, "{qos:?}");
         assert!(passed[0] == "first" && (qos == QoS::AtMostOnce || passed[1..] == flood));
