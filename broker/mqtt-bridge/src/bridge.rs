@@ -1,7 +1,7 @@
 //! Runs a bridge: joins its two connections and its two directions, and reports its state.
 
 use crate::broker::{Broker, connect};
-use crate::catch_up::{Backlog, CatchUp};
+use crate::catch_up::CatchUp;
 use crate::file::{BridgeFile, Definition, Topics};
 use crate::link::{Dial, Event, Link, connect_with_first};
 use crate::local_queue::LocalQueue;
@@ -124,7 +124,6 @@ pub struct Bridge {
     /// Whether incoming retained messages can replace local ones that the bridge sends.
     shares_retained: bool,
     catch_up: Option<CatchUp>,
-    backlog: Option<Backlog>,
     /// Whether the bridge has ignored a message with QoS 1 on the current connection to the remote broker, for lack of
     /// room. It then ignores all later ones too, and the broker repeats them in order on the next connection.
     has_deferred: bool,
@@ -172,7 +171,6 @@ impl Bridge {
             shares_retained: local.destination.retains && remote.destination.retains && topics.share_local_topics(),
             links: [local.link, remote.link],
             catch_up: None,
-            backlog: None,
             has_deferred: false,
             queue: None,
             witness: None,
@@ -285,18 +283,12 @@ impl Bridge {
         {
             witness.record(local).await.map_err(|error| (LOCAL, error))?;
         }
-        if self.links[REMOTE].client().is_some() {
-            self.backlog.take_if(|backlog| backlog.is_done(now, self.ways[REMOTE].progress()));
-        }
         for (from, to) in [(LOCAL, REMOTE), (REMOTE, LOCAL)] {
             let is_quiet = self.ways[to].subscriptions.is_quiet();
             loop {
                 self.ways[from].acknowledge(self.links[from].client()).await.map_err(|error| (from, error))?;
                 let Some(client) = self.links[to].client() else { break };
-                let is_held = from == LOCAL
-                    && self.backlog.is_some()
-                    && self.ways[LOCAL].is_next_contested(&self.ways[REMOTE], is_quiet);
-                if is_held || !self.ways[from].send(client, is_quiet, now).await.map_err(|error| (to, error))? {
+                if !self.ways[from].send(client, is_quiet, now).await.map_err(|error| (to, error))? {
                     break;
                 }
             }
@@ -334,8 +326,7 @@ impl Bridge {
     /// Waits for an event of a broker, or until a timer after `now` is due.
     async fn wait(&mut self, now: Instant) -> Option<(usize, Event)> {
         let timers = self.ways.iter().flat_map(Way::timers).chain(self.links.iter().filter_map(Link::trusted_from));
-        let looks = [self.catch_up.as_ref().map(CatchUp::look_at), self.backlog.as_ref().map(Backlog::look_at)];
-        let timer = timers.chain(looks.into_iter().flatten()).filter(|at| *at > now).min();
+        let timer = timers.chain(self.catch_up.as_ref().map(CatchUp::look_at)).filter(|at| *at > now).min();
         // The local broker may refuse messages until the outgoing queue shrinks, which takes the remote PUBACKs.
         let may_defer = self.is_persistent[REMOTE] && self.ways[REMOTE].lasting_refusal().is_some();
         let may_read = may_defer || !self.is_flooded();
@@ -390,11 +381,6 @@ impl Bridge {
     /// Learns from the CONNACK of a broker, and warns about everything that loses or repeats messages.
     fn connected(&mut self, broker: usize, connack: &ConnAck, is_bridge: bool) {
         let Some(version) = self.links[broker].client().map(|client| client.version()) else { return };
-        if broker == REMOTE && self.shares_retained {
-            let may_have_queue = connack.session_present || version == Version::V3 && self.is_persistent[REMOTE];
-            let backlog = Backlog::begin(Instant::now(), self.ways[REMOTE].progress(), self.backlog.take());
-            self.backlog = may_have_queue.then_some(backlog);
-        }
         let (name, warn) = (NAMES[broker], |text| (self.report)(Report::Warning(text)));
         let subscriptions = &mut self.ways[broker].subscriptions;
         let is_witnessed = broker == REMOTE && self.witness.as_ref().is_some_and(Witness::has_seen_session);

@@ -542,40 +542,6 @@ async fn a_retained_message_from_an_outage_does_not_replace_one_deep_in_the_queu
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retained_message_behind_a_remote_backlog_does_not_replace_the_local_one() {
-    for version in [Version::V4, Version::V5] {
-        let rig = Rig::connected(version, "{topic: '#', direction: both}").await;
-        rig.remote.state().is_down = true;
-        rig.remote.kick();
-        (0..1000).for_each(|number| rig.remote.publish(&message("a", number.to_string())));
-        rig.remote.publish(&retained("state", "remote"));
-        rig.local.publish(&retained("state", "local"));
-        let took = rig.drain().await;
-        assert_eq!([&rig.local, &rig.remote].map(|it| it.state().retained["state"].payload.clone()), ["local"; 2]);
-        assert!(took < Duration::from_secs(5), "{took:?}");
-
-        rig.remote.publish(&retained("state", "later"));
-        rig.drain().await;
-        assert_eq!(rig.local.state().retained["state"].payload, "later");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn steady_incoming_traffic_delays_a_retained_message_for_a_limited_time_although_the_link_flaps() {
-    let rig = Rig::connected(Version::V5, "{topic: '#', direction: both}").await;
-    rig.remote.kick();
-    rig.local.publish(&retained("state", "local"));
-    for tick in 0..900 {
-        if tick % 200 == 199 {
-            rig.remote.kick();
-        }
-        rig.remote.publish(&message("a", tick.to_string()));
-        sleep(Duration::from_millis(50)).await;
-    }
-    assert_eq!(rig.remote.payloads(), ["local"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_lost_session_is_reported_and_the_bridge_subscribes_again() {
     let rig = Rig::connected(Version::V4, "{topic: a, direction: in}").await;
     let incidents = || rig.count(|report| *report == Report::Incident(Incident::SessionLost));

@@ -1,10 +1,7 @@
-//! Keeps the brokers from swapping their retained messages on topics that are bridged in both directions.
+//! Delays the SUBSCRIBEs at the remote broker until the outgoing queue has been sent.
 //!
-//! [`CatchUp`] delays the SUBSCRIBEs at the remote broker until the outgoing queue has been sent. A new subscription
-//! brings the remote broker's retained messages, which would replace newer local ones that still wait in the queue.
-//!
-//! [`Backlog`] delays outgoing retained messages until the queue of a resumed remote session has arrived. The bridge
-//! can protect a local retained message against an older one in that queue only until it has passed it on.
+//! A new subscription brings the remote broker's retained messages. On topics that are bridged in both directions, they
+//! would replace newer local ones that still wait in the queue.
 
 use crate::local_queue::LocalQueue;
 use crate::pace::WINDOW_MAX;
@@ -15,10 +12,8 @@ use tokio::time::Instant;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Longest delay if the length of the queue is unknown, because steady traffic then looks like a backlog.
 const UNKNOWN_MAX: Duration = Duration::from_secs(30);
-/// Number of incoming messages between two looks that suggests a backlog. Brokers send at least as many per round trip.
-const BACKLOG_MIN: u64 = 10;
 
-/// State of one direction.
+/// State of the outgoing direction.
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     /// Number of messages that it has passed on.
@@ -75,37 +70,5 @@ impl CatchUp {
             }
         };
         self.is_done
-    }
-}
-
-/// Messages that a resumed remote session may still hold from an outage. Their number is unknown.
-pub(crate) struct Backlog {
-    look_at: Instant,
-    /// Number of finished incoming messages at the last look.
-    finished: u64,
-    /// Connected time until the bridge stops waiting.
-    left: Duration,
-}
-
-impl Backlog {
-    /// Begins to wait. An `interrupted` wait continues, so that a flapping link can't hold messages back forever.
-    pub(crate) fn begin(now: Instant, progress: Progress, interrupted: Option<Self>) -> Self {
-        let left = interrupted.map_or(UNKNOWN_MAX, |it| it.left);
-        Self { look_at: now + LOOK_EVERY, finished: progress.finished, left }
-    }
-
-    pub(crate) fn look_at(&self) -> Instant {
-        self.look_at
-    }
-
-    /// Returns whether the backlog has arrived, or the wait is over.
-    pub(crate) fn is_done(&mut self, now: Instant, progress: Progress) -> bool {
-        if now < self.look_at {
-            return false;
-        }
-        let has_arrived = progress.is_idle && progress.finished - self.finished < BACKLOG_MIN;
-        *self =
-            Self { look_at: now + LOOK_EVERY, finished: progress.finished, left: self.left.saturating_sub(LOOK_EVERY) };
-        has_arrived || self.left.is_zero()
     }
 }

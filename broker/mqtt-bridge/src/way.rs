@@ -177,13 +177,6 @@ impl Way {
         self.outbox.holds_retained(topic) || queue.is_some_and(|queue| queue.has_retained(topic, self.last_received))
     }
 
-    /// Returns whether the next message is a retained one, with a topic that the opposite direction passes `back`.
-    pub(crate) fn is_next_contested(&self, back: &Self, is_quiet: bool) -> bool {
-        let next = self.outbox.next(is_quiet).map(|turn| &self.outbox.entry(turn.at).message);
-        let topic = next.filter(|message| message.retain).and_then(|message| message.topic.as_ref());
-        topic.is_some_and(|topic| back.topics.iter().any(|passed| passed.target(topic).is_some()))
-    }
-
     /// Adds a message that the sending broker has delivered. `is_taken` returns whether the receiving broker has a
     /// retained message on a topic that must not be replaced.
     pub(crate) fn add(&mut self, mut message: Publish, is_taken: impl FnOnce(&TopicName) -> bool) {
