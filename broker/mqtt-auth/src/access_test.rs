@@ -667,7 +667,7 @@ async fn clients_that_the_file_of_dynamic_security_does_not_know_get_at_most_its
 }
 
 #[test]
-fn the_rules_of_the_cluster_precede_the_anonymous_group_of_dynamic_security() {
+fn the_rules_of_the_cluster_do_not_widen_the_anonymous_group_of_dynamic_security() {
     let files = Files::new(&[], None);
     let acls = json!([{"acltype": "publishClientSend", "topic": "a/#", "allow": true}]);
     let json = json!({
@@ -678,9 +678,9 @@ fn the_rules_of_the_cluster_precede_the_anonymous_group_of_dynamic_security() {
     files.write("dynamic.json", &json.to_string());
     let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path("dynamic.json")) }];
     let access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
-    access.set_cluster_rules(ClusterRules::parse("rules: [{deny: all, topics: a/x}]").unwrap());
+    access.set_cluster_rules(ClusterRules::parse("rules: [{allow: all, topics: '#'}]").unwrap());
     let guest = access.permissions(&principal(None, "c"));
-    assert_eq!(["a/x", "a/y", "b"].map(|name| guest.may_publish(&topic(name), Q1, false)), [false, true, false]);
+    assert_eq!(["a/x", "b"].map(|name| guest.may_publish(&topic(name), Q1, false)), [true, false]);
 }
 
 #[test]

@@ -86,12 +86,6 @@ impl SharedRules {
             self.in_order().map(|(source, rules)| rules.entries(id, user).of_source(source)).reduce(Compiled::or_else)
         };
         match rights {
-            // The anonymous group of Dynamic Security is no user account, so it takes the place of the rules file.
-            Rights::Rules(rules) if user.is_none() && rules.accept_wide_filters() => {
-                let cluster = self.cluster.iter().map(|rules| rules.entries(id, user).of_source(Source::Cluster));
-                let group = rules.entries(id, user).of_source(Source::User);
-                Permissions::ruled(generation, may_connect, cluster.fold(group, |group, first| first.or_else(group)))
-            }
             Rights::Rules(rules) => {
                 let entries = match rules.entries(id, user).of_source(Source::User) {
                     own if rules.ask_node() => own.or_else(shared().unwrap_or_else(Compiled::everything)),
