@@ -9,7 +9,6 @@ use crate::account_files::answer;
 use crate::accounts::{Accounts, Passwords};
 use crate::provider::ProviderError;
 use crate::registry::{ProviderKind, Setup};
-use crate::watched_file::digest;
 use crate::{Answer, ConnectInfo, Grant, Principal, Provider, Refusal, Standing, UserName};
 pub use account::Account;
 use async_trait::async_trait;
@@ -40,24 +39,6 @@ pub trait UserSource: Send + Sync + 'static {
 
     /// Returns up to `limit` of the tenants that have users.
     fn tenants(&self, limit: usize) -> Result<Vec<TenantId>, UsersUnavailable>;
-}
-
-/// Tells a user from a later one with the same name. It has 24 bits of the user's incarnation, which a restore changes,
-/// followed by 24 bits of a digest of the password hash. It stands for the same user while either part is unchanged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UserStamp(pub u64);
-
-impl UserStamp {
-    const PART: u64 = (1 << 24) - 1;
-
-    fn new(incarnation: Option<u64>, account: &Account) -> Self {
-        let password = u64::from_str_radix(&digest(account.hash()), 16).unwrap_or_default();
-        Self(((incarnation.unwrap_or_default() & Self::PART) << 24) | (password & Self::PART))
-    }
-
-    pub(crate) fn is_same_user(self, other: Self) -> bool {
-        self.0 >> 24 == other.0 >> 24 || self.0 & Self::PART == other.0 & Self::PART
-    }
 }
 
 /// Users that operators change through any node. Clones share the same users.
@@ -141,13 +122,6 @@ impl ClusterUsers {
         name: &str,
     ) -> Result<Option<Arc<ConnectedUser>>, UsersUnavailable> {
         self.0.source.get().map(|source| self.0.connected.get_or_load(&**source, tenant, name)).transpose()
-    }
-
-    /// Returns the stamp of a client's user, or `None` if the cluster has no such user or can't read it.
-    pub(crate) fn stamp(&self, client: &Principal) -> Option<UserStamp> {
-        let (source, user) = self.source_with_users().zip(client.user.as_ref())?;
-        let account = Account::from_json(&source.get(&client.tenant, user).ok()??)?;
-        Some(UserStamp::new(source.incarnation(&client.tenant, user).ok()?, &account))
     }
 
     fn has_tenants(&self) -> bool {

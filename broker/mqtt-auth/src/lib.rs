@@ -47,7 +47,7 @@ pub use access::{
 };
 pub use acl::AclError;
 pub use answers::{Action, Answers, Ask, Ruling, Verdict};
-pub use cluster_users::{Account, ClusterUsers, UserSource, UserStamp, UsersUnavailable};
+pub use cluster_users::{Account, ClusterUsers, UserSource, UsersUnavailable};
 pub use emqx_hash::EmqxAlgorithm;
 pub use limiter::LoginLimit;
 pub use password::{HashCost, PasswordError, check_hash, check_random, hash_password, is_slow_hash, random_password};

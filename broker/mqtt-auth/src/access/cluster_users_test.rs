@@ -225,27 +225,6 @@ fn will_to(name: &str) -> base_types::Message {
 }
 
 #[tokio::test]
-async fn a_will_outlasts_a_new_password_and_a_restore_but_not_its_user() {
-    let (node, stored) = (Node::new(None), principal(Some("bob"), "c"));
-    node.set("bob", "old", None);
-    let stamp =
-        async |password| match node.access.will_rules(&node.connect("bob", password).await.unwrap(), &will_to("a")) {
-            Some(WillRules::ClusterUser(stamp)) => stamp,
-            other => panic!("{other:?}"),
-        };
-    let first = stamp("old").await;
-    node.set("bob", "new", None);
-    assert!(node.access.has_cluster_user(&stored, first));
-    let second = stamp("new").await;
-    node.source.1.fetch_add(1, Ordering::Relaxed);
-    assert!(node.access.has_cluster_user(&stored, second), "a restore changes only the incarnation");
-    node.store("bob", None);
-    assert!(!node.access.has_cluster_user(&stored, second));
-    node.set("bob", "other", None);
-    assert!(!node.access.has_cluster_user(&stored, second));
-}
-
-#[tokio::test]
 async fn the_rules_apply_to_the_will_of_a_removed_user_although_a_jwt_could_have_its_name() {
     let files = Files::new(&[("ann", "a")], Some("rules: [{allow: publish, topics: open}]"));
     let access = files.open().with_providers([Arc::new(ByName(OWN_RULES)) as _]);

@@ -4,7 +4,7 @@
 use super::Access;
 use super::cluster_rules::SharedRules;
 use crate::certificate::Certificate;
-use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing, UserStamp};
+use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing};
 use base_types::Message;
 use std::sync::Arc;
 
@@ -17,10 +17,8 @@ pub enum WillRules {
     Service,
     /// The cluster's rules and the rules file decide.
     Shared,
-    /// The current rules of a user in a file decide.
+    /// The current rules of a user of the cluster or of a file decide.
     Listed,
-    /// The current rules of a user of the cluster decide. Removing that user cancels the will.
-    ClusterUser(UserStamp),
 }
 
 fn has_no_list((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
@@ -42,8 +40,7 @@ impl Access {
         let accepted = client.accepted.as_ref()?;
         let access = self.of(client);
         if !has_no_list(access.providers.get(accepted.provider?)?, client) {
-            let stamp = accepted.user.as_ref().and_then(|_| self.cluster_users.stamp(client));
-            return Some(stamp.map_or(WillRules::Listed, WillRules::ClusterUser));
+            return Some(WillRules::Listed);
         }
         Some(match &accepted.rights {
             Rights::Node => WillRules::Shared,
@@ -68,8 +65,8 @@ impl Access {
             WillRules::Shared => self.at_any_unlisted(client, |shared| {
                 allows(&shared.permissions(&Rights::Node, client, self.generation()), will)
             }),
-            WillRules::Listed | WillRules::ClusterUser(_) => {
-                // If the user has left its file, no JWT or service has authorized the will.
+            WillRules::Listed => {
+                // If the user was removed, no JWT or service has authorized the will.
                 let permissions = |access: &Self| match access.standing(client) {
                     Standing::NoList => access.shared_permissions(client),
                     Standing::Listed(_) | Standing::Unknown => access.permissions_here(client),
@@ -77,12 +74,6 @@ impl Access {
                 self.at_each_listener(client, permissions).iter().any(|permissions| allows(permissions, will))
             }
         }
-    }
-
-    /// Returns whether a client's name still belongs to the user of the cluster who had this stamp.
-    #[must_use]
-    pub fn has_cluster_user(&self, client: &Principal, stamp: UserStamp) -> bool {
-        self.cluster_users.stamp(client).is_some_and(|current| current.is_same_user(stamp))
     }
 
     /// Returns whether `allows` accepts the rules of any listener at which a client can log in without being listed.
