@@ -328,11 +328,11 @@ impl Bridge {
         let timers = self.ways.iter().flat_map(Way::timers).chain(self.links.iter().filter_map(Link::trusted_from));
         let timer = timers.chain(self.catch_up.as_ref().map(CatchUp::look_at)).filter(|at| *at > now).min();
         // The local broker may refuse messages until the outgoing queue shrinks, which takes the remote PUBACKs.
-        let may_defer = self.is_persistent[REMOTE] && self.ways[REMOTE].lasting_refusal().is_some();
-        let may_read = may_defer || !self.is_flooded();
+        let is_refused = self.ways[REMOTE].lasting_refusal().is_some();
+        let may_read = !self.ways[REMOTE].is_full() || is_refused && (self.is_persistent[REMOTE] || !self.is_flooded());
         let [local, remote] = &mut self.links;
         let attends_remote = match remote.client() {
-            Some(_) => may_read,
+            Some(client) => client.version() == Version::V5 || may_read,
             // A node that has lost the local session must not take the remote one from the node that has it now.
             None => local.client().is_some(),
         };

@@ -196,6 +196,20 @@ async fn messages_leave_while_the_local_broker_refuses_a_flood_from_an_mqtt_3_br
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_qos_0_burst_from_an_mqtt_3_broker_waits_for_a_slow_local_broker() {
+    const COUNT: usize = 11_000;
+    let rig = Rig::connected(Version::V4, "{topic: 'in/#', direction: in}").await;
+    rig.remote.state().window = usize::MAX;
+    rig.local.state().is_slow = true;
+    rig.remote.publish(&message("in/stored", "first"));
+    (0..COUNT).for_each(|number| {
+        rig.remote.publish(&Publish { qos: QoS::AtMostOnce, ..message("in/a", number.to_string()) })
+    });
+    rig.until("the burst has passed", |rig| rig.local.payloads().len() + rig.left_out() > COUNT).await;
+    assert_eq!(rig.left_out(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn throttling_slows_the_bridge_to_the_limit_without_reconnects() {
     let rig = Rig::offline(Version::V5, ALL).await;
     rig.remote.react(limited(100.0, Reaction::Refuse(ReasonCode::QuotaExceeded)));

@@ -100,6 +100,10 @@ impl Way {
         (self.report)(Report::LeftOut(Some(format!("left out a message with the topic {:?}: {why}", topic(message)))));
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.outbox.is_full()
+    }
+
     pub(crate) fn is_overfull(&self) -> bool {
         self.outbox.is_overfull()
     }
