@@ -16,11 +16,9 @@ use std::time::{Duration, Instant};
 pub(super) const COMMITS_MIN: u64 = 256;
 /// Smallest limit for deliveries. A message to another node has the weight 1, but may have thousands of receivers
 /// there.
-pub(super) const DELIVERIES_MIN: u64 = 16;
-/// Limit that a tenant gets without using it, as a multiple of the smallest one.
-const UNUSED_FACTOR: u64 = 2;
-/// Factor by which the limit is divided while the time of an empty queue is measured, even below the smallest limit.
-const PROBE: u64 = 8;
+pub(super) const DELIVERIES_MIN: u64 = 2;
+/// Limit that a tenant gets without using it, as a multiple of the one with which it starts.
+const UNUSED_FACTOR: u64 = 16;
 const LIMIT_MAX: u64 = 16 * 1024;
 /// Messages pass quickly if they need less than three times the shortest recent time, plus this. It is about
 /// as long as a thread waits for a core on a busy machine, which a smaller backlog would not shorten.
@@ -37,6 +35,11 @@ const COUNTS_FOR: Duration = Duration::from_millis(100);
 /// Returns the weight of a message with this number of receivers and bytes.
 pub(crate) fn weight(receivers: usize, bytes: usize) -> u64 {
     (receivers.max(1) + bytes / 1024) as u64
+}
+
+/// Returns the limit that replaces `limit` while the time of an empty queue is measured. It may be below the minimum.
+fn probing(limit: u64) -> u64 {
+    (limit / 8).max(DELIVERIES_MIN)
 }
 
 /// Messages of a tenant that wait in one kind of queue, and their limit.
@@ -104,7 +107,7 @@ impl Backlog {
 
 impl State {
     fn new(limit_min: u64) -> Self {
-        let (limit, loads, shortest) = (limit_min / PROBE, VecDeque::new(), [COUNTS_FOR; 2]);
+        let (limit, loads, shortest) = (probing(limit_min), VecDeque::new(), [COUNTS_FOR; 2]);
         Self { limit, limit_min, waiting: 0, loads, first: 0, lowered_at: 0, shortest, period_ends: None }
     }
 
@@ -134,7 +137,7 @@ impl State {
         if self.period_ends.is_none_or(|end| end <= now) {
             // A full queue would hide how fast an empty one is.
             if self.period_ends.is_some() && tests_limit {
-                self.lower_to(self.limit.max(self.limit_min) / PROBE);
+                self.lower_to(probing(self.limit.max(self.limit_min)));
             }
             (self.shortest, self.period_ends) = ([COUNTS_FOR, self.shortest[0]], Some(now + PERIOD));
         }
@@ -144,7 +147,7 @@ impl State {
             // These messages say nothing about the new limit.
             return;
         }
-        if took < quick && (tests_limit || self.limit < UNUSED_FACTOR * self.limit_min) {
+        if took < quick && (tests_limit || self.limit < UNUSED_FACTOR * probing(self.limit_min)) {
             let growth = (self.limit / 8).clamp(1, GROWTH);
             self.limit = (self.limit + (growth * weight).div_ceil(self.limit).min(GROWTH)).min(LIMIT_MAX);
         } else if took >= quick && tests_limit {
@@ -197,7 +200,7 @@ mod tests {
     fn messages_that_hang_stop_the_tenant_only_for_a_short_time() {
         let (mut state, now) = (State::new(COMMITS_MIN), Instant::now());
         let hanging = state.enter(COMMITS_MIN, now);
-        assert_eq!([now, now + COUNTS_FOR].map(|at| state.room(at)), [0, COMMITS_MIN / PROBE]);
+        assert_eq!([now, now + COUNTS_FOR].map(|at| state.room(at)), [0, probing(COMMITS_MIN)]);
         state.leave(hanging, now + 50 * COUNTS_FOR);
         assert_eq!(state.waiting, 0);
     }
