@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Smallest limit for commits. A range applies this many messages in about 2 ms, so a longer wait has another cause,
-/// such as a busy core, and a lower limit would only cost throughput.
+/// Usual floor of the limit for commits. A range applies this many messages in about 2 ms, so an occasional longer wait
+/// has another cause, such as a busy core, and a lower limit would only cost throughput.
 pub(super) const COMMITS_MIN: u64 = 256;
 /// Smallest limit for deliveries. A message to another node has the weight 1, but may have thousands of receivers
 /// there.
@@ -26,6 +26,8 @@ const SLACK: Duration = Duration::from_millis(4);
 /// Maximum growth of the limit while one backlog passes. It is the same for all tenants, and so two that flood get
 /// equal limits (additive increase, multiplicative decrease).
 const GROWTH: u64 = 96;
+/// Time without a quick pass after which the floor is too high for this machine.
+const STANDING: Duration = Duration::from_secs(1);
 /// Period after which the shortest time is measured again.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Time after which messages no longer count. A node that hangs, or a store without a leader, must not stop the other
@@ -50,6 +52,10 @@ pub(crate) struct Backlog(Mutex<State>);
 struct State {
     limit: u64,
     limit_min: u64,
+    /// Limit below which single slow passes don't push. It is `limit_min`, unless all passes are slow at that limit.
+    floor: u64,
+    /// Time since which all passes were slow at this floor.
+    slow_since: Option<Instant>,
     /// Sum of the weights in `loads`.
     waiting: u64,
     /// Beginning and weight of each load from the number `first` on. The weight of a load that has passed is 0.
@@ -108,7 +114,8 @@ impl Backlog {
 impl State {
     fn new(limit_min: u64) -> Self {
         let (limit, loads, shortest) = (probing(limit_min), VecDeque::new(), [COUNTS_FOR; 2]);
-        Self { limit, limit_min, waiting: 0, loads, first: 0, lowered_at: 0, shortest, period_ends: None }
+        let (floor, slow_since, period_ends) = (limit_min, None, None);
+        Self { limit, limit_min, floor, slow_since, waiting: 0, loads, first: 0, lowered_at: 0, shortest, period_ends }
     }
 
     fn room(&mut self, now: Instant) -> u64 {
@@ -153,7 +160,12 @@ impl State {
         } else if took >= quick && tests_limit {
             self.lower_to(if took < 4 * quick { self.limit * 7 / 8 } else { self.limit / 2 });
         }
-        self.limit = self.limit.max(self.limit_min);
+        if took < quick {
+            (self.floor, self.slow_since) = (self.limit.clamp(self.floor, self.limit_min), None);
+        } else if tests_limit && *self.slow_since.get_or_insert(now) + STANDING <= now {
+            (self.floor, self.slow_since) = ((self.floor * 7 / 8).max(probing(self.limit_min)), None);
+        }
+        self.limit = self.limit.max(self.floor);
     }
 
     fn lower_to(&mut self, limit: u64) {
@@ -191,8 +203,7 @@ mod tests {
         for (base, each) in [(300, 10), (2000, 10), (10_000, 20), (2000, 100)] {
             let (base, each) = (Duration::from_micros(base), Duration::from_micros(each));
             let (longest, busy) = flood(base, each);
-            let short = (4 * (base + each * 16) + 2 * SLACK).max(base + each * (COMMITS_MIN as u32 + 16));
-            assert!(longest < short && busy > 0.9, "{base:?}: {longest:?}, {busy}");
+            assert!(longest < 4 * (base + each * 16) + 2 * SLACK && busy > 0.9, "{base:?}: {longest:?}, {busy}");
         }
     }
 
