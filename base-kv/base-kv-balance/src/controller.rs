@@ -38,6 +38,21 @@ struct Policy {
     balancer: Box<dyn Balancer>,
     /// Reason why the balancer's command has to wait: other balancers undid it several times.
     held: Option<String>,
+    /// The command that the balancer still wants although it was refused, and the reasons of both sides.
+    refusal: Option<(Command, String)>,
+}
+
+impl Policy {
+    fn decide(&mut self, now: Duration, landscape: &Landscape) -> Decision {
+        let decision = self.balancer.balance(now, landscape);
+        self.refusal.take_if(|(refused, _)| !matches!(&decision, Decision::Now(command) if command == refused));
+        decision
+    }
+
+    fn why(&self) -> &str {
+        let refusal = self.refusal.as_ref().map(|(_, why)| why);
+        self.held.as_ref().or(refusal).map_or(self.balancer.why(), String::as_str)
+    }
 }
 
 /// Number of past commands that the controller keeps.
@@ -113,14 +128,13 @@ impl Controller {
 
     /// Adds a balancer, which is asked after all others.
     pub fn add(&mut self, balancer: Box<dyn Balancer>) {
-        self.policies.push(Policy { name: balancer.name().into(), balancer, held: None });
+        self.policies.push(Policy { name: balancer.name().into(), balancer, held: None, refusal: None });
     }
 
     /// Returns the next decision, and the name of the balancer that made it. While a command is in progress, the
     /// decision is [`Decision::Idle`].
     pub fn next(&mut self, now: Duration, landscape: &Landscape) -> (Decision, Option<&str>) {
-        let decisions: Vec<Decision> =
-            self.policies.iter_mut().map(|policy| policy.balancer.balance(now, landscape)).collect();
+        let decisions: Vec<Decision> = self.policies.iter_mut().map(|policy| policy.decide(now, landscape)).collect();
         self.returns.observe(now, landscape);
         if self.decisions.back().is_some_and(Record::is_under_way) {
             return (Decision::Idle, None);
@@ -190,7 +204,10 @@ impl Controller {
         let key = key(&record.balancer, &record.command);
         if let Some(index) = self.asker.take() {
             let told = outcome.as_ref().copied().map_err(String::as_str);
-            self.policies[index].balancer.settled(now, &record.command, told);
+            let (policy, command) = (&mut self.policies[index], &record.command);
+            policy.balancer.settled(now, command, told);
+            let wish = if record.why.is_empty() { command.to_string() } else { record.why.clone() };
+            policy.refusal = told.err().map(|reason| (command.clone(), format!("{wish}; refused: {reason}")));
         }
         record.outcome = match outcome {
             Ok(()) => {
@@ -211,7 +228,7 @@ impl Controller {
 
     /// Returns the name of each balancer, and what it does or waits for.
     pub fn whys(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.policies.iter().map(|policy| (&*policy.name, policy.held.as_deref().unwrap_or(policy.balancer.why())))
+        self.policies.iter().map(|policy| (&*policy.name, policy.why()))
     }
 
     /// Returns the options of the balancers that should have the same value on all nodes, for

@@ -843,6 +843,18 @@ impl Balancer for Stubborn {
 }
 
 #[test]
+fn a_balancer_names_the_refusal_of_its_command_until_that_is_carried_out() {
+    let mut controller = Controller::new(vec![Box::new(Stubborn("a", 1))]);
+    controller.next(seconds(0), &nodes(1));
+    controller.settled(seconds(0), Err("node 2 runs an older release".into()));
+    controller.next(seconds(0), &nodes(1));
+    assert_eq!(controller.whys().collect::<Vec<_>>(), [("a", "because; refused: node 2 runs an older release")]);
+    controller.next(seconds(1), &nodes(1));
+    controller.settled(seconds(1), Ok(()));
+    assert_eq!(controller.whys().collect::<Vec<_>>(), [("a", "because")]);
+}
+
+#[test]
 fn the_first_that_wants_something_gets_it_and_a_refusal_lets_others_try() {
     let mut controller = Controller::new(vec![Box::new(Stubborn("a", 1)), Box::new(Stubborn("b", 2))]);
     let command = |id| Decision::Now(Command::Bootstrap { id });
