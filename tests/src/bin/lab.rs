@@ -12,7 +12,8 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use hermod_tests::lab::{
     Bridging, Flow, Growth, LeaderFate, Net, Plan, Queueing, Run, SCENARIOS, Sandbox, Scenario, ScenarioRunner,
-    bridging, grow, print_header, print_row, returning, scenario, snapshots, spread, throughput, waves, wills,
+    Splitting, bridging, grow, print_header, print_row, returning, scenario, snapshots, split_under_load, spread,
+    throughput, waves, wills,
 };
 use hermod_tests::{hermod, raise_file_limit};
 use std::io;
@@ -132,6 +133,13 @@ enum Command {
         #[arg(long)]
         spread: bool,
     },
+    /// Splits the sessions of three nodes into eight ranges while a stream is written at half of the highest rate.
+    /// Fails if the move does not end, or if a message is lost.
+    Split {
+        /// Program under test. Default: $HERMOD, or else the program of the latest build.
+        #[arg(long)]
+        hermod: Option<PathBuf>,
+    },
     /// Measures how soon a node without a replica of the sessions serves clients, while all sessions keep reconnecting.
     Waves {
         /// Program under test. Default: $HERMOD, or else the program of the latest build.
@@ -205,6 +213,7 @@ fn main() -> ExitCode {
         }
         Command::Grow { hermod, messages, runs } => return end(measure_growth(hermod, messages, runs)),
         Command::Snapshot { hermod, megabytes, spread } => return end(measure_snapshots(hermod, megabytes, spread)),
+        Command::Split { hermod } => return end(measure_split(hermod)),
         Command::Waves { hermod, sessions } => return end(measure_waves(hermod, sessions)),
         Command::Soak(options) => return end(options.run()),
         Command::Regions(options) => return end(options.run()),
@@ -325,6 +334,17 @@ fn measure_snapshots(hermod: Option<PathBuf>, megabytes: usize, spread: bool) ->
     let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
     let lost = snapshots(&program(hermod.as_ref())?, directory.path(), megabytes, spread, &|line| println!("{line}"))?;
     println!("{lost} messages refused or lost");
+    Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn measure_split(hermod: Option<PathBuf>) -> io::Result<ExitCode> {
+    let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
+    let Splitting { highest_rate, rate, took, pause, lost } =
+        split_under_load(&program(hermod.as_ref())?, directory.path())?;
+    println!(
+        "at {rate:.0} of at most {highest_rate:.0} messages/s, the move took {took:.0?}; longest pause {pause:.1?}; \
+         {lost} acknowledged messages lost"
+    );
     Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
