@@ -334,7 +334,7 @@ impl Copier<'_> {
     }
 
     /// Sends `copied`, then the changes of the single range since the last call, and then `others`. Leaves out changed
-    /// keys after `upto`, which are read later. Returns the size of all changes, including an estimate for those.
+    /// keys after `upto`, which are read later. Returns the size of all changes, including those.
     async fn send_changes(
         &mut self,
         mut copied: Vec<Copied>,
@@ -343,7 +343,6 @@ impl Copier<'_> {
         others: Vec<Copied>,
     ) -> Result<usize, InboxError> {
         let changed = changes.take()?;
-        let (all, mut count, mut bytes) = (changed.keys.len(), 0, 0);
         let deleted = changed.deleted.into_iter().map(|(start, end)| {
             let change = Change::DeleteRange { start: start.into(), end: end.into() };
             Copied { home: Home::All, change, body: None }
@@ -354,15 +353,13 @@ impl Copier<'_> {
         while !keys.is_empty() {
             let (read, left) = self.read(move |single| single.read_changed(&mut keys).map(|read| (read, keys))).await?;
             keys = left;
-            count += read.len();
-            bytes += read.iter().map(|it| size_of_change(&it.change)).sum::<usize>();
             copied.extend(read);
             if !keys.is_empty() {
                 self.send(std::mem::take(&mut copied)).await?;
             }
         }
         copied.extend(others);
-        self.send(copied).await.map(|()| all * (bytes / count.max(1)))
+        self.send(copied).await.map(|()| changed.bytes)
     }
 
     /// Sends copies to their ranges: to all ranges at the same time, and to each in the order of the list.

@@ -15,6 +15,8 @@ pub(crate) struct ChangedKeys {
     pub(crate) keys: BTreeSet<Vec<u8>>,
     /// Ranges `[start, end)` of deleted keys. Those in `keys` may have been written again since.
     pub(crate) deleted: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Size of all keys and values that were written.
+    pub(crate) bytes: usize,
 }
 
 impl ChangedKeys {
@@ -22,7 +24,8 @@ impl ChangedKeys {
         self.keys.len() + self.deleted.len()
     }
 
-    fn note(&mut self, key: &[u8]) {
+    fn note(&mut self, key: &[u8], value: &[u8]) {
+        self.bytes += key.len() + value.len();
         // A message that several queues share is copied together with their entries.
         let is = |kind: KeyKind| key.first() == Some(&(kind as u8));
         if !is(KeyKind::Body) && !is(KeyKind::BodyRefs) && !is(KeyKind::Spreading) {
@@ -48,6 +51,7 @@ impl Changes {
     pub(super) fn settle(&mut self) {
         self.visible.keys.extend(std::mem::take(&mut self.pending.keys));
         self.visible.deleted.append(&mut self.pending.deleted);
+        self.visible.bytes += std::mem::take(&mut self.pending.bytes);
     }
 
     pub(super) fn are_too_many(&self) -> bool {
@@ -84,17 +88,17 @@ impl KvSpace for Recording<'_> {
             let queue = all_below(KeyKind::Entry, incarnation);
             self.changed.deleted.push((queue.start.to_vec(), queue.end.to_vec()));
         }
-        self.changed.note(key);
+        self.changed.note(key, value);
         self.space.put(key, value);
     }
 
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
-        self.changed.note(key);
+        self.changed.note(key, value);
         self.space.put_new(key, value);
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.changed.note(key);
+        self.changed.note(key, &[]);
         self.space.delete(key);
     }
 
@@ -105,5 +109,21 @@ impl KvSpace for Recording<'_> {
 
     fn freed(&mut self, bytes: u64) {
         self.space.freed(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_kv_api::testing::MemSpace;
+
+    #[test]
+    fn the_size_of_the_changes_counts_large_values_beside_many_small_keys() {
+        let (mut changes, mut space) = (Changes::default(), MemSpace::default());
+        let mut recording = changes.recording(&mut space);
+        recording.put_new(&[KeyKind::Record as u8], &[0; 999]);
+        (0..50).for_each(|number| recording.delete(&[KeyKind::Entry as u8, number]));
+        changes.settle();
+        assert_eq!([changes.take().bytes, changes.take().bytes], [1100, 0]);
     }
 }
