@@ -253,10 +253,18 @@ impl SessionRange {
         Ok(flags.first() == Some(&true))
     }
 
-    /// Sends copies to this new range. `number` counts them.
-    pub(crate) async fn copy(&self, attempt: u64, number: u64, copies: &Copies) -> Result<(), InboxError> {
-        let (command, until) = (command::copy(attempt, number, copies), Instant::now() + COPY_WAIT);
-        reply::read_done(repeat(until, true, || self.range.mutate(command.clone())).await?.0)
+    /// Sends several commands with copies to this new range at once. They are numbered from `first` on.
+    pub(crate) async fn copy(&self, attempt: u64, first: u64, copies: &[&Copies]) -> Result<(), InboxError> {
+        let commands = (first..).zip(copies).map(|(number, copies)| command::copy(attempt, number, copies));
+        let in_flight: Vec<_> = commands.map(|command| (self.range.mutate(command.clone()), command)).collect();
+        for (sent, command) in in_flight {
+            // The range also refuses the commands that follow a lost one, and ignores those that it already has.
+            if !sent.await.is_ok_and(|reply| reply::read_done(reply).is_ok()) {
+                let until = Instant::now() + COPY_WAIT;
+                reply::read_done(repeat(until, true, || self.range.mutate(command.clone())).await?.0)?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes this new range serve the sessions that it has got. Waits until this node knows them.

@@ -26,6 +26,9 @@ const BATCH_BYTES: usize = if cfg!(test) { 4096 } else { 256 << 10 };
 /// Maximum number of sessions in one command once the new ranges have loaded them. They read each changed session
 /// again, and a message to a fleet changes thousands with a few bytes each.
 const BATCH_SESSIONS: usize = 128;
+/// Maximum number of commands in flight to one range. The keys of a stream's partition all go to the same range, and
+/// with one command per round trip, the publishers would add them faster than they are copied.
+const IN_FLIGHT: usize = 8;
 /// Factor for the time limits. Tests must pass on a machine of any speed.
 pub(super) const SLOWDOWN: u64 = if cfg!(test) { 1000 } else { 1 };
 /// Time in which the latest changes are copied if there are hardly any. Then the single range is frozen.
@@ -381,12 +384,15 @@ impl Copier<'_> {
                 }
             }
         }
-        let attempt = self.attempt;
+        let (attempt, is_loaded) = (self.attempt, self.is_loaded);
         let of_ranges = self.ranges.all().iter().zip(&mut self.sent).zip(batches);
         let sending = of_ranges.map(|((range, sent), batches)| async move {
-            for batch in batches {
-                range.copy(attempt, *sent, &batch.copies).await?;
-                *sent += 1;
+            for run in batches.split_inclusive(|batch| batch.reloads_many(is_loaded)) {
+                for window in run.chunks(IN_FLIGHT) {
+                    let copies: Vec<_> = window.iter().map(|batch| &batch.copies).collect();
+                    range.copy(attempt, *sent, &copies).await?;
+                    *sent += copies.len() as u64;
+                }
             }
             Ok(())
         });
@@ -405,7 +411,12 @@ struct Batch {
 
 impl Batch {
     fn is_full(&self, is_loaded: bool) -> bool {
-        self.bytes >= BATCH_BYTES || is_loaded && self.sessions.len() >= BATCH_SESSIONS
+        self.bytes >= BATCH_BYTES || self.reloads_many(is_loaded)
+    }
+
+    /// Returns whether the range's thread needs so long for this batch that no other one should wait behind it.
+    fn reloads_many(&self, is_loaded: bool) -> bool {
+        is_loaded && self.sessions.len() >= BATCH_SESSIONS
     }
 
     fn add(&mut self, change: &Change, body: Option<&(BodyId, Bytes)>) {

@@ -1,7 +1,7 @@
 //! Tests of sessions that move from a single range to eight new ones, while their clients use them, and while nodes
 //! die.
 
-use crate::command::{Copies, Step, client_tag};
+use crate::command::{Change, Copies, Step, client_tag};
 use crate::range::{Pass, SessionRange};
 use crate::schema::KeyKind;
 use crate::store::store_test::{eventually, filter, payloads, settle, with_will};
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use inbox_api::{
     Attach, Commit, Detach, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion, WillFate,
 };
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -35,12 +35,15 @@ struct Cluster {
     stores: Vec<Arc<InboxStore>>,
     /// Number of commands that the first node sends before it dies.
     life: Arc<AtomicI64>,
+    /// Whether the next command of the first node gets lost.
+    loses_next: Arc<AtomicBool>,
 }
 
 /// Access of the first node to a range.
 struct Mortal {
     replica: MemReplica,
     life: Arc<AtomicI64>,
+    loses_next: Arc<AtomicBool>,
 }
 
 #[async_trait]
@@ -48,6 +51,9 @@ impl RangeClient for Mortal {
     fn mutate(&self, command: Bytes) -> MutateFuture {
         if self.life.fetch_sub(1, Ordering::Relaxed) <= 0 {
             return Box::pin(std::future::ready(Err(MutateError::Stopped { cause: "the node is dead".into() })));
+        }
+        if self.loses_next.swap(false, Ordering::Relaxed) {
+            return Box::pin(std::future::ready(Err(MutateError::Unknown)));
         }
         self.replica.mutate(command)
     }
@@ -79,7 +85,7 @@ fn name_in(range: usize) -> String {
 impl Cluster {
     fn new() -> Self {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::new(START));
-        let life = Arc::new(AtomicI64::new(i64::MAX));
+        let (life, loses_next) = (Arc::new(AtomicI64::new(i64::MAX)), Arc::default());
         let (mut groups, mut handles) = (Vec::new(), vec![Vec::new(); NODES]);
         for _ in 0..=RANGES {
             let replicas = (0..NODES).map(|node| InboxCoproc::new(InboxConfig::new(run(node).node)));
@@ -89,7 +95,8 @@ impl Cluster {
         }
         let start = |(node, handles): (usize, &Vec<InboxHandle>)| {
             let part = |(group, handle): (&MemGroup, &InboxHandle)| -> RangeParts {
-                let mortal = Arc::new(Mortal { replica: group.on(node), life: Arc::clone(&life) });
+                let (life, loses_next) = (Arc::clone(&life), Arc::clone(&loses_next));
+                let mortal = Arc::new(Mortal { replica: group.on(node), life, loses_next });
                 let client: Arc<dyn RangeClient> = if node == 0 { mortal } else { Arc::new(group.on(node)) };
                 (client, handle.clone())
             };
@@ -101,7 +108,7 @@ impl Cluster {
             store
         };
         let stores = handles.iter().enumerate().map(start).collect();
-        Self { groups, handles, stores, life }
+        Self { groups, handles, stores, life, loses_next }
     }
 
     async fn attach(&self, node: usize, attach: Attach) -> SessionVersion {
@@ -499,6 +506,19 @@ async fn a_node_sends_nothing_to_new_ranges_until_it_has_discarded_those_of_othe
 }
 
 #[tokio::test]
+async fn copies_that_follow_a_lost_one_are_sent_again_in_order() {
+    let cluster = Cluster::new();
+    let (range, key) = (&cluster.new_ranges()[0], Bytes::from_static(&[KeyKind::Record as u8]));
+    let put = |value: u8| Change::Put { key: key.clone(), value: vec![value].into() };
+    let copies = [1, 2, 3].map(|value| Copies { changes: vec![put(value)], ..Copies::default() });
+    range.fill(7, CREATION).await.unwrap();
+    cluster.loses_next.store(true, Ordering::Relaxed);
+    range.copy(7, 0, &copies.each_ref()).await.unwrap();
+    assert_eq!(cluster.groups[1].space(1).get(&key).unwrap().unwrap(), [3][..]);
+    assert_eq!(range.spreading().unwrap().progress, 3);
+}
+
+#[tokio::test]
 async fn a_range_that_was_recovered_with_half_of_its_copies_serves_and_has_no_sessions() {
     let cluster = Cluster::new();
     let (name, range) = (name_in(0), &cluster.new_ranges()[0]);
@@ -506,7 +526,7 @@ async fn a_range_that_was_recovered_with_half_of_its_copies_serves_and_has_no_se
     let (copied, _) = cluster.stores[0].whole.only().unwrap().read_keys(Pass::Store, &[], 0).unwrap();
     let copies = Copies { changes: copied.into_iter().map(|it| it.change).collect(), ..Copies::default() };
     range.fill(7, CREATION).await.unwrap();
-    range.copy(7, 0, &copies).await.unwrap();
+    range.copy(7, 0, &[&copies]).await.unwrap();
     assert_eq!(cluster.count_keys(KeyKind::Inbox), 1);
     range.step(7, Step::Serve, CREATION).await.unwrap();
     assert!(!range.is_closed());
