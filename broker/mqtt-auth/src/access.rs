@@ -368,7 +368,8 @@ impl Access {
         false
     }
 
-    /// Asks the providers in their order, from the index `first` on.
+    /// Asks the providers in their order, from the index `first` on. If that is not 0, an earlier provider has
+    /// determined the username, see [`Answer::Named`].
     async fn ask(&self, info: &ConnectInfo, first: usize) -> Decision {
         let mut why = None;
         for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
@@ -380,6 +381,10 @@ impl Access {
                 }
                 Answer::Continue(data) => return Decision::Continue(data),
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
+                Answer::Accept(grant) if first > 0 && !info.username.as_ref().is_some_and(|it| grant.is_for(it)) => {
+                    let why = "the credentials belong to a different user than the client's certificate";
+                    return Decision::Refuse(Refusal::Invalid(why));
+                }
                 Answer::Accept(grant) => return self.accept(grant, index),
             }
         }

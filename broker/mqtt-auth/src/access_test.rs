@@ -753,6 +753,40 @@ async fn a_certificate_names_the_user_with_or_without_a_password() {
     assert_eq!(login(&access, &ann("z", "a")).await, Err(Refusal::TooManyFailures));
 }
 
+/// Provider that takes the identity from the password, `TENANT:USER`, as from a JWT.
+struct ByPassword;
+
+#[async_trait]
+impl Provider for ByPassword {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        let password = std::str::from_utf8(info.password.as_deref().unwrap()).unwrap();
+        let (tenant, user) = password.split_once(':').unwrap();
+        let tenant = TenantId::new(tenant.to_owned()).unwrap();
+        Answer::Accept(Grant { tenant, user: UserName::new(user), ..Grant::default() })
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_needs_the_credentials_of_its_own_user() {
+    let providers = vec![ProviderSpec { name: "certificate".into(), options: json!({ "password": true }) }];
+    let mut access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+    access.providers.push(("own".to_owned(), Arc::new(ByPassword)));
+    for (name, password, is_accepted) in [
+        ("ann", "default:ann", true),
+        ("ann", "acme:ann", true),
+        ("acme/ann", "acme:ann", true),
+        ("ann", "default:bob", false),
+        ("ann", "default:", false),
+        ("acme/ann", "acme:bob", false),
+        ("acme/ann", "other:ann", false),
+        ("acme/ann", "default:ann", false),
+    ] {
+        let info = ConnectInfo { certificate: certificate(name), ..connect(Some("bob"), password, THERE) };
+        assert_eq!(login(&access, &info).await.is_ok(), is_accepted, "{name} {password}");
+    }
+    assert_eq!(login(&access, &connect(Some("ann"), "default:bob", THERE)).await, accepted(Some("bob")));
+}
+
 #[test]
 fn a_password_is_never_shown() {
     let shown = format!("{:?}", connect(Some("ann"), "hunter2", HERE));

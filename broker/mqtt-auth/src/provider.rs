@@ -1,7 +1,7 @@
 //! Interface of the providers of authentication, with the data that they exchange with the broker.
 
 use crate::cluster_users::ConnectedUser;
-use crate::{Answers, Rules, UserName};
+use crate::{Answers, ClusterUsers, Rules, UserName};
 use async_trait::async_trait;
 use base_types::{ClientId, TenantId, WallMs};
 use bytes::Bytes;
@@ -131,7 +131,8 @@ pub enum Answer {
     /// asked. The text says why, if that helps an operator: events show it if no provider accepts the client.
     NotMine(Option<&'static str>),
     /// The client has proved to be this user, but must also send the user's password. The next providers check it. They
-    /// get this user name instead of the one that the client sent.
+    /// get this user name instead of the one that the client sent. If they accept the client as another user, it is
+    /// refused.
     Named(UserName),
     /// Enhanced authentication continues: the server sends an AUTH packet with this data, and waits for an AUTH packet
     /// from the client.
@@ -166,6 +167,13 @@ impl Grant {
     #[must_use]
     pub fn to(user: UserName) -> Self {
         Self { user: Some(user), ..Self::default() }
+    }
+
+    /// Returns whether `login` names the accepted user, as `ann` or as `acme/ann`.
+    pub(crate) fn is_for(&self, login: &str) -> bool {
+        self.user
+            .as_deref()
+            .is_some_and(|user| user == login || ClusterUsers::split_login(login) == Some((self.tenant.clone(), user)))
     }
 }
 
