@@ -1,7 +1,7 @@
 //! Tests of the users that all nodes of a cluster share.
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
-use hermod_tests::wire::{Connect, Level};
+use hermod_tests::wire::{Connect, Level, Will};
 use hermod_tests::{Client, Daemon, Node, NodeSetup, Tool, accepts_clients, hermod, http, wait_until};
 use serde_json::{Value, json};
 use std::fs;
@@ -212,6 +212,49 @@ fn run(node: &Node, arguments: &[&str], last: &[&str]) -> io::Result<String> {
     let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
     assert!(done.status.success(), "{arguments:?} {last:?}: {text}");
     Ok(text)
+}
+
+/// Adds a user of a tenant with the password `secret`.
+fn add_to(node: &Node, tenant: &str, name: &str) -> io::Result<()> {
+    let body = json!({ "name": name, "password": "secret" }).to_string();
+    let (status, answer) = node.ask(&format!("POST /api/v1/users?tenant={tenant}"), &[], &body)?;
+    assert_eq!(status, 200, "{answer}");
+    Ok(())
+}
+
+fn device<'a>(login: &'a str, client_id: &'a str) -> Connect<'a> {
+    Connect { login: Some((login, "secret")), ..Connect::persistent(Level::V5, client_id) }
+}
+
+#[test]
+fn a_plain_rename_applies_to_a_tenant_once_its_old_user_is_removed() -> io::Result<()> {
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    for (tenant, name) in [("acme", "old"), ("acme", "new"), ("acme", "boss"), ("beta", "old"), ("beta", "new")] {
+        add_to(&node, tenant, name)?;
+    }
+    for (login, client_id) in [("acme/old", "pump"), ("acme/new", "own"), ("beta/old", "pump")] {
+        let mut client = Client::connect(node.mqtt(), &device(login, client_id))?;
+        client.subscribe("$share/group/jobs", 1)?;
+        client.disconnect()?;
+    }
+    assert_eq!(Client::refused(node.mqtt(), &device("acme/new", "pump"))?, 0x85);
+
+    run(&node, &["user", "remove", "--tenant", "acme"], &["old"])?;
+    for login in ["beta/new", "acme/boss"] {
+        assert_eq!(Client::refused(node.mqtt(), &device(login, "pump"))?, 0x85, "{login}");
+    }
+    let mut own = Client::connect(node.mqtt(), &device("acme/new", "own"))?;
+    assert!(own.session_present());
+    own.unsubscribe("$share/group/jobs")?;
+    own.publish("jobs", "job", 1, false)?;
+    let will = Some(Will { topic: "wills", payload: "gone", delay: 0 });
+    let mut pump = Client::connect(node.mqtt(), &Connect { will, ..device("acme/new", "pump") })?;
+    assert_eq!(pump.message()?.payload, "job");
+    own.subscribe("wills", 1)?;
+    drop(pump);
+    assert_eq!(own.message()?.payload, "gone");
+    Ok(())
 }
 
 #[test]

@@ -222,6 +222,15 @@ impl Access {
         self.cluster_users.tenant_of_login(name)
     }
 
+    /// Returns whether it is certain that a tenant other than the default one has no such user. It never is if a JWT or
+    /// a service can assign tenants.
+    #[must_use]
+    pub fn tenant_lacks_user(&self, tenant: &TenantId, user: &str) -> bool {
+        *tenant != TenantId::default()
+            && self.all_providers().all(|(name, provider)| name == ClusterAccounts::NAME || !provider.has_tenants())
+            && self.cluster_users.lacks(tenant, user)
+    }
+
     /// Returns whether clients may subscribe to more than they may receive, because the rules are files of Mosquitto.
     /// Then persistent sessions must get only the messages that their clients may receive.
     #[must_use]

@@ -124,6 +124,11 @@ impl ClusterUsers {
         self.0.source.get().map(|source| self.0.connected.get_or_load(&**source, tenant, name)).transpose()
     }
 
+    /// Returns whether the cluster has no such user. Returns false if the users can't be read.
+    pub(crate) fn lacks(&self, tenant: &TenantId, name: &str) -> bool {
+        self.0.source.get().is_some_and(|source| source.get(tenant, name) == Ok(None))
+    }
+
     fn has_tenants(&self) -> bool {
         self.0.has_tenants.load(Ordering::Acquire)
     }

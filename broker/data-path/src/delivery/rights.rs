@@ -121,7 +121,15 @@ impl Node {
     fn principals(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
         let (tenant, id) = (&client.tenant, &client.client);
         let principal = |user| Principal { tenant: tenant.clone(), user, client: id.clone(), accepted: None };
-        self.owners.names(tenant, owner).into_iter().map(principal).collect()
+        let is_gone = |name: &str| self.access.tenant_lacks_user(tenant, name);
+        self.owners.names(tenant, owner, is_gone).into_iter().map(principal).collect()
+    }
+
+    /// Returns the owner of a client's stored session if that is a former name of the user `heir`, see
+    /// [`Owners::inherits`](crate::tenants::owners::Owners::inherits).
+    pub(crate) fn former_owner(&self, client: &ClientKey, heir: &str) -> Option<ByteString> {
+        let owner = self.owners.has_renames().then(|| self.inbox.owner(client))??;
+        self.owners.inherits(heir, &owner, |name| self.access.tenant_lacks_user(&client.tenant, name)).then_some(owner)
     }
 
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.

@@ -57,6 +57,8 @@ struct Claimed {
     admission: Admission,
     /// Name under which the sessions of the user are stored.
     owner: ByteString,
+    /// Whether `owner` is a former name, which the user may use only while its tenant has no user with that name.
+    is_inherited: bool,
     adopts: Adopts,
     stamp: ConnectionNumber,
     /// `None` on a node without a cluster.
@@ -211,19 +213,20 @@ impl Shard {
         claimed: Claimed,
         limits: QueueLimits,
     ) -> Result<Opened, AttachError> {
-        let Claimed { admission, owner, adopts, stamp, announcement, older, reviewed } = claimed;
+        let Claimed { admission, owner, is_inherited, adopts, stamp, announcement, older, reviewed } = claimed;
         let waits = older.is_some() || announcement.is_some();
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
         }
         if let Some(announcement) = announcement {
             announcement.arrived().await;
-            // A node that has missed the removal of a user must not let that user delete its session.
-            if request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
+            // A node that has missed the removal of a user must not let that user delete its session. One that has
+            // missed the addition of a user must not give its session away.
+            if is_inherited || request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
                 let is_admitted = tokio::time::timeout(FRESH_WAIT, Box::pin(self.confirm_access(me))).await;
-                if is_admitted != Ok(true) {
+                if is_admitted != Ok(true) || is_inherited && !self.node.access.tenant_lacks_user(&id.tenant, &owner) {
                     let cause = "its access could not be confirmed".to_owned();
                     return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
                 }
@@ -305,6 +308,8 @@ impl Shard {
         };
         let principal = conn.identity.principal.as_ref();
         let owner = self.node.owners.owner(&id.tenant, principal.and_then(|principal| principal.user.as_ref()));
+        let former = self.node.former_owner(id, &owner);
+        let (is_inherited, owner) = (former.is_some(), former.unwrap_or(owner));
         let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
         let adopts = self.node.owners.adopts(&owner, may_adopt);
         let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));
@@ -321,7 +326,7 @@ impl Shard {
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
         conn.attachment.young_until = Some(now + SETTLES);
         let reviewed = conn.identity.principal.clone();
-        Ok(Claimed { admission, owner, adopts, stamp, announcement, older, reviewed })
+        Ok(Claimed { admission, owner, is_inherited, adopts, stamp, announcement, older, reviewed })
     }
 
     /// Releases a stored session whose connection ended before it had the session.

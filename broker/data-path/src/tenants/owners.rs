@@ -5,6 +5,7 @@ use bytestring::ByteString;
 use inbox_api::Adopts;
 use mqtt_auth::UserName;
 use std::collections::HashMap;
+use std::iter::successors;
 
 /// Rules that decide which sessions belong to a user, and which others the user may take over.
 #[derive(Debug, Default)]
@@ -46,12 +47,34 @@ impl Owners {
         name
     }
 
+    /// Returns whether any user was renamed.
+    pub(crate) fn has_renames(&self) -> bool {
+        !self.renamed.is_empty()
+    }
+
+    /// Returns whether a tenant's user with the [`Self::owner`] `heir` also has the sessions of `owner`, through
+    /// entries that name no tenant. Such an entry may be meant for another tenant, so it applies only if `is_gone`
+    /// confirms that this tenant has no user with the old name.
+    pub(crate) fn inherits(&self, heir: &str, owner: &str, is_gone: impl Fn(&str) -> bool) -> bool {
+        let former = || successors(self.renamed.get(heir), |name| self.renamed.get(*name)).take(self.renamed.len());
+        let steps = former().position(|name| name == owner).filter(|_| heir != owner);
+        steps.is_some_and(|steps| former().take(steps + 1).all(|name| is_gone(name)))
+    }
+
     /// Returns the names that a user can have now whose sessions are stored under the name `owner`. `None` stands for a
-    /// client without a user name.
-    pub(crate) fn names(&self, tenant: &TenantId, owner: &str) -> Vec<Option<UserName>> {
+    /// client without a user name. See [`Self::inherits`] for `is_gone`.
+    pub(crate) fn names(
+        &self,
+        tenant: &TenantId,
+        owner: &str,
+        is_gone: impl Fn(&str) -> bool,
+    ) -> Vec<Option<UserName>> {
         let (anonymous, prefix) = ((self.no_users || owner.is_empty()).then_some(None), prefix(tenant));
-        let renamed = self.renamed.keys().filter_map(|name| name.strip_prefix(prefix.as_str()));
-        let names = renamed.chain([owner]).filter(|name| self.oldest(&prefix, name) == owner);
+        let renamed = self.renamed.keys().map(|name| name.strip_prefix(prefix.as_str()).unwrap_or(name));
+        let names = renamed.chain([owner]).filter(|name| {
+            let oldest = self.oldest(&prefix, name);
+            oldest == owner || self.inherits(oldest, owner, &is_gone)
+        });
         anonymous.into_iter().chain(names.filter_map(UserName::new).map(Some)).collect()
     }
 
@@ -84,9 +107,12 @@ mod tests {
         {
             let user = UserName::new(user);
             assert_eq!(owners.owner(&tenant, user.as_ref()), owner, "{user:?}");
-            assert!(owners.names(&tenant, owner).contains(&user));
+            assert!(owners.names(&tenant, owner, |_| false).contains(&user));
         }
-        assert!(!owners.names(&tenant, "x").contains(&UserName::new("x")), "the user x has the sessions of y");
+        assert!(
+            !owners.names(&tenant, "x", |_| false).contains(&UserName::new("x")),
+            "the user x has the sessions of y"
+        );
     }
 
     #[test]
@@ -102,9 +128,21 @@ mod tests {
         ] {
             let (tenant, user) = (TenantId::new(tenant).unwrap(), UserName::new(user));
             assert_eq!(owners.owner(&tenant, user.as_ref()), owner, "{tenant:?} {user:?}");
-            assert!(owners.names(&tenant, owner).contains(&user));
+            assert!(owners.names(&tenant, owner, |_| false).contains(&user));
         }
-        assert_eq!(owners.names(&TenantId::new("acme").unwrap(), "a"), [UserName::new("a")]);
+        assert_eq!(owners.names(&TenantId::new("acme").unwrap(), "a", |_| false), [UserName::new("a")]);
+    }
+
+    #[test]
+    fn a_plain_entry_passes_on_only_the_sessions_of_users_who_are_gone() {
+        let pairs = [("a", "b"), ("b", "c"), ("acme/c", "acme/d"), ("x", "y"), ("y", "x")];
+        let owners = Owners::new(pairs.map(|(old, new)| (old.to_owned(), new.to_owned())), false);
+        let inherits = |heir, owner, gone: &[&str]| owners.inherits(heir, owner, |name| gone.contains(&name));
+        assert!(inherits("b", "a", &["a"]) && inherits("c", "a", &["a", "b"]) && inherits("c", "b", &["b"]));
+        assert!(!inherits("b", "a", &[]) && !inherits("c", "a", &["a"]) && !inherits("c", "a", &["b"]));
+        assert!(!inherits("a", "b", &["a", "b"]) && !inherits("x", "a", &["a", "x", "y"]));
+        let names = |tenant| owners.names(&TenantId::new(tenant).unwrap(), "a", |_| true);
+        assert_eq!(["acme", "beta"].map(|tenant| names(tenant).contains(&UserName::new("d"))), [true, false]);
     }
 
     #[test]

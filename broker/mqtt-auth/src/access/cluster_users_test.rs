@@ -179,6 +179,17 @@ async fn users_that_cannot_be_read_do_not_log_in_but_stay_connected() {
 }
 
 #[test]
+fn a_tenant_lacks_a_user_only_if_no_provider_can_have_it() {
+    let (node, acme) = (Node::new(None), TenantId::new("acme").unwrap());
+    node.set("acme/bob", "x", None);
+    assert_eq!(["bob", "ann"].map(|user| node.access.tenant_lacks_user(&acme, user)), [false, true]);
+    assert!(!node.access.tenant_lacks_user(&TenantId::default(), "ann"));
+    assert!(!node.files.open().with_providers([Arc::new(ByPassword) as _]).tenant_lacks_user(&acme, "ann"));
+    *node.source.0.lock() = None;
+    assert!(!node.access.tenant_lacks_user(&acme, "ann"));
+}
+
+#[test]
 fn the_certificate_provider_does_not_hide_other_rights_of_a_stored_session() {
     let node = Node::new(None);
     node.set("bob", "x", Some(json!({ "pub": ["own/bob"] })));
