@@ -195,6 +195,22 @@ fn a_banned_user_is_disconnected_even_if_the_node_checks_no_passwords() -> io::R
 }
 
 #[test]
+fn a_new_ban_reports_the_ban_that_it_replaces() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let ban = |until: Option<u64>, why: &str| {
+        let body = json!({ "kind": "user", "value": "ann", "untilMillis": until, "why": why });
+        Ok::<_, io::Error>(ask(api_of(&node), "POST", "/bans", &body)?["replaced"]["why"].clone())
+    };
+    assert_eq!([ban(Some(1), "over")?, ban(None, "floods")?], [Value::Null, Value::Null]);
+    assert_eq!(ban(None, "stolen")?, "floods");
+    let (is_done, text) = node.run(&["ban", "add", "user", "ann", "--for", "1h"])?;
+    assert!(is_done && text.contains("shortens a permanent ban") && text.contains("stolen"), "{text}");
+    let (is_done, text) = node.run(&["ban", "add", "user", "ann", "--for", "2h"])?;
+    assert!(is_done && text.contains("replaces a ban until"), "{text}");
+    Ok(())
+}
+
+#[test]
 fn retained_messages_are_read_set_and_deleted_under_a_filter() -> io::Result<()> {
     let node = Node::start_default()?;
     let api = api_of(&node);

@@ -338,8 +338,8 @@ questions! {
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.
     AllBans -> Vec<ListedBan>;
-    /// Adds a ban.
-    AddBan(Ban) -> ();
+    /// Adds a ban. The answer is the active ban that it has replaced.
+    AddBan(Ban) -> Option<Ban>;
     /// Removes a ban. The answer is whether the ban existed.
     RemoveBan {
         /// Kind of the banned value: client id, user name or address.

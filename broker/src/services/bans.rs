@@ -69,7 +69,8 @@ impl Bans {
     }
 }
 
-pub(crate) async fn add(editor: &Editor<'_>, tenant: &TenantId, mut ban: Ban) -> Result<(), AskError> {
+/// Adds a ban, and returns the active one that it replaces.
+pub(crate) async fn add(editor: &Editor<'_>, tenant: &TenantId, mut ban: Ban) -> Result<Option<Ban>, AskError> {
     if ban.value.is_empty() || ban.value.len() > 1024 || ban.why.len() > 1024 {
         let why = "the banned value must have 1 to 1024 bytes, and the reason for the ban at most 1024 bytes";
         return Err(AskError::Refused(why.to_owned()));
@@ -84,12 +85,12 @@ pub(crate) async fn add(editor: &Editor<'_>, tenant: &TenantId, mut ban: Ban) ->
     let added = editor.edit(&what, |draft| {
         refuse_if_deleted(draft, &key.tenant)?;
         // A ban with an end must not replace a longer one that is committed while it is pending.
-        let old = until.and_then(|_| draft.get(&key));
-        if old.is_none_or(|old| until >= Some(end_of(&old))) {
+        let old = if until.is_some() { draft.get(&key) } else { draft.peek(&key) };
+        if old.as_ref().zip(until).is_none_or(|(old, until)| until >= end_of(old)) {
             draft.mark_as_revocation();
         }
         draft.put(key.clone(), json!(ban).to_string(), until);
-        Ok(())
+        Ok(old.filter(|old| !old.has_expired(draft.now())).and_then(|old| serde_json::from_str(&old.value).ok()))
     });
     added.await
 }

@@ -29,7 +29,7 @@ pub struct BanArgs {
 enum BanCommand {
     /// List active bans. Covers all tenants unless --tenant is given
     List,
-    /// Ban a client, user or address, and disconnect all matching clients
+    /// Ban a client, user or address, and disconnect all matching clients. Replaces an existing ban
     Add {
         /// Kind of ban: client (by client id), user (by username) or address (by IP address)
         kind: Kind,
@@ -104,8 +104,17 @@ impl BanArgs {
                 let kind = BanKind::from(*kind);
                 let until_millis = lasts.map(|lasts| now_millis().saturating_add(lasts));
                 let ban = Ban { kind, value: value.clone(), until_millis, why: why.clone(), by: String::new() };
-                let Banned { clients, other_tenants, .. } = read(node.post("/api/v1/bans", &json!(ban))?)?;
+                let Banned { clients, other_tenants, replaced, .. } = read(node.post("/api/v1/bans", &json!(ban))?)?;
                 output::line(format_args!("the {} {} is banned", kind.name(), shown(value)))?;
+                if let Some(old) = replaced {
+                    let why = if old.why.is_empty() { String::new() } else { format!(": {}", shown(&old.why)) };
+                    let what = format!("{} by {}{why}", old.describe(), shown(&old.by));
+                    if old.outlasts(until_millis) {
+                        output::warn(format_args!("this shortens {what}"));
+                    } else {
+                        output::line(format_args!("this replaces {what}"))?;
+                    }
+                }
                 if clients == Some(0) || !other_tenants.is_empty() {
                     let there = shown(&exists_in(&other_tenants));
                     output::warn(format_args!(

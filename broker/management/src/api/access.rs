@@ -103,8 +103,10 @@ impl Management {
         let hits = self.hits(ban.kind, &ban.value).await;
         let changed = self.commit(caller, ask::AddBan(ban.clone())).await?;
         let Ban { kind, value, until_millis: until, why, .. } = ban;
-        audit!(self.gate, caller, { until, why, }, "banned the {} {value:?}", kind.name());
-        Ok(changed.with(hits))
+        let replaced = changed.answer.clone();
+        let instead = replaced.as_ref().map(|old| format!(", replacing {}", old.describe())).unwrap_or_default();
+        audit!(self.gate, caller, { until, why, }, "banned the {} {value:?}{instead}", kind.name());
+        Ok(changed.with(model::Banned { replaced, ..hits }))
     }
 
     /// Removes the ban of a client, a user or an address.

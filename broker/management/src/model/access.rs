@@ -1,5 +1,6 @@
 //! Data types for bans of clients, for tokens of the HTTP interface, and for users.
 
+use crate::words::date;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -48,6 +49,20 @@ pub struct Ban {
     /// Operator who created the ban. Ignored in a request.
     #[serde(default)]
     pub by: String,
+}
+
+impl Ban {
+    /// Returns whether this ban ends after one that ends at `until_millis`.
+    #[must_use]
+    pub fn outlasts(&self, until_millis: Option<u64>) -> bool {
+        self.until_millis.unwrap_or(u64::MAX) > until_millis.unwrap_or(u64::MAX)
+    }
+
+    /// Describes the duration for a message: `a permanent ban`, or `a ban until 28 Nov 2031 06:11 UTC`.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        self.until_millis.map_or_else(|| "a permanent ban".to_owned(), |until| format!("a ban until {}", date(until)))
+    }
 }
 
 /// A ban in a list.

@@ -1,6 +1,6 @@
 //! Data types for answers about the clients of several tenants.
 
-use super::{Client, Missing};
+use super::{Ban, Client, Missing};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,9 @@ pub struct Banned {
     /// of a tenant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_tenants: Vec<String>,
+    /// Active ban of the same client, user or address that the new one has replaced, even if it would have ended later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<Ban>,
 }
 
 /// A client with its tenant.

@@ -44,6 +44,7 @@ pub(super) async fn bans(
     let program = link("/api/v1/bans", &[("allTenants", if has_tenants { "true" } else { "" })]);
     let (mut frame, _) = management.frame(&visitor, "/ui/bans", "hermod ban list".into(), program).await?;
     frame.report("add", |value| format!("{value} is banned."));
+    frame.report("shorten", |value| format!("{value} was already banned for longer. The ban now ends earlier."));
     frame.report("remove", |value| format!("{value} is no longer banned."));
     if let Some(kind) = missed {
         let tenants = management.hits(kind, &frame.did.1).await.other_tenants;
@@ -67,9 +68,14 @@ pub(super) async fn change_bans(api: Api, fields: Fields) -> Result<Next, Proble
     match fields.action() {
         "add" => {
             let (value, why) = (value.trim(), fields.get("why"));
-            let ban = json!({ "kind": kind, "value": value, "untilMillis": until_millis(&fields)?, "why": why });
+            let until = until_millis(&fields)?;
+            let ban = json!({ "kind": kind, "value": value, "untilMillis": until, "why": why });
             let added: Changed<Banned> = api.send(Method::POST, &["bans"], &[], Some(ban)).await?;
-            let did = if added.warning.is_some() { super::PENDING } else { "add" };
+            let did = match &added.answer.replaced {
+                _ if added.warning.is_some() => super::PENDING,
+                Some(old) if old.outlasts(until) => "shorten",
+                _ => "add",
+            };
             let missed = if added.answer.clients == Some(0) { kind } else { "" };
             Ok(Next::open("/ui/bans", &[("did", did), ("value", value), ("missed", missed)]))
         }
