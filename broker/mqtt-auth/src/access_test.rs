@@ -684,6 +684,45 @@ fn the_rules_of_the_cluster_do_not_widen_the_anonymous_group_of_dynamic_security
 }
 
 #[test]
+fn the_deny_rules_of_the_cluster_apply_to_the_anonymous_group_of_dynamic_security() {
+    let files = Files::new(&[], None);
+    let acls = ["publishClientSend", "publishClientReceive", "subscribePattern"]
+        .map(|kind| json!({"acltype": kind, "topic": "a/#", "allow": true}));
+    let json = json!({
+        "anonymousGroup": "g",
+        "groups": [{"groupname": "g", "roles": [{"rolename": "r"}]}],
+        "roles": [{"rolename": "r", "acls": acls}]
+    });
+    files.write("dynamic.json", &json.to_string());
+    let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path("dynamic.json")) }];
+    let access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+    let guest = |rules: &str| {
+        access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+        access.permissions(&principal(None, "c"))
+    };
+    for rules in [
+        "rules: [{deny: all, topics: a/x}]",
+        "rules: [{deny: all, topics: a/x}, {allow: all, topics: '#'}]",
+        "rules: [{allow: all, topics: [a/y, b]}, {deny: all, topics: a/+}]",
+        "topic deny a/x\ntopic readwrite #",
+    ] {
+        let (guest, names) = (guest(rules), ["a/x", "a/y", "b"].map(topic));
+        assert_eq!(names.each_ref().map(|name| guest.may_publish(name, Q1, true)), [false, true, false], "{rules}");
+        assert_eq!(names.each_ref().map(|name| guest.may_receive(name)), [false, true, false], "{rules}");
+        let subscribing = ["a/#", "b"].map(|text| guest.may_subscribe(&filter(text), Q1));
+        assert_eq!(subscribing, [Subscribing::Allowed { check_each: true }, Subscribing::Denied], "{rules}");
+        assert!(!guest.revokes(&filter("a/x"), Q1), "the client stays connected: {rules}");
+        for attempt in [Attempt::Publish(topic("a/x"), Q1, false), Attempt::Subscribe(filter("a/x"), Q1)] {
+            let found = access.explain(principal(None, "c"), &attempt);
+            assert_eq!((found.is_allowed, found.source), (false, crate::Source::Cluster), "{rules}");
+        }
+    }
+    let limited = guest("rules: [{deny: retain, topics: a/x}, {deny: subscribe, topics: 'a/#', exact: true}]");
+    assert_eq!([false, true].map(|retain| limited.may_publish(&topic("a/x"), Q1, retain)), [true, false]);
+    assert_eq!(["a/#", "a/+"].map(|text| limited.revokes(&filter(text), Q1)), [true, false]);
+}
+
+#[test]
 fn an_acl_file_without_rules_denies_everything() {
     let files = Files::new(&[], None);
     let open = |name: &str| {

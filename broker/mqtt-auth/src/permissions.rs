@@ -32,6 +32,8 @@ pub(crate) struct Compiled {
     pub(crate) subscribe: Option<Vec<FilterEntry>>,
     /// Rules for UNSUBSCRIBE, which is allowed if none applies.
     pub(crate) unsubscribe: Vec<FilterEntry>,
+    /// Rules that must allow an action as well.
+    pub(crate) limit: Option<Box<Self>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -333,30 +335,14 @@ impl Permissions {
     /// Returns whether SUBSCRIBE has rules of its own, without which [`Self::revokes`] is never true.
     #[must_use]
     pub fn has_subscribe_rules(&self) -> bool {
-        self.rules().is_some_and(|rules| rules.subscribe.is_some())
+        self.rules().is_some_and(|rules| rules.layers().any(|it| it.subscribe.is_some()))
     }
 
     /// Returns whether an existing subscription must end: it would be refused now, and [`Self::may_receive`] would not
     /// stop the messages to which the client has lost access. Streams have their own check, [`Self::stream_denial`].
     #[must_use]
     pub fn revokes(&self, whole: &SubscriptionFilter, qos: QoS) -> bool {
-        let is_denied = |filter: &SubscriptionFilter| self.may_subscribe(filter, qos) == Subscribing::Denied;
-        let Some(rules) = self.rules().filter(|_| whole.stream().is_none() && is_denied(whole)) else { return false };
-        let filter = whole.topic_filter().as_str();
-        for Entry { allow, pattern, .. } in &rules.receive {
-            if pattern.covers(filter) {
-                return *allow;
-            }
-            // The client may keep the part of the filter to which it could still subscribe.
-            if let Pattern::Filter(part) = pattern
-                && *allow
-                && pattern.overlaps(filter)
-                && SubscriptionFilter::parse(part).is_ok_and(|part| is_denied(&part))
-            {
-                return self.has_subscribe_rules();
-            }
-        }
-        false
+        whole.stream().is_none() && self.rules().is_some_and(|rules| rules.layers().any(|it| it.revokes(whole, qos)))
     }
 
     /// Returns why the client may not read a stream with this filter, if it may not.
@@ -394,6 +380,11 @@ pub enum StreamDenial {
 impl Compiled {
     /// Returns the entry that decides about a PUBLISH: the one for publishing, unless only retaining is denied.
     pub(crate) fn publishing(&self, topic: &TopicName, qos: QoS, retain: bool) -> Option<&Entry> {
+        if let Some(limit) = &self.limit
+            && let denial @ (None | Some(Entry { allow: false, .. })) = limit.publishing(topic, qos, retain)
+        {
+            return denial;
+        }
         let applies = |entry: &&Entry| entry.kinds.contain(qos, retain) && entry.pattern.matches(topic.as_str());
         let publish = self.publish.iter().find(applies)?;
         if !(publish.allow && retain) {
@@ -404,11 +395,56 @@ impl Compiled {
 
     /// Returns the entry that decides about a delivery.
     pub(crate) fn receiving(&self, topic: &TopicName) -> Option<&Entry> {
+        if let Some(limit) = &self.limit
+            && let denial @ (None | Some(Entry { allow: false, .. })) = limit.receiving(topic)
+        {
+            return denial;
+        }
         self.receive.iter().find(|entry| entry.pattern.matches(topic.as_str()))
     }
 
     /// Decides about a SUBSCRIBE, and returns the deciding rule if there is one.
     pub(crate) fn subscribing(&self, whole: &SubscriptionFilter, qos: QoS) -> (Subscribing, Option<Origin>) {
+        let limit = self.limit.as_ref().map(|limit| limit.subscribing(whole, qos));
+        match (limit, self.subscribing_without_limit(whole, qos)) {
+            (Some(denial @ (Subscribing::Denied, _)), _) => denial,
+            (Some((partly @ Subscribing::Allowed { check_each: true }, _)), (Subscribing::Allowed { .. }, origin)) => {
+                (partly, origin)
+            }
+            (_, own) => own,
+        }
+    }
+
+    /// Iterates over these rules and their limit.
+    fn layers(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |rules| rules.limit.as_deref())
+    }
+
+    /// Implements [`Permissions::revokes`] for one of the [`Self::layers`].
+    fn revokes(&self, whole: &SubscriptionFilter, qos: QoS) -> bool {
+        let is_denied =
+            |filter: &SubscriptionFilter| self.subscribing_without_limit(filter, qos).0 == Subscribing::Denied;
+        if !is_denied(whole) {
+            return false;
+        }
+        let filter = whole.topic_filter().as_str();
+        for Entry { allow, pattern, .. } in &self.receive {
+            if pattern.covers(filter) {
+                return *allow;
+            }
+            // The client may keep the part of the filter to which it could still subscribe.
+            if let Pattern::Filter(part) = pattern
+                && *allow
+                && pattern.overlaps(filter)
+                && SubscriptionFilter::parse(part).is_ok_and(|part| is_denied(&part))
+            {
+                return self.subscribe.is_some();
+            }
+        }
+        false
+    }
+
+    fn subscribing_without_limit(&self, whole: &SubscriptionFilter, qos: QoS) -> (Subscribing, Option<Origin>) {
         let filter = whole.topic_filter().as_str();
         let Some(subscribe) = &self.subscribe else { return self.may_receive_all(filter) };
         let decisive = subscribe.iter().find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(whole));

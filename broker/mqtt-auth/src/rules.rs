@@ -130,6 +130,11 @@ impl Rules {
         matches!(self.0, Kind::AclFile(_) | Kind::DynamicSecurity(_))
     }
 
+    /// Returns whether these are the roles in a Dynamic Security file.
+    pub(crate) fn are_roles(&self) -> bool {
+        matches!(self.0, Kind::DynamicSecurity(_))
+    }
+
     /// Returns whether the rules of the node decide where these do not.
     pub(crate) fn ask_node(&self) -> bool {
         matches!(&self.0, Kind::Token(rules) if rules.ask_node)

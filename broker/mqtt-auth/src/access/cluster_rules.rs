@@ -74,9 +74,13 @@ impl SharedRules {
     /// Returns the permissions of a client whose service decides about everything that the cluster doesn't deny.
     pub(super) fn beside_service(&self, client: &Principal, generation: u64) -> Permissions {
         let may_connect = self.refusal(&Rights::Node, client).is_none();
-        let Some(rules) = &self.cluster else { return Permissions::as_granted(generation, may_connect) };
-        let entries = rules.entries(client.client.as_str(), client.user.as_deref()).of_source(Source::Cluster);
-        Permissions::ruled(generation, may_connect, entries.or_else(Compiled::unrestricted()))
+        Permissions::ruled(generation, may_connect, self.cluster_limit(client).unwrap_or_else(Compiled::unrestricted))
+    }
+
+    /// Returns rules that allow everything that the cluster's rules don't deny, if there are any.
+    fn cluster_limit(&self, client: &Principal) -> Option<Compiled> {
+        let entries = self.cluster.as_ref()?.entries(client.client.as_str(), client.user.as_deref());
+        Some(entries.of_source(Source::Cluster).or_else(Compiled::unrestricted()))
     }
 
     pub(super) fn permissions(&self, rights: &Rights, client: &Principal, generation: u64) -> Permissions {
@@ -89,6 +93,10 @@ impl SharedRules {
             Rights::Rules(rules) => {
                 let entries = match rules.entries(id, user).of_source(Source::User) {
                     own if rules.ask_node() => own.or_else(shared().unwrap_or_else(Compiled::everything)),
+                    // The anonymous group is no user account, so it is not exempt from the cluster's deny rules.
+                    own if user.is_none() && rules.are_roles() => {
+                        Compiled { limit: self.cluster_limit(client).map(Box::new), ..own }
+                    }
                     own => own,
                 };
                 Permissions::ruled(generation, may_connect, entries)

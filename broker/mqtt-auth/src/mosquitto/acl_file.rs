@@ -122,7 +122,7 @@ impl AclFile {
             retain: vec![Entry::allow_all()],
             receive: entries(Access::Read),
             subscribe: Some(vec![FilterEntry::new(true, Filters::All)]),
-            unsubscribe: Vec::new(),
+            ..Compiled::default()
         }
     }
 }

@@ -264,6 +264,7 @@ impl DynamicSecurity {
             receive: entries(AclKind::PublishClientReceive, default.publish_client_receive),
             subscribe: Some(subscribe),
             unsubscribe,
+            limit: None,
         }
     }
 }
