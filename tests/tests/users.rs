@@ -258,6 +258,39 @@ fn a_plain_rename_applies_to_a_tenant_once_its_old_user_is_removed() -> io::Resu
 }
 
 #[test]
+fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io::Result<()> {
+    let (node, restored) = (node_with_users()?, node_with_users()?);
+    add_to(&node, "default", "boss")?;
+    for name in ["removed", "changed"] {
+        add_to(&node, "default", name)?;
+        let will = Some(Will { topic: "wills", payload: name, delay: 3600 });
+        drop(Client::connect(node.mqtt(), &Connect { will, session_expiry: 3600, ..device(name, name) })?);
+    }
+    run(&node, &["user", "passwd", "--generate"], &["changed"])?;
+    let file = node.scratch().join("backup").display().to_string();
+    run(&node, &["backup", "create"], &[&file])?;
+    run(&restored, &["restore"], &[&file])?;
+    run(&node, &["user", "remove"], &["removed"])?;
+    add_to(&node, "default", "removed")?;
+
+    let dropped = "hermod_messages_dropped_total{cause=\"will_not_authorized\"}";
+    for (node, name, is_published) in
+        [(&restored, "changed", true), (&node, "changed", true), (&node, "removed", false)]
+    {
+        let mut boss = Client::connect(node.mqtt(), &Connect { client_id: "boss", ..named("boss", "secret") })?;
+        boss.subscribe("wills", 1)?;
+        run(node, &["client", name, "--end-session", "--yes"], &[])?;
+        let mut has_arrived = false;
+        wait_until("the will is published or dropped", LIMIT, || {
+            has_arrived = boss.drain()?.iter().any(|will| will.payload == name);
+            Ok(has_arrived || node.metric(dropped)? > 0.0)
+        })?;
+        assert_eq!(has_arrived, is_published, "{name}");
+    }
+    Ok(())
+}
+
+#[test]
 fn any_name_that_can_be_added_can_be_shown_changed_and_removed() -> io::Result<()> {
     let node = node_with_users()?;
     let send = |request: &str, body: Value| {

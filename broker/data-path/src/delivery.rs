@@ -36,3 +36,4 @@ pub(crate) mod wills;
 mod without_replica_test;
 
 pub use controls::NotStored;
+pub use rights::tie_to_username;

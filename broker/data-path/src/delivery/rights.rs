@@ -11,14 +11,33 @@ use std::sync::{Arc, OnceLock};
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
 const CLIENTS_MAX: usize = 64 * 1024;
 
-/// Stored form of [`WillRules`], in the `expires_at` of a will's message. All releases store and back up that field,
-/// and replace it when they publish the will.
-const STORED_RULES: [(WillRules, WallMs); 4] = [
-    (WillRules::Own, WallMs(1 << 50)),
-    (WillRules::Service, WallMs(2 << 50)),
-    (WillRules::Shared, WallMs(3 << 50)),
-    (WillRules::Listed, WallMs(4 << 50)),
-];
+/// Unit of the kind in the stored form of [`WillRules`]. An incarnation takes the lower bits.
+const KIND: u64 = 1 << 50;
+
+/// Returns the stored form of `rules`, for the `expires_at` of a will's message. All releases store and back up that
+/// field, and replace it when they publish the will.
+fn encode(rules: WillRules) -> WallMs {
+    WallMs(match rules {
+        WillRules::Own => KIND,
+        WillRules::Service => 2 * KIND,
+        WillRules::Shared => 3 * KIND,
+        WillRules::ClusterUser(incarnation) if incarnation < KIND => 5 * KIND + incarnation,
+        WillRules::Listed | WillRules::ClusterUser(_) => 4 * KIND,
+    })
+}
+
+fn decode(stored: WallMs) -> Option<WillRules> {
+    let user = WillRules::ClusterUser(stored.0 % KIND);
+    let all = [WillRules::Own, WillRules::Service, WillRules::Shared, WillRules::Listed, user];
+    all.into_iter().find(|rules| encode(*rules) == stored)
+}
+
+/// Ties a will from a backup to its username, because a restore gives the users new incarnations.
+pub fn tie_to_username(will: &mut Arc<Message>) {
+    if let Some(WillRules::ClusterUser(_)) = will.expires_at.and_then(decode) {
+        Arc::make_mut(will).expires_at = Some(encode(WillRules::Listed));
+    }
+}
 
 /// Permissions of the persistent sessions that are members of shared subscriptions. Each message needs them, and it
 /// takes long to find the access rules for a client.
@@ -49,18 +68,20 @@ impl Node {
 
     /// Records in the will of a new connection which rules apply to it, for [`Self::may_publish_will`].
     pub(crate) fn record_will_rules(&self, client: &Principal, will: &mut Arc<Message>) {
-        let rules = self.access.will_rules(client, will);
-        if let Some((_, stored)) = STORED_RULES.into_iter().find(|(known, _)| Some(*known) == rules) {
-            Arc::make_mut(will).expires_at = Some(stored);
+        if let Some(rules) = self.access.will_rules(client, will) {
+            Arc::make_mut(will).expires_at = Some(encode(rules));
         }
     }
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
     pub(crate) fn may_publish_will(&self, client: &ClientKey, owner: &ByteString, will: &Message) -> bool {
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
-        let is_allowed = match STORED_RULES.into_iter().find(|(_, stored)| Some(*stored) == will.expires_at) {
-            Some((rules, _)) => {
-                self.principals(client, owner).iter().any(|it| self.access.allows_will(it, rules, will))
+        let is_allowed = match will.expires_at.and_then(decode) {
+            Some(rules) => {
+                let names = self.principals(client, owner);
+                let is_removed = matches!(rules, WillRules::ClusterUser(incarnation)
+                    if !names.iter().any(|it| self.access.has_cluster_user(it, incarnation)));
+                !is_removed && names.iter().any(|it| self.access.allows_will(it, rules, will))
             }
             None => self.stored_rights(client, owner).iter().any(allows),
         };

@@ -19,6 +19,9 @@ pub enum WillRules {
     Shared,
     /// The current rules of a user of the cluster or of a file decide.
     Listed,
+    /// Like `Listed`, for the user of the cluster with this [incarnation](crate::UserSource::incarnation). Removing
+    /// that user cancels the will.
+    ClusterUser(u64),
 }
 
 fn has_no_list((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
@@ -40,7 +43,8 @@ impl Access {
         let accepted = client.accepted.as_ref()?;
         let access = self.of(client);
         if !has_no_list(access.providers.get(accepted.provider?)?, client) {
-            return Some(WillRules::Listed);
+            let incarnation = accepted.user.as_ref().and_then(|user| user.incarnation());
+            return Some(incarnation.map_or(WillRules::Listed, WillRules::ClusterUser));
         }
         Some(match &accepted.rights {
             Rights::Node => WillRules::Shared,
@@ -65,7 +69,7 @@ impl Access {
             WillRules::Shared => self.at_any_unlisted(client, |shared| {
                 allows(&shared.permissions(&Rights::Node, client, self.generation()), will)
             }),
-            WillRules::Listed => {
+            WillRules::Listed | WillRules::ClusterUser(_) => {
                 // If the user was removed, no JWT or service has authorized the will.
                 let permissions = |access: &Self| match access.standing(client) {
                     Standing::NoList => access.shared_permissions(client),
@@ -74,6 +78,12 @@ impl Access {
                 self.at_each_listener(client, permissions).iter().any(|permissions| allows(permissions, will))
             }
         }
+    }
+
+    /// Returns whether a client's name still belongs to the user of the cluster with this incarnation.
+    #[must_use]
+    pub fn has_cluster_user(&self, client: &Principal, incarnation: u64) -> bool {
+        client.user.as_ref().and_then(|user| self.cluster_users.incarnation(&client.tenant, user)) == Some(incarnation)
     }
 
     /// Returns whether `allows` accepts the rules of any listener at which a client can log in without being listed.

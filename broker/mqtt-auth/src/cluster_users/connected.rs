@@ -84,6 +84,11 @@ impl ConnectedUser {
         }
     }
 
+    /// Returns the user's incarnation, if it is known.
+    pub(crate) fn incarnation(&self) -> Option<u64> {
+        if let State::Present { incarnation, .. } = &*self.state.lock() { *incarnation } else { None }
+    }
+
     /// Updates `state`, and returns whether the rights have changed.
     fn read(&self, source: &dyn UserSource, state: &mut State) -> Result<bool, UsersUnavailable> {
         let known = match &*state {

@@ -13,6 +13,7 @@ use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use hermod_data_path::delivery::node::Node;
+use hermod_data_path::delivery::tie_to_username;
 use inbox_api::InboxError;
 use inbox_store::{Added, DueWill, ImportedSession};
 use management::AskError;
@@ -409,7 +410,8 @@ async fn in_turns<T, R, F: Future<Output = Result<R, InboxError>>>(
 /// Gives a client time to connect before its will is published: the time that it had left at the moment of the
 /// `backup`, and at least [`RETURN_SECS`]. That time ends with the `session_secs` that its session had left. So if the
 /// session expires within [`RETURN_SECS`], the end of the restore defers the will, and the expiry does not publish it.
-fn later(DueWill { will, due }: DueWill, session_secs: u64, backup: WallMs, now: WallMs) -> DueWill {
+fn later(DueWill { mut will, due }: DueWill, session_secs: u64, backup: WallMs, now: WallMs) -> DueWill {
+    tie_to_username(&mut will.message);
     let left = due.map_or(u64::from(will.delay_secs), |due| due.since(backup).div_ceil(1000));
     DueWill { will, due: Some(now.plus_secs(left.min(session_secs).max(u64::from(RETURN_SECS)))) }
 }
