@@ -2,7 +2,7 @@
 //!
 //! - `state` is the replicated state of a range: `log` has its partitions, `group` its groups, and `command` changes
 //!   it.
-//! - `read` and `describe` answer from a replica. `retention` removes old messages.
+//! - `read` and `describe` answer from a replica, with the help of `tally`. `retention` removes old messages.
 //! - `calls` is the interface of a node, which hides the ranges. `transfer` reads streams for backups and archives.
 
 mod calls;
@@ -15,9 +15,11 @@ mod retention;
 mod state;
 #[cfg(test)]
 pub(crate) mod streams_test;
+mod tally;
 pub(crate) mod transfer;
 
 pub use calls::{Catalog, StreamError, Streams};
 pub(crate) use command::StreamCommand;
 pub(crate) use read::StreamQuery;
 pub(crate) use state::StreamsState;
+pub(crate) use tally::Tallies;

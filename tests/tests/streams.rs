@@ -275,6 +275,48 @@ fn operators_are_warned_before_retention_removes_unread_messages() -> io::Result
 }
 
 #[test]
+fn the_lag_and_the_losses_of_a_group_are_those_of_its_filter() -> io::Result<()> {
+    let node = node()?;
+    for group in ["a/dev/1", "b/dev/2", "c/dev/silent"] {
+        subscriber(node.mqtt(), &clean("worker"), &format!("$share/stream:t:{group}"))?.disconnect()?;
+    }
+    let figures = |key: &str| show(&node).map(|shown| [0, 1, 2].map(|group| shown["groups"][group][key].as_u64()));
+    publish(node.mqtt(), 0..3)?;
+    assert_eq!(figures("waiting")?, [3, 3, 0].map(Some));
+    assert_eq!(figures("lagMillis")?.map(|lag| lag.is_some()), [true, true, false]);
+    assert!(run(&node, "stream seek t a --to now")?.contains("discarded 3 messages"));
+    run(&node, "stream change t --keep 1s")?;
+    wait_until("nothing waits", LIMIT, || Ok(show(&node)?["messages"] == 0 && figures("waiting")? == [Some(0); 3]))?;
+    assert_eq!(figures("lost")?, [3, 3, 0].map(Some));
+    assert_eq!(node.metric("hermod_messages_dropped_total{cause=\"stream_retention\"}")?, 3.0);
+    Ok(())
+}
+
+#[test]
+fn a_slow_worker_loses_only_the_messages_of_its_filter_that_it_never_gets() -> io::Result<()> {
+    const EACH: usize = 1500;
+    let node = node()?;
+    // The worker reads nothing from its connection until retention has removed all messages.
+    let mut worker = subscriber(node.mqtt(), &clean("worker"), "$share/stream:t:g/dev/own")?;
+    let mut device = Client::connect(node.mqtt(), &clean("device"))?;
+    for topic in ["dev/own", "dev/other"].repeat(EACH) {
+        assert_eq!(device.publish(topic, "x", 1, false)?, 0);
+    }
+    run(&node, "stream change t --keep 1s")?;
+    wait_until("the stream is empty", LIMIT, || Ok(show(&node)?["messages"] == 0))?;
+    let mut received = 0;
+    wait_until("the worker has caught up", LIMIT, || {
+        let is_done = show(&node)?["groups"][0]["waiting"] == 0;
+        received += worker.drain()?.len();
+        Ok(is_done)
+    })?;
+    assert!((1..EACH).contains(&received), "{received}");
+    assert_eq!(show(&node)?["groups"][0]["lost"], EACH - received);
+    assert_eq!(node.metric("hermod_messages_dropped_total{cause=\"stream_retention\"}")? as usize, EACH - received);
+    Ok(())
+}
+
+#[test]
 fn a_stream_belongs_to_its_tenant_and_counts_for_its_storage() -> io::Result<()> {
     let top = "tenants: {acme: {TotalPersistentSessionSpaceBytes: 2000000}}\n".to_owned();
     let node = Node::start(NodeSetup { top, arguments: tenant_logins()?, ..NodeSetup::default() })?;
@@ -532,13 +574,13 @@ fn one_bad_message_costs_one_message_and_commands_say_what_they_discard() -> io:
     assert_eq!(node.metric("hermod_messages_dropped_total{cause=\"stream_skipped\"}")?, 21.0);
     assert!(!run(&node, "stream seek t g --to first")?.contains("discarded"));
     let changed = run(&node, "stream change t dev/# other/# --keep 1h")?;
-    assert!(changed.contains("include messages outside its filter") && !changed.contains("discarded"), "{changed}");
+    assert!(!changed.contains("outside its filter") && !changed.contains("discarded"), "{changed}");
     for _ in 0..6 {
         device.publish("dev/meter", &"x".repeat(200_000), 1, false)?;
     }
-    assert!(run(&node, "stream change t --max-size 1MB")?.contains("discarded up to 63 messages"));
+    assert!(run(&node, "stream change t --max-size 1MB")?.contains("discarded 63 messages"));
     wait_until("retention has removed them", LIMIT, || Ok(show(&node)?["groups"][0]["lost"] == 21 + 63))?;
-    assert!(run(&node, "stream delete t --yes")?.contains("including up to 4 messages that the group g has not read"));
+    assert!(run(&node, "stream delete t --yes")?.contains("including 4 messages that the group g has not read"));
     Ok(())
 }
 

@@ -5,7 +5,7 @@ mod messages;
 use super::Nodes;
 use crate::services::errors::{not_changed, refused};
 use crate::services::streams::existing;
-use base_types::{TenantId, TopicFilter, WallMs, filter_covers};
+use base_types::{TenantId, WallMs};
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
 use inbox_store::Catalog;
@@ -26,16 +26,6 @@ fn groups(stream: &StreamView, now: WallMs) -> impl Iterator<Item = StreamGroup>
     stream.groups.iter().map(move |(group, view)| describe_group(stream, group, view, now))
 }
 
-/// Returns whether a stream may have messages that don't match the filter of a group.
-fn includes_other_topics(stream: &Stream, group: &Group) -> bool {
-    let is_covered = |filter: &TopicFilter| filter_covers(group.filter.as_str(), filter.as_str());
-    match &stream.settings.filters[..] {
-        // A restored copy does not know the filters of its messages.
-        [] => group.filter.as_str() != "#",
-        filters => !filters.iter().all(is_covered),
-    }
-}
-
 fn describe_group(stream: &StreamView, group: &Group, view: &GroupView, now: WallMs) -> StreamGroup {
     let workers = view.workers.values();
     StreamGroup {
@@ -47,7 +37,7 @@ fn describe_group(stream: &StreamView, group: &Group, view: &GroupView, now: Wal
         waiting: view.waiting,
         lag_millis: view.oldest_waiting.map(|oldest| now.since(oldest)),
         lost: view.lost,
-        includes_other_topics: includes_other_topics(&stream.stream, group),
+        includes_other_topics: stream.details.uncounted.contains(group),
         blocked_by: None,
         retention_percent: stream.retention_percent(view),
     }
@@ -207,7 +197,7 @@ impl Nodes {
     ) -> Result<Vec<UnreadMessages>, AskError> {
         let (UnreadSearch { name, before, keep, max_size }, now) = (search, self.node.clock.wall());
         let catalog = self.services.streams.catalog().await?;
-        let StreamView { stream, groups, .. } = existing(&catalog, tenant, &name)?;
+        let StreamView { stream, groups, details, .. } = existing(&catalog, tenant, &name)?;
         let (changes_age, changes_size) = (keep.is_some(), max_size.is_some());
         let new = Wanted { keep, max_size, ..Wanted::default() }.apply(stream.settings.clone()).map_err(refused)?;
         let before = match before {
@@ -223,7 +213,7 @@ impl Nodes {
             group: group.name.clone(),
             filter: group.filter.as_str().to_owned(),
             messages: unread.get(group).copied().unwrap_or(0),
-            includes_other_topics: includes_other_topics(stream, group),
+            includes_other_topics: details.uncounted.contains(group),
         };
         Ok(groups.keys().map(describe).collect())
     }

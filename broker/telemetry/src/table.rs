@@ -260,7 +260,7 @@ metrics! {
         GROUP_WORKERS ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_workers", "clients",
             "Workers in a consumer group.";
         GROUP_WAITING ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_waiting_messages", "messages",
-            "Messages after a consumer group's current positions, including those outside its topic filter.";
+            "Messages that a consumer group has not acknowledged yet.";
         GROUP_LAG ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_lag_seconds", "seconds",
             "Age of a consumer group's oldest unread message.";
         GROUP_RETENTION ["tenant", "stream", "group", "filter"], Gauge, "hermod_stream_group_retention_used_ratio", "1",

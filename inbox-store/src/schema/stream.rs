@@ -64,7 +64,8 @@ impl Partition {
 /// State of a group in a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// Offset of the first message that is not acknowledged.
+    /// Offset of the first message that is not acknowledged. Retention may have removed it, while the holder still
+    /// has it.
     pub(crate) offset: u64,
     pub(crate) holder: Option<WorkerId>,
     pub(crate) epoch: u64,
@@ -89,6 +90,11 @@ impl Failures {
 }
 
 impl Position {
+    /// Returns whether this points to a message below `first`, which is removed, and no worker can have that message.
+    pub(crate) fn is_abandoned(&self, first: u64) -> bool {
+        self.offset < first && self.holder.is_none()
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         encode_with(self, &self.failures, Vec::new())
     }

@@ -1,6 +1,7 @@
 //! Interface of a node to the streams of the cluster. Each change goes to all ranges, and can be repeated.
 
 use super::command::{STREAMS_FORMAT, StreamCommand};
+use super::retention::foreign_in;
 use crate::InboxStore;
 use crate::command;
 use crate::range::SessionRange;
@@ -316,8 +317,12 @@ impl<'a> Streams<'a> {
     /// # Errors
     /// Fails if the stream is gone, or if a range does not answer.
     pub async fn seek(self, stream: &Stream, group: &Group, to: Start) -> Result<(), StreamError> {
-        let seek = |range: &SessionRange, _| match (range.has_details(), stream.id, group.clone()) {
-            (true, id, group) => Some(StreamCommand::CountingSeek { id, group, to }),
+        let ranges: Vec<_> = self.ranges().iter().map(|range| &**range).collect();
+        let foreign = foreign_in(&ranges, stream.id, to.into()).await;
+        let seek = |range: &SessionRange, partitions: Vec<u8>| match (range.has_details(), stream.id, group.clone()) {
+            (true, id, group) => {
+                Some(StreamCommand::CountingSeek { id, foreign: foreign.part(Some(&group), &partitions), group, to })
+            }
             (false, id, group) => Some(StreamCommand::Seek { id, group, to }),
         };
         self.change(stream, seek).await

@@ -1,5 +1,6 @@
 //! Commands that change streams and their groups. They are in the Raft log: add variants only at the end.
 
+use super::tally::Foreign;
 use base_types::{ClientId, NodeRun};
 use serde::{Deserialize, Serialize};
 use stream_api::{Group, Piece, Progress, Report, Start, Stream, StreamId, WorkerId};
@@ -73,6 +74,7 @@ pub(crate) enum StreamCommand {
         id: StreamId,
         group: Group,
         to: Start,
+        foreign: Foreign,
     },
     /// Moves a group past its next message in a partition, if that has this offset.
     Skip {
@@ -92,5 +94,12 @@ pub(crate) enum StreamCommand {
     Date {
         id: StreamId,
         ahead: i64,
+    },
+    /// Like [`Self::Trim`], but moves only the positions without a holder, in all partitions. A holder may have read
+    /// the removed messages already, so it reports those that it has missed.
+    CountingTrim {
+        id: StreamId,
+        cuts: Vec<(u8, u64)>,
+        foreign: Foreign,
     },
 }

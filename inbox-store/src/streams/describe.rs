@@ -3,13 +3,14 @@
 use super::group::GroupState;
 use super::log::Log;
 use super::state::StreamState;
+use super::tally::{Budget, Foreign, Moment, Tallies, Tally};
 use crate::schema::stream::Partition;
 use base_kv_api::{KvError, KvRead};
 use base_types::WallMs;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Sum;
-use stream_api::{Details, Group, GroupView, Start, StreamView};
+use stream_api::{Details, Group, GroupView, Stage, Start, StreamId, StreamView};
 
 /// Number of steps in which a [`Cut`] passes through the messages of one millisecond, which may be many.
 const STEPS: u64 = 1024;
@@ -56,8 +57,6 @@ pub(super) struct Division {
     /// Offset of the cut in each partition that has messages before it.
     pub(super) offsets: Vec<(u8, u64)>,
     pub(super) bytes_after: u64,
-    /// Number of each group's waiting messages before the cut.
-    pub(super) unread: BTreeMap<Group, u64>,
     /// Times of the oldest and the newest message of all.
     pub(super) times: Option<(WallMs, WallMs)>,
 }
@@ -67,11 +66,18 @@ impl Sum for Division {
         parts.fold(Self::default(), |mut all, part| {
             all.offsets.extend(part.offsets);
             all.bytes_after += part.bytes_after;
-            part.unread.into_iter().for_each(|(group, unread)| *all.unread.entry(group).or_default() += unread);
             all.times = all.times.into_iter().chain(part.times).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
             all
         })
     }
+}
+
+/// Messages of the groups before a [`Cut`], in one range.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Census {
+    /// Number of each group's waiting messages that are still stored.
+    pub(super) unread: BTreeMap<Group, u64>,
+    pub(super) foreign: Foreign,
 }
 
 /// Copy of the state of a stream, so that the disk is read without the lock.
@@ -97,18 +103,55 @@ impl Outline {
                 queued_bytes,
                 quota_bytes: None,
                 dates_ahead: [state.dates.ahead()].into(),
+                uncounted: BTreeSet::new(),
             },
         };
         let (logs, groups) = (state.logs.clone(), state.groups.values().cloned().collect());
         Self { view, logs, groups }
     }
 
-    pub(super) fn view(mut self, now: WallMs, keys: &dyn KvRead) -> Result<StreamView, KvError> {
+    pub(super) fn id(&self) -> StreamId {
+        self.view.stream.id
+    }
+
+    /// Examines the messages that wait for groups which read only a part of the stream.
+    pub(super) fn tally(
+        &self,
+        moment: Moment,
+        (tallies, budget): (&mut Tallies, &mut Budget),
+        keys: &dyn KvRead,
+    ) -> Result<(), KvError> {
+        let stream = &self.view.stream;
+        let partial = self.groups.iter().filter(|it| stream.stage == Stage::Open && stream.exceeds(&it.group.filter));
+        tallies.update((stream.id, moment), partial, &self.logs, budget, keys)
+    }
+
+    pub(super) fn view(mut self, now: WallMs, tallies: &Tallies, keys: &dyn KvRead) -> Result<StreamView, KvError> {
         for group in &self.groups {
-            let view = self.group(group, now, keys)?;
+            let (view, is_examined) = self.group(group, now, tallies, keys)?;
             self.view.groups.insert(group.group.clone(), view);
+            if !is_examined && self.view.stream.exceeds(&group.group.filter) {
+                self.view.details.uncounted.insert(group.group.clone());
+            }
         }
         Ok(self.view)
+    }
+
+    pub(super) fn census(&self, cut: Cut, tallies: &Tallies, keys: &dyn KvRead) -> Result<Census, KvError> {
+        let mut census = Census::default();
+        for (&partition, log) in &self.logs {
+            let end = cut.offset_in(partition, log, keys)?;
+            for GroupState { group, positions, .. } in &self.groups {
+                let Some(from) = positions.get(&partition).map(|position| position.offset) else { continue };
+                let foreign = |from| tallies.get(self.id(), group, partition).map_or(0, |it| it.foreign(from..end));
+                let (stored, passed) = (from.max(log.bounds.first), foreign(from));
+                *census.unread.entry(group.clone()).or_default() += end.saturating_sub(stored) - foreign(stored);
+                if passed > 0 {
+                    census.foreign.0.entry(group.clone()).or_default().insert(partition, (from..end, passed));
+                }
+            }
+        }
+        Ok(census)
     }
 
     pub(super) fn divide(&self, cut: Cut, keys: &dyn KvRead) -> Result<Division, KvError> {
@@ -118,16 +161,19 @@ impl Outline {
             let offset = cut.offset_in(partition, log, keys)?;
             division.offsets.extend((offset > log.bounds.first).then_some((partition, offset)));
             division.bytes_after += log.bounds.end.total - log.mark(offset, keys)?.total;
-            for group in &self.groups {
-                let unread =
-                    group.positions.get(&partition).map_or(0, |position| offset.saturating_sub(position.offset));
-                *division.unread.entry(group.group.clone()).or_default() += unread;
-            }
         }
         Ok(division)
     }
 
-    fn group(&self, group: &GroupState, now: WallMs, keys: &dyn KvRead) -> Result<GroupView, KvError> {
+    /// Returns the figures of a group, and whether its tallies cover all waiting messages.
+    fn group(
+        &self,
+        group: &GroupState,
+        now: WallMs,
+        tallies: &Tallies,
+        keys: &dyn KvRead,
+    ) -> Result<(GroupView, bool), KvError> {
+        let (blank, mut is_examined) = (Tally::default(), true);
         let workers = group.workers.iter().map(|(worker, client)| (*worker, (client.clone(), 0))).collect();
         let (mut view, mut bytes) = (GroupView { workers, ..GroupView::default() }, 0);
         for (partition, position) in &group.positions {
@@ -135,9 +181,12 @@ impl Outline {
             if let Some((_, held)) = position.holder.and_then(|holder| view.workers.get_mut(&holder)) {
                 *held += 1;
             }
-            let Some(log) = self.logs.get(partition).filter(|log| position.offset < log.bounds.next) else { continue };
-            let mark = log.mark(position.offset, keys)?;
-            view.waiting += log.bounds.next - position.offset;
+            let tally = tallies.get(self.id(), &group.group, *partition).unwrap_or(&blank);
+            let oldest = tally.next_own(position.offset);
+            let Some(log) = self.logs.get(partition).filter(|log| oldest < log.bounds.next) else { continue };
+            let mark = log.mark(oldest, keys)?;
+            view.waiting += log.bounds.next - oldest - tally.foreign(oldest..log.bounds.next);
+            is_examined &= tally.covers(log);
             view.oldest_waiting = view.oldest_waiting.into_iter().chain([mark.time]).min();
             bytes += log.bounds.end.total - mark.total;
         }
@@ -147,6 +196,6 @@ impl Outline {
             view.size_percent = percent(now.since(waiting), now.since(oldest)).max(percent(bytes, self.view.bytes));
             view.age_percent = percent(now.since(waiting), self.view.stream.settings.keep_secs.saturating_mul(1000));
         }
-        Ok(view)
+        Ok((view, is_examined))
     }
 }

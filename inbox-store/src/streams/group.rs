@@ -9,7 +9,7 @@ use crate::schema::stream::{Failures, Position, group_key};
 use base_kv_api::KvSpace;
 use base_types::ClientId;
 use std::collections::BTreeMap;
-use stream_api::{Blocker, Group, Hold, Progress, Report, StreamId, WorkerId, encode};
+use stream_api::{Blocker, Gap, Group, Hold, Progress, Report, StreamId, WorkerId, encode};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct GroupState {
@@ -62,14 +62,16 @@ impl GroupState {
         }
     }
 
-    /// Moves a position, up to `end`, if the worker still has the hold under which it has read.
+    /// Moves a position, up to `end`, if the worker still has the hold under which it has read. Returns how
+    /// many of the passed messages the worker has missed because of retention.
     pub(super) fn advance(
         &mut self,
         worker: WorkerId,
         (Progress { cursor, releases }, report): (Progress, &Report),
         end: u64,
         space: &mut dyn KvSpace,
-    ) {
+    ) -> u64 {
+        let mut removed = 0;
         let epoch = self.hold(cursor.partition, worker).map(|(hold, _)| hold.epoch);
         #[cfg(feature = "sim")]
         let epoch =
@@ -80,6 +82,9 @@ impl GroupState {
                 for (_, skipped) in report.skipped.iter().filter(|(partition, _)| *partition == cursor.partition) {
                     position.lost += skipped.end.min(to).saturating_sub(skipped.start.max(from));
                 }
+                let is_passed = |gap: &&Gap| gap.partition == cursor.partition && from < gap.before && gap.before <= to;
+                removed = report.gaps.iter().filter(is_passed).map(|gap| gap.messages).sum();
+                position.lost += removed;
                 (position.offset, position.holder) = (to, position.holder.filter(|_| !releases));
             });
             if let Some(failure) = report.failure.filter(|failure| failure.partition == cursor.partition) {
@@ -91,6 +96,7 @@ impl GroupState {
                 });
             }
         }
+        removed
     }
 
     /// Returns the message that blocks the group, if there is one.

@@ -1,8 +1,9 @@
 //! Answers questions about the streams in one range: from the replica on this node or, without one, by the leader.
 
 use super::command::DETAILS_FORMAT;
-use super::describe::{Cut, Division, Outline};
+use super::describe::{Census, Cut, Division, Outline};
 use super::log::Log;
+use super::tally::{Moment, Tallies};
 use crate::corrupt;
 use crate::range::SessionRange;
 use crate::remote::follow::ask;
@@ -13,9 +14,12 @@ use base_kv_api::{KvError, KvRead, Visit};
 use base_types::{Message, TenantId, TopicFilter, filter_matches};
 use bytes::{Bytes, BytesMut};
 use inbox_api::InboxError;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use stream_api::{
     Cursor, Dates, Group, Page, Part, Read, Record, Refusal, Stage, Stream, StreamId, StreamView, decode, encode,
@@ -40,6 +44,7 @@ pub(crate) enum StreamQuery {
     Divide(StreamId, Cut),
     /// Like [`Self::Read`], with the dates of the stream.
     ReadDated(Read),
+    Census(StreamId, Cut),
 }
 
 /// Outcome of a look at the state in memory.
@@ -70,6 +75,7 @@ impl SessionRange {
             StreamQuery::Definitions => encode(&self.definitions_here(), Vec::new()),
             StreamQuery::Describe(tenant) => encode(&self.describe_here(tenant).await?, Vec::new()),
             StreamQuery::Divide(id, cut) => encode(&self.divide_here(id, cut).await?, Vec::new()),
+            StreamQuery::Census(id, cut) => encode(&self.census_here(id, cut).await?, Vec::new()),
             StreamQuery::Details(tenant) => {
                 let views = self.describe_here(tenant).await?;
                 encode(&Vec::from_iter(views.iter().map(|view| (view, &view.details))), Vec::new())
@@ -107,7 +113,11 @@ impl SessionRange {
             let views: Vec<_> = self.ask_leader(StreamQuery::Details(tenant)).await?;
             Ok(views.into_iter().map(|(view, details)| StreamView { details, ..view }).collect())
         } else {
-            self.ask_leader(StreamQuery::Describe(tenant)).await
+            let mut views: Vec<StreamView> = self.ask_leader(StreamQuery::Describe(tenant)).await?;
+            for StreamView { stream, groups, details, .. } in &mut views {
+                details.uncounted = groups.keys().filter(|group| stream.exceeds(&group.filter)).cloned().collect();
+            }
+            Ok(views)
         }
     }
 
@@ -127,6 +137,37 @@ impl SessionRange {
         self.queues.with_keys(move |keys| outline.divide(cut, keys)).await
     }
 
+    pub(super) async fn census(&self, id: StreamId, cut: Cut) -> Result<Census, InboxError> {
+        if !self.is_remote() {
+            self.census_here(id, cut).await
+        } else if self.has_details() {
+            self.ask_leader(StreamQuery::Census(id, cut)).await
+        } else {
+            Err(InboxError::Unavailable { cause: Refusal::NeedsUpgrade.to_string() })
+        }
+    }
+
+    async fn census_here(&self, id: StreamId, cut: Cut) -> Result<Census, InboxError> {
+        let (outlines, moment) = self.outlines(|stream| stream.id == id);
+        let tallies = Arc::clone(&self.tallies);
+        let count = move |keys: &dyn KvRead| {
+            let Some(outline) = outlines.first() else { return Ok(Census::default()) };
+            let mut tallies = tallies.lock();
+            let mut budget = tallies.budget();
+            outline.tally(moment, (&mut tallies, &mut budget), keys)?;
+            outline.census(cut, &tallies, keys)
+        };
+        self.queues.with_keys(count).await
+    }
+
+    fn outlines(&self, is_wanted: impl Fn(&Stream) -> bool) -> (Vec<Outline>, Moment) {
+        let recovered_at = self.recovered_at();
+        let state = self.shared().state.lock();
+        let wanted = state.streams.streams.values().filter(|it| is_wanted(&it.stream));
+        let outlines = wanted.map(|it| Outline::of(it, state.queued_bytes_of(&it.stream.tenant))).collect();
+        (outlines, Moment { number: self.stream_copies.fetch_add(1, Ordering::Relaxed), recovered_at })
+    }
+
     /// Returns whether all nodes know the commands and queries of [`DETAILS_FORMAT`].
     pub(super) fn has_details(&self) -> bool {
         self.range.may_write(DETAILS_FORMAT)
@@ -142,14 +183,18 @@ impl SessionRange {
     }
 
     async fn describe_here(&self, tenant: Option<TenantId>) -> Result<Vec<StreamView>, InboxError> {
-        let outlines: Vec<_> = {
-            let state = self.shared().state.lock();
-            let all = state.streams.streams.values();
-            let wanted = all.filter(|it| tenant.as_ref().is_none_or(|tenant| it.stream.tenant == *tenant));
-            wanted.map(|it| Outline::of(it, state.queued_bytes_of(&it.stream.tenant))).collect()
+        let (outlines, moment) = self.outlines(|stream| tenant.as_ref().is_none_or(|tenant| stream.tenant == *tenant));
+        let (now, tallies) = (self.clock.wall(), Arc::clone(&self.tallies));
+        let describe = move |keys: &dyn KvRead| {
+            let mut tallies = tallies.lock();
+            if tenant.is_none() {
+                tallies.retain(|id| outlines.binary_search_by_key(&id, Outline::id).is_ok());
+            }
+            let mut budget = tallies.budget();
+            outlines.iter().try_for_each(|outline| outline.tally(moment, (&mut tallies, &mut budget), keys))?;
+            outlines.into_iter().map(|outline| outline.view(now, &tallies, keys)).collect()
         };
-        let now = self.clock.wall();
-        self.queues.with_keys(move |keys| outlines.into_iter().map(|outline| outline.view(now, keys)).collect()).await
+        self.queues.with_keys(describe).await
     }
 
     fn plan(&self, read: &Read) -> Plan {
@@ -171,9 +216,8 @@ impl SessionRange {
             if let Some((group, id)) = worker {
                 let (hold, position) = group.hold(cursor.partition, id).unzip();
                 cursor.hold = hold;
-                if !cursor.continues(asked) {
-                    cursor.offset = position;
-                }
+                // Before the upgrade from release 0.3.0 has ended, retention moves the position and counts the loss.
+                cursor.offset = if cursor.continues(asked) { cursor.offset.max(position) } else { position };
             } else if recovered_at > asked.recovered_at {
                 cursor.offset = cursor.offset.map(|offset| offset.min(log.bounds.next));
             }
@@ -196,8 +240,8 @@ impl SessionRange {
             let parts = if only_looks || !logs.iter().any(|(log, cursor)| needs_disk(&read, log, cursor)) {
                 logs.iter().map(|(log, cursor)| part(log, *cursor, Vec::new())).collect()
             } else {
-                let read = Arc::clone(&read);
-                self.queues.with_keys(move |keys| read_parts(&read, logs, keys)).await?
+                let (read, tallies) = (Arc::clone(&read), Arc::clone(&self.tallies));
+                self.queues.with_keys(move |keys| read_parts(&read, logs, &tallies, keys)).await?
             };
             if !read.waits || parts.iter().any(|part| is_new(&part.cursor)) || timeout_at(until, news).await.is_err() {
                 return Ok((Page::Parts(parts), dates));
@@ -220,7 +264,21 @@ fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
     Part { records, is_end: cursor.offset >= Some(log.bounds.next), ..Part::empty(cursor) }
 }
 
-fn read_parts(read: &Read, logs: Vec<(Log, Cursor)>, keys: &dyn KvRead) -> Result<Vec<Part>, KvError> {
+/// Returns how many messages a reader has missed, because retention has removed these offsets.
+fn missed(read: &Read, partition: u8, removed: Range<u64>, tallies: &Mutex<Tallies>) -> u64 {
+    let foreign = read.worker.as_ref().filter(|_| !removed.is_empty()).and_then(|worker| {
+        let group = Group { name: worker.group.clone(), filter: read.filter.clone() };
+        Some(tallies.lock().get(read.stream, &group, partition)?.foreign(removed.clone()))
+    });
+    removed.end.saturating_sub(removed.start) - foreign.unwrap_or(0)
+}
+
+fn read_parts(
+    read: &Read,
+    logs: Vec<(Log, Cursor)>,
+    tallies: &Mutex<Tallies>,
+    keys: &dyn KvRead,
+) -> Result<Vec<Part>, KvError> {
     let mut room = Room { messages: read.max_messages, bytes: read.max_bytes, scanned: SCANNED_MAX };
     let read_part = |(log, mut cursor): (Log, Cursor)| {
         if !needs_disk(read, &log, &cursor) {
@@ -228,29 +286,32 @@ fn read_parts(read: &Read, logs: Vec<(Log, Cursor)>, keys: &dyn KvRead) -> Resul
         }
         let from = cursor.offset.map_or_else(|| log.offset_of(read.start, keys), Ok)?;
         cursor.offset = Some(from.max(log.bounds.first));
-        let records = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;
-        let removed = if read.worker.is_none() { log.bounds.first.saturating_sub(from) } else { 0 };
+        // Retention may have removed more since the bounds were copied.
+        let (records, first) = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;
+        let removed = missed(read, cursor.partition, from..first.unwrap_or(log.bounds.first), tallies);
         Ok(Part { removed, ..part(&log, cursor, records) })
     };
     logs.into_iter().map(read_part).collect()
 }
 
 /// Reads the matching messages from a cursor on while there is room, and moves the cursor behind all that it examined.
+/// Also returns the offset of the first one that it examined.
 pub(super) fn scan(
     log: &Log,
     cursor: &mut Cursor,
     filter: Option<&TopicFilter>,
     room: &mut Room,
     keys: &dyn KvRead,
-) -> Result<Vec<Record>, KvError> {
+) -> Result<(Vec<Record>, Option<u64>), KvError> {
     let (from, to) = (record_key(log.number, cursor.offset.unwrap_or(0)), record_key(log.number, log.bounds.next));
     if !room.is_left() || from >= to {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), None));
     }
     // All messages share one buffer.
-    let (mut buffer, mut found, mut result) = (BytesMut::new(), Vec::new(), Ok(()));
+    let (mut buffer, mut found, mut first, mut result) = (BytesMut::new(), Vec::new(), None, Ok(()));
     keys.scan(&from..&to, &mut |key, value| {
         let Some((_, offset)) = read_numbered(KeyKind::Record, key) else { return Visit::More };
+        first.get_or_insert(offset);
         result = decode_record(value).map(|(mark, message)| {
             (cursor.offset, cursor.time) = (Some(offset + 1), mark.time);
             room.scanned = room.scanned.saturating_sub(value.len());
@@ -268,5 +329,6 @@ pub(super) fn scan(
     let mut buffer = buffer.freeze();
     let record =
         |(offset, time, length)| Ok(Record { offset, time, message: Message::decode(buffer.split_to(length))? });
-    result.and_then(|()| found.into_iter().map(record).collect()).map_err(corrupt("read a message of a stream"))
+    let records = result.and_then(|()| found.into_iter().map(record).collect());
+    Ok((records.map_err(corrupt("read a message of a stream"))?, first))
 }

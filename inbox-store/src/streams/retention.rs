@@ -4,8 +4,9 @@
 
 use super::calls::{ANSWERS_WITHIN, Catalog, StreamError, Streams, late, worst};
 use super::command::StreamCommand;
-use super::describe::{Cut, Division};
+use super::describe::{Census, Cut, Division};
 use super::state::StreamState;
+use super::tally::Foreign;
 use crate::range::SessionRange;
 use crate::schema::stream::Partition;
 use base_types::{TenantId, WallMs};
@@ -80,6 +81,12 @@ impl StreamState {
         is_due.then(|| Cut::before(WallMs(now.0.saturating_sub(keep))))
     }
 
+    /// Returns whether a worker has left a position at a removed message, so that nobody else would count the loss.
+    fn has_abandoned_position(&self) -> bool {
+        let mut positions = self.groups.values().flat_map(|group| &group.positions);
+        positions.any(|(at, it)| self.logs.get(at).is_some_and(|log| it.is_abandoned(log.bounds.first)))
+    }
+
     /// Returns whether this range has more than its even share of `max_bytes`. Some range of a too large stream has.
     fn exceeds_share(&self, max_bytes: u64) -> bool {
         let (bytes, partitions) = (self.sum(Partition::bytes), self.stream.settings.partitions);
@@ -97,12 +104,40 @@ impl SessionRange {
 
     async fn trim_by_age(&self) -> Result<(), StreamError> {
         let now = self.clock.wall();
-        for (id, cut) in self.find_in_led(|state| Some((state.stream.id, state.outdated(now)?))) {
+        let due = |it: &StreamState| it.outdated(now).or_else(|| it.has_abandoned_position().then_some(Cut::FIRST));
+        for (id, cut) in self.find_in_led(|state| Some((state.stream.id, due(state)?))) {
             let cuts = self.divide(id, cut).await?.offsets;
-            self.change_stream(&StreamCommand::Trim { id, cuts }).await?;
+            self.change_stream(&self.trim_command(id, cuts, self.foreign(id, cut).await)).await?;
         }
         Ok(())
     }
+
+    fn trim_command(&self, id: StreamId, cuts: Vec<(u8, u64)>, foreign: Foreign) -> StreamCommand {
+        if self.has_details() {
+            StreamCommand::CountingTrim { id, cuts, foreign }
+        } else {
+            StreamCommand::Trim { id, cuts }
+        }
+    }
+
+    /// Counts the waiting messages before a cut that are outside the filters of their groups. A failure only makes the
+    /// losses too high, so it holds nothing up.
+    async fn foreign(&self, id: StreamId, cut: Cut) -> Foreign {
+        census(self, id, cut).await.unwrap_or_default().foreign
+    }
+}
+
+async fn census(range: &SessionRange, id: StreamId, cut: Cut) -> Result<Census, InboxError> {
+    timeout(ANSWERS_WITHIN, range.census(id, cut)).await.unwrap_or_else(|_| Err(late()))
+}
+
+/// Like [`SessionRange::foreign`], for several ranges.
+pub(super) async fn foreign_in(ranges: &[&SessionRange], id: StreamId, cut: Cut) -> Foreign {
+    let mut all = Foreign::default();
+    for Foreign(groups) in join_all(ranges.iter().map(|range| range.foreign(id, cut))).await {
+        groups.into_iter().for_each(|(group, spans)| all.0.entry(group).or_default().extend(spans));
+    }
+    all
 }
 
 async fn divide(range: &SessionRange, id: StreamId, cut: Cut) -> Result<Division, InboxError> {
@@ -164,10 +199,11 @@ impl Streams<'_> {
         let (max_bytes, keeps_last) = (catalog.max_bytes(stream), catalog.keeps_last(stream));
         let Some(cut) = cut_for_size(&ranges, id, &whole, max_bytes, keeps_last).await? else { return Ok(()) };
         let offsets = divide_all(&ranges, id, cut).await?.offsets;
-        let trim = |_: &SessionRange, partitions: Vec<u8>| {
+        let foreign = foreign_in(&ranges, id, cut).await;
+        let trim = |range: &SessionRange, partitions: Vec<u8>| {
             let cuts: Vec<_> =
                 offsets.iter().filter(|(partition, _)| partitions.contains(partition)).copied().collect();
-            (!cuts.is_empty()).then_some(StreamCommand::Trim { id, cuts })
+            (!cuts.is_empty()).then(|| range.trim_command(id, cuts, foreign.part(None, &partitions)))
         };
         self.change(stream, trim).await
     }
@@ -181,6 +217,10 @@ impl Streams<'_> {
         let ranges: Vec<_> = self.ranges().iter().map(|range| &**range).collect();
         let whole = divide_all(&ranges, id, Cut::FIRST).await?;
         let for_size = cut_for_size(&ranges, id, &whole, max_bytes, true).await?.unwrap_or(Cut::FIRST);
-        Ok(divide_all(&ranges, id, for_size.max(before.into())).await?.unread)
+        let mut all = BTreeMap::new();
+        for part in try_join_all(ranges.iter().map(|range| census(range, id, for_size.max(before.into())))).await? {
+            part.unread.into_iter().for_each(|(group, unread)| *all.entry(group).or_default() += unread);
+        }
+        Ok(all)
     }
 }

@@ -3,6 +3,7 @@
 use super::command::StreamCommand;
 use super::group::GroupState;
 use super::log::Log;
+use super::tally::Foreign;
 use crate::command::client_tag;
 use crate::ledger::Ledger;
 use crate::schema::stream::{Partition, Position, decode_group, owner};
@@ -168,6 +169,9 @@ impl StreamsState {
                 Ok(Ok(()))
             }
             C::Trim { id, cuts } => self.change(id, Stage::Open, |state| state.trim(&cuts, ledger, space)),
+            C::CountingTrim { id, cuts, foreign } => {
+                self.change(id, Stage::Open, |state| state.counting_trim(&cuts, &foreign, ledger, space))
+            }
             C::Join { id, group, worker, client, start } => {
                 self.change(id, Stage::Open, |state| state.join(group, (worker, client), start, space))
             }
@@ -178,14 +182,14 @@ impl StreamsState {
                 space,
             ),
             C::Report { id, group, worker, progress, leaves, report } => self.change(id, Stage::Open, |state| {
-                state.advance((&group, worker), (&progress, &report), leaves, space);
+                state.advance((&group, worker), (&progress, &report), leaves, ledger, space);
                 Ok(Ok(()))
             }),
             C::Seek { id, group, to } => {
-                self.change(id, Stage::Open, |state| state.seek(&group, to, false, ledger, space))
+                self.change(id, Stage::Open, |state| state.seek(&group, to, None, ledger, space))
             }
-            C::CountingSeek { id, group, to } => {
-                self.change(id, Stage::Open, |state| state.seek(&group, to, true, ledger, space))
+            C::CountingSeek { id, group, to, foreign } => {
+                self.change(id, Stage::Open, |state| state.seek(&group, to, Some(&foreign), ledger, space))
             }
             C::Skip { id, group, partition, offset } => {
                 self.change(id, Stage::Open, |state| Ok(state.skip(&group, (partition, offset), ledger, space)))
@@ -298,6 +302,28 @@ impl StreamState {
         Ok(Ok(()))
     }
 
+    fn counting_trim(
+        &mut self,
+        cuts: &[(u8, u64)],
+        foreign: &Foreign,
+        ledger: &mut Ledger,
+        space: &mut dyn KvSpace,
+    ) -> Applied {
+        for (partition, upto) in cuts {
+            self.logs.get_mut(partition).map_or(Ok(()), |log| log.trim(*upto, space))?;
+        }
+        for (name, group) in &mut self.groups {
+            for (&partition, log) in &self.logs {
+                let first = log.bounds.first;
+                let position = group.positions.get(&partition).filter(|position| position.is_abandoned(first));
+                let Some(lost) = position.map(|it| foreign.own(name, partition, it.offset..first)) else { continue };
+                group.change(partition, space, |it| (it.offset, it.lost) = (first, it.lost + lost));
+                ledger.count(|stats| stats.removed_unread += lost);
+            }
+        }
+        Ok(Ok(()))
+    }
+
     /// Adds a group without workers to a stream without messages.
     fn add_empty_group(&mut self, name: Group, space: &mut dyn KvSpace) {
         let mut group = GroupState::new(self.stream.id, name.clone());
@@ -330,32 +356,37 @@ impl StreamState {
         (group, worker): (&Group, WorkerId),
         (progress, report): (&[Progress], &Report),
         leaves: bool,
+        ledger: &mut Ledger,
         space: &mut dyn KvSpace,
     ) {
         let Some(group) = self.groups.get_mut(group) else { return };
         for progress in progress {
             let end = self.logs.get(&progress.cursor.partition).map_or(0, |log| log.bounds.next);
-            group.advance(worker, (*progress, report), end, space);
+            let removed = group.advance(worker, (*progress, report), end, space);
+            ledger.count(|stats| stats.removed_unread += removed);
         }
         remove_workers(group, |it| leaves && *it == worker, space);
     }
 
     /// Moves a group. Its holders get a new epoch, so that their acknowledgements of earlier messages move nothing.
+    /// Without `foreign`, the skipped messages don't count as lost.
     fn seek(
         &mut self,
-        group: &Group,
+        name: &Group,
         to: Start,
-        counts: bool,
+        foreign: Option<&Foreign>,
         ledger: &mut Ledger,
         space: &mut dyn KvSpace,
     ) -> Applied {
-        let Some(group) = self.groups.get_mut(group) else { return Ok(Ok(())) };
+        let Some(group) = self.groups.get_mut(name) else { return Ok(Ok(())) };
         for (partition, log) in &self.logs {
             let offset = log.offset_of(to, space)?;
             group.change(*partition, space, |position| {
-                let skipped = offset.saturating_sub(position.offset);
-                ledger.count(|stats| stats.skipped_unread += skipped);
-                position.lost += if counts { skipped } else { 0 };
+                let own = |upto| foreign.unwrap_or(&Foreign::default()).own(name, *partition, position.offset..upto);
+                let (missed, removed) = (own(offset), own(log.bounds.first).min(own(offset)));
+                ledger.count(|stats| stats.removed_unread += removed);
+                ledger.count(|stats| stats.skipped_unread += missed - removed);
+                position.lost += foreign.map_or(0, |_| missed);
                 (position.offset, position.holder) = (offset, None);
             });
         }

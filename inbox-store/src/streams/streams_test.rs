@@ -8,8 +8,8 @@ use base_types::{TenantId, TopicFilter};
 use inbox_api::{InboxReceiver, InsertOutcome};
 use std::time::Duration;
 use stream_api::{
-    Blocker, Cursor, Failure, Group, Key, Page, Part, Progress, Read, Refusal, Report, Settings, Stage, Start, Stream,
-    StreamId, StreamView, Worker, WorkerId, partition_id,
+    Blocker, Cursor, Failure, Gap, Group, Key, Page, Part, Progress, Read, Refusal, Report, Settings, Stage, Start,
+    Stream, StreamId, StreamView, Worker, WorkerId, partition_id,
 };
 
 pub(crate) fn stream() -> Stream {
@@ -124,6 +124,7 @@ async fn the_partitions_of_workers_on_a_dead_node_go_to_the_others_after_a_resta
 async fn retention_removes_the_oldest_messages_and_counts_those_that_a_group_has_not_read() {
     let node = node().await;
     join(node.store.streams(), 1).await;
+    node.store.streams().advance(&stream(), &group(), worker(1), &[], true).await.unwrap();
     for number in 0..80 {
         write(&node.store, if number < 10 { 0 } else { 1 }, &[0; 960]).await;
         node.pass(Duration::from_secs(1));
@@ -206,7 +207,7 @@ async fn a_message_that_a_worker_skips_counts_once_when_the_position_passes_it()
     for _ in 0..5 {
         write(&node.store, 1, b"a").await;
     }
-    let (held, report) = (take(streams, 1, 1).await.1, Report { skipped: vec![(1, 1..4)], failure: None });
+    let (held, report) = (take(streams, 1, 1).await.1, Report { skipped: vec![(1, 1..4)], ..Report::default() });
     for (offset, lost) in [(1, 0), (3, 2), (3, 2), (5, 3)] {
         let progress = [Progress { cursor: Cursor { offset: Some(offset), ..held }, releases: false }];
         streams.report(&stream(), (&group(), worker(1)), (&progress, &report), false).await.unwrap();
@@ -284,4 +285,74 @@ async fn the_last_message_stays_only_if_it_fits_the_quota() {
         node.store.streams().trim(&catalog).await.unwrap();
         assert_eq!(view(&node).await.messages, kept);
     }
+}
+
+#[tokio::test]
+async fn a_removed_message_is_lost_only_if_the_holder_of_its_partition_never_acknowledges_it() {
+    let node = node().await;
+    let streams = node.store.streams();
+    let figures = async || {
+        let group = view(&node).await.groups.remove(&group()).unwrap();
+        assert_eq!(node.store.stats().removed_unread, group.lost);
+        (group.waiting, group.lost)
+    };
+    let remove = async |count| {
+        for _ in 0..count {
+            write(&node.store, 1, b"a").await;
+        }
+        node.pass(Duration::from_secs(200));
+        streams.trim(&Catalog::default()).await.unwrap();
+    };
+    join(streams, 1).await;
+    write(&node.store, 1, b"fetched").await;
+    let (_, fetched) = take(streams, 1, 1).await;
+    remove(3).await;
+    assert_eq!(figures().await, (4, 0));
+
+    let Part { cursor, removed, .. } = read(streams, Some(1), Start::First, fetched).await;
+    let report = Report { gaps: vec![Gap { partition: 1, before: 4, messages: removed }], ..Report::default() };
+    for (cursor, expected) in [(fetched, (3, 0)), (cursor, (0, 3)), (cursor, (0, 3))] {
+        let progress = [Progress { cursor, releases: false }];
+        streams.report(&stream(), (&group(), worker(1)), (&progress, &report), false).await.unwrap();
+        assert_eq!(figures().await, expected);
+    }
+
+    remove(2).await;
+    streams.evict(|run| run == RUN).await.unwrap();
+    streams.trim(&Catalog::default()).await.unwrap();
+    assert_eq!(figures().await, (0, 5));
+}
+
+#[tokio::test]
+async fn a_long_backlog_of_other_topics_is_examined_step_by_step_and_is_no_loss() {
+    let node = node().await;
+    let (streams, other) = (node.store.streams(), Group { filter: TopicFilter::new("other").unwrap(), ..group() });
+    streams.join(&stream(), &other, (worker(1), &client("w")), Start::First, None).await.unwrap();
+    streams.advance(&stream(), &other, worker(1), &[], true).await.unwrap();
+    for _ in 0..30 {
+        write(&node.store, 1, &[0; 1000]).await;
+    }
+    for is_counted in [false, true] {
+        let StreamView { groups, details, .. } = view(&node).await;
+        assert_eq!([groups[&other].waiting == 0, details.uncounted.is_empty()], [is_counted; 2]);
+        assert_eq!(groups[&other].oldest_waiting.is_none(), is_counted);
+    }
+    node.pass(Duration::from_secs(200));
+    streams.trim(&Catalog::default()).await.unwrap();
+    let StreamView { messages, groups, .. } = view(&node).await;
+    assert_eq!((messages, groups[&other].lost), (0, 0));
+}
+
+#[tokio::test]
+async fn during_an_upgrade_retention_moves_a_held_position_and_its_worker_reports_no_gap() {
+    let (node, _) = Node::restricted(4);
+    let streams = node.store.streams();
+    streams.define(&stream()).await.unwrap();
+    join(streams, 1).await;
+    let (_, held) = take(streams, 1, 1).await;
+    write(&node.store, 1, b"a").await;
+    node.pass(Duration::from_secs(200));
+    streams.trim(&Catalog::default()).await.unwrap();
+    let Part { cursor, removed, .. } = read(streams, Some(1), Start::First, held).await;
+    assert_eq!((view(&node).await.groups[&group()].lost, cursor.offset, removed), (1, Some(1), 0));
 }

@@ -24,7 +24,7 @@ pub fn pieces(keys: &dyn KvRead, after: &[u8], each: &mut dyn FnMut(&[u8], Piece
             while from <= log.bounds.next {
                 let mut cursor = Cursor { offset: Some(from), ..Cursor::new(partition) };
                 let mut room = Room { messages: PIECE_MESSAGES, bytes: PIECE_BYTES, scanned: usize::MAX };
-                let mut records = scan(log, &mut cursor, None, &mut room, keys)?;
+                let (mut records, _) = scan(log, &mut cursor, None, &mut room, keys)?;
                 // A date that a wrong clock has given would make retention remove the message after a restore.
                 for record in &mut records {
                     record.time.0 = record.time.0.saturating_add_signed(state.dates.ahead());
@@ -32,7 +32,13 @@ pub fn pieces(keys: &dyn KvRead, after: &[u8], each: &mut dyn FnMut(&[u8], Piece
                 let groups = state.groups.values().filter(|_| records.is_empty());
                 let positions = groups.filter_map(|group| {
                     let position = group.positions.get(&partition)?;
-                    Some(Position { group: group.group.clone(), offset: position.offset, lost: position.lost })
+                    // The backup lacks the removed messages that a worker still has.
+                    let offset = position.offset.max(log.bounds.first);
+                    Some(Position {
+                        group: group.group.clone(),
+                        offset,
+                        lost: position.lost + offset - position.offset,
+                    })
                 });
                 let (positions, next) =
                     (positions.collect(), records.last().map_or(log.bounds.next, |it| it.offset) + 1);

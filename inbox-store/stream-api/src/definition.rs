@@ -1,7 +1,7 @@
 //! Definition of a stream, and the choice of the partition for a message.
 
 use crate::Invalid;
-use base_types::{ClientId, Message, TenantId, TopicFilter, units};
+use base_types::{ClientId, Message, TenantId, TopicFilter, filter_covers, units};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -207,6 +207,16 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Returns whether the stream may have messages that don't match a filter.
+    #[must_use]
+    pub fn exceeds(&self, filter: &TopicFilter) -> bool {
+        match &self.settings.filters[..] {
+            // A restored copy does not know the filters of its messages.
+            [] => filter.as_str() != "#",
+            own => !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str())),
+        }
+    }
+
     /// Returns the receiver in the routes of the stream, as release 0.3.0 stores it.
     #[must_use]
     pub fn route(&self) -> StreamRoute {

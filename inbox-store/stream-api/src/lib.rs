@@ -17,7 +17,7 @@ pub use dates::{Dates, Today};
 pub use definition::{
     Key, Settings, Stage, Stream, StreamId, StreamRoute, Wanted, check_name, partition_id, stored_size,
 };
-pub use read::{Cursor, Failure, Hold, Page, Part, Progress, Read, Record, Report, Worker, WorkerId};
+pub use read::{Cursor, Failure, Gap, Hold, Page, Part, Progress, Read, Record, Report, Worker, WorkerId};
 pub use subscription::{Group, Start, Subscription};
 pub use view::{Blocker, Details, GroupView, Piece, Position, StreamView};
 

@@ -103,7 +103,7 @@ pub struct Part {
     pub cursor: Cursor,
     /// Whether the partition had no further messages.
     pub is_end: bool,
-    /// Number of messages before these that retention has removed while a reader without a group had not read them.
+    /// Number of messages before these that retention has removed before the reader could read them.
     pub removed: u64,
     /// Dates for the times of the records.
     #[serde(skip)]
@@ -146,6 +146,19 @@ pub struct Report {
     pub skipped: Vec<(u8, Range<u64>)>,
     /// Oldest unacknowledged message of a connection that has ended.
     pub failure: Option<Failure>,
+    /// Messages that the worker has missed. They count as lost when the position passes them.
+    pub gaps: Vec<Gap>,
+}
+
+/// Messages that retention has removed before a worker could read them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// Partition of the messages.
+    pub partition: u8,
+    /// Offset at which the worker has continued.
+    pub before: u64,
+    /// Number of the messages.
+    pub messages: u64,
 }
 
 /// Message at which a worker has failed.

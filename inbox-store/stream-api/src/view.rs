@@ -36,6 +36,8 @@ pub struct Details {
     pub quota_bytes: Option<u64>,
     /// Values of [`Dates::ahead`](crate::Dates::ahead) in the ranges.
     pub dates_ahead: BTreeSet<i64>,
+    /// Groups whose waiting messages are not all examined yet, so that their figures may include other topics.
+    pub uncounted: BTreeSet<Group>,
 }
 
 /// Message at which the workers of a group have failed repeatedly, or stalled.
@@ -54,7 +56,7 @@ pub struct Blocker {
 pub struct GroupView {
     /// Workers with their clients, and the number of partitions that each holds.
     pub workers: BTreeMap<WorkerId, (ClientId, u8)>,
-    /// Number of messages behind the positions of the group, whatever their topics.
+    /// Number of messages that the group has yet to acknowledge; see [`Details::uncounted`].
     pub waiting: u64,
     /// Time of the oldest of these messages.
     pub oldest_waiting: Option<WallMs>,
@@ -105,6 +107,7 @@ impl Details {
     fn add(&mut self, other: Self) {
         self.queued_bytes += other.queued_bytes;
         self.dates_ahead.extend(other.dates_ahead);
+        self.uncounted.extend(other.uncounted);
         for (group, blocker) in other.blockers {
             self.blockers.entry(group).and_modify(|known| *known = blocker.max(*known)).or_insert(blocker);
         }

@@ -189,7 +189,10 @@ fn located(message: &StreamMessage) -> String {
 /// Returns the lines below the table that explain the figures of a group.
 fn remarks(group: &StreamGroup) -> String {
     let name = &group.name;
-    let others = format!("\nthe figures of {name} include messages outside its filter {}\n", shown(&group.filter));
+    let others = format!(
+        "\nthe lag of {name} is still being counted, and may include messages outside its filter {}\n",
+        shown(&group.filter)
+    );
     let blocked = group.blocked_by.as_ref().map(|BlockingMessage { failures, message }| {
         let (times, message) = (count(u64::from(*failures), "time"), located(message));
         format!(

@@ -77,14 +77,15 @@ pub struct StreamGroup {
     pub filter: String,
     /// Connected workers.
     pub workers: Vec<StreamWorker>,
-    /// Number of messages behind the positions of the group, whatever their topics.
+    /// Number of messages that the group has yet to acknowledge.
     pub waiting: u64,
     /// Age of the oldest waiting message in milliseconds; `null` if none waits.
     pub lag_millis: Option<u64>,
     /// Number of messages that the group has missed. Retention removed them, an operator skipped them, they expired or
     /// were too large for a worker, or a worker answered with an error.
     pub lost: u64,
-    /// Whether `waiting`, `lagMillis` and `lost` may include messages that don't match the group's filter.
+    /// Whether `waiting` and `lagMillis` may include messages that don't match the group's filter, because the node has
+    /// not examined all of them yet.
     #[serde(default)]
     pub includes_other_topics: bool,
     /// Message that blocks the group; `null` if there is none.

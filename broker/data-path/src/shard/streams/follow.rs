@@ -235,7 +235,8 @@ impl Follower {
         let removed = parts.iter().map(|part| part.removed).sum();
         self.reader().end_read(&cursors, parts, self.now());
         let Some(conn) = self.shard.find(self.me) else { return true };
-        if removed > 0 {
+        // A group counts its losses when its position passes them.
+        if removed > 0 && worker.is_none() {
             self.shard.report_dropped(&conn.borrow(), counters::STREAM_RETENTION, removed);
         }
         if self.reader().can_send() {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
-use stream_api::{Cursor, Failure, Part, Progress, Record, Report};
+use stream_api::{Cursor, Failure, Gap, Part, Progress, Record, Report};
 
 /// Number and size of the waiting messages below which the next page is read. A page is not larger, because the
 /// other connections of the shard wait while it is read and sent.
@@ -57,6 +57,8 @@ struct Partition {
     is_released: bool,
     /// Offsets of the skipped messages that the stored position has not passed.
     skipped: Vec<Range<u64>>,
+    /// Gaps before the cursor that the stored position has not passed.
+    gaps: Vec<Gap>,
     /// Time since which commits have had no answer.
     unconfirmed_since: Option<Instant>,
     /// Whether that has lasted so long that another worker may have the partition.
@@ -91,6 +93,7 @@ impl Reader {
             ends_at: None,
             is_released: false,
             skipped: Vec::new(),
+            gaps: Vec::new(),
             unconfirmed_since: None,
             is_paused: false,
         };
@@ -127,7 +130,7 @@ impl Reader {
 
     /// Ends the read of the partitions in `asked`. It has no parts if it failed.
     pub(super) fn end_read(&mut self, asked: &[Cursor], parts: Vec<Part>, now: Instant) {
-        for Part { records, cursor, .. } in parts {
+        for Part { records, cursor, removed, .. } in parts {
             let number = cursor.partition;
             let Some(partition) = self.partitions.get_mut(usize::from(number)) else { continue };
             // The partition was given up or paused, or the subscription has ended, while the read was under way.
@@ -141,6 +144,10 @@ impl Reader {
                 continue;
             }
             partition.cursor = cursor;
+            if removed > 0 && cursor.hold.is_some() {
+                let before = records.first().map(|record| record.offset).or(cursor.offset);
+                partition.gaps.extend(before.map(|before| Gap { partition: number, before, messages: removed }));
+            }
             self.waiting_bytes += records.iter().map(|record| record.message.cost()).sum::<usize>();
             self.waiting.extend(records.into_iter().map(|record| (number, record)));
             if is_ending {
@@ -160,13 +167,16 @@ impl Reader {
         let partition = &mut self.partitions[usize::from(cursor.partition)];
         (partition.cursor, partition.committed, partition.skipped) = (cursor, cursor.offset, Vec::new());
         partition.ends_at = cursor.hold.is_some_and(|hold| hold.is_ending).then_some(now);
-        partition.unconfirmed_since = None;
+        (partition.unconfirmed_since, partition.gaps) = (None, Vec::new());
     }
 
     /// Removes the waiting messages of a partition, and moves its cursor back to the first of them.
     fn put_back(&mut self, number: u8) {
         if let Some((_, first)) = self.waiting.iter().find(|(partition, _)| *partition == number) {
-            self.partitions[usize::from(number)].cursor.offset = Some(first.offset);
+            let Partition { cursor, gaps, .. } = &mut self.partitions[usize::from(number)];
+            cursor.offset = Some(first.offset);
+            // The next read finds them again.
+            gaps.retain(|gap| gap.before <= first.offset);
             self.waiting.retain(|(partition, _)| *partition != number);
             self.waiting_bytes = self.waiting.iter().map(|(_, record)| record.message.cost()).sum();
         }
@@ -253,7 +263,8 @@ impl Reader {
         let skipped = progress.iter().map(|progress| progress.cursor.partition).flat_map(|partition| {
             self.partitions[usize::from(partition)].skipped.iter().map(move |offsets| (partition, offsets.clone()))
         });
-        Report { skipped: skipped.collect(), failure: self.failure }
+        let gaps = progress.iter().flat_map(|progress| &self.partitions[usize::from(progress.cursor.partition)].gaps);
+        Report { skipped: skipped.collect(), failure: self.failure, gaps: gaps.copied().collect() }
     }
 
     /// Begins the commits that are due, and returns their positions: a list for each range.
@@ -309,6 +320,7 @@ impl Reader {
             } else if is_stored && cursor.continues(&partition.cursor) {
                 partition.committed = cursor.offset;
                 partition.skipped.retain(|offsets| Some(offsets.end) > cursor.offset);
+                partition.gaps.retain(|gap| Some(gap.before) > cursor.offset);
             }
         }
         self.tidy(now);
@@ -422,6 +434,17 @@ mod tests {
         answer(&mut reader, (1, true), 14..14, now);
         reader.acknowledge(0, later - COMMIT_EVERY);
         assert_eq!([later, later + HAND_OVER_WITHIN].map(|at| position(&reader, at)), [(11, false), (11, true)]);
+    }
+
+    #[test]
+    fn a_gap_behind_messages_that_are_put_back_is_left_to_the_next_read() {
+        let now = Instant::now();
+        let mut reader = worker(now);
+        let asked = reader.begin_reads(&[0], true, now).concat();
+        reader.end_read(&asked, vec![Part { removed: 6, ..Part::empty(Cursor { offset: Some(20), ..asked[0] }) }], now);
+        assert_eq!(reader.report(&reader.progress(now)).gaps, [Gap { partition: 0, before: 20, messages: 6 }]);
+        reader.put_back(0);
+        assert_eq!(reader.report(&reader.progress(now)).gaps, []);
     }
 
     #[test]

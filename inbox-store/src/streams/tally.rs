@@ -1,0 +1,232 @@
+//! Remembers which of a group's waiting messages are *foreign*, that is, outside its filter.
+//!
+//! Each replica examines a waiting message once, at a limited rate, and keeps one bit for it in memory. A message that
+//! it has not examined counts as one of the group, so no figure is ever too low.
+
+use super::group::GroupState;
+use super::log::Log;
+use crate::schema::stream::{decode_record, record_key};
+use crate::schema::{KeyKind, read_numbered};
+use base_kv_api::{KvError, KvRead, Visit};
+use base_types::{Message, TopicFilter, filter_matches};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use stream_api::{Group, StreamId};
+
+/// Size of the messages that one query examines.
+const EXAMINED_MAX: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
+/// Maximum number of words in the tallies of a range, which is enough for 134 million messages.
+const WORDS_MAX: usize = 2 << 20;
+const BITS: u64 = u64::BITS as u64;
+
+/// Foreign messages of a group in one partition.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    /// Offsets that are examined, or were removed before that.
+    known: Range<u64>,
+    /// A bit for each of these offsets, from the last multiple of [`BITS`] on. It is set for a foreign message.
+    words: VecDeque<u64>,
+}
+
+/// Work that a query may still do.
+pub(super) struct Budget {
+    bytes: usize,
+    words: usize,
+}
+
+impl Tally {
+    /// Returns the words that have some of these offsets, without their other bits, each with the offset of its bit 0.
+    fn words_in(&self, offsets: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
+        let (from, to) = (offsets.start.max(self.known.start), offsets.end.min(self.known.end));
+        let skipped = usize::try_from(from / BITS - self.known.start / BITS).unwrap_or(usize::MAX);
+        let starts = (from / BITS..to.div_ceil(BITS)).map(|word| word * BITS);
+        starts.zip(self.words.iter().skip(skipped)).map(move |(start, word)| {
+            let from_on =
+                |offset: u64| if offset >= start + BITS { 0 } else { u64::MAX << offset.saturating_sub(start) };
+            (start, word & from_on(from) & !from_on(to))
+        })
+    }
+
+    pub(super) fn foreign(&self, offsets: Range<u64>) -> u64 {
+        self.words_in(offsets).map(|(_, word)| u64::from(word.count_ones())).sum()
+    }
+
+    /// Returns the first offset from this one on that may be a message of the group.
+    pub(super) fn next_own(&self, mut offset: u64) -> u64 {
+        for (start, word) in self.words_in(offset..u64::MAX) {
+            let Some(bit) = offset.checked_sub(start) else { break };
+            offset += u64::from((word >> bit).trailing_ones());
+        }
+        offset
+    }
+
+    /// Returns whether the newest message of the partition is examined.
+    pub(super) fn covers(&self, log: &Log) -> bool {
+        self.known.end >= log.bounds.next
+    }
+
+    /// Forgets the messages before the group's position.
+    fn follow(&mut self, position: u64) {
+        if (self.known.start..=self.known.end).contains(&position) {
+            let passed = usize::try_from(position / BITS - self.known.start / BITS).unwrap_or(usize::MAX);
+            self.words.drain(..passed.min(self.words.len()));
+            if self.words.len() < self.words.capacity() / 4 {
+                self.words.shrink_to_fit();
+            }
+            self.known.start = position;
+        } else {
+            *self = Self { known: position..position, words: VecDeque::new() };
+        }
+    }
+
+    /// Examines further messages while the budget lasts.
+    fn extend(
+        &mut self,
+        log: &Log,
+        filter: &TopicFilter,
+        budget: &mut Budget,
+        keys: &dyn KvRead,
+    ) -> Result<(), KvError> {
+        let from = record_key(log.number, self.known.end.max(log.bounds.first));
+        let to = record_key(log.number, log.bounds.next);
+        if from >= to || budget.bytes == 0 {
+            return Ok(());
+        }
+        keys.scan(&from..&to, &mut |key, value| {
+            let Some((_, offset)) = read_numbered(KeyKind::Record, key) else { return Visit::More };
+            let added = (offset / BITS - self.known.start / BITS + 1).saturating_sub(self.words.len() as u64);
+            let Some(added) = usize::try_from(added).ok().filter(|added| *added <= budget.words) else {
+                return Visit::Enough;
+            };
+            self.words.resize(self.words.len() + added, 0);
+            let topic = decode_record(value).ok().and_then(|(_, message)| Message::topic_in(message));
+            if let Some(word) = self.words.back_mut() {
+                *word |=
+                    u64::from(topic.is_some_and(|topic| !filter_matches(filter.as_str(), topic))) << (offset % BITS);
+            }
+            self.known.end = offset + 1;
+            (budget.words, budget.bytes) = (budget.words - added, budget.bytes.saturating_sub(value.len()));
+            if budget.bytes > 0 { Visit::More } else { Visit::Enough }
+        })
+    }
+}
+
+/// Moment at which a query has copied the state of a range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Moment {
+    /// Number that grows with each copy.
+    pub(super) number: u64,
+    /// Time of the last recovery of the range, after which new messages may get the offsets of lost ones.
+    pub(super) recovered_at: u64,
+}
+
+/// Tallies of the groups whose filters match only a part of their streams, in one range.
+#[derive(Debug, Default)]
+pub(crate) struct Tallies(BTreeMap<StreamId, (Moment, OfGroups)>);
+
+/// Tallies of one stream, by group and partition.
+type OfGroups = BTreeMap<Group, BTreeMap<u8, Tally>>;
+
+impl Tallies {
+    pub(super) fn get(&self, id: StreamId, group: &Group, partition: u8) -> Option<&Tally> {
+        self.0.get(&id)?.1.get(group)?.get(&partition)
+    }
+
+    /// Returns the budget for one query.
+    pub(super) fn budget(&self) -> Budget {
+        let all = self.0.values().flat_map(|(_, groups)| groups.values()).flat_map(BTreeMap::values);
+        Budget { bytes: EXAMINED_MAX, words: WORDS_MAX.saturating_sub(all.map(|tally| tally.words.len()).sum()) }
+    }
+
+    pub(super) fn retain(&mut self, exists: impl Fn(StreamId) -> bool) {
+        self.0.retain(|id, _| exists(*id));
+    }
+
+    /// Brings the tallies of a stream up to date with these groups.
+    pub(super) fn update<'a>(
+        &mut self,
+        (id, moment): (StreamId, Moment),
+        groups: impl Iterator<Item = &'a GroupState>,
+        logs: &BTreeMap<u8, Log>,
+        budget: &mut Budget,
+        keys: &dyn KvRead,
+    ) -> Result<(), KvError> {
+        let (last, tallies) = self.0.entry(id).or_default();
+        // An older position would look like a seek, after which all messages are examined again.
+        if moment.number < last.number {
+            return Ok(());
+        }
+        let mut before = std::mem::take(tallies);
+        if std::mem::replace(last, moment).recovered_at != moment.recovered_at {
+            before.clear();
+        }
+        for group in groups {
+            let own = tallies.entry(group.group.clone()).or_insert(before.remove(&group.group).unwrap_or_default());
+            for (partition, position) in &group.positions {
+                let tally = own.entry(*partition).or_default();
+                tally.follow(position.offset);
+                logs.get(partition).map_or(Ok(()), |log| tally.extend(log, &group.group.filter, budget, keys))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Numbers of foreign messages that a command does not count as lost. For each group and partition, it has a span of
+/// offsets and the number of foreign messages in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Foreign(pub(super) BTreeMap<Group, BTreeMap<u8, (Range<u64>, u64)>>);
+
+impl Foreign {
+    /// Returns the numbers for some partitions, of one group or of all.
+    pub(super) fn part(&self, only: Option<&Group>, partitions: &[u8]) -> Self {
+        let mut part = self.clone();
+        part.0.retain(|group, spans| {
+            spans.retain(|partition, _| partitions.contains(partition));
+            !spans.is_empty() && only.is_none_or(|only| only == group)
+        });
+        part
+    }
+
+    /// Returns how many of these offsets may be messages of a group. The group may have moved since the count.
+    pub(super) fn own(&self, group: &Group, partition: u8, offsets: Range<u64>) -> u64 {
+        let length = |offsets: Range<u64>| offsets.end.saturating_sub(offsets.start);
+        let foreign = self.0.get(group).and_then(|spans| spans.get(&partition)).map_or(0, |(span, foreign)| {
+            let shared = length(span.start.max(offsets.start)..span.end.min(offsets.end));
+            foreign.saturating_sub(length(span.clone()) - shared)
+        });
+        length(offsets).saturating_sub(foreign)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tally_agrees_with_a_list_wherever_its_group_is() {
+        let is_foreign =
+            |offset: u64| (70..300).contains(&offset) && (!offset.is_multiple_of(7) || (100..260).contains(&offset));
+        let word = |start: u64| (0..BITS).map(|bit| u64::from(is_foreign(start * BITS + bit)) << bit).sum();
+        let mut tally = Tally { known: 70..300, words: (1..5).map(word).collect() };
+        for position in [70, 71, 127, 128, 256, 300] {
+            tally.follow(position);
+            let is_known = |offset: &u64| *offset >= position && is_foreign(*offset);
+            for from in 0..400 {
+                assert_eq!(Some(tally.next_own(from)), (from..).find(|offset| !is_known(offset)), "{position} {from}");
+                for to in [0, 64, 128, 129, 299, 400] {
+                    assert_eq!(tally.foreign(from..to), (from..to).filter(is_known).count() as u64);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_count_from_before_a_move_of_the_group_hides_no_loss() {
+        let group = crate::streams::streams_test::group();
+        let foreign = Foreign([(group.clone(), [(0, (10..20, 6))].into())].into());
+        let own = [10..20, 5..25, 12..20, 18..20, 20..20].map(|offsets| foreign.own(&group, 0, offsets));
+        assert_eq!(own, [4, 14, 4, 2, 0]);
+    }
+}
