@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 use tempfile::TempDir;
 
@@ -482,6 +482,28 @@ fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Res
     received
         .until(&mut [&mut survivor], 0..8)
         .or_else(|_| received.until(&mut [&mut subscriber(cluster.mqtt(0), &clean("survivor"), GROUP)?], 0..8))
+}
+
+#[test]
+fn a_change_that_loses_its_quorum_after_it_was_stored_succeeds_or_says_that_it_can_be_repeated() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    insist(&cluster, 0, "stream create t dev/#")?;
+    let change = ["stream", "change", "t", "--keep", "1h"];
+    let (mut command, until) = (cluster.command(0, &change)?, Instant::now() + LIMIT);
+    // The command ends about 50 ms after the change is stored, so this does not pause.
+    while cluster.json(0, "/api/v1/streams/t")?["keepSeconds"] != 3600 && command.exited()?.is_none() {
+        assert!(Instant::now() < until, "the change is not stored");
+    }
+    (1..3).try_for_each(|node| cluster.stop(node))?;
+    let (status, text) = (command.wait(LIMIT)?, command.log());
+    assert!(status.success() || text.contains("safe to repeat"), "{text}");
+    wait_until("the change is audited", LIMIT, || {
+        let log = fs::read_to_string(cluster.log(0))?;
+        Ok(log.contains("set the stream") || log.contains("tried to change the stream"))
+    })?;
+    (1..3).try_for_each(|node| cluster.resume(node))?;
+    insist(&cluster, 0, &change.join(" "))
 }
 
 #[test]

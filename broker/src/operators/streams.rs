@@ -8,13 +8,13 @@ use crate::services::streams::existing;
 use base_types::{TenantId, WallMs};
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
-use inbox_store::Catalog;
+use inbox_store::{Catalog, StreamError};
 use management::model::{
     self, Alarm, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker, UnreadMessages, UnreadSearch,
 };
 use management::words::{count, list, shell, tenant_option};
 use management::{AskError, Condition};
-use stream_api::{Blocker, Group, GroupView, Stage, Start, Stream, StreamView, Wanted};
+use stream_api::{Blocker, Group, GroupView, Refusal, Stage, Start, Stream, StreamView, Wanted};
 use telemetry::{Samples, table};
 
 fn wanted(settings: &StreamSettings) -> Wanted {
@@ -104,13 +104,23 @@ impl Nodes {
         Ok(self.describe_stream(existing(&catalog, tenant, name)?, &catalog).await)
     }
 
+    /// Describes a stream after a change. This can't fail, because the operator would take the change for failed.
+    async fn changed(&self, stream: Stream) -> model::Stream {
+        let shown = self.stream(&stream.tenant, &stream.name).await;
+        shown.unwrap_or_else(|error| {
+            let (groups, details) = Default::default();
+            let view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups, details };
+            let missing = vec![Missing { what: "the messages and groups".to_owned(), why: error.to_string() }];
+            model::Stream { missing, ..describe(&view, &Catalog::default(), self.node.clock.wall()) }
+        })
+    }
+
     pub(super) async fn create_stream(
         &self,
         tenant: &TenantId,
         new: StreamSettings,
     ) -> Result<model::Stream, AskError> {
-        self.services.streams.create(tenant, &new.name, &wanted(&new)).await?;
-        self.stream(tenant, &new.name).await
+        Ok(self.changed(self.services.streams.create(tenant, &new.name, &wanted(&new)).await?).await)
     }
 
     pub(super) async fn change_stream(
@@ -118,8 +128,7 @@ impl Nodes {
         tenant: &TenantId,
         new: StreamSettings,
     ) -> Result<model::Stream, AskError> {
-        self.services.streams.change(tenant, &new.name, &wanted(&new)).await?;
-        self.stream(tenant, &new.name).await
+        Ok(self.changed(self.services.streams.change(tenant, &new.name, &wanted(&new)).await?).await)
     }
 
     pub(super) async fn delete_stream(&self, tenant: &TenantId, name: &str) -> Result<model::Stream, AskError> {
@@ -174,7 +183,7 @@ impl Nodes {
         let to = self.place(to)?;
         let (stream, group, _) = self.group(tenant, &choice).await?;
         self.node.inbox.streams().seek(&stream, &group, to).await.map_err(not_changed)?;
-        self.stream(tenant, &choice.name).await
+        Ok(self.changed(stream).await)
     }
 
     pub(super) async fn skip_message(
@@ -186,7 +195,7 @@ impl Nodes {
     ) -> Result<model::Stream, AskError> {
         let (stream, group, _) = self.group(tenant, &choice).await?;
         self.node.inbox.streams().skip(&stream, &group, partition, offset).await.map_err(not_changed)?;
-        self.stream(tenant, &choice.name).await
+        Ok(self.changed(stream).await)
     }
 
     /// Returns for each group how many unread messages a change would discard.
@@ -221,10 +230,16 @@ impl Nodes {
     pub(super) async fn delete_group(&self, tenant: &TenantId, choice: GroupChoice) -> Result<model::Stream, AskError> {
         let (stream, group, workers) = self.group(tenant, &choice).await?;
         if workers > 0 {
-            return Err(AskError::conflict(stream_api::Refusal::HasWorkers));
+            return Err(AskError::conflict(Refusal::HasWorkers));
         }
-        self.node.inbox.streams().delete_group(&stream, &group).await.map_err(not_changed)?;
-        self.stream(tenant, &choice.name).await
+        self.node.inbox.streams().delete_group(&stream, &group).await.map_err(|error| match error {
+            // A worker has just joined, and each range decides for itself.
+            StreamError::Refused(Refusal::HasWorkers) => {
+                not_changed(error).partly_applied("some of its positions may be deleted already")
+            }
+            _ => not_changed(error),
+        })?;
+        Ok(self.changed(stream).await)
     }
 }
 

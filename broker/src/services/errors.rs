@@ -4,6 +4,7 @@ use crate::cluster::AgreeError;
 use inbox_store::StreamError;
 use management::AskError;
 use retain_store::api::RetainError;
+use std::fmt::Display;
 
 /// Returns the answer to a request that has a mistake, or that the state of the cluster does not allow.
 pub(crate) fn refused(why: impl ToString) -> AskError {
@@ -32,6 +33,24 @@ pub(crate) fn not_retained(error: RetainError) -> AskError {
 pub(crate) fn not_changed(error: StreamError) -> AskError {
     match error {
         StreamError::Refused(refusal) => AskError::conflict(refusal),
-        StreamError::Store(error) => AskError::Failed(format!("{error}; the change may be incomplete, so repeat it")),
+        StreamError::Store(error) => AskError::Failed(format!(
+            "{error}; the change may have taken effect, wholly or in part, and is safe to repeat"
+        )),
     }
+}
+
+/// Returns the answer to an operator whose definition of a stream is decided, but not in force everywhere.
+pub(crate) fn not_completed(error: StreamError) -> AskError {
+    match error {
+        StreamError::Refused(_) => AskError::conflict("somebody else has changed the stream since")
+            .partly_applied("this change was stored before, and `hermod stream show` shows the result"),
+        StreamError::Store(error) => pending(error),
+    }
+}
+
+/// Returns the answer to an operator whose change of a stream the cluster completes once `cause` has ended.
+pub(crate) fn pending(cause: impl Display) -> AskError {
+    AskError::Failed(format!(
+        "the change is stored, but pending: {cause}; the cluster completes it by itself, and it is safe to repeat"
+    ))
 }

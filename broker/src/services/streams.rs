@@ -6,7 +6,7 @@ pub(crate) mod declared;
 mod quotas;
 
 use self::quotas::SeenQuotas;
-use super::errors::{not_changed, refused};
+use super::errors::{not_changed, not_completed, pending, refused};
 use super::peers;
 use crate::cluster::Membership;
 use crate::cluster::room::left_on_others;
@@ -114,13 +114,15 @@ impl StreamService {
         Ok(catalog)
     }
 
-    /// Creates a stream. A repetition with the same settings has no further effect.
-    pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
+    /// Creates a stream, and returns its definition. A repetition with the same settings has no further effect.
+    pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<Stream, AskError> {
         check_name(name).map_err(refused)?;
         let (settings, catalog) = (wanted.new_stream().map_err(refused)?, self.catalog().await?);
         match existing(&catalog, tenant, name) {
             Ok(view) if view.stream.stage == Stage::Restoring => return Err(being_restored(name)),
-            Ok(same) if same.stream.settings == settings => return self.define(&same.stream).await,
+            Ok(same) if same.stream.settings == settings => {
+                return self.define(&same.stream).await.map(|()| same.stream.clone());
+            }
             Ok(_) => {
                 let why =
                     format!("the stream {name:?} exists with other settings; `hermod stream change` changes them");
@@ -133,10 +135,10 @@ impl StreamService {
             generate(&SystemRandom::new()).map_err(|_| AskError::Failed("there is no random number".into()))?;
         let stream = successor(&catalog, (tenant, name), StreamId::new(u64::from_le_bytes(random.expose())), settings);
         self.check_room(&catalog, &stream)?;
-        self.define(&stream).await
+        self.define(&stream).await.map(|()| stream)
     }
 
-    pub(crate) async fn change(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<(), AskError> {
+    pub(crate) async fn change(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<Stream, AskError> {
         let catalog = self.catalog().await?;
         let old = &existing(&catalog, tenant, name)?.stream;
         let settings = wanted.apply(old.settings.clone()).map_err(refused)?;
@@ -147,7 +149,7 @@ impl StreamService {
         if new.settings.max_bytes > old.settings.max_bytes {
             self.check_room(&catalog, &new)?;
         }
-        self.define(&new).await
+        self.define(&new).await.map(|()| new)
     }
 
     pub(crate) async fn delete(&self, stream: &Stream) -> Result<(), AskError> {
@@ -165,9 +167,10 @@ impl StreamService {
     /// Stores a definition in all ranges. Returns when all nodes route by it.
     pub(super) async fn define(&self, stream: &Stream) -> Result<(), AskError> {
         let (streams, ahead) = (self.node.inbox.streams(), self.node.today().ahead);
-        streams.define(stream).await.map_err(not_changed)?;
+        streams.decide(stream).await.map_err(not_changed)?;
+        streams.spread(stream).await.map_err(not_completed)?;
         if ahead != 0 && stream.stage != Stage::Deleted {
-            streams.correct_dates(stream, ahead).await.map_err(not_changed)?;
+            streams.correct_dates(stream, ahead).await.map_err(not_completed)?;
         }
         self.announce(stream).await
     }
@@ -191,19 +194,16 @@ impl StreamService {
     /// Adds the routes that a stream lacks, and removes those of its earlier revisions. `routes` are those of all
     /// streams.
     async fn route(&self, stream: &Stream, routes: &[Route]) -> Result<(), AskError> {
-        let failed = |error| {
-            AskError::Failed(format!("the change is stored, but the stream's routes can't follow yet: {error}"))
-        };
         let wanted = self.node.dist.routes_of(stream);
         let missing = wanted.iter().filter(|route| !routes.contains(route)).cloned().collect();
         // The definition is stored even on a full disk, where an operator may need to shrink the stream.
-        self.node.dist.renew(missing).await.map_err(failed)?;
+        self.node.dist.renew(missing).await.map_err(pending)?;
         let is_outdated = |route: &&Route| {
             matches!(&route.receiver, Receiver::Stream(to) if to.name == stream.name && to.revision < stream.revision)
                 && route.tenant == stream.tenant
                 && wanted.iter().all(|wanted| wanted.filter != route.filter)
         };
-        self.node.dist.remove(routes.iter().filter(is_outdated).cloned().collect()).await.map_err(failed)
+        self.node.dist.remove(routes.iter().filter(is_outdated).cloned().collect()).await.map_err(pending)
     }
 
     /// Refuses a size that does not fit the quota of the tenant, or a disk, once all streams are full.

@@ -68,8 +68,12 @@ impl SessionRange {
             true => self.range.mutate(command.clone()),
             false => self.range.mutate_from_reserve(command.clone()),
         };
-        let (reply, _) = repeat(Instant::now() + self.deadline, true, attempt).await?;
-        Ok(reply::read_stream(reply)??)
+        let (reply, is_repeated) = repeat(Instant::now() + self.deadline, true, attempt).await?;
+        match reply::read_stream(reply)? {
+            // The later definition may build on an earlier attempt.
+            Err(Refusal::Outdated) if is_repeated && !is_import => Err(InboxError::Unknown.into()),
+            outcome => Ok(outcome?),
+        }
     }
 }
 
@@ -203,15 +207,31 @@ impl<'a> Streams<'a> {
         Ok(answers.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Creates, changes or deletes a stream. Of two definitions with the same revision, the range of partition 0
-    /// accepts one, and only that one goes to the other ranges.
+    /// Creates, changes or deletes a stream, with [`Self::decide`] and [`Self::spread`].
     ///
     /// # Errors
     /// Fails if another definition has won, or if a range does not answer.
     pub async fn define(self, stream: &Stream) -> Result<(), StreamError> {
+        self.decide(stream).await?;
+        self.spread(stream).await
+    }
+
+    /// Stores a definition in the range of partition 0, which accepts only one for each revision. From then on, the
+    /// change can't be taken back: [`Self::complete`] ends it if the caller does not.
+    ///
+    /// # Errors
+    /// Fails if another definition has won, or if the range does not answer.
+    pub async fn decide(self, stream: &Stream) -> Result<(), StreamError> {
         let define = |partitions| StreamCommand::Define { stream: stream.clone(), partitions };
-        self.change(stream, |_, partitions| partitions.contains(&0).then(|| define(partitions))).await?;
-        self.change(stream, |_, partitions| Some(define(partitions))).await
+        self.change(stream, |_, partitions| partitions.contains(&0).then(|| define(partitions))).await
+    }
+
+    /// Stores a decided definition in all ranges.
+    ///
+    /// # Errors
+    /// Fails if a range has a later definition, or does not answer.
+    pub async fn spread(self, stream: &Stream) -> Result<(), StreamError> {
+        self.change(stream, |_, partitions| Some(StreamCommand::Define { stream: stream.clone(), partitions })).await
     }
 
     /// Brings the unfinished definitions of a catalog to all ranges, with their groups.

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use management::model::{
     BlockingMessage, Stream, StreamGroup, StreamMessage, StreamPage, StreamSettings, UnreadMessages,
 };
-use management::words::{count, duration, grouped, instant};
+use management::words::{count, duration, grouped, instant, size};
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal};
 
@@ -207,7 +207,11 @@ fn show(stream: Stream) -> String {
     warn_of(&stream.missing);
     let (Stream { name, partitions, key, .. }, topics) = (&stream, shown(&stream.topics.join(" ")));
     let (messages, fill, keep) = (count(stream.messages, "message"), stream.fill(), duration(stream.keep_seconds));
-    let head = format!("{name}  {topics}\n{messages}, {fill}; kept for {keep}; {partitions} partitions by {key}\n");
+    let stored = match stream.messages == 0 && !stream.missing.is_empty() {
+        true => format!("up to {}", size(stream.max_bytes)),
+        false => format!("{messages}, {fill}"),
+    };
+    let head = format!("{name}  {topics}\n{stored}; kept for {keep}; {partitions} partitions by {key}\n");
     let mut table = Table::new(["group", "filter", "workers", "waiting", "oldest waiting", "lost"]);
     for group in &stream.groups {
         let lag = if group.is_at_risk() { format!("{} (soon removed)", group.lag()) } else { group.lag() };
@@ -215,6 +219,7 @@ fn show(stream: Stream) -> String {
         table.row([group.name.clone(), group.filter.clone(), workers, waiting, lag, grouped(group.lost)]);
     }
     match table.is_empty() {
+        true if !stream.missing.is_empty() => head,
         true => format!("{head}no group reads it; a worker subscribes to '$share/stream:{name}:GROUP/#' with QoS 1\n"),
         false => format!("{head}\n{table}{}", stream.groups.iter().map(remarks).collect::<String>()),
     }

@@ -1,12 +1,14 @@
 //! HTTP routes that manage and read streams.
 
-use super::Role;
 use super::openapi::{DELETE, GET, POST, PUT, Route};
-use crate::ask;
+use super::{Management, Role};
 use crate::model::{GroupChoice, StreamSettings};
+use crate::question::Ask;
+use crate::{Problem, ask};
+use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use telemetry::audit;
+use telemetry::{Caller, audit};
 
 pub(super) fn routes() -> [Route; 10] {
     use Role::{Administer, Operate, View};
@@ -18,14 +20,16 @@ pub(super) fn routes() -> [Route; 10] {
             .ask_with(ask::Unread),
         Route::new(POST, "/streams", Administer, "Creates a stream").take(
             async |management, caller, settings: StreamSettings| {
-                let stream = management.ask_here(ask::CreateStream(settings)).await?;
+                let what = format!("create the stream {:?}", settings.name);
+                let stream = management.attempt(&caller, &what, ask::CreateStream(settings)).await?;
                 audit!(management.gate, &caller, {}, "created the stream {:?} for {:?}", stream.name, stream.topics);
                 Ok(stream)
             },
         ),
         Route::new(PUT, "/streams", Administer, "Changes the topics or the retention of a stream").take(
             async |management, caller, settings: StreamSettings| {
-                let stream = management.ask_here(ask::ChangeStream(settings)).await?;
+                let what = format!("change the stream {:?}", settings.name);
+                let stream = management.attempt(&caller, &what, ask::ChangeStream(settings)).await?;
                 let (name, topics, seconds, bytes) =
                     (&stream.name, &stream.topics, stream.keep_seconds, stream.max_bytes);
                 audit!(
@@ -37,9 +41,14 @@ pub(super) fn routes() -> [Route; 10] {
                 Ok(stream)
             },
         ),
-        Route::new(DELETE, "/streams/{name}", Administer, "Deletes a stream with its messages and groups").change(
-            |OneStream { name }| ask::DeleteStream { name },
-            |stream| format!("deleted the stream {:?} with {} messages", stream.name, stream.messages),
+        Route::new(DELETE, "/streams/{name}", Administer, "Deletes a stream with its messages and groups").act(
+            async |management, caller, OneStream { name }| {
+                let what = format!("delete the stream {name:?}");
+                let stream = management.attempt(&caller, &what, ask::DeleteStream { name }).await?;
+                let (name, messages) = (&stream.name, stream.messages);
+                audit!(management.gate, &caller, {}, "deleted the stream {name:?} with {messages} messages");
+                Ok(stream)
+            },
         ),
         Route::new(
             POST,
@@ -48,15 +57,18 @@ pub(super) fn routes() -> [Route; 10] {
             "Moves a group to another place in its stream",
         )
         .act(async |management, caller, Seek { name, group, filter, to }| {
+            let what = format!("move the group {group:?} of the stream {name:?} to {to:?}");
             let question = ask::SeekGroup { group: GroupChoice { name, group: group.clone(), filter }, to: to.clone() };
-            let stream = management.ask_here(question).await?;
+            let stream = management.attempt(&caller, &what, question).await?;
             audit!(management.gate, &caller, {}, "moved the group {group:?} of the stream {:?} to {to:?}", stream.name);
             Ok(stream)
         }),
         Route::new(POST, "/streams/{name}/groups/{group}/skip", Operate, "Skips the message that blocks a group").act(
             async |management, caller, Skip { name, group, filter, partition, offset }| {
+                let what = format!("skip a message for the group {group:?} of the stream {name:?}");
                 let choice = GroupChoice { name, group: group.clone(), filter };
-                let stream = management.ask_here(ask::SkipMessage { group: choice, partition, offset }).await?;
+                let question = ask::SkipMessage { group: choice, partition, offset };
+                let stream = management.attempt(&caller, &what, question).await?;
                 audit!(
                     management.gate,
                     &caller,
@@ -70,12 +82,24 @@ pub(super) fn routes() -> [Route; 10] {
         Route::new(DELETE, "/streams/{name}/groups/{group}", Operate, "Deletes a group that has no workers").act(
             async |management, caller, choice: GroupChoice| {
                 let group = choice.group.clone();
-                let stream = management.ask_here(ask::DeleteGroup(choice)).await?;
+                let what = format!("delete the group {group:?} of the stream {:?}", choice.name);
+                let stream = management.attempt(&caller, &what, ask::DeleteGroup(choice)).await?;
                 audit!(management.gate, &caller, {}, "deleted the group {group:?} of the stream {:?}", stream.name);
                 Ok(stream)
             },
         ),
     ]
+}
+
+impl Management {
+    /// Asks for a change of a stream. Audits a failure after which the change may still take effect.
+    async fn attempt<Q: Ask>(&self, caller: &Caller, what: &str, question: Q) -> Result<Q::Answer, Problem> {
+        self.ask_here(question).await.inspect_err(|problem| {
+            if matches!(problem, Problem::Unavailable(_) | Problem::Refused(StatusCode::FAILED_DEPENDENCY, _)) {
+                audit!(self.gate, caller, {}, "tried to {what}: {problem}");
+            }
+        })
+    }
 }
 
 /// Stream to which a request applies.
