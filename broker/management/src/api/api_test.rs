@@ -45,6 +45,7 @@ impl Cluster for Echo {
                 [_, ended @ ..] => json!({ "ended": ended, "why": "the disk is full" }),
                 [] => json!([]),
             },
+            Question::RemoveBridge { name } => json!(["default", format!("$bridge/{name}")]),
             question => return Err(AskError::Refused(format!("{question:?} is not expected"))),
         })
     }
@@ -122,6 +123,13 @@ async fn a_session_that_is_kept_is_not_reported_as_ended_although_its_client_was
 }
 
 /// The test reads from the description of each route which role it needs.
+#[tokio::test]
+async fn a_bridge_whose_queue_is_kept_is_not_reported_as_removed_with_it() {
+    let (status, answer) = send("DELETE /api/v1/bridges/a", &[], true).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{answer}");
+    assert!(answer.to_string().contains("the bridge is removed, but its queue may remain"), "{answer}");
+}
+
 #[tokio::test]
 async fn each_route_refuses_callers_without_the_role_in_its_description() {
     let document = send("GET /api/v1/openapi.json", &[], true).await.1;

@@ -2,9 +2,10 @@
 
 use super::openapi::{DELETE, Done, GET, NoQuery, PUT, Route};
 use super::{Management, Role};
-use crate::ask;
+use crate::clients::end_sessions;
 use crate::cluster::ask_all;
 use crate::model::{Bridge, BridgeEdit, Changed};
+use crate::{Problem, ask};
 use base_types::{ClientId, TenantId};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -30,15 +31,24 @@ pub(super) fn routes() -> [Route; 3] {
         Route::new(DELETE, "/bridges/{name}", Administer, "Removes a bridge with its waiting messages")
             .act(async |management, caller, OneBridge { name }| {
                 let orphan = management.bridges().await.into_iter().find(|it| it.name == name && it.is_orphan());
-                let removed = match orphan {
+                let is_orphan = orphan.is_some();
+                let mut removed = match orphan {
                     Some(orphan) => Changed::new(session_of(orphan), None),
                     None => management.commit(&caller, ask::RemoveBridge { name: name.clone() }).await?,
                 };
                 let (tenant, client) = removed.answer.clone();
-                // If its leader is missing, the session is listed as an orphan later.
-                ask_all(&*management.of_tenant(tenant, false).cluster, &ask::EndSessions { client_ids: vec![client] })
-                    .await;
-                audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
+                let question = ask::EndSessions { client_ids: vec![client] };
+                let (_, kept) = end_sessions(&*management.of_tenant(tenant, false).cluster, &question).await;
+                if !is_orphan || kept.is_none() {
+                    audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
+                }
+                if let Some(why) = kept {
+                    let left = format!("its queue may remain: {why}; if `hermod bridges` lists it later, repeat this");
+                    match &mut removed.warning {
+                        Some(pending) => *pending = format!("{pending}. The bridge is removed, but {left}"),
+                        None => return Err(Problem::Unavailable(format!("the bridge is removed, but {left}"))),
+                    }
+                }
                 Ok(Done::one(removed))
             })
             .commits(),
