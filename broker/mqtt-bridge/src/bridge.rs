@@ -5,6 +5,7 @@ use crate::catch_up::CatchUp;
 use crate::file::{BridgeFile, Definition, Topics};
 use crate::link::{Dial, Event, Link, connect_with_first};
 use crate::local_queue::LocalQueue;
+use crate::overwritten::Overwritten;
 use crate::way::{Destination, Way};
 use crate::witness::Witness;
 use base_types::QoS;
@@ -124,6 +125,7 @@ pub struct Bridge {
     /// Whether incoming retained messages can replace local ones that the bridge sends.
     shares_retained: bool,
     catch_up: Option<CatchUp>,
+    overwritten: Overwritten,
     /// Whether the bridge has ignored a message with QoS 1 on the current connection to the remote broker, for lack of
     /// room. It then ignores all later ones too, and the broker repeats them in order on the next connection.
     has_deferred: bool,
@@ -171,6 +173,7 @@ impl Bridge {
             shares_retained: local.destination.retains && remote.destination.retains && topics.share_local_topics(),
             links: [local.link, remote.link],
             catch_up: None,
+            overwritten: Overwritten::new(),
             has_deferred: false,
             queue: None,
             witness: None,
@@ -278,6 +281,7 @@ impl Bridge {
                 }
             }
         }
+        self.overwritten.follow(&self.ways[REMOTE].subscriptions, now);
         if let (Some(witness), Some(local)) = (&mut self.witness, self.links[LOCAL].client())
             && self.ways[REMOTE].subscriptions.has_any()
         {
@@ -285,9 +289,10 @@ impl Bridge {
         }
         for (from, to) in [(LOCAL, REMOTE), (REMOTE, LOCAL)] {
             let is_quiet = self.ways[to].subscriptions.is_quiet();
+            let may_send = to == LOCAL || self.overwritten.waits_until().is_none();
             loop {
                 self.ways[from].acknowledge(self.links[from].client()).await.map_err(|error| (from, error))?;
-                let Some(client) = self.links[to].client() else { break };
+                let Some(client) = self.links[to].client().filter(|_| may_send) else { break };
                 if !self.ways[from].send(client, is_quiet, now).await.map_err(|error| (to, error))? {
                     break;
                 }
@@ -326,6 +331,7 @@ impl Bridge {
     /// Waits for an event of a broker, or until a timer after `now` is due.
     async fn wait(&mut self, now: Instant) -> Option<(usize, Event)> {
         let timers = self.ways.iter().flat_map(Way::timers).chain(self.links.iter().filter_map(Link::trusted_from));
+        let timers = timers.chain(self.overwritten.waits_until());
         let timer = timers.chain(self.catch_up.as_ref().map(CatchUp::look_at)).filter(|at| *at > now).min();
         // The local broker may refuse messages until the outgoing queue shrinks, which takes the remote PUBACKs.
         let is_refused = self.ways[REMOTE].lasting_refusal().is_some();
@@ -357,10 +363,20 @@ impl Bridge {
         match incoming {
             Incoming::Message(message) if broker == LOCAL => out.add(message, |_| false),
             Incoming::Message(message) if lacks_room && message.packet_id.is_some() => self.has_deferred = true,
-            Incoming::Message(message) => {
-                back.add(message, |topic| self.shares_retained && out.has_retained(topic, self.queue.as_deref()));
+            Incoming::Message(mut message) => {
+                self.overwritten.received(&mut message);
+                let (overwritten, queue) = (&self.overwritten, self.queue.as_deref());
+                back.add(message, |it| {
+                    self.shares_retained && (overwritten.contains(it) || out.has_retained(it, queue))
+                });
             }
             Incoming::Acknowledged { packet_id, refusal, .. } => {
+                if broker == REMOTE
+                    && refusal.is_none()
+                    && let Some(topic) = out.retained_in_flight(packet_id)
+                {
+                    self.overwritten.add(topic);
+                }
                 self.ways[1 - broker].answered(packet_id, refusal);
                 self.links.iter_mut().for_each(Link::has_worked);
             }
@@ -397,6 +413,9 @@ impl Bridge {
             }
         }
         subscriptions.connected(version, connack);
+        if broker == REMOTE && self.shares_retained {
+            self.overwritten.connected(subscriptions, Instant::now());
+        }
         if let Some(seconds) = connack.properties.session_expiry_interval.filter(|seconds| *seconds < SESSION_MIN) {
             warn(format!(
                 "the {name} broker keeps the session of the bridge for {seconds} s, so a longer outage loses its messages"
@@ -419,7 +438,10 @@ impl Bridge {
             self.ways[broker].subscriptions.missed_connack();
         }
         self.ways[broker].lost_sender();
-        self.has_deferred &= broker != REMOTE;
+        if broker == REMOTE {
+            self.has_deferred = false;
+            self.overwritten.disconnected();
+        }
         if self.ways[1 - broker].lost_receiver(error, is_quiet) {
             link.has_worked();
         }

@@ -555,6 +555,63 @@ async fn a_retained_message_from_an_outage_does_not_replace_one_deep_in_the_queu
     assert_eq!([&rig.local, &rig.remote].map(|it| it.state().retained["state"].payload.clone()), ["local"; 2]);
 }
 
+/// Returns a two-way bridge after the start of an outage, in which the remote broker queues `backlog` messages.
+async fn behind_a_backlog(topics: &str, backlog: usize) -> Rig {
+    let rig = Rig::connected(Version::V5, topics).await;
+    rig.remote.state().is_down = true;
+    rig.remote.kick();
+    rig.until("the bridge is disconnected", |rig| !rig.is_connected()).await;
+    (0..backlog).for_each(|number| rig.remote.publish(&message("a/data", number.to_string())));
+    rig
+}
+
+fn values(rig: &Rig, topic: &str) -> [Option<bytes::Bytes>; 2] {
+    [&rig.local, &rig.remote].map(|it| it.state().retained.get(topic).map(|it| it.payload.clone()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retained_message_behind_a_remote_backlog_does_not_replace_one_that_has_left() {
+    for topics in ["{topic: '#', direction: both}", "{topic: a/+, direction: both}, {topic: +/state, direction: both}"]
+    {
+        let rig = behind_a_backlog(topics, 5000).await;
+        ["a/state", "a/other"].iter().for_each(|topic| rig.remote.publish(&retained(topic, "remote")));
+        rig.local.publish(&retained("a/state", "local"));
+        rig.drain().await;
+        assert_eq!(values(&rig, "a/state"), [Some("local".into()), Some("local".into())]);
+        assert_eq!(values(&rig, "a/other"), [Some("remote".into()), Some("remote".into())]);
+        assert_eq!(rig.local.payloads().len(), 5002, "each message is still delivered, and only once");
+        let is_first = rig.remote.state().accepted[0].0 <= rig.local.state().accepted[1000].0;
+        assert!(is_first, "the local message does not wait for the backlog");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remote_retained_message_that_follows_a_local_one_wins_whatever_its_identifier() {
+    // Unless it is granted, the session keeps the subscription of the last connection.
+    for code in [Some(ReasonCode::GrantedQoS1), Some(ReasonCode::QuotaExceeded), None] {
+        let rig = behind_a_backlog("{topic: '#', direction: both}", 2000).await;
+        rig.remote.state().grant = Box::new(move |_| code);
+        rig.remote.state().window = 1;
+        rig.remote.publish(&retained("state", "old"));
+        rig.local.publish(&retained("state", "local"));
+        rig.remote.state().is_down = false;
+        rig.until("the local message has left", |rig| rig.remote.payloads() == ["local"]).await;
+        assert!(!rig.remote.state().queue.is_empty());
+        rig.remote.publish(&retained("state", "new"));
+        rig.until("the backlog has passed", |rig| rig.remote.state().queue.is_empty()).await;
+        assert_eq!(values(&rig, "state"), [Some("new".into()), Some("new".into())]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_messages_from_before_and_after_a_reconnect_are_no_copies() {
+    let rig = behind_a_backlog("{topic: '#', direction: both}", 1).await;
+    rig.drain().await;
+    rig.remote.publish(&message("a/data", "0"));
+    rig.drain().await;
+    assert_eq!(rig.local.payloads(), ["0", "0"]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lost_session_is_reported_and_the_bridge_subscribes_again() {
     let rig = Rig::connected(Version::V4, "{topic: a, direction: in}").await;

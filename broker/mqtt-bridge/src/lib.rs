@@ -12,6 +12,7 @@ mod local_queue;
 mod loops;
 mod outbox;
 mod overlap;
+mod overwritten;
 mod pace;
 mod subscriptions;
 mod suspects;

@@ -150,6 +150,10 @@ impl Outbox {
         &self.entries[at]
     }
 
+    pub(crate) fn in_flight(&self, packet_id: PacketId) -> Option<&Entry> {
+        self.entries.iter().find(|entry| entry.state == State::Sent(Some(packet_id)))
+    }
+
     /// Returns whether a retained message with this topic at the sending broker has yet to pass.
     pub(crate) fn holds_retained(&self, source: &TopicName) -> bool {
         self.entries.iter().any(|it| it.message.retain && !it.is_finished() && it.source.as_ref() == Some(source))

@@ -43,6 +43,8 @@ pub(crate) struct Subscriptions {
     retry_at: Instant,
     backoff: Duration,
     has_identifiers: bool,
+    /// Bits that all identifiers on this connection have, or 0; see [`crate::overwritten`].
+    stamp: u32,
     has_resumed: bool,
     has_missed_connack: bool,
 }
@@ -81,6 +83,7 @@ impl Subscriptions {
             retry_at: now,
             backoff: BACKOFF_MIN,
             has_identifiers: false,
+            stamp: 0,
             has_resumed: false,
             has_missed_connack: false,
         };
@@ -107,6 +110,12 @@ impl Subscriptions {
         self.has_resumed = connack.session_present;
         self.has_identifiers =
             version == Version::V5 && connack.properties.subscription_identifiers_available != Some(false);
+    }
+
+    /// Adds bits to all identifiers from now on. Returns whether the broker takes identifiers.
+    pub(crate) fn stamp(&mut self, bits: u32) -> bool {
+        self.stamp = bits;
+        self.has_identifiers
     }
 
     pub(crate) fn disconnected(&mut self) {
@@ -171,7 +180,8 @@ impl Subscriptions {
             // A SUBSCRIBE has one identifier for all of its filters.
             let needs_identifier = |at: usize| self.has_identifiers && self.wanted[at].overlaps;
             let count = self.due.iter().take(FILTERS_MAX).take_while(|at| !needs_identifier(**at)).count();
-            let identifier = u32::try_from(first + 1).ok().and_then(NonZeroU32::new).filter(|_| count == 0);
+            let name = u32::try_from(first + 1).ok().filter(|_| count == 0).unwrap_or(0);
+            let identifier = NonZeroU32::new(self.stamp | name).filter(|_| self.has_identifiers);
             let asked: Vec<_> = self.due.drain(..count.max(1)).collect();
             let filters = asked.iter().map(|at| SubscribeFilter {
                 filter: self.wanted[*at].filter.as_bytestring().clone(),

@@ -297,6 +297,11 @@ impl Way {
         message.topic.as_ref().map_or(self.accepted, |topic| TopicSize::of(topic).max(self.accepted))
     }
 
+    /// Returns the topic at the sending broker of the message in flight with this packet id, if it is retained.
+    pub(crate) fn retained_in_flight(&self, packet_id: PacketId) -> Option<&TopicName> {
+        self.outbox.in_flight(packet_id).filter(|entry| entry.message.retain)?.source.as_ref()
+    }
+
     /// Handles a PUBACK of the receiving broker.
     pub(crate) fn answered(&mut self, packet_id: PacketId, refusal: Option<Refusal>) {
         let Some(turn) = self.outbox.answered(packet_id) else { return };
