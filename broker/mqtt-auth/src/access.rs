@@ -425,12 +425,15 @@ impl Access {
         let has_accounts =
             |name: &str| [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&name);
         if let Some(user) = &grant.user
-            && self.providers.get(provider).is_some_and(|(name, _)| has_accounts(name))
+            && let Some((accepted_by, _)) = self.providers.get(provider).filter(|(name, _)| has_accounts(name))
             && self.providers.iter().take(provider + 1).any(|(name, _)| name == ClusterAccounts::NAME)
         {
             let Ok(user) = self.cluster_users.connect(&grant.tenant, user) else {
                 return Decision::Refuse(Refusal::Unavailable);
             };
+            if let Some(user) = user.as_ref().filter(|_| accepted_by == ClusterAccounts::NAME) {
+                user.record_login();
+            }
             acceptance.user = user;
         }
         Decision::Accept(Box::new(grant), acceptance)

@@ -117,6 +117,21 @@ async fn a_client_from_the_file_follows_its_user_into_the_cluster() {
 }
 
 #[tokio::test]
+async fn a_user_who_stays_absent_causes_a_recheck_only_if_a_client_has_logged_in_with_it() {
+    let node = Node::new(None);
+    let of_file = node.connect("ann", "file").await.unwrap();
+    assert!(!node.users.changed(None));
+
+    // The user is added, logs in and is removed, before the node handles either change.
+    let account = Account::new(&hash_password(b"cluster", HashCost::minimal()).unwrap(), None).unwrap();
+    node.set("bob", "x", None);
+    node.source.0.lock().as_mut().unwrap().insert((TenantId::default(), "ann".into()), account.to_json());
+    let of_cluster = node.connect("ann", "cluster").await.unwrap();
+    assert!(node.store("ann", None) && !node.users.changed(None));
+    assert_eq!([&of_file, &of_cluster].map(|client| node.access.permissions(client).may_connect()), [true, false]);
+}
+
+#[tokio::test]
 async fn users_of_the_cluster_have_their_own_rules_or_those_of_the_node() {
     let node = Node::new(Some("rules: [{allow: publish, topics: 'node'}]"));
     node.set("own", "x", Some(json!({ "pub": ["own/%u"] })));

@@ -28,6 +28,8 @@ enum State {
     Unread,
     /// The cluster has no such user yet. The clients have logged in through a file, which the user would override.
     Absent,
+    /// Like `Absent`, but a client has logged in with the cluster's password since the user was last read.
+    Missed,
     /// The user was removed, or is unreadable. This is final: a new user with the same name gets a new entry.
     Gone,
     Present {
@@ -80,7 +82,15 @@ impl ConnectedUser {
         match &*self.state.lock() {
             State::Present { rights, .. } => Some(Standing::Listed(rights.clone())),
             State::Unread | State::Gone => Some(Standing::Unknown),
-            State::Absent => None,
+            State::Absent | State::Missed => None,
+        }
+    }
+
+    /// Records that a client has logged in with the password in the cluster.
+    pub(crate) fn record_login(&self) {
+        let mut state = self.state.lock();
+        if matches!(*state, State::Absent) {
+            *state = State::Missed;
         }
     }
 
@@ -92,7 +102,7 @@ impl ConnectedUser {
     /// Updates `state`, and returns whether the rights have changed.
     fn read(&self, source: &dyn UserSource, state: &mut State) -> Result<bool, UsersUnavailable> {
         let known = match &*state {
-            State::Unread | State::Absent => None,
+            State::Unread | State::Absent | State::Missed => None,
             State::Gone => return Ok(false),
             State::Present { incarnation, .. } => *incarnation,
         };
@@ -100,8 +110,7 @@ impl ConnectedUser {
         let incarnation = source.incarnation(tenant, name)?.or(known);
         let json = source.get(tenant, name)?;
         if json.is_none() && !matches!(state, State::Present { .. }) {
-            // The user may have been added and removed since the last read, and have logged in meanwhile.
-            return Ok(matches!(std::mem::replace(state, State::Absent), State::Absent));
+            return Ok(matches!(std::mem::replace(state, State::Absent), State::Missed));
         }
         let account = json.as_deref().and_then(Account::from_json);
         let Some(account) = account.filter(|_| known.is_none() || known == incarnation) else {
