@@ -203,13 +203,7 @@ pub(crate) enum Command {
         lineage: u64,
         incarnation: u64,
         part: Part,
-        /// See `range` of [`Command::Attach`].
-        range: Option<u8>,
-        /// See `hands_on` of [`Command::Attach`].
-        hands_on: bool,
-        /// Whether a client that is connected, or connects before its imported will is published, cancels that will.
-        /// Set by [`extended`].
-        cancels_wills: bool,
+        options: AdoptOptions,
     },
     /// Confirms that no subscription routes lead to these ended sessions any more.
     SettleEnded {
@@ -253,6 +247,18 @@ pub(crate) enum Command {
         insert: InsertCommand,
     },
     Stream(StreamCommand),
+}
+
+/// Behavior of a [`Command::Adopt`] that depends on its range and on the log format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AdoptOptions {
+    /// See `range` of [`Command::Attach`].
+    pub(crate) range: Option<u8>,
+    /// See `hands_on` of [`Command::Attach`].
+    pub(crate) hands_on: bool,
+    /// Whether a client that is connected, or connects before its imported will is published, cancels that will. Set by
+    /// [`extended`].
+    pub(crate) cancels_wills: bool,
 }
 
 /// Begins a command. It is a `Vec`, because `BytesMut` calls `memcpy` for every single byte.
@@ -597,8 +603,8 @@ impl Command {
             kind @ (ADOPT | ADOPT_HANDING | ADOPT_RANGED) => {
                 let range = if kind == ADOPT_RANGED { Some(r.u8()?) } else { None };
                 let (lineage, incarnation, part) = (r.u64()?, r.varint()?, Part::decode(&mut r)?);
-                let cancels_wills = read_extended(&mut r)?;
-                Self::Adopt { lineage, incarnation, part, range, hands_on: kind != ADOPT, cancels_wills }
+                let options = AdoptOptions { range, hands_on: kind != ADOPT, cancels_wills: read_extended(&mut r)? };
+                Self::Adopt { lineage, incarnation, part, options }
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },
             SWEEP => Self::Sweep { incarnation: r.varint()?, max: r.varint()? },

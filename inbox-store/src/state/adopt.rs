@@ -1,6 +1,7 @@
 //! Import of persistent sessions from another cluster that was joined to this one, as a change of the replicated state.
 
 use super::{Notice, State, Timer, later};
+use crate::command::AdoptOptions;
 use crate::corrupt;
 use crate::inbox::{Inbox, NewEntry, Released};
 use crate::ledger::TenantUsage;
@@ -63,7 +64,7 @@ impl State {
         cx: &ApplyCx,
         (lineage, incarnation): (u64, u64),
         part: &Part,
-        (range, hands_on, cancels_wills): (Option<u8>, bool, bool),
+        options: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let attach = match part {
@@ -76,7 +77,7 @@ impl State {
         let before = size(&self.ledger.stats);
         let adopted = match (part, known) {
             (Part::Inbox(inbox), None) => {
-                let adopted = self.adopt_inbox(cx, inbox, (range, hands_on, cancels_wills), space)?;
+                let adopted = self.adopt_inbox(cx, inbox, options, space)?;
                 if inbox.is_restored {
                     let covered = inbox.covered.unwrap_or(inbox.next.saturating_sub(EVERY));
                     without_known(adopted, incarnation, covered, space)?
@@ -89,7 +90,7 @@ impl State {
                 if inbox.covered.is_some() && !self.inboxes.contains_key(&target) =>
             {
                 let inbox = adoption::Inbox { will: None, ..(**inbox).clone() };
-                let adopted = self.adopt_inbox(cx, &inbox, (range, hands_on, cancels_wills), space)?;
+                let adopted = self.adopt_inbox(cx, &inbox, options, space)?;
                 without_known(adopted, incarnation, inbox.covered.unwrap_or(0), space)?
             }
             // Another restore may have added messages while this one was interrupted.
@@ -101,7 +102,7 @@ impl State {
                 Adopted { next_seq: adopted.next_seq.max(stored.map_or(0, |it| it.next_seq)), ..adopted }
             }
             (Part::Will { will, .. }, None) => {
-                self.adopt_will(cx, will, (range, cancels_wills), space)?;
+                self.adopt_will(cx, will, options, space)?;
                 Adopted::default()
             }
             (Part::Subscriptions(subscriptions), Some(adopted)) => {
@@ -125,7 +126,7 @@ impl State {
         &mut self,
         cx: &ApplyCx,
         from: &adoption::Inbox,
-        (range, hands_on, cancels_wills): (Option<u8>, bool, bool),
+        options: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<Adopted, KvError> {
         if let Some(inbox) = self.names.get(&from.id).and_then(|incarnation| self.inboxes.get(incarnation)) {
@@ -137,11 +138,11 @@ impl State {
             // Publish a will that was waiting for its delay. A will whose connection was still open is dropped, because
             // the client has a session here.
             if let Some(will) = from.will.as_ref().filter(|will| will.due.is_some()) {
-                self.adopt_will(cx, will, (range, cancels_wills), space)?;
+                self.adopt_will(cx, will, options, space)?;
             }
             return Ok(Adopted { target, next_seq: 0, whole: false });
         }
-        let version = self.allot(cx, range, space);
+        let version = self.allot(cx, options.range, space);
         let record = InboxRecord {
             version,
             token: 0,
@@ -151,7 +152,7 @@ impl State {
             holder: Holder::DetachedAt(from.detached_at.unwrap_or(cx.stamped)),
             will_delay: from.will.as_ref().map(|will| will.will.delay_secs),
             since: if from.is_restored { super::attach::RESTORED } else { 0 },
-            hands_on,
+            hands_on: options.hands_on,
             was_chosen: false,
             is_paused: from.is_paused,
             rollback: None,
@@ -185,7 +186,7 @@ impl State {
             let due = due.unwrap_or_else(|| State::after_delay(cx, delay));
             let earliest = later(cx.stamped, WILL_WAIT);
             self.will_falls_due(cx, version, due, earliest, space)?;
-            if cancels_wills && due < earliest {
+            if options.cancels_wills && due < earliest {
                 self.defer_will(version, earliest, space)?;
             }
         }
@@ -196,7 +197,7 @@ impl State {
         &mut self,
         cx: &ApplyCx,
         from: &WillRecord,
-        (range, cancels_wills): (Option<u8>, bool),
+        AdoptOptions { range, cancels_wills, .. }: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
         // The will would follow the messages of the client's newer connection (P11).

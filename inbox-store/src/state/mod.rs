@@ -231,8 +231,8 @@ impl State {
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),
             Command::Abandon { inbox, run, token, ends } => self.abandon(cx, &inbox, run, token, ends, space),
-            Command::Adopt { lineage, incarnation, part, range, hands_on, cancels_wills } => {
-                self.adopt(cx, (lineage, incarnation), &part, (range, hands_on, cancels_wills), space)
+            Command::Adopt { lineage, incarnation, part, options } => {
+                self.adopt(cx, (lineage, incarnation), &part, options, space)
             }
             Command::SettleEnded { incarnations } => self.settle_ended(&incarnations, space),
             Command::Sweep { incarnation, max } => self.sweep(incarnation, max, space),
