@@ -1,5 +1,6 @@
 //! Tests of `hermod backup` and `hermod restore` with running nodes.
 
+use backup_file::{Block, Reader, Record, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
@@ -411,6 +412,35 @@ fn a_restored_will_outwaits_the_expiry_of_its_session() -> io::Result<()> {
     // A will that is due precedes the CONNACK, and one that is not is cancelled.
     persistent(new.mqtt(), "brief")?;
     assert_eq!(orders(&new)?, ["open"]);
+    Ok(())
+}
+
+#[test]
+fn the_will_of_a_connected_client_is_not_restored() -> io::Result<()> {
+    let (old, new) = (Node::start_default()?, Node::start_default()?);
+    let [file, check] = ["old", "new"].map(|name| old.scratch().join(name).display().to_string());
+    let mut devices = Vec::new();
+    for (id, session_expiry) in [("clean", 0), ("stored", 3600), ("gone", 0)] {
+        let will = Some(wire::Will { topic: "wills", payload: id, delay: 0 });
+        devices.push(Client::connect(old.mqtt(), &Connect { will, session_expiry, ..Connect::clean(Level::V5, id) })?);
+    }
+    run(&old, &["backup", "create", &file])?;
+    for id in ["clean", "stored"] {
+        devices.push(Client::connect(new.mqtt(), &Connect::clean(Level::V5, id))?);
+    }
+    run(&new, &["restore", &file])?;
+    // Restored wills wait for ten minutes.
+    run(&new, &["backup", "create", &check])?;
+    let (mut reader, mut wills) = (Reader::open(check.as_ref()).unwrap(), Vec::new());
+    while let Some(block) = reader.read().unwrap() {
+        let Block::Records(block) = block else { continue };
+        wills.extend(records(block).filter_map(|record| match record.unwrap() {
+            Record::Will { will, .. } => Some(will.will.message.payload.clone()),
+            Record::Session(part) => Some(part.state?.will?.will.message.payload.clone()),
+            _ => None,
+        }));
+    }
+    assert_eq!(wills, ["gone"]);
     Ok(())
 }
 

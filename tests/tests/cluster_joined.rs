@@ -20,10 +20,10 @@ fn persistent(at: SocketAddr, client_id: &str) -> io::Result<Client> {
     Client::connect(at, &Connect::persistent(Level::V5, client_id))
 }
 
-/// Connects a client with a clean session, whose will is its client id.
-fn with_will(at: SocketAddr, client_id: &str) -> io::Result<Client> {
-    let will = Some(Will { topic: "wills", payload: client_id, delay: 0 });
-    Client::connect(at, &Connect { will, ..Connect::clean(Level::V5, client_id) })
+/// Connects a client whose will is its client id.
+fn with_will(at: SocketAddr, connect: Connect<'_>) -> io::Result<Client> {
+    let will = Some(Will { topic: "wills", payload: connect.client_id, delay: 0 });
+    Client::connect(at, &Connect { will, ..connect })
 }
 
 fn publish(at: SocketAddr, topic: &str, payload: &str, retain: bool) -> io::Result<()> {
@@ -105,7 +105,10 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     let mut devices = Vec::new();
     for (half, [node, _]) in HALVES.into_iter().enumerate() {
         let at = cluster.mqtt(node);
-        devices.extend([with_will(at, &format!("back-{half}"))?, with_will(at, &format!("gone-{half}"))?]);
+        for name in ["back", "plain", "gone"] {
+            devices.push(with_will(at, Connect::clean(Level::V5, &format!("{name}-{half}")))?);
+        }
+        devices.push(with_will(at, Connect::persistent(Level::V5, &format!("stored-{half}")))?);
         // Each cluster has a session of its own client, and one of a client that uses both clusters.
         for client_id in [&format!("of-{half}"), "of-both"] {
             let mut session = persistent(at, client_id)?;
@@ -147,10 +150,14 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
         Ok(HALVES[1 - goes].iter().all(|node| cluster.get(*node, "/ready").is_ok_and(|(code, _)| code == 200)))
     })?;
     publish(cluster.mqtt(HALVES[1 - goes][1]), "state/meanwhile", "kept", true)?;
-    let [asked, _] = HALVES[goes];
+    let [asked, other] = HALVES[goes];
     archive(&cluster, asked, &["create", "--yes"])?;
     cluster.wait_whole(LIMIT)?;
-    devices.push(with_will(cluster.mqtt(asked), &format!("back-{goes}"))?);
+    devices.push(with_will(cluster.mqtt(asked), Connect::clean(Level::V5, &format!("back-{goes}")))?);
+    // These connections leave no trace in the session store.
+    for (name, node) in [("plain", other), ("stored", asked)] {
+        devices.push(Client::connect(cluster.mqtt(node), &Connect::clean(Level::V5, &format!("{name}-{goes}")))?);
+    }
     let mut watcher = persistent(cluster.mqtt(asked), "watcher")?;
     watcher.subscribe("wills", 1)?;
     for _ in 0..2 {
@@ -198,6 +205,7 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
         let kept: BTreeSet<_> = subscriber.messages(3)?.into_iter().map(|(topic, _)| topic).collect();
         assert_eq!(kept, ["state/0", "state/1", "state/meanwhile"].map(String::from).into());
     }
+    assert_eq!(watcher.drain()?, []);
     Ok(())
 }
 

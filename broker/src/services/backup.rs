@@ -17,6 +17,7 @@
 //! These rules need a quorum in every range. Without one, [`survivors`] saves what is left.
 
 mod balancers;
+mod connected;
 mod convert;
 mod elsewhere;
 mod late;

@@ -17,6 +17,30 @@ pub struct ArchivedPart {
     pub(crate) part: Part,
 }
 
+impl ArchivedPart {
+    /// Returns the client and the owner of the will in this part, if it has one.
+    #[must_use]
+    pub fn will(&self) -> Option<(&ClientKey, &str)> {
+        let record = match &self.part {
+            Part::Inbox(inbox) => inbox.will.as_ref()?,
+            Part::Will { will, .. } => will,
+            Part::Subscriptions(_) | Part::Entries(_) => return None,
+        };
+        Some((&self.client, &record.will.owner))
+    }
+
+    /// Removes the will from this part. Returns `None` if nothing is left.
+    #[must_use]
+    pub fn without_will(mut self) -> Option<Self> {
+        match &mut self.part {
+            Part::Inbox(inbox) => inbox.will = None,
+            Part::Will { .. } => return None,
+            Part::Subscriptions(_) | Part::Entries(_) => {}
+        }
+        Some(self)
+    }
+}
+
 /// Passes the sessions in an archive to `each`, in parts. `keys` are those of a replica of the range `from`. Begins
 /// after the position `after`; `b""` is the start.
 ///

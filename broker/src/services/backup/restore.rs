@@ -314,13 +314,16 @@ impl Backups {
         let (progress, source) = self.restore_goes_on(run).await?;
         let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
         self.route_search.forget(run);
-        let Sorted { mut sessions, wills, retained, settings, bridges, streams } = Sorted::read(block, source)?;
+        let Sorted { mut sessions, mut wills, retained, settings, bridges, streams } = Sorted::read(block, source)?;
         let mut added =
             self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;
         for some in retained.chunks(AT_ONCE) {
             let adding = some.iter().map(|(tenant, message)| self.node.retain.import(tenant, message));
             added.retained += try_join_all(adding).await.map_err(not_retained)?.into_iter().map(u64::from).sum::<u64>();
         }
+        let with_wills = sessions.iter().filter(|it| it.state.as_ref().is_some_and(|state| state.will.is_some()));
+        let with_wills = with_wills.map(|it| &it.inbox).chain(wills.iter().map(|(client, ..)| client));
+        let connected = self.connected(with_wills.filter(|_| is_whole).cloned().collect()).await;
         for session in &mut sessions {
             let is_known = self.node.inbox.incarnation(&session.inbox).is_some();
             let Some(state) = &mut session.state else { continue };
@@ -340,7 +343,8 @@ impl Backups {
             let counted_until = if state.is_paused { backup } else { now };
             state.detached_at = Some(WallMs(counted_until.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
-            let will = state.will.take().filter(|_| is_whole && !is_known);
+            let will =
+                state.will.take().filter(|it| is_whole && !is_known && !connected.has(&session.inbox, &it.will.owner));
             let session_secs = u64::from(state.expiry_secs).saturating_sub(asleep_for.div_ceil(1000));
             state.will = will.map(|will| later(will, session_secs, backup, now));
         }
@@ -355,7 +359,7 @@ impl Backups {
             Ok(self.node.inbox.import(session).await?.map(restored))
         };
         let added = in_turns(sessions, import).await?.into_iter().try_fold(added, |sum, more| Some(sum + more?));
-        let wills = if is_whole { wills } else { Vec::new() };
+        wills.retain(|(client, .., stored)| is_whole && !connected.has(client, &stored.will.owner));
         in_turns(wills, |(client, number, connection, StoredWill { will, due })| {
             let will = later(DueWill { will, due }, 0, WallMs(progress.wanted.at_millis), now);
             self.node.inbox.import_will(client, (source, number, connection), will)
