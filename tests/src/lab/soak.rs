@@ -12,6 +12,7 @@ mod honesty;
 mod maintenance;
 mod operator;
 mod regions;
+mod revocations;
 mod setup;
 mod shrink;
 mod site;

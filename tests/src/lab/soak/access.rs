@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 /// Time within which a node that accepts clients must know all changes.
-const SPREADS: Duration = Duration::from_secs(10);
+pub(super) const SPREADS: Duration = Duration::from_secs(10);
 /// Quota that the run sets to 1. A single client can exceed it.
 const QUOTA: &str = "TotalTransientSubscriptions";
 
@@ -286,11 +286,19 @@ pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
     })
 }
 
+/// Adds thousands of users to a tenant, so that an absent node's route store catches up after its session store.
+pub(super) fn delay_route_store(site: &mut Site<'_>, tenant: &str, thousands: usize) -> io::Result<()> {
+    const HASH: &str =
+        "$argon2id$v=19$m=1024,t=1,p=1$m6ItP6G6UizfcoezZGcu6g$uMt5D1oSbJzSNgM8hF4dJMnVyO3EI6ZGUJGV14C7tjg";
+    (0..thousands).try_for_each(|batch| {
+        let users = (0..1000).map(|user| json!({"name": format!("{batch}-{user}"), "passwordHash": HASH}));
+        ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), users.collect()).map(drop)
+    })
+}
+
 /// Grants a topic while a node hangs, and resumes a session there as it wakes up. The node must not drop the queued
 /// message because of the old rules.
 pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
-    const HASH: &str =
-        "$argon2id$v=19$m=1024,t=1,p=1$m6ItP6G6UizfcoezZGcu6g$uMt5D1oSbJzSNgM8hF4dJMnVyO3EI6ZGUJGV14C7tjg";
     site.without_fault(|site| {
         let (name, node) = (site.fresh_name(), site.draw_working()?);
         let import = format!("POST /api/v1/users/import?tenant={name}");
@@ -298,11 +306,7 @@ pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
         add_user(site, &name)?;
         ask(site, import.clone(), allow("other"))?;
         site.strike(FaultKind::Hang, node, site.tolerable(Duration::from_secs(20)))?;
-        // These users make the route store catch up later than the session store.
-        for batch in 0..10 {
-            let users = (0..1000).map(|user| json!({"name": format!("{batch}-{user}"), "passwordHash": HASH}));
-            ask(site, import.clone(), users.collect())?;
-        }
+        delay_route_store(site, &name, 10)?;
         ask(site, import, allow("granted"))?;
         let tenant = name.clone();
         let resume = move |mqtt: SocketAddr| login(mqtt, &tenant, Connect::persistent(Level::V5, "reader"));

@@ -1,16 +1,20 @@
 //! A bridge to Mosquitto in a run. Mosquitto hangs while messages are queued for it, and until later steps have
 //! moved the queue and the bridge around.
 
-use super::accounting::SETTLES;
+use super::accounting::{Ledger, SETTLES};
 use super::site::{Site, TIMEOUT};
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
 use crate::{Client, Peer, free_port};
 use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+/// Name of the bridge of the default tenant.
+const HALL: &str = "hall";
 const MESSAGES: usize = 121;
 /// Largest packet that Mosquitto accepts.
 const PACKET: usize = 1_000;
@@ -47,11 +51,11 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
     let (file, version) = (site.cluster.directory().join("bridge.yml"), site.step.get("mqtt"));
     let keys = format!("remote: {{url: '{}', protocolVersion: {version}}}\ntopics: [{{topic: 'hall/#'}}]", remote.url);
     fs::write(&file, keys)?;
-    site.carry_out(&["bridges", "set", "hall", &file.to_string_lossy()], &[])?;
+    site.carry_out(&["bridges", "set", HALL, &file.to_string_lossy()], &[])?;
     let is_oversized = site.step.is("message", "oversized");
     let topic = format!("hall/{}", site.fresh_name());
     site.without_fault(|site| {
-        until_connected(site)?;
+        until_connected(site, HALL, TIMEOUT)?;
         remote.mosquitto.signal(Signal::STOP)?;
         let topic = topic.clone();
         site.retry(move |mqtt, _| {
@@ -70,7 +74,7 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
         })?;
         // Mosquitto has acknowledged nothing, so at least the messages with QoS 1 and 2 must wait.
         site.require(Breach::Silent, SETTLES, |site| {
-            let (bridge, owed) = (state(site)?, MESSAGES as u64 * 2 / 3);
+            let (bridge, owed) = (state(site, HALL)?, MESSAGES as u64 * 2 / 3);
             let is_explained = bridge["messages"].as_u64() >= Some(owed);
             Ok((!is_explained).then(|| format!("{owed} messages wait for a bridge, but it shows {bridge}")))
         })
@@ -79,16 +83,96 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn state(site: &mut Site<'_>) -> io::Result<serde_json::Value> {
+/// Starts a bridge for the tenant of a ledger, and queues its messages. They leave so slowly that they wait for 8 s.
+fn begin_backlog(site: &mut Site<'_>, version: &str) -> io::Result<(Ledger, SocketAddr)> {
+    check(site)?;
+    let remote = site.remote.take().map_or_else(|| start(site), Ok)?;
+    let (url, address) = (remote.url.clone(), remote.mosquitto.mqtt());
+    site.remote = Some(remote);
+    let (mut ledger, file) = (Ledger::open(site)?, site.cluster.directory().join("bridge.yml"));
+    let keys = json!({
+        "tenant": ledger.tenant,
+        "remote": {"url": url, "protocolVersion": version, "maxMessagesPerSec": 15},
+        "topics": [
+            {"topic": "data", "remotePrefix": format!("hall/{}/", ledger.tenant)},
+            {"topic": "commands/#", "direction": "in"},
+        ],
+    });
+    fs::write(&file, keys.to_string())?;
+    site.insist(&["bridges", "set", &ledger.tenant, &file.to_string_lossy()])?;
+    until_connected(site, &ledger.tenant, TIMEOUT)?;
+    ledger.publish(site, "data", MESSAGES as u64, 700)?;
+    Ok((ledger, address))
+}
+
+/// Checks that the bridge of [`begin_backlog`] empties its queue, and that Mosquitto gets all messages in order.
+fn drain_backlog(site: &mut Site<'_>, ledger: &Ledger, address: SocketAddr) -> io::Result<()> {
+    until_connected(site, &ledger.tenant, ALARM)?;
+    let topic = format!("hall/{}/data", ledger.tenant);
+    site.beside_clients(TIMEOUT, move || read_all(address, &topic))?
+}
+
+/// Fills all disks so far that they refuse new subscriptions, and disconnects a bridge. It must return and drain its
+/// queue, because that is how space is freed.
+pub(super) fn reconnect_on_full_disks(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let (mut ledger, address) = begin_backlog(site, "5.0")?;
+        site.load.fault();
+        site.members.iter().try_for_each(|node| site.cluster.disk(*node)?.fill(96))?;
+        until_refused(site, &mut ledger)?;
+        let client = format!("$bridge/{}", ledger.tenant);
+        site.insist(&["client", &client, "--disconnect", "--tenant", &ledger.tenant])?;
+        drain_backlog(site, &ledger, address)?;
+        site.members.iter().try_for_each(|node| site.cluster.disk(*node)?.free())?;
+        site.until_healthy()?;
+        site.insist(&["bridges", "remove", &ledger.tenant])?;
+        ledger.close(site)
+    })
+}
+
+/// Lets the queue of a bridge exceed its tenant's quota, while Mosquitto sends a command and more messages than the
+/// bridge holds. The queue must drain, and so make room for the command.
+pub(super) fn drain_over_quota(site: &mut Site<'_>) -> io::Result<()> {
+    const COMMAND: u64 = 1_000_000;
+    site.without_fault(|site| {
+        let (mut ledger, address) = begin_backlog(site, site.step.get("mqtt"))?;
+        ledger.fetch(site, "commands/valve")?;
+        site.insist(&["tenant", "set", &ledger.tenant, "TotalPersistentSessionSpaceBytes=5000"])?;
+        until_refused(site, &mut ledger)?;
+        // The bridge drops the excess messages with QoS 0.
+        site.has_full_queue = true;
+        site.beside_clients(TIMEOUT, move || {
+            let mut center = Client::connect(address, &Connect::clean(Level::V5, "center"))?;
+            center.publish("commands/valve", &COMMAND.to_string(), 1, false)?;
+            (0..11_000).try_for_each(|_| center.publish("commands/noise", "", 0, false).map(drop))?;
+            center.disconnect()
+        })??;
+        drain_backlog(site, &ledger, address)?;
+        *ledger.owed() = [COMMAND].into();
+        ledger.collect(site, "commands/valve", "a bridge exceeded its quota")?;
+        site.insist(&["bridges", "remove", &ledger.tenant])?;
+        ledger.close(site)
+    })
+}
+
+/// Publishes further messages for a bridge until one is refused.
+fn until_refused(site: &mut Site<'_>, ledger: &mut Ledger) -> io::Result<()> {
+    site.until(SETTLES, |site| {
+        Ok((ledger.publish(site, "data", 1, 700)? > 0).then(|| "messages are accepted without room".to_owned()))
+    })
+}
+
+fn state(site: &mut Site<'_>, name: &str) -> io::Result<Value> {
     let (_, output) = site.run(&["bridges", "--json"])?;
-    Ok(serde_json::from_str::<serde_json::Value>(&output).map_or_else(|_| output.into(), |all| all[0].clone()))
+    let all = serde_json::from_str::<Vec<Value>>(&output).unwrap_or_default();
+    Ok(all.into_iter().find(|bridge| bridge["name"] == name).unwrap_or_else(|| output.into()))
 }
 
 /// Waits until the bridge is connected, and its queue is empty.
-fn until_connected(site: &mut Site<'_>) -> io::Result<()> {
+fn until_connected(site: &mut Site<'_>, name: &str, limit: Duration) -> io::Result<()> {
     let start = Instant::now();
-    site.until(TIMEOUT, |site| {
-        let bridge = state(site)?;
+    site.until(limit, |site| {
+        let bridge = state(site, name)?;
         let is_idle = bridge["node"].is_string() && bridge["fault"].is_null() && bridge["messages"] == 0;
         site.watch.trouble = (!is_idle && start.elapsed() > ALARM).then_some("a bridge is stuck");
         Ok((!is_idle).then(|| format!("the bridge does not pass its messages on: {bridge}")))
@@ -107,7 +191,7 @@ pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     remote.mosquitto.signal(Signal::CONT)?;
     let (Some(topic), address) = (remote.awaited.take(), remote.mosquitto.mqtt()) else { return Ok(()) };
     let has_oversized = remote.has_oversized;
-    until_connected(site)?;
+    until_connected(site, HALL, TIMEOUT)?;
     // The metric restarts with its node, but the log continues.
     let report = format!("left out a message with the topic {topic:?}");
     let mut logs = (0..site.cluster.len()).filter_map(|node| fs::read_to_string(site.cluster.log(node)).ok());
@@ -120,7 +204,7 @@ pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn read_all(address: std::net::SocketAddr, topic: &str) -> io::Result<()> {
+fn read_all(address: SocketAddr, topic: &str) -> io::Result<()> {
     let (mut witness, mut next) = (Client::connect(address, &Connect::persistent(Level::V5, "witness"))?, 0);
     while next < MESSAGES {
         let message =

@@ -2,7 +2,7 @@
 
 use super::faults::FaultKind;
 use super::site::Site;
-use super::{access, accounting, bridge, disasters, maintenance, regions, streams, tenants};
+use super::{access, accounting, bridge, disasters, maintenance, regions, revocations, streams, tenants};
 use Theme::{Access, Disasters, Maintenance, Queues, Regions, Streams};
 use std::io;
 
@@ -50,6 +50,11 @@ impl Kind {
         }
     }
 
+    /// Returns whether each node needs a file system of its own.
+    pub(super) fn needs_disks(&self) -> bool {
+        self.name == "bridge-on-full-disks" || self.fault().is_some_and(FaultKind::needs_disk)
+    }
+
     pub(super) fn fault(&self) -> Option<FaultKind> {
         if let Effect::Fault(kind) = self.effect { Some(kind) } else { None }
     }
@@ -75,6 +80,7 @@ pub(super) static CLUSTER: Kind = Kind {
         ("quotas", &["no", "yes"]),
         ("link", &["fast", "slow"]),
         ("http", &["no", "yes"]),
+        ("jwt", &["no", "yes"]),
         PLANT,
     ],
     effect: Effect::Start,
@@ -118,6 +124,9 @@ pub(super) static KINDS: &[Kind] = &[
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
     action("reuse-name", Access, access::reuse_name, &[]),
     action("grant-while-away", Access, access::grant_while_away, &[]),
+    action("revoke-while-cut-off", Access, revocations::while_cut_off, &[("reads", &["queue", "stream"])]),
+    action("deny-subscription", Access, revocations::deny_subscription, &[]),
+    action("deny-will", Access, revocations::deny_will, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
     action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),
@@ -140,6 +149,8 @@ pub(super) static KINDS: &[Kind] = &[
         bridge::queue_messages,
         &[("mqtt", &["5.0", "3.1.1"]), ("message", &["fits", "oversized"]), HOW],
     ),
+    action("bridge-on-full-disks", Queues, bridge::reconnect_on_full_disks, &[]),
+    action("bridge-over-quota", Queues, bridge::drain_over_quota, &[("mqtt", &["3.1.1", "5.0"])]),
     action("switch-region", Regions, regions::switch, &[MAX_LAG, ("command", &["switch", "max-lag"]), HOW]),
     action(
         "promote-region",

@@ -2,7 +2,6 @@
 
 use super::SoakPlan;
 use super::access::Model;
-use super::faults::FaultKind;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
 use super::streams;
@@ -14,7 +13,7 @@ use crate::{Client, wait_until};
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
-use std::{io, thread};
+use std::{fs, io, thread};
 
 /// Backup from before the first client, for `plant=empty-restore`.
 pub(super) const EMPTY_BACKUP: &str = "empty.backup";
@@ -23,10 +22,11 @@ pub(super) const EMPTY_BACKUP: &str = "empty.backup";
 pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::Result<(Cluster<'n>, Model)> {
     let line = &plan.list.cluster;
     let (nodes, program) = (line.number("nodes"), plan.older_release().unwrap_or(&plan.program).clone());
-    let disks = plan.list.steps.iter().filter_map(|step| step.kind.fault()).any(FaultKind::needs_disk);
+    let disks = plan.list.steps.iter().any(|step| step.kind.needs_disks());
     let setup = ClusterSetup { voters: 3, disks, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
     let mut cluster = Cluster::prepare(net, setup, directory)?;
-    cluster.configure(yaml(line));
+    fs::write(directory.join("jwt.secret"), "the secret for the JWTs of the laboratory")?;
+    cluster.configure(yaml(line, directory));
     if line.is("link", "slow") {
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
     }
@@ -72,8 +72,13 @@ pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<Stri
     [common, &own].concat()
 }
 
-fn yaml(line: &Step) -> String {
-    let mut yaml = "auth: {providers: [clusterUsers]}\n".to_owned();
+fn yaml(line: &Step, directory: &Path) -> String {
+    let mut providers = vec![json!("clusterUsers")];
+    // No client has a JWT, but with this provider any username may exist.
+    if line.is("jwt", "yes") {
+        providers.push(json!({"jwt": {"secret": directory.join("jwt.secret"), "audience": "mqtt"}}));
+    }
+    let mut yaml = format!("auth: {}\n", json!({"providers": providers}));
     // The planted bug is a `RecoveryBalancer` of which the checker does not know.
     if line.is("balancers", "bifromq") || line.is("plant", "minority-acks") {
         let store = |package: &str, names: &[&str]| {

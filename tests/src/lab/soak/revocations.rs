@@ -1,0 +1,183 @@
+//! Revokes the access of clients that have subscriptions or wills. Nothing may pass on the old permission (P8).
+
+use super::access::{SPREADS, delay_route_store};
+use super::faults::FaultKind;
+use super::site::{Site, TIMEOUT};
+use super::tenants::{PASSWORD, add_user, ask, login, request};
+use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level, Will};
+use crate::{Client, Message};
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+/// Payload of a message from before a revocation. It may come again after a fault.
+const ALLOWED: &str = "allowed";
+
+/// Thread that ends when its client gets a message other than [`ALLOWED`], or is disconnected.
+type Reader = JoinHandle<io::Result<Message>>;
+
+fn read(mut client: Client) -> Reader {
+    client.be_silent();
+    thread::spawn(move || {
+        loop {
+            let message = client.message()?;
+            if message.payload != ALLOWED {
+                return Ok(message);
+            }
+        }
+    })
+}
+
+/// Waits for the end of a reader, which must not have got a message.
+fn require_nothing(site: &mut Site<'_>, reader: Reader, who: &str) -> io::Result<()> {
+    site.require(Breach::Access, SPREADS, |_| Ok((!reader.is_finished()).then(|| format!("{who} stays connected"))))?;
+    if let Some(Ok(Ok(message))) = reader.is_finished().then(|| reader.join()) {
+        site.load.report(Breach::Access, format!("{who} got the message {:?}", message.payload));
+    }
+    site.turn()
+}
+
+fn publish(site: &mut Site<'_>, tenant: &str, payload: &'static str) -> io::Result<()> {
+    let tenant = tenant.to_owned();
+    site.retry(move |mqtt, _| {
+        match login(mqtt, &tenant, Connect::clean(Level::V5, "writer"))?.publish("secret", payload, 1, false)? {
+            code @ 0x80.. => Err(io::Error::other(format!("a message of {tenant} got the code {code:#x}"))),
+            _ => Ok(()),
+        }
+    })
+}
+
+/// Adds a user to a tenant, and connects it with its name as client id.
+fn connect(site: &mut Site<'_>, mqtt: SocketAddr, tenant: &str, connect: Connect<'_>) -> io::Result<Client> {
+    let users = json!([{"name": connect.client_id, "password": PASSWORD, "isRandom": true}]);
+    ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), users)?;
+    let (name, mut client) = (format!("{tenant}/{}", connect.client_id), Err(io::Error::other("no attempt")));
+    site.until(SPREADS, |_| {
+        client = Client::connect(mqtt, &Connect { login: Some((&name, PASSWORD)), ..connect });
+        Ok(client.as_ref().err().map(ToString::to_string))
+    })?;
+    client
+}
+
+fn subscribe(client: &mut Client, filter: &str) -> io::Result<()> {
+    match client.subscribe(filter, 1)? {
+        1 => Ok(()),
+        code => Err(io::Error::other(format!("the subscription to {filter} got the code {code:#x}"))),
+    }
+}
+
+fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> {
+    let line = format!("DELETE /api/v1/users/{user}?tenant={tenant}&requireCommit=true");
+    site.retry(move |_, api| match request(api, &line, &Value::Null) {
+        // An earlier attempt has removed the user.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map(drop),
+    })
+}
+
+/// Removes, bans and restricts three users whose node is cut off, and then publishes a message. None of them may get it
+/// from its queue or from a stream when the node returns.
+pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let (tenant, any, reads_stream) = (site.fresh_name(), site.draw_working()?, site.step.is("reads", "stream"));
+        // A node that was declared dead soon disconnects its clients, so there is no time for an election.
+        let follows = |node: &usize| !site.cluster.leads(*node, "dist") && !site.cluster.leads(*node, "inbox");
+        let node = site.working().into_iter().find(follows).unwrap_or(any);
+        add_user(site, &tenant)?;
+        if reads_stream {
+            site.insist(&["stream", "create", "side", "secret", "--max-size", "1MB", "--tenant", &tenant])?;
+        }
+        let mut clients = Vec::new();
+        for user in ["removed", "banned", "denied"] {
+            let (session, filter) = if reads_stream {
+                (Connect::clean(Level::V5, user), format!("$share/stream:side:{user}/#"))
+            } else {
+                (Connect::persistent(Level::V5, user), "secret".to_owned())
+            };
+            let mut client = connect(site, site.cluster.mqtt(node), &tenant, session)?;
+            subscribe(&mut client, &filter)?;
+            clients.push((user, client));
+        }
+        // A node takes more care with the first message of a connection.
+        publish(site, &tenant, ALLOWED)?;
+        let readers = site.beside_clients(TIMEOUT, move || {
+            let readers = clients.into_iter().map(|(user, mut client)| client.message().map(|_| (user, read(client))));
+            readers.collect::<io::Result<Vec<_>>>()
+        })??;
+        site.strike(FaultKind::Isolation, node, site.tolerable(Duration::from_secs(20)))?;
+        delay_route_store(site, &tenant, 1)?;
+        remove_user(site, &tenant, "removed")?;
+        ask(site, format!("POST /api/v1/bans?tenant={tenant}"), json!({"kind": "user", "value": "banned"}))?;
+        let rules = json!([{"name": "denied", "acl": {"all": ["other"]}}]);
+        ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), rules)?;
+        // A node that is back already may use its old rules for another 250 ms.
+        if site.victim().is_some() {
+            publish(site, &tenant, "published after the revocation")?;
+        }
+        site.end_fault()?;
+        site.until_healthy()?;
+        for (user, reader) in readers {
+            // The node has caught up when the other two are gone. This one stays connected until its tenant is deleted.
+            if user == "denied" {
+                site.insist(&["tenant", "delete", &tenant, "--yes"])?;
+            }
+            require_nothing(site, reader, &format!("the {user} user"))?;
+        }
+        Ok(())
+    })
+}
+
+/// Denies a subscription, but not its topic. Neither a connected client nor one that returns may keep it.
+pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+        let mqtt = site.cluster.mqtt(node);
+        add_user(site, &tenant)?;
+        let mut offline = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "offline"))?;
+        subscribe(&mut offline, "secret")?;
+        offline.disconnect()?;
+        publish(site, &tenant, "queued for a denied subscription")?;
+        let mut online = connect(site, mqtt, &tenant, Connect::clean(Level::V5, "online"))?;
+        subscribe(&mut online, "secret")?;
+        let deny = json!([{"permission": "deny", "action": "subscribe", "topic": "secret", "qos": [1, 2]}]);
+        let users = json!([{"name": "offline", "acl": deny}, {"name": "online", "acl": deny}]);
+        ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), users)?;
+        require_nothing(site, read(online), "a client with a denied subscription")?;
+        let name = format!("{tenant}/offline");
+        let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, "offline") };
+        require_nothing(site, read(Client::connect(mqtt, &resume)?), "a resumed session with a denied subscription")?;
+        site.insist(&["tenant", "delete", &tenant, "--yes"])
+    })
+}
+
+/// Denies the topic of a waiting will, and removes its user. The next will must be the first to arrive.
+pub(super) fn deny_will(site: &mut Site<'_>) -> io::Result<()> {
+    const DELAY: u32 = 3;
+    const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all, topics: ['#', '$stream/#']}]";
+    site.without_fault(|site| {
+        let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+        let (mqtt, file) = (site.cluster.mqtt(node), site.cluster.directory().join("acl.yml"));
+        fs::write(&file, RULES)?;
+        let mut watcher = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?;
+        subscribe(&mut watcher, "last/#")?;
+        let mut devices = Vec::new();
+        for (user, delay) in [("removed", DELAY), ("kept", DELAY + 1)] {
+            let will = Some(Will { topic: &format!("last/{user}"), payload: user, delay });
+            devices.push(connect(site, mqtt, &tenant, Connect { will, ..Connect::persistent(Level::V5, user) })?);
+        }
+        let lost = Instant::now();
+        drop(devices);
+        site.insist(&["acl", "set", &file.to_string_lossy()])?;
+        let is_in_time = lost.elapsed() < Duration::from_secs(DELAY.into());
+        remove_user(site, &tenant, "removed")?;
+        let first = site.beside_clients(TIMEOUT, move || watcher.message())??;
+        if is_in_time && first.payload != "kept" {
+            site.load.report(Breach::Access, "the denied will of a removed user was published".to_owned());
+        }
+        site.insist(&["acl", "clear"])?;
+        site.insist(&["tenant", "delete", &tenant, "--yes"])
+    })
+}
