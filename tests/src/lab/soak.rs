@@ -83,6 +83,10 @@ impl SoakPlan {
             site.begin_step(number, step);
             step.kind.play(site)?;
             site.check_nodes()?;
+            // Until the first line has created the stream, one that is declared too large raises an alarm.
+            if number == 0 && self.older_release().is_some() {
+                site.until_healthy()?;
+            }
             if !site.expects_fault() {
                 access::check(site)?;
                 streams::check(site)?;

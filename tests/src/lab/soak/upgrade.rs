@@ -31,8 +31,7 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         let leader = site.cluster.leader("dist").unwrap_or(nodes[0]);
         crash(site, leader)?;
     }
-    site.until_healthy()?;
-    access::check(site)
+    Ok(())
 }
 
 /// Kills a node within two seconds, starts it again, and waits until all nodes are ready.
