@@ -293,6 +293,16 @@ fn the_lag_and_the_losses_of_a_group_are_those_of_its_filter() -> io::Result<()>
 }
 
 #[test]
+fn messages_of_a_topic_that_a_stream_has_given_up_are_no_lag() -> io::Result<()> {
+    let node = node()?;
+    subscriber(node.mqtt(), &clean("worker"), "$share/stream:t:g/dev/1")?.disconnect()?;
+    publish(node.mqtt(), 0..3)?;
+    run(&node, "stream change t dev/1")?;
+    assert_eq!(show(&node)?["groups"][0]["waiting"], 3);
+    Ok(())
+}
+
+#[test]
 fn a_slow_worker_loses_only_the_messages_of_its_filter_that_it_never_gets() -> io::Result<()> {
     const EACH: usize = 1500;
     let node = node()?;

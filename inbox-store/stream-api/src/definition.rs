@@ -211,9 +211,9 @@ impl Stream {
     #[must_use]
     pub fn exceeds(&self, filter: &TopicFilter) -> bool {
         match &self.settings.filters[..] {
-            // A restored copy does not know the filters of its messages.
-            [] => filter.as_str() != "#",
-            own => !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str())),
+            own @ [_, ..] if self.revision == 1 => !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str())),
+            // A changed stream or a restored copy does not know the filters of its older messages.
+            _ => filter.as_str() != "#",
         }
     }
 
