@@ -24,6 +24,8 @@ pub(crate) struct Overwritten {
     /// Stamp of the current connection. If an earlier one had the same, its messages merely count as new.
     stamp: u8,
     state: State,
+    /// Whether the last received message is from the backlog.
+    was_old: bool,
 }
 
 enum State {
@@ -37,7 +39,7 @@ enum State {
 
 impl Overwritten {
     pub(crate) fn new() -> Self {
-        Self { stamp: RandomState::new().hash_one(()).to_le_bytes()[0], state: State::Off }
+        Self { stamp: RandomState::new().hash_one(()).to_le_bytes()[0], state: State::Off, was_old: false }
     }
 
     /// Begins a connection to the remote broker, and chooses the identifiers of its subscriptions.
@@ -78,7 +80,9 @@ impl Overwritten {
     /// Learns from an incoming message whether the backlog has ended, and removes the stamps from its identifiers.
     pub(crate) fn received(&mut self, message: &mut Publish) {
         let identifiers = &mut message.subscription_identifiers;
-        if identifiers.is_empty() || identifiers.iter().any(|it| it >> NAME_BITS == u32::from(self.stamp)) {
+        self.was_old = !identifiers.is_empty() && identifiers.iter().all(|it| it >> NAME_BITS != u32::from(self.stamp));
+        // Brokers let a message with QoS 0 overtake the queue.
+        if !self.was_old && message.packet_id.is_some() {
             self.state = State::Off;
         }
         identifiers.iter_mut().for_each(|it| *it %= 1 << NAME_BITS);
@@ -87,6 +91,27 @@ impl Overwritten {
 
     /// Returns whether the last received message is older than the remote retained message of this local topic.
     pub(crate) fn contains(&self, topic: &TopicName) -> bool {
-        matches!(&self.state, State::Behind(topics) if topics.contains(topic))
+        self.was_old && matches!(&self.state, State::Behind(topics) if topics.contains(topic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mock_broker::message;
+    use base_types::PacketId;
+
+    #[test]
+    fn a_new_message_ends_the_backlog_unless_it_has_qos_0() {
+        let topic = TopicName::new("t").unwrap();
+        let state = State::Behind([topic.clone()].into());
+        let mut overwritten = Overwritten { stamp: 2, state, was_old: false };
+        let stored = PacketId::new(1);
+        let is_stale = [(1, stored), (2, None), (1, stored), (2, stored), (1, stored)].map(|(stamp, packet_id)| {
+            let subscription_identifiers = vec![stamp << NAME_BITS];
+            overwritten.received(&mut Publish { packet_id, subscription_identifiers, ..message("t", "") });
+            overwritten.contains(&topic)
+        });
+        assert_eq!(is_stale, [true, false, true, false, false]);
     }
 }
