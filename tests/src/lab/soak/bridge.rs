@@ -83,7 +83,8 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts a bridge for the tenant of a ledger, and queues its messages. They leave so slowly that they wait for 8 s.
+/// Starts a bridge for the tenant of a ledger, and queues its messages while Mosquitto hangs. After [`resume`], they
+/// leave so slowly that they wait for another 8 s.
 fn begin_backlog(site: &mut Site<'_>, version: &str) -> io::Result<(Ledger, SocketAddr)> {
     check(site)?;
     let remote = site.remote.take().map_or_else(|| start(site), Ok)?;
@@ -101,6 +102,7 @@ fn begin_backlog(site: &mut Site<'_>, version: &str) -> io::Result<(Ledger, Sock
     fs::write(&file, keys.to_string())?;
     site.insist(&["bridges", "set", &ledger.tenant, &file.to_string_lossy()])?;
     until_connected(site, &ledger.tenant, TIMEOUT)?;
+    site.remote.iter_mut().try_for_each(|remote| remote.mosquitto.signal(Signal::STOP))?;
     ledger.publish(site, "data", MESSAGES as u64, 700)?;
     Ok((ledger, address))
 }
@@ -120,6 +122,7 @@ pub(super) fn reconnect_on_full_disks(site: &mut Site<'_>) -> io::Result<()> {
         site.load.fault();
         site.members.iter().try_for_each(|node| site.cluster.disk(*node)?.fill(96))?;
         until_refused(site, &mut ledger)?;
+        resume(site)?;
         let client = format!("$bridge/{}", ledger.tenant);
         site.insist(&["client", &client, "--disconnect", "--tenant", &ledger.tenant])?;
         drain_backlog(site, &ledger, address)?;
@@ -139,6 +142,7 @@ pub(super) fn drain_over_quota(site: &mut Site<'_>) -> io::Result<()> {
         ledger.fetch(site, "commands/valve")?;
         site.insist(&["tenant", "set", &ledger.tenant, "TotalPersistentSessionSpaceBytes=5000"])?;
         until_refused(site, &mut ledger)?;
+        resume(site)?;
         // The bridge drops the excess messages with QoS 0.
         site.has_full_queue = true;
         site.beside_clients(TIMEOUT, move || {
@@ -179,7 +183,7 @@ fn until_connected(site: &mut Site<'_>, name: &str, limit: Duration) -> io::Resu
     })
 }
 
-/// Lets Mosquitto go on without checking it, because the operator waits for a cluster without problems.
+/// Lets Mosquitto go on without checking it.
 pub(super) fn resume(site: &mut Site<'_>) -> io::Result<()> {
     site.remote.as_mut().map_or(Ok(()), |remote| remote.mosquitto.signal(Signal::CONT))
 }
