@@ -8,7 +8,7 @@ use crate::local_queue::LocalQueue;
 use crate::overwritten::Overwritten;
 use crate::way::{Destination, Way};
 use crate::witness::Witness;
-use base_types::QoS;
+use base_types::{QoS, TopicName};
 use mqtt_client::{Client, ClientError, Incoming};
 use mqtt_codec::{ConnAck, Version};
 use std::collections::HashMap;
@@ -293,7 +293,12 @@ impl Bridge {
             loop {
                 self.ways[from].acknowledge(self.links[from].client()).await.map_err(|error| (from, error))?;
                 let Some(client) = self.links[to].client().filter(|_| may_send) else { break };
-                if !self.ways[from].send(client, is_quiet, now).await.map_err(|error| (to, error))? {
+                let retained = |topic: &TopicName| {
+                    if to == REMOTE {
+                        self.overwritten.add(topic);
+                    }
+                };
+                if !self.ways[from].send(client, is_quiet, now, retained).await.map_err(|error| (to, error))? {
                     break;
                 }
             }
@@ -364,11 +369,8 @@ impl Bridge {
             Incoming::Message(message) if broker == LOCAL => out.add(message, |_| false),
             Incoming::Message(message) if lacks_room && message.packet_id.is_some() => self.has_deferred = true,
             Incoming::Message(mut message) => {
-                self.overwritten.received(&mut message);
-                let (overwritten, queue) = (&self.overwritten, self.queue.as_deref());
-                back.add(message, |it| {
-                    self.shares_retained && (overwritten.contains(it) || out.has_retained(it, queue))
-                });
+                let (is_outdated, queue) = (self.overwritten.outdates(&mut message), self.queue.as_deref());
+                back.add(message, |it| self.shares_retained && (is_outdated || out.has_retained(it, queue)));
             }
             Incoming::Acknowledged { packet_id, refusal, .. } => {
                 if broker == REMOTE

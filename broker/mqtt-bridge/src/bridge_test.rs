@@ -586,6 +586,29 @@ async fn a_retained_message_behind_a_remote_backlog_does_not_replace_one_that_ha
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_remote_retained_message_stays_if_the_local_one_has_left_for_another_topic() {
+    let rig =
+        behind_a_backlog("{topic: '#', remotePrefix: up/}, {topic: '#', direction: in, remotePrefix: a/}", 5000).await;
+    rig.local.publish(&retained("state", "local"));
+    rig.remote.publish(&retained("a/state", "remote"));
+    rig.drain().await;
+    assert_eq!(values(&rig, "state")[0], Some("remote".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retained_message_that_has_left_with_qos_0_is_not_replaced_either() {
+    let rig = behind_a_backlog("{topic: '#', direction: both}", 5000).await;
+    rig.remote.publish(&retained("a/state", "remote"));
+    // The first message with a topic of this size leaves with QoS 1.
+    rig.local.publish(&message("a/first", "x"));
+    rig.remote.state().is_down = false;
+    rig.until("the first message has left", |rig| !rig.remote.payloads().is_empty()).await;
+    rig.local.publish(&Publish { qos: QoS::AtMostOnce, ..retained("a/state", "local") });
+    rig.drain().await;
+    assert_eq!(values(&rig, "a/state"), [Some("local".into()), Some("local".into())]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_remote_retained_message_that_follows_a_local_one_wins_whatever_its_identifier() {
     // Unless it is granted, the session keeps the subscription of the last connection.
     for code in [Some(ReasonCode::GrantedQoS1), Some(ReasonCode::QuotaExceeded), None] {

@@ -46,6 +46,11 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// Returns the topic at the receiving broker, if the message is retained there.
+    pub(crate) fn retained_topic(&self) -> Option<&TopicName> {
+        self.message.topic.as_ref().filter(|_| self.message.retain)
+    }
+
     pub(crate) fn new(message: Publish, source: Option<TopicName>, loop_mark: Option<u64>) -> Self {
         let received = Instant::now();
         Self {

@@ -24,8 +24,6 @@ pub(crate) struct Overwritten {
     /// Stamp of the current connection. If an earlier one had the same, its messages merely count as new.
     stamp: u8,
     state: State,
-    /// Whether the last received message is from the backlog.
-    was_old: bool,
 }
 
 enum State {
@@ -33,13 +31,13 @@ enum State {
     Off,
     /// Outgoing messages wait for the SUBACKs, but only until this time.
     Subscribing(Instant),
-    /// The backlog is arriving. Has the local topics whose retained messages the remote broker has accepted meanwhile.
+    /// The backlog is arriving. Has the remote topics whose retained messages the bridge has replaced meanwhile.
     Behind(HashSet<TopicName>),
 }
 
 impl Overwritten {
     pub(crate) fn new() -> Self {
-        Self { stamp: RandomState::new().hash_one(()).to_le_bytes()[0], state: State::Off, was_old: false }
+        Self { stamp: RandomState::new().hash_one(()).to_le_bytes()[0], state: State::Off }
     }
 
     /// Begins a connection to the remote broker, and chooses the identifiers of its subscriptions.
@@ -68,7 +66,7 @@ impl Overwritten {
         if let State::Subscribing(until) = self.state { Some(until) } else { None }
     }
 
-    /// Records that the remote broker has accepted the retained message of a local topic.
+    /// Records that the bridge has replaced the retained message of a remote topic.
     pub(crate) fn add(&mut self, topic: &TopicName) {
         if let State::Behind(topics) = &mut self.state
             && topics.len() < TOPICS_MAX
@@ -77,40 +75,36 @@ impl Overwritten {
         }
     }
 
-    /// Learns from an incoming message whether the backlog has ended, and removes the stamps from its identifiers.
-    pub(crate) fn received(&mut self, message: &mut Publish) {
+    /// Returns whether an incoming message is older than the one that the bridge has retained on its topic. Also learns
+    /// whether the backlog has ended, and removes the stamps from the identifiers.
+    pub(crate) fn outdates(&mut self, message: &mut Publish) -> bool {
         let identifiers = &mut message.subscription_identifiers;
-        self.was_old = !identifiers.is_empty() && identifiers.iter().all(|it| it >> NAME_BITS != u32::from(self.stamp));
-        // Brokers let a message with QoS 0 overtake the queue.
-        if !self.was_old && message.packet_id.is_some() {
-            self.state = State::Off;
-        }
+        let is_old = !identifiers.is_empty() && identifiers.iter().all(|it| it >> NAME_BITS != u32::from(self.stamp));
         identifiers.iter_mut().for_each(|it| *it %= 1 << NAME_BITS);
         identifiers.retain(|it| *it > 0);
-    }
-
-    /// Returns whether the last received message is older than the remote retained message of this local topic.
-    pub(crate) fn contains(&self, topic: &TopicName) -> bool {
-        self.was_old && matches!(&self.state, State::Behind(topics) if topics.contains(topic))
+        // Brokers let a message with QoS 0 overtake the queue.
+        if !is_old && message.packet_id.is_some() {
+            self.state = State::Off;
+        }
+        let State::Behind(topics) = &self.state else { return false };
+        is_old && message.topic.as_ref().is_some_and(|topic| topics.contains(topic))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_broker::message;
-    use base_types::PacketId;
+    use base_types::{PacketId, QoS};
 
     #[test]
     fn a_new_message_ends_the_backlog_unless_it_has_qos_0() {
         let topic = TopicName::new("t").unwrap();
-        let state = State::Behind([topic.clone()].into());
-        let mut overwritten = Overwritten { stamp: 2, state, was_old: false };
+        let message = Publish::new(topic.clone(), QoS::AtLeastOnce, "x".into());
+        let mut overwritten = Overwritten { stamp: 2, state: State::Behind([topic].into()) };
         let stored = PacketId::new(1);
         let is_stale = [(1, stored), (2, None), (1, stored), (2, stored), (1, stored)].map(|(stamp, packet_id)| {
             let subscription_identifiers = vec![stamp << NAME_BITS];
-            overwritten.received(&mut Publish { packet_id, subscription_identifiers, ..message("t", "") });
-            overwritten.contains(&topic)
+            overwritten.outdates(&mut Publish { packet_id, subscription_identifiers, ..message.clone() })
         });
         assert_eq!(is_stale, [true, false, true, false, false]);
     }

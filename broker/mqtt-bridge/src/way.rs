@@ -229,10 +229,17 @@ impl Way {
     }
 
     /// Sends the next message to the receiving broker if it may be sent now, and returns whether there was one.
+    /// `retained` gets the topic of a retained message for which no PUBACK will come.
     ///
     /// # Errors
     /// Fails if the connection is lost, or a PUBACK is overdue.
-    pub(crate) async fn send(&mut self, to: &mut Client, is_quiet: bool, now: Instant) -> Result<bool, ClientError> {
+    pub(crate) async fn send(
+        &mut self,
+        to: &mut Client,
+        is_quiet: bool,
+        now: Instant,
+        retained: impl FnOnce(&TopicName),
+    ) -> Result<bool, ClientError> {
         if let Some(deadline) = self.outbox.pace.overdue(now) {
             return Err(ClientError::NoResponse("PUBACK", deadline.as_secs()));
         }
@@ -253,7 +260,12 @@ impl Way {
                 },
             };
         match sent {
-            Ok(None) => self.outbox.sent_unconfirmed(turn),
+            Ok(None) => {
+                if let Some(topic) = self.outbox.entry(turn.at).retained_topic() {
+                    retained(topic);
+                }
+                self.outbox.sent_unconfirmed(turn);
+            }
             Ok(packet_id) => self.outbox.sent(turn, packet_id),
             Err(error @ (ClientError::TooLarge { .. } | ClientError::NotExpressible(_))) => {
                 self.left_out(&self.outbox.entry(turn.at).message, format_args!("{error}"));
@@ -297,9 +309,9 @@ impl Way {
         message.topic.as_ref().map_or(self.accepted, |topic| TopicSize::of(topic).max(self.accepted))
     }
 
-    /// Returns the topic at the sending broker of the message in flight with this packet id, if it is retained.
+    /// Returns the topic at the receiving broker of the message in flight with this packet id, if it is retained.
     pub(crate) fn retained_in_flight(&self, packet_id: PacketId) -> Option<&TopicName> {
-        self.outbox.in_flight(packet_id).filter(|entry| entry.message.retain)?.source.as_ref()
+        self.outbox.in_flight(packet_id)?.retained_topic()
     }
 
     /// Handles a PUBACK of the receiving broker.
