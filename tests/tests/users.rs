@@ -258,6 +258,18 @@ fn a_plain_rename_applies_to_a_tenant_once_its_old_user_is_removed() -> io::Resu
 }
 
 #[test]
+fn a_renamed_user_takes_over_its_own_connection_after_discarding_the_old_session() -> io::Result<()> {
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    ["old", "new"].into_iter().try_for_each(|name| add_to(&node, "acme", name))?;
+    Client::connect(node.mqtt(), &device("acme/old", "pump"))?.disconnect()?;
+    run(&node, &["user", "remove", "--tenant", "acme"], &["old"])?;
+    let clean = Connect { client_id: "pump", ..named("acme/new", "secret") };
+    let _half_open = Client::connect(node.mqtt(), &clean)?;
+    Client::connect(node.mqtt(), &clean)?.disconnect()
+}
+
+#[test]
 fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io::Result<()> {
     let (node, restored) = (node_with_users()?, node_with_users()?);
     add_to(&node, "default", "boss")?;

@@ -146,11 +146,10 @@ impl Node {
         self.owners.names(tenant, owner, is_gone).into_iter().map(principal).collect()
     }
 
-    /// Returns the owner of a client's stored session if that is a former name of the user `heir`, see
-    /// [`Owners::inherits`](crate::tenants::owners::Owners::inherits).
-    pub(crate) fn former_owner(&self, client: &ClientKey, heir: &str) -> Option<ByteString> {
-        let owner = self.owners.has_renames().then(|| self.inbox.owner(client))??;
-        self.owners.inherits(heir, &owner, |name| self.access.tenant_lacks_user(&client.tenant, name)).then_some(owner)
+    /// Returns whether a session that is stored under the name `owner` belongs to the user of a client.
+    pub(crate) fn is_owner(&self, client: &Principal, owner: &str) -> bool {
+        let is_gone = |name: &str| self.access.tenant_lacks_user(&client.tenant, name);
+        client.user.as_ref().is_some_and(|user| self.owners.owns(&client.tenant, user, owner, is_gone))
     }
 
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.

@@ -55,10 +55,8 @@ pub(super) struct Attachment {
 struct Claimed {
     /// Place within the session limit, which is held until the new session is stored.
     admission: Admission,
-    /// Name under which the sessions of the user are stored.
+    /// Name under which new sessions of the user are stored.
     owner: ByteString,
-    /// Whether `owner` is a former name, which the user may use only while its tenant has no user with that name.
-    is_inherited: bool,
     adopts: Adopts,
     stamp: ConnectionNumber,
     /// `None` on a node without a cluster.
@@ -213,7 +211,11 @@ impl Shard {
         claimed: Claimed,
         limits: QueueLimits,
     ) -> Result<Opened, AttachError> {
-        let Claimed { admission, owner, is_inherited, adopts, stamp, announcement, older, reviewed } = claimed;
+        let Claimed { admission, owner, adopts, stamp, announcement, older, reviewed } = claimed;
+        // The session of a renamed user may be stored under another one of its names.
+        let is_own = |stored: &ByteString| reviewed.as_ref().is_some_and(|client| self.node.is_owner(client, stored));
+        let stored = self.node.owners.has_renames().then(|| self.node.inbox.owner(&id)).flatten();
+        let inherited = stored.filter(|stored| *stored != owner && is_own(stored));
         let waits = older.is_some() || announcement.is_some();
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
@@ -222,11 +224,11 @@ impl Shard {
             announcement.arrived().await;
             // A node that has missed the removal of a user must not let that user delete its session. One that has
             // missed the addition of a user must not give its session away.
-            if is_inherited || request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
+            if inherited.is_some() || request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
                 let is_admitted = tokio::time::timeout(FRESH_WAIT, Box::pin(self.confirm_access(me))).await;
-                if is_admitted != Ok(true) || is_inherited && !self.node.access.tenant_lacks_user(&id.tenant, &owner) {
+                if is_admitted != Ok(true) || !inherited.as_ref().is_none_or(is_own) {
                     let cause = "its access could not be confirmed".to_owned();
                     return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
                 }
@@ -239,7 +241,7 @@ impl Shard {
             inbox: id.clone(),
             clean_start: request.clean_start,
             expiry_secs: request.expiry_secs,
-            owner,
+            owner: inherited.unwrap_or(owner),
             adopts,
             node: self.node.run,
             since: stamp.0,
@@ -308,8 +310,6 @@ impl Shard {
         };
         let principal = conn.identity.principal.as_ref();
         let owner = self.node.owners.owner(&id.tenant, principal.and_then(|principal| principal.user.as_ref()));
-        let former = self.node.former_owner(id, &owner);
-        let (is_inherited, owner) = (former.is_some(), former.unwrap_or(owner));
         let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
         let adopts = self.node.owners.adopts(&owner, may_adopt);
         let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));
@@ -326,7 +326,7 @@ impl Shard {
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
         conn.attachment.young_until = Some(now + SETTLES);
         let reviewed = conn.identity.principal.clone();
-        Ok(Claimed { admission, owner, is_inherited, adopts, stamp, announcement, older, reviewed })
+        Ok(Claimed { admission, owner, adopts, stamp, announcement, older, reviewed })
     }
 
     /// Releases a stored session whose connection ended before it had the session.

@@ -5,14 +5,13 @@ use bytestring::ByteString;
 use inbox_api::Adopts;
 use mqtt_auth::UserName;
 use std::collections::HashMap;
-use std::iter::successors;
 
 /// Rules that decide which sessions belong to a user, and which others the user may take over.
 #[derive(Debug, Default)]
 pub struct Owners {
-    /// Map from the new name of each renamed user to the old name. Outside the default tenant, both begin with
+    /// Map from the new name of each renamed user to its old names. Outside the default tenant, all begin with
     /// `TENANT/`.
-    renamed: HashMap<String, String>,
+    renamed: HashMap<String, Vec<String>>,
     /// Whether no client can have a user name. All clients then count as the same user, and may take over sessions of
     /// former users.
     no_users: bool,
@@ -21,10 +20,14 @@ pub struct Owners {
 impl Owners {
     /// Creates the rules from pairs of an old and a new user name.
     pub fn new(renamed: impl IntoIterator<Item = (String, String)>, no_users: bool) -> Self {
-        Self { renamed: renamed.into_iter().map(|(old, new)| (new, old)).collect(), no_users }
+        let mut owners = Self { renamed: HashMap::new(), no_users };
+        for (old, new) in renamed {
+            owners.renamed.entry(new).or_default().push(old);
+        }
+        owners
     }
 
-    /// Returns the name under which the sessions of a client are stored: the oldest name of its user, from before all
+    /// Returns the name under which new sessions of a client are stored: the oldest name of its user, from before all
     /// renamings, or an empty one for a client without a user. This node also sends this name to other nodes, instead
     /// of the current one.
     pub fn owner(&self, tenant: &TenantId, user: Option<&UserName>) -> ByteString {
@@ -39,7 +42,7 @@ impl Owners {
         let mut name = user;
         // Two users that exchanged their names form a cycle, so the number of steps is limited.
         for _ in 0..self.renamed.len() {
-            match self.renamed.get(&format!("{prefix}{name}")).and_then(|old| old.strip_prefix(prefix)) {
+            match self.renamed.get(&format!("{prefix}{name}")).and_then(|old| old.last()?.strip_prefix(prefix)) {
                 Some(old) if old != user && !old.is_empty() => name = old,
                 _ => break,
             }
@@ -52,17 +55,37 @@ impl Owners {
         !self.renamed.is_empty()
     }
 
-    /// Returns whether a tenant's user with the [`Self::owner`] `heir` also has the sessions of `owner`, through
-    /// entries that name no tenant. Such an entry may be meant for another tenant, so it applies only if `is_gone`
-    /// confirms that this tenant has no user with the old name.
-    pub(crate) fn inherits(&self, heir: &str, owner: &str, is_gone: impl Fn(&str) -> bool) -> bool {
-        let former = || successors(self.renamed.get(heir), |name| self.renamed.get(*name)).take(self.renamed.len());
-        let steps = former().position(|name| name == owner).filter(|_| heir != owner);
-        steps.is_some_and(|steps| former().take(steps + 1).all(|name| is_gone(name)))
+    /// Returns whether a session that is stored under the name `owner` belongs to `user`: whether that is the user's
+    /// current name or any former one.
+    ///
+    /// An entry without a tenant may be meant for another tenant, so it applies outside the default tenant only if
+    /// `is_gone` confirms that this tenant has no user with the old name.
+    pub(crate) fn owns(&self, tenant: &TenantId, user: &str, owner: &str, is_gone: impl Fn(&str) -> bool) -> bool {
+        let prefix = prefix(tenant);
+        let had = |user, is_gone: &dyn Fn(&str) -> bool| self.former_names(&prefix, user, is_gone).contains(&owner);
+        // `is_gone` may read from the disk, so unrelated names are ruled out without it.
+        let is_own_name = || user == owner || had(user, &|_| true) && had(user, &is_gone);
+        // Users who exchanged their names have all had the same names, but must not share their sessions.
+        self.oldest(&prefix, user) == owner || is_own_name() && !had(owner, &is_gone)
+    }
+
+    fn former_names<'a>(&'a self, prefix: &str, user: &str, is_gone: &dyn Fn(&str) -> bool) -> Vec<&'a str> {
+        let entries = |new: &str| self.renamed.get(new).into_iter().flatten().map(String::as_str);
+        let (mut names, mut unvisited) = (Vec::new(), vec![user]);
+        while let Some(new) = unvisited.pop() {
+            let of_tenant = entries(&format!("{prefix}{new}")).filter_map(|old| old.strip_prefix(prefix));
+            for old in of_tenant.chain(entries(new).filter(|old| is_gone(old))) {
+                if !old.is_empty() && !names.contains(&old) {
+                    names.push(old);
+                    unvisited.push(old);
+                }
+            }
+        }
+        names
     }
 
     /// Returns the names that a user can have now whose sessions are stored under the name `owner`. `None` stands for a
-    /// client without a user name. See [`Self::inherits`] for `is_gone`.
+    /// client without a user name. See [`Self::owns`] for `is_gone`.
     pub(crate) fn names(
         &self,
         tenant: &TenantId,
@@ -71,10 +94,7 @@ impl Owners {
     ) -> Vec<Option<UserName>> {
         let (anonymous, prefix) = ((self.no_users || owner.is_empty()).then_some(None), prefix(tenant));
         let renamed = self.renamed.keys().map(|name| name.strip_prefix(prefix.as_str()).unwrap_or(name));
-        let names = renamed.chain([owner]).filter(|name| {
-            let oldest = self.oldest(&prefix, name);
-            oldest == owner || self.inherits(oldest, owner, &is_gone)
-        });
+        let names = renamed.chain([owner]).filter(|name| self.owns(tenant, name, owner, &is_gone));
         anonymous.into_iter().chain(names.filter_map(UserName::new).map(Some)).collect()
     }
 
@@ -137,12 +157,34 @@ mod tests {
     fn a_plain_entry_passes_on_only_the_sessions_of_users_who_are_gone() {
         let pairs = [("a", "b"), ("b", "c"), ("acme/c", "acme/d"), ("x", "y"), ("y", "x")];
         let owners = Owners::new(pairs.map(|(old, new)| (old.to_owned(), new.to_owned())), false);
-        let inherits = |heir, owner, gone: &[&str]| owners.inherits(heir, owner, |name| gone.contains(&name));
+        let beta = TenantId::new("beta").unwrap();
+        let inherits = |heir, owner, gone: &[&str]| owners.owns(&beta, heir, owner, |name| gone.contains(&name));
         assert!(inherits("b", "a", &["a"]) && inherits("c", "a", &["a", "b"]) && inherits("c", "b", &["b"]));
         assert!(!inherits("b", "a", &[]) && !inherits("c", "a", &["a"]) && !inherits("c", "a", &["b"]));
         assert!(!inherits("a", "b", &["a", "b"]) && !inherits("x", "a", &["a", "x", "y"]));
         let names = |tenant| owners.names(&TenantId::new(tenant).unwrap(), "a", |_| true);
         assert_eq!(["acme", "beta"].map(|tenant| names(tenant).contains(&UserName::new("d"))), [true, false]);
+    }
+
+    #[test]
+    fn a_user_owns_the_sessions_under_each_of_its_names() {
+        let pairs = [("a", "c"), ("b", "c"), ("c", "d"), ("acme/old", "acme/new"), ("x", "y"), ("y", "x")];
+        let owners = Owners::new(pairs.map(|(old, new)| (old.to_owned(), new.to_owned())), false);
+        for (tenant, user, expected) in [
+            ("default", "d", "a b c d"),
+            ("default", "c", "a b c"),
+            ("default", "b", "b"),
+            ("default", "x", "y"),
+            ("acme", "new", "old new"),
+            ("acme", "old", "old"),
+            ("acme", "c", "c"),
+            ("beta", "new", "new"),
+        ] {
+            let tenant = TenantId::new(tenant).unwrap();
+            let all = ["", "a", "b", "c", "d", "old", "new", "x", "y"].into_iter();
+            let owned: Vec<_> = all.filter(|owner| owners.owns(&tenant, user, owner, |_| false)).collect();
+            assert_eq!(owned.join(" "), expected, "{tenant:?} {user}");
+        }
     }
 
     #[test]
