@@ -159,6 +159,34 @@ fn nodes_with_smaller_lineages_join_without_their_users_and_tokens() -> io::Resu
 }
 
 #[test]
+fn a_user_from_an_archive_keeps_its_will() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let setup = ClusterSetup { voters: 1, arguments: vec![IN_USE.into()], ..ClusterSetup::of(2)? };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    let mut passwords = Vec::new();
+    for (node, name) in ["ann", "bob"].into_iter().enumerate() {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || serves(&cluster, node))?;
+        passwords.push(add(&cluster, node, &[name])?);
+        let will = Some(Will { topic: "wills", payload: name, delay: 3600 });
+        let connect = Connect { will, session_expiry: 3600, ..named(name, &passwords[node]) };
+        drop(Client::connect(cluster.mqtt(node), &connect)?);
+    }
+    cluster.kill(1)?;
+    cluster.launch(1)?;
+    let until_done = |command: &[&str]| wait_until(command[1], LIMIT, || Ok(cluster.run(1, command)?.0 == Some(0)));
+    until_done(&["archive", "create", "--yes"])?;
+    wait_until("the node has joined", LIMIT, || Ok(cluster.run(1, &["user", "list"])?.1 == "ann\n"))?;
+    until_done(&["archive", "import", "--metadata"])?;
+
+    let mut ann = Client::connect(cluster.mqtt(0), &Connect { client_id: "watcher", ..named("ann", &passwords[0]) })?;
+    ann.subscribe("wills", 1)?;
+    until_done(&["client", "bob", "--end-session", "--yes"])?;
+    assert_eq!(ann.message()?.payload, "bob");
+    Ok(())
+}
+
+#[test]
 fn users_have_their_own_rules_and_come_from_a_file() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), TempDir::new()?);
     let setup = ClusterSetup { arguments: vec![IN_USE.into()], ..ClusterSetup::of(1)? };

@@ -6,9 +6,9 @@ use base_kv_api::Visit;
 use base_kv_api::balance::{Liveness, Role};
 use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message, TenantId};
-use hermod_data_path::delivery::routes;
+use hermod_data_path::delivery::{routes, tie_to_username};
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::{archived_parts, export_queues, stream_pieces};
+use inbox_store::{ArchivedPart, archived_parts, export_queues, stream_pieces};
 use management::AskError;
 use management::model::{
     self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
@@ -181,7 +181,8 @@ impl Nodes {
             })
         });
         read.await.map_err(AskError::conflict)?;
-        let parts = std::mem::take(&mut *found.lock());
+        let mut parts = std::mem::take(&mut *found.lock());
+        parts.iter_mut().filter_map(ArchivedPart::will_message_mut).for_each(tie_to_username);
         let progress = (parts.len(), parts.last().map(|last| last.place.clone()));
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;

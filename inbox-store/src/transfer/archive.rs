@@ -5,7 +5,8 @@ use crate::corrupt;
 use crate::schema::inbox;
 use crate::transfer::adoption::{self, Part, read_within};
 use base_kv_api::{KvError, KvRead, RangeId, Visit};
-use base_types::ClientKey;
+use base_types::{ClientKey, Message};
+use std::sync::Arc;
 
 /// Part of an archived session, or an archived will.
 pub struct ArchivedPart {
@@ -27,6 +28,15 @@ impl ArchivedPart {
             Part::Subscriptions(_) | Part::Entries(_) => return None,
         };
         Some((&self.client, &record.will.owner))
+    }
+
+    /// Returns the message of the will in this part, if it has one.
+    pub fn will_message_mut(&mut self) -> Option<&mut Arc<Message>> {
+        match &mut self.part {
+            Part::Inbox(inbox) => Some(&mut inbox.will.as_mut()?.will.message),
+            Part::Will { will, .. } => Some(&mut will.will.message),
+            Part::Subscriptions(_) | Part::Entries(_) => None,
+        }
     }
 
     /// Removes the will from this part. Returns `None` if nothing is left.

@@ -32,7 +32,7 @@ fn decode(stored: WallMs) -> Option<WillRules> {
     all.into_iter().find(|rules| encode(*rules) == stored)
 }
 
-/// Ties a will from a backup to its username, because a restore gives the users new incarnations.
+/// Ties a will from a backup or an archive to its username, because imported users get new incarnations.
 pub fn tie_to_username(will: &mut Arc<Message>) {
     if let Some(WillRules::ClusterUser(_)) = will.expires_at.and_then(decode) {
         Arc::make_mut(will).expires_at = Some(encode(WillRules::Listed));
