@@ -331,6 +331,27 @@ fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io
 }
 
 #[test]
+fn a_removed_users_will_does_not_pass_to_its_new_name_from_the_same_import() -> io::Result<()> {
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    let file = node.scratch().join("users").display().to_string();
+    let hash = mqtt_auth::hash_password(b"secret", mqtt_auth::HashCost::minimal()).map_err(io::Error::other)?;
+    fs::write(&file, format!("old:{hash}\nnew:{hash}\n"))?;
+    run(&node, &["user", "import"], &[&file])?;
+    let will = Some(Will { topic: "wills", payload: "gone", delay: 3600 });
+    drop(Client::connect(node.mqtt(), &Connect { will, session_expiry: 3600, ..device("old", "pump") })?);
+    run(&node, &["user", "remove"], &["old"])?;
+
+    let mut watcher = Client::connect(node.mqtt(), &named("new", "secret"))?;
+    watcher.subscribe("wills", 1)?;
+    run(&node, &["client", "pump", "--end-session", "--yes"], &[])?;
+    wait_until("the will is dropped", LIMIT, || {
+        assert!(watcher.drain()?.is_empty(), "the will was published");
+        Ok(node.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}")? > 0.0)
+    })
+}
+
+#[test]
 fn any_name_that_can_be_added_can_be_shown_changed_and_removed() -> io::Result<()> {
     let node = node_with_users()?;
     let send = |request: &str, body: Value| {

@@ -30,8 +30,8 @@ pub trait UserSource: Send + Sync + 'static {
     /// Returns a user.
     fn get(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable>;
 
-    /// Returns a number that changes when a user is removed and added again, but not when it is edited. Returns `None`
-    /// if that is unknown.
+    /// Returns a number that changes when a user is removed and added again, but not when it is edited. It differs
+    /// between users. Returns `None` if it is unknown.
     fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable>;
 
     /// Returns the user who follows next in the order of tenants and names, or else the first one.

@@ -5,6 +5,7 @@ use base_types::TenantId;
 use hermod_data_path::delivery::node::Node;
 use metadata_store::{Key, Scope, Table, Tables, Touched, View};
 use mqtt_auth::{ClusterUsers, UserSource, UsersUnavailable};
+use ring::digest::{SHA256, digest};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -37,6 +38,12 @@ pub(super) fn serve(users: ClusterUsers, view: &Arc<View>, node: &Arc<Node>, sto
     });
 }
 
+/// Returns a number that tells apart the users whom one transaction has added. It is stored in wills, so it must be the
+/// same in all releases.
+fn salt(name: &str) -> u64 {
+    digest(&SHA256, name.as_bytes()).as_ref().iter().take(6).fold(0, |salt, byte| salt << 8 | u64::from(*byte))
+}
+
 struct Source(Weak<View>);
 
 impl Source {
@@ -55,7 +62,7 @@ impl UserSource for Source {
             // Gossiped rows don't tell an edit from an addition.
             let is_imported = tables.head()?.is_some();
             let row = tables.get(&Key::new(Table::Users, tenant, name))?;
-            Ok(row.filter(|_| is_imported).map(|row| row.created.number))
+            Ok(row.filter(|_| is_imported).map(|row| row.created.number ^ salt(name)))
         })
     }
 
