@@ -65,6 +65,19 @@ fn a_mosquitto_file_can_be_the_rules_of_the_cluster() {
 }
 
 #[test]
+fn a_denying_pattern_of_the_cluster_applies_to_client_ids_with_wildcards() {
+    let (cluster, file) = ("pattern deny secret/#\npattern deny keys/%c", "rules: [{allow: all, topics: '#'}]");
+    let access = open(Standing::Listed(Rights::Node), Some(cluster), Some(file));
+    for client in ["dev+1", "dev#1"] {
+        let may = access.permissions(&principal(Some("ann"), client));
+        for (name, is_allowed) in [("secret/x", false), ("keys/x", false), ("open", true)] {
+            let rights = [may.may_publish(&topic(name), Q1, false), may.may_receive(&topic(name))];
+            assert_eq!(rights, [is_allowed; 2], "{client} {name}");
+        }
+    }
+}
+
+#[test]
 fn a_mosquitto_file_allows_retaining_only_on_its_own_topics() {
     let cluster = "rules: [{allow: publish, topics: [a, b]}]";
     let access = open(Standing::Listed(Rights::Node), Some(cluster), Some("user ann\ntopic b"));

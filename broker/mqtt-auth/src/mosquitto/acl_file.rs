@@ -101,9 +101,8 @@ impl AclFile {
             Some(user) => self.0.users.get(user).map_or(&[][..], Vec::as_slice),
             None => &self.0.anonymous,
         };
-        // No pattern applies to a client whose names could act as wildcards.
+        // No pattern allows anything to a client whose names could act as wildcards.
         let is_safe = !has_wildcard(client) && !user.is_some_and(has_wildcard);
-        let patterns = if is_safe { self.0.patterns.as_slice() } else { &[] };
         let entries = |wanted: Access| -> Vec<Entry> {
             let applies = |line: &&Line| [wanted, Access::Both, Access::Deny].contains(&line.access);
             let own = own.iter().filter(applies);
@@ -111,7 +110,7 @@ impl AclFile {
                 Entry::new(line.access != Access::Deny, Pattern::Filter(line.topic.as_str().into()))
                     .of_rule(line.number)
             });
-            let patterns = patterns.iter().filter(applies);
+            let patterns = self.0.patterns.iter().filter(applies).filter(|line| is_safe || line.access == Access::Deny);
             own.chain(patterns.filter_map(|line| {
                 Some(named_entry(line.access != Access::Deny, &line.topic, client, user)?.of_rule(line.number))
             }))
