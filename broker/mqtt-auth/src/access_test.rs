@@ -819,6 +819,10 @@ async fn a_certificate_needs_the_credentials_of_its_own_user() {
         ("acme/ann", "acme:bob", false),
         ("acme/ann", "other:ann", false),
         ("acme/ann", "default:ann", false),
+        ("acme/ann", "other:acme/ann", false),
+        ("acme/ann", "acme:acme/ann", true),
+        ("acme/ann", "default:acme/ann", true),
+        ("spiffe://plant/ann", "other:spiffe://plant/ann", true),
     ] {
         let info = ConnectInfo { certificate: certificate(name), ..connect(Some("bob"), password, THERE) };
         assert_eq!(login(&access, &info).await.is_ok(), is_accepted, "{name} {password}");

@@ -169,11 +169,18 @@ impl Grant {
         Self { user: Some(user), ..Self::default() }
     }
 
-    /// Returns whether `login` names the accepted user, as `ann` or as `acme/ann`.
+    /// Returns whether `login` names the accepted user, as `ann` or as `acme/ann`. The latter is never a user of
+    /// another tenant, except of the default one, whose login names can have a slash.
     pub(crate) fn is_for(&self, login: &str) -> bool {
-        self.user
-            .as_deref()
-            .is_some_and(|user| user == login || ClusterUsers::split_login(login) == Some((self.tenant.clone(), user)))
+        let Some(user) = self.user.as_deref() else { return false };
+        match ClusterUsers::split_login(login) {
+            Some((tenant, name)) if tenant == self.tenant => user == name || user == login,
+            // A slash in a URI or in a certificate's subject does not end the name of a tenant.
+            Some((tenant, _)) if !tenant.as_str().contains([':', '=']) => {
+                user == login && self.tenant == TenantId::default()
+            }
+            _ => user == login,
+        }
     }
 }
 
