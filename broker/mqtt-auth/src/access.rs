@@ -332,7 +332,7 @@ impl Access {
     }
 
     async fn limit_guesses(&self, info: &ConnectInfo, first: usize) -> Decision {
-        let guess = self.guess(info);
+        let guess = self.guess(info, first);
         // The limit comes before the providers, which may remember correct passwords. Otherwise guesses would be
         // unlimited as soon as the correct password is remembered.
         if let Some(guess) = &guess
@@ -351,9 +351,12 @@ impl Access {
         }
         match (&guess, &decision) {
             (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.was_wrong(guess),
-            // A token does not prove the name in CONNECT. Its holder could get more guesses for any user with each new
-            // client id.
-            (Some(guess), Decision::Accept(_, accepted)) if !self.was_signed(accepted) => {
+            // Neither a token nor a certificate proves the name in CONNECT. Its holder could get more guesses for any
+            // user with each new client id.
+            (Some(guess), Decision::Accept(grant, accepted))
+                if !self.was_signed(accepted)
+                    && (grant.is_for(guess.name) || !self.was_certified(info, first, accepted)) =>
+            {
                 self.known_devices.add(guess.name, &info.client_id)
             }
             _ => {}
@@ -364,6 +367,16 @@ impl Access {
     fn was_signed(&self, accepted: &Acceptance) -> bool {
         let provider = accepted.provider.and_then(|index| self.providers.get(index));
         provider.is_some_and(|(_, provider)| provider.checks_signatures())
+    }
+
+    /// Returns the index of the provider, from `first` on, that takes a client's name from its certificate.
+    fn certifier(&self, info: &ConnectInfo, first: usize) -> Option<usize> {
+        info.certificate.as_ref()?;
+        self.providers.iter().skip(first).position(|(name, _)| name == Certificate::NAME).map(|index| first + index)
+    }
+
+    fn was_certified(&self, info: &ConnectInfo, first: usize, accepted: &Acceptance) -> bool {
+        self.certifier(info, first).is_some_and(|index| Some(index) <= accepted.provider)
     }
 
     /// Returns whether a client has a valid token. A client of another tenant may have sent wrong passwords with the
@@ -443,13 +456,19 @@ impl Access {
         Acceptance { listener: self.listener.as_ref().map(|listener| listener.index), provider, rights, user: None }
     }
 
-    fn guess<'a>(&self, info: &'a ConnectInfo) -> Option<Guess<'a>> {
+    fn guess<'a>(&self, info: &'a ConnectInfo, first: usize) -> Option<Guess<'a>> {
+        let certifier = self.certifier(info, first);
+        // If no password is checked before the certificate supplies the name, the one in CONNECT plays no part.
+        let earlier = |index| self.providers.iter().take(index).skip(first);
+        if certifier.is_some_and(|index| earlier(index).all(|(_, provider)| provider.checks_signatures())) {
+            return None;
+        }
         let name = info.username.as_deref().filter(|_| !self.providers.is_empty() && info.exchange.is_none())?;
         let password = self.fingerprints.of(&self.realm_of(name), info.password.as_deref().unwrap_or_default());
         let counted_as = self.known_devices.counted_as(name, &info.client_id);
         let mut context = self.generation_of_all();
-        // A service may refuse the password only for this client ID or certificate.
-        if self.providers.iter().any(|(name, _)| name == HttpService::NAME) {
+        // The password may be wrong only for this certificate, or, with a service, for this client ID.
+        if certifier.is_some() || self.providers.iter().any(|(name, _)| name == HttpService::NAME) {
             context ^= self.fingerprints.of(&info.client_id, info.certificate.as_deref().unwrap_or_default()).short();
         }
         Some(Guess { name, counted_as, peer: info.peer, password, context })

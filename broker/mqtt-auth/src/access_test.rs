@@ -792,6 +792,35 @@ async fn a_certificate_names_the_user_with_or_without_a_password() {
     assert_eq!(login(&access, &ann("z", "a")).await, Err(Refusal::TooManyFailures));
 }
 
+#[tokio::test]
+async fn a_login_by_certificate_gains_no_guesses_for_the_username_in_connect() {
+    let mut files = Files::new(&[("ann", "a"), ("bob", "b")], None);
+    files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({}) });
+    let access = files.open();
+    let bob = |password| ConnectInfo { client_id: "mine".into(), ..connect(Some("bob"), password, THERE) };
+    let ann = ConnectInfo { certificate: certificate("ann"), ..bob("x") };
+    assert_eq!(login(&access, &ann).await, accepted(Some("ann")));
+    for guess in GUESSES {
+        assert!(login(&access, &connect(Some("bob"), guess, THERE)).await.is_err());
+    }
+    assert_eq!(login(&access, &bob("b")).await, Err(Refusal::TooManyFailures));
+    assert_eq!(login(&access, &ann).await, accepted(Some("ann")));
+}
+
+#[tokio::test]
+async fn wrong_passwords_count_against_the_name_in_the_certificate() {
+    let mut files = Files::new(&[("ann", "a"), ("bob", "b")], None);
+    files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({ "password": true }) });
+    let access = files.open();
+    let device =
+        |user, password| ConnectInfo { certificate: certificate(user), ..connect(Some("device"), password, THERE) };
+    for guess in ["b"].into_iter().chain(GUESSES) {
+        assert!(login(&access, &device("ann", guess)).await.is_err());
+    }
+    assert_eq!(login(&access, &device("bob", "b")).await, accepted(Some("bob")));
+    assert_eq!(login(&access, &device("ann", "a")).await, Err(Refusal::TooManyFailures));
+}
+
 /// Provider that takes the identity from the password, `TENANT:USER`, as from a JWT.
 struct ByPassword;
 
