@@ -195,6 +195,16 @@ fn a_banned_user_is_disconnected_even_if_the_node_checks_no_passwords() -> io::R
 }
 
 #[test]
+fn a_ban_that_has_already_ended_does_not_lift_the_current_one() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let ban = |until: Option<u64>| json!({ "kind": "user", "value": "ann", "untilMillis": until, "why": "floods" });
+    ask(api_of(&node), "POST", "/bans", &ban(None))?;
+    assert_eq!(call(api_of(&node), "POST", "/bans", &ban(Some(1_800_000_000)))?.0, 400);
+    assert_eq!(ask(api_of(&node), "POST", "/bans", &ban(None))?["replaced"]["why"], "floods");
+    Ok(())
+}
+
+#[test]
 fn a_new_ban_reports_the_ban_that_it_replaces() -> io::Result<()> {
     let node = Node::start_default()?;
     let ban = |until: Option<u64>, why: &str| {

@@ -86,11 +86,17 @@ pub(crate) async fn add(editor: &Editor<'_>, tenant: &TenantId, mut ban: Ban) ->
         refuse_if_deleted(draft, &key.tenant)?;
         // A ban with an end must not replace a longer one that is committed while it is pending.
         let old = if until.is_some() { draft.get(&key) } else { draft.peek(&key) };
+        let old = old.filter(|old| !old.has_expired(draft.now()));
+        if old.is_some() && until.is_some_and(|until| until <= draft.now()) {
+            let why = "untilMillis is in the past, so this would lift the current ban; give the end in milliseconds \
+                       since 1970, or remove the ban";
+            return Err(AskError::Refused(why.to_owned()));
+        }
         if old.as_ref().zip(until).is_none_or(|(old, until)| until >= end_of(old)) {
             draft.mark_as_revocation();
         }
         draft.put(key.clone(), json!(ban).to_string(), until);
-        Ok(old.filter(|old| !old.has_expired(draft.now())).and_then(|old| serde_json::from_str(&old.value).ok()))
+        Ok(old.and_then(|old| serde_json::from_str(&old.value).ok()))
     });
     added.await
 }
