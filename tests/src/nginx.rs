@@ -42,7 +42,8 @@ impl Nginx {
         let mut command = Command::new("/usr/sbin/nginx");
         command.arg("-e").arg("stderr").arg("-p").arg(directory).arg("-c").arg(&config);
         let mut daemon = Daemon::spawn(&mut command, &directory.join("log"))?;
-        daemon.wait_ready(LIMIT, || TcpStream::connect(http).is_ok())?;
+        // nginx opens its ports one after the other (`ngx_open_listening_sockets`).
+        daemon.wait_ready(LIMIT, || [http, tcp].iter().all(|address| TcpStream::connect(address).is_ok()))?;
         Ok(Self { daemon, http, mqtt: tcp })
     }
 }
