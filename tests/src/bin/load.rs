@@ -44,6 +44,9 @@ struct Arguments {
     /// Number of threads for connections on each of these nodes (`tenants`).
     #[arg(long, default_value_t = 1)]
     shards: usize,
+    /// Measures only this flood (`tenants`).
+    #[arg(long)]
+    flood: Option<Flood>,
     /// Protocol level of the clients: 4 (MQTT 3.1.1) or 5 (MQTT 5.0).
     #[arg(long, default_value_t = 4)]
     protocol: u8,
@@ -122,7 +125,7 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
     }
     let measure = Duration::from_secs_f64(arguments.seconds);
     if arguments.scenarios == [TENANTS] {
-        return tenants(Stage { nodes: arguments.nodes, shards: arguments.shards, measure });
+        return tenants(Stage { nodes: arguments.nodes, shards: arguments.shards, measure }, arguments.flood);
     }
     if arguments.scenarios == [IDLE_TENANTS] {
         let [without, with] = idle_tenants(10_000, measure)?.map(|part| 100.0 * part);
@@ -173,11 +176,12 @@ fn run(arguments: &Arguments) -> io::Result<bool> {
 }
 
 /// Returns whether the quiet tenant has lost a message.
-fn tenants(stage: Stage) -> io::Result<bool> {
+fn tenants(stage: Stage, only: Option<Flood>) -> io::Result<bool> {
+    let is_chosen = |flood: &Flood| only.is_none_or(|only| only == *flood);
     let (ms, mut has_lost) = (|time: Duration| time.as_secs_f64() * 1e3, false);
     println!("nodes: {}, shards: {}; times in ms", stage.nodes, stage.shards);
     println!("flood          alone/s  own ping or login  rate kept  quiet p99  control  ratio  worst for  lost");
-    for flood in Flood::ALL {
+    for flood in Flood::ALL.into_iter().filter(is_chosen) {
         let FloodFigures { rates: [alone, beside], own_wait, quiet: (p99, kind), control, lost } =
             stage.flood(flood)?;
         println!(
@@ -191,7 +195,7 @@ fn tenants(stage: Stage) -> io::Result<bool> {
         );
         has_lost |= lost > 0;
     }
-    for flood in [Flood::Live, Flood::Stored] {
+    for flood in [Flood::Live, Flood::Stored].into_iter().filter(is_chosen) {
         let [one, many] = stage.two_floods(flood)?;
         let (all, part) = (one + many, 100.0 * one / (one + many));
         println!("two floods ({flood:?}) with 1 and 1,000 connections: the first gets {part:.0} % of {all:.0}/s");
