@@ -63,6 +63,7 @@ mod node_batches;
 mod order_test;
 mod outbox;
 mod outcome;
+mod pace;
 mod pings;
 mod publish;
 mod quotas;

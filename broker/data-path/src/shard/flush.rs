@@ -4,33 +4,25 @@
 
 use super::connection::Conn;
 use super::isolation::isolate;
+use super::pace::Pace;
 use super::turns::Share;
 use super::{Moment, Shard};
 use crate::delivery::live::SessionRef;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
-
-/// Maximum time for which the output of a busy tenant waits for more, while tenants compete.
-const COLLECTING_MAX: Duration = Duration::from_millis(7);
-/// Minimum duration of a flush after which the tenant's next one waits, if that is due already.
-const LONG_FLUSH: Duration = Duration::from_millis(1);
+use std::time::Instant;
 
 /// Connections of a tenant whose output is not written yet.
 #[derive(Default)]
 pub(super) struct Unwritten {
     /// Connections for the next flush.
     dirty: RefCell<VecDeque<Rc<RefCell<Conn>>>>,
-    /// Time of the first round that left them for later.
-    dirty_since: Cell<Option<Instant>>,
-    /// Rest of a flush that the end of a turn has interrupted, and the time at which that flush began.
+    /// Rest of a flush that the end of a turn has interrupted.
     flushing: RefCell<VecDeque<Rc<RefCell<Conn>>>>,
-    flushing_since: Cell<Option<Instant>>,
-    /// Earliest time of the next flush.
-    pause_until: Cell<Option<Instant>>,
+    pace: RefCell<Pace>,
 }
 
 impl Unwritten {
@@ -39,27 +31,19 @@ impl Unwritten {
     }
 
     fn is_paused(&self, now: Instant) -> bool {
-        self.pause_until.get().is_some_and(|until| now < until)
+        self.pace.borrow().is_paused(now)
     }
 
-    /// Begins a flush if there is output. Short turns must not make the writes short, because each costs as much as
-    /// many messages. So if `more_comes`, or after a long flush, the output waits for a while.
+    /// Begins a flush if there is output, unless it should wait for more.
     fn begin_flush(&self, more_comes: bool, now: Instant) {
-        if self.is_interrupted() || self.dirty.borrow().is_empty() {
-            return;
+        let connections = self.dirty.borrow().len();
+        if connections > 0 && !self.is_interrupted() && self.pace.borrow_mut().try_begin(connections, more_comes, now) {
+            self.flushing.swap(&self.dirty);
         }
-        let since = self.dirty_since.take().unwrap_or(now);
-        if more_comes && now < since + COLLECTING_MAX || self.is_paused(now) {
-            return self.dirty_since.set(Some(since));
-        }
-        self.flushing.swap(&self.dirty);
-        self.flushing_since.set(Some(now));
     }
 
     fn end_flush(&self, now: Instant) {
-        let Some(since) = self.flushing_since.take() else { return };
-        let is_behind = now >= since + LONG_FLUSH && !self.dirty.borrow().is_empty();
-        self.pause_until.set(is_behind.then(|| now + COLLECTING_MAX.min(3 * (now - since))));
+        self.pace.borrow_mut().end(!self.dirty.borrow().is_empty(), now);
     }
 }
 
