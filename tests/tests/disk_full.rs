@@ -1,6 +1,7 @@
 //! Tests of a full disk. The node refuses requests that need disk space and reports the reason. All other requests
 //! succeed, and normal service resumes once there is space.
 
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level, Publish};
 use hermod_tests::{Client, Node, NodeSetup, tenant_logins, wait_until};
 use std::fs::{self, File};
@@ -462,4 +463,23 @@ fn a_user_can_be_removed_while_the_disk_is_full() -> io::Result<()> {
     node.restart()?;
     assert_eq!(Client::refused(node.mqtt(), &ann)?, 0x86);
     Ok(())
+}
+
+#[test]
+fn a_switch_to_a_region_without_disk_space_is_refused() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let (net, arguments) = (Net::loopback(2), vec!["-DclusterConfig.labels=region=east".to_owned()]);
+    let cluster =
+        Cluster::start(&net, ClusterSetup { voters: 1, arguments, ..ClusterSetup::of(2)? }, disk.at.path(), LIMIT)?;
+    let switch = || cluster.ask(0, "POST /api/v1/regions/east/switch", "");
+    disk.fill_up_to(50 << 20)?;
+    for node in 0..2 {
+        wait_until("the node knows that both disks are too full", LIMIT, || {
+            Ok(cluster.run(node, &["status"])?.1.matches("so this node stores nothing new").count() == 2)
+        })?;
+    }
+    let (status, why) = switch()?;
+    assert!(status == 409 && why.contains("free disk space first"), "{status} {why}");
+    disk.free()?;
+    wait_until("the switch succeeds", LIMIT, || Ok(switch()?.0 == 200))
 }

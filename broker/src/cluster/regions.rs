@@ -2,6 +2,7 @@
 
 mod released;
 
+use super::alarms::alarms_of;
 use super::shared_settings::SharedSettings;
 use super::status::Status;
 use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState};
@@ -191,8 +192,19 @@ impl Status {
 
     /// Returns whether each running node of a region is drained or being stopped.
     pub(crate) fn is_drained(&self, region: &str) -> bool {
+        self.running_in(region).all(|node| node.draining)
+    }
+
+    /// Returns whether each running node of a region that is not drained refuses messages for lack of disk space.
+    pub(crate) fn is_out_of_space(&self, region: &str) -> bool {
+        let facts = self.cluster.facts().borrow().clone();
+        let refuses = |alarm: &Alarm| matches!(alarm.condition(), Condition::DiskFull | Condition::DiskRefusing);
+        self.running_in(region).all(|node| node.draining || alarms_of(node.run.node, &facts).iter().any(refuses))
+    }
+
+    fn running_in(&self, region: &str) -> impl Iterator<Item = NodeView> {
         let nodes = self.controls.first().map(|control| control.landscape().nodes).unwrap_or_default();
-        nodes.values().filter(|node| is_running(node) && node.region_name() == Some(region)).all(|node| node.draining)
+        nodes.into_values().filter(move |node| is_running(node) && node.region_name() == Some(region))
     }
 
     pub(crate) fn regions(&self) -> Regions {

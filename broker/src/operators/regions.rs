@@ -181,6 +181,12 @@ fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
             target.name
         )));
     }
+    if status.is_out_of_space(&target.name) {
+        return Err(AskError::conflict(format!(
+            "the nodes of the region {} store no new messages, because their disks are too full; free disk space first",
+            target.name
+        )));
+    }
     if target.state == RegionState::Standby.name() { check_follows(target) } else { Ok(()) }
 }
 
