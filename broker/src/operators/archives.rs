@@ -186,11 +186,12 @@ impl Nodes {
         let progress = (parts.len(), parts.last().map(|last| last.place.clone()));
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;
-        let parts = parts.into_iter().filter_map(|part| match part.will() {
-            Some((client, owner)) if connected.has(client, owner) => part.without_will(),
-            _ => Some(part),
-        });
-        self.node.inbox.adopt(&parts.collect::<Vec<_>>()).await.map_err(AskError::conflict)?;
+        for part in &mut parts {
+            if part.will().is_some_and(|(client, owner)| connected.has(client, owner)) {
+                part.drop_will();
+            }
+        }
+        self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;
         Ok(progress)
     }
 

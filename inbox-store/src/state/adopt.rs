@@ -101,6 +101,7 @@ impl State {
                 let stored = any.filter(|any| any.target == adopted.target && any.next_seq != announced);
                 Adopted { next_seq: adopted.next_seq.max(stored.map_or(0, |it| it.next_seq)), ..adopted }
             }
+            (Part::Will { is_outdated: true, .. }, None) => Adopted::default(),
             (Part::Will { will, .. }, None) => {
                 self.adopt_will(cx, will, options, space)?;
                 Adopted::default()

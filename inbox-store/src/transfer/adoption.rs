@@ -33,6 +33,8 @@ pub(crate) enum Part {
     Will {
         attach: u64,
         will: Box<WillRecord>,
+        /// Whether the will is only recorded as imported, so that a repeated import does not publish it.
+        is_outdated: bool,
     },
 }
 
@@ -72,10 +74,11 @@ const WILL: u8 = 4;
 const RESTORED_INBOX: u8 = 5;
 const RESUMABLE_INBOX: u8 = 6;
 const PAUSED_INBOX: u8 = 7;
+const OUTDATED_WILL: u8 = 8;
 
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
-/// First format version of the Raft log with [`RESUMABLE_INBOX`] and [`PAUSED_INBOX`].
+/// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`] and [`OUTDATED_WILL`].
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
@@ -126,8 +129,8 @@ impl Part {
                     put_prefixed(out, &value);
                 }
             }
-            Self::Will { attach, will } => {
-                out.put_u8(WILL);
+            Self::Will { attach, will, is_outdated } => {
+                out.put_u8(if *is_outdated { OUTDATED_WILL } else { WILL });
                 put_varint(out, *attach);
                 put_will(out, will);
             }
@@ -162,7 +165,11 @@ impl Part {
                 (seq, (head, EntryBody::Inline(message))) => Ok((seq, head, message)),
                 (seq, _) => Err(WireError::Invalid { what: "an imported entry: its message is missing", value: seq }),
             })?),
-            WILL => Self::Will { attach: r.varint()?, will: Box::new(will::decode(r.prefixed()?)?) },
+            kind @ (WILL | OUTDATED_WILL) => Self::Will {
+                attach: r.varint()?,
+                will: Box::new(will::decode(r.prefixed()?)?),
+                is_outdated: kind == OUTDATED_WILL,
+            },
             other => return Err(WireError::Invalid { what: "the kind of an imported part", value: u64::from(other) }),
         })
     }
@@ -221,7 +228,7 @@ pub(crate) fn parts(keys: &dyn KvRead, after: &[u8], take: &mut Take<'_>) -> Res
             }
             None => false,
         };
-        let part = Part::Will { attach: version.attach, will: Box::new(record) };
+        let part = Part::Will { attach: version.attach, will: Box::new(record), is_outdated: false };
         if !of_inbox && take(&key, version.incarnation, part) == Visit::Enough {
             return Ok(());
         }

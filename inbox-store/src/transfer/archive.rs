@@ -39,15 +39,13 @@ impl ArchivedPart {
         }
     }
 
-    /// Removes the will from this part. Returns `None` if nothing is left.
-    #[must_use]
-    pub fn without_will(mut self) -> Option<Self> {
+    /// Makes sure that neither this import nor a repeated one publishes the will in this part.
+    pub fn drop_will(&mut self) {
         match &mut self.part {
             Part::Inbox(inbox) => inbox.will = None,
-            Part::Will { .. } => return None,
+            Part::Will { is_outdated, .. } => *is_outdated = true,
             Part::Subscriptions(_) | Part::Entries(_) => {}
         }
-        Some(self)
     }
 }
 

@@ -112,7 +112,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
     };
     let client = || inbox::decode_key(read_within(place).ok_or(WireError::Truncated)?.0);
     Ok(Exported::Session(match part {
-        Part::Will { attach, will } => {
+        Part::Will { attach, will, .. } => {
             return Ok(Exported::Will { inbox: will.id.clone(), number, connection: attach, will: due(*will) });
         }
         Part::Inbox(from) => {

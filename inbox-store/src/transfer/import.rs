@@ -118,9 +118,18 @@ impl SessionRange {
         inbox: ClientKey,
         (source, number, attach): (u64, u64, u64),
         DueWill { will, due }: DueWill,
+        is_outdated: bool,
     ) -> Result<(), InboxError> {
-        let part = Part::Will { attach, will: Box::new(WillRecord { id: inbox, due, will }) };
+        let part = Part::Will { attach, will: Box::new(WillRecord { id: inbox, due, will }), is_outdated };
+        if self.skips(&part) {
+            return Ok(());
+        }
         self.adopt(vec![self.adopt_command((source, number), &part)]).await.map(drop)
+    }
+
+    /// Returns whether a part is left out, because it imports nothing and some nodes could not read it.
+    fn skips(&self, part: &Part) -> bool {
+        matches!(part, Part::Will { is_outdated: true, .. }) && !self.range.may_write(adoption::RESUMABLE_FORMAT)
     }
 
     /// Returns the command that imports a part of the session `number` from `source`.
@@ -166,6 +175,9 @@ impl SessionRange {
     /// Adds a part of an archived session, which may come from another range.
     pub(crate) fn adopt_archived(&self, archived: &ArchivedPart, chain: Chain) -> InboxFuture<()> {
         let ArchivedPart { lineage, incarnation, part, .. } = archived;
+        if self.skips(part) {
+            return Box::pin(std::future::ready(Ok(())));
+        }
         let reply = self.range.mutate_in_chain(self.adopt_command((*lineage, *incarnation), part), chain);
         Box::pin(async move { reply::read_done(reply.await.map_err(refused)?) })
     }

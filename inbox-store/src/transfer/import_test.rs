@@ -185,7 +185,7 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
             Exported::Stream(piece) => panic!("the node has no stream: {piece:?}"),
             Exported::Will { inbox, number, connection, will } => {
                 wills.push(will.due);
-                new.store.import_will(inbox, (5, number, connection), DueWill { due, ..will }).await.unwrap();
+                new.store.import_will(inbox, (5, number, connection), DueWill { due, ..will }, false).await.unwrap();
             }
         }
     }
@@ -225,7 +225,7 @@ async fn import_will(node: &Node, has_session: bool, due: Option<WallMs>) {
         let state = session().state.map(|state| ImportedState { will: Some(will), ..state });
         node.store.import(ImportedSession { state, ..session() }).await.unwrap();
     } else {
-        node.store.import_will(inbox("c"), (5, 1, 1), will).await.unwrap();
+        node.store.import_will(inbox("c"), (5, 1, 1), will, false).await.unwrap();
     }
 }
 
@@ -252,4 +252,15 @@ async fn neither_another_user_nor_an_older_log_format_cancels_an_imported_will()
         import_will(&node, false, None).await;
         assert_eq!(node.store.stats().wills, 1, "{owner}");
     }
+}
+
+#[tokio::test]
+async fn a_repeated_import_does_not_bring_back_an_outdated_will() {
+    let outdated = DueWill { will: will(0), due: None };
+    let (node, older) = (Node::new(), Node::restricted(4).0);
+    for node in [&node, &older] {
+        node.store.import_will(inbox("c"), (5, 1, 1), outdated.clone(), true).await.unwrap();
+    }
+    import_will(&node, false, None).await;
+    assert_eq!((node.store.stats().wills, older.store.stats().wills), (0, 0));
 }

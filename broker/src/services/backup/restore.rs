@@ -359,10 +359,11 @@ impl Backups {
             Ok(self.node.inbox.import(session).await?.map(restored))
         };
         let added = in_turns(sessions, import).await?.into_iter().try_fold(added, |sum, more| Some(sum + more?));
-        wills.retain(|(client, .., stored)| is_whole && !connected.has(client, &stored.will.owner));
+        wills.retain(|_| is_whole);
         in_turns(wills, |(client, number, connection, StoredWill { will, due })| {
+            let is_outdated = connected.has(&client, &will.owner);
             let will = later(DueWill { will, due }, 0, WallMs(progress.wanted.at_millis), now);
-            self.node.inbox.import_will(client, (source, number, connection), will)
+            self.node.inbox.import_will(client, (source, number, connection), will, is_outdated)
         })
         .await?;
         // A bridge starts at once, and must find its session.
