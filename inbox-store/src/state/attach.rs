@@ -92,8 +92,8 @@ impl State {
             is_paused: false,
             rollback: before.and_then(|before| before.rollback.clone()),
         };
-        let is_rolled_back =
-            before.is_some_and(|before| (RESTORED..=recovered_at.max(RESTORED)).contains(&before.since));
+        let is_recovered = before.is_some_and(|before| (RESTORED..=recovered_at).contains(&before.since));
+        let is_rolled_back = is_recovered || before.is_some_and(|before| before.since == RESTORED);
         let holder = before.map(|before| before.holder);
         holder.into_iter().for_each(|holder| self.let_go(holder));
         self.hold(attach.node);
@@ -127,6 +127,13 @@ impl State {
         if is_stamped && inbox.begin_freeing(recovered_at) && self.ledger.leads {
             let client = &inbox.id.client;
             tracing::warn!(%client, "client {client} does not answer the PUBRELs that free its packet ids after a restore or recovery, so it may discard new QoS 2 messages as duplicates; reconnect it with Clean Start");
+        }
+        if is_stamped && is_recovered {
+            // The recovery may have lost the PUBRELs for these packet ids. A new message with the same id and content
+            // would be acknowledged as a repetition, and dropped.
+            for id in std::mem::take(&mut inbox.inbound).into_keys() {
+                space.delete(&inbound::key(version.incarnation, id));
+            }
         }
         inbox.save_record(space);
         let (subscriptions, retained_due) = if inbox.subscriptions.all == 0 {

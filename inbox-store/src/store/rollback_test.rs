@@ -4,8 +4,8 @@ use super::store_test::{Node, Restricted, TestAnswer};
 use crate::testing::{LIMITS, START, attach, inbox, insert, message, to};
 use crate::{ImportedSession, ImportedState};
 use base_kv_api::{NEWEST_LOG_FORMAT, RangeId};
-use base_types::{Message, QoS, WallMs};
-use inbox_api::{Attach, Commit, Freeing, Insert, PACKET_IDS, SessionVersion};
+use base_types::{Message, PacketId, QoS, WallMs};
+use inbox_api::{Attach, Commit, Freeing, Insert, Origin, PACKET_IDS, SessionVersion};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -96,6 +96,21 @@ async fn a_connection_from_before_a_recovery_ends_before_it_sends_a_message_with
     let (new, _) = connect(&node, at - 1).await;
     queue(&node, new).await;
     assert!(!node.told().contains(&TestAnswer::Interrupted(inbox("c"), new)));
+}
+
+#[tokio::test]
+async fn after_a_recovery_a_message_with_the_packet_id_and_content_of_an_earlier_one_is_queued() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let queued_after_publish = async |since| {
+        let ((version, _), packet_id) = (connect(&node, since).await, PacketId::new(1).unwrap());
+        let origin =
+            Origin::Inbound { inbox: inbox("c"), version, packet_id, has_other_receivers: false, members: None };
+        node.store.insert(Insert { origin, ..insert(b"pulse", vec![to("c", version.incarnation)]) }).await.unwrap();
+        node.store.stats().queued_messages
+    };
+    assert_eq!([queued_after_publish(START.0).await, queued_after_publish(START.0).await], [1, 1]);
+    let at = recover(&range);
+    assert_eq!([queued_after_publish(at + 1).await, queued_after_publish(at + 2).await], [2, 2]);
 }
 
 #[tokio::test]
