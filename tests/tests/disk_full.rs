@@ -483,3 +483,21 @@ fn a_switch_to_a_region_without_disk_space_is_refused() -> io::Result<()> {
     disk.free()?;
     wait_until("the switch succeeds", LIMIT, || Ok(switch()?.0 == 200))
 }
+
+#[test]
+fn a_node_may_not_stop_if_the_quorum_then_needs_a_full_disk() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(3)?, scratch.path())?;
+    for node in 0..3 {
+        let small = (node == 2).then(|| format!("-DdataDir={}", disk.data_dir().display()));
+        cluster.change_arguments(small.into_iter().chain([format!("-DclusterConfig.name=n{node}")]).collect());
+        cluster.launch(node)?;
+    }
+    let can_stop = |node: usize| cluster.run(0, &["can-stop", &format!("n{node}")]);
+    wait_until("a node may stop", LIMIT, || Ok(can_stop(0)?.0 == Some(0)))?;
+    disk.fill()?;
+    wait_until("the node may not stop", LIMIT, || Ok(can_stop(0)?.1.contains("but one of them has a full disk")))?;
+    assert_ne!(can_stop(0)?.0, Some(0));
+    wait_until("the node with the full disk may stop", LIMIT, || Ok(can_stop(2)?.0 == Some(0)))
+}

@@ -49,7 +49,7 @@ struct Votes {
     /// Size of a majority.
     needed: usize,
     live: usize,
-    /// Live voters on other nodes that are neither drained nor being stopped.
+    /// Live voters on other nodes that are neither drained nor being stopped, and whose disks are not full.
     staying: usize,
     /// Such nodes, with or without a vote.
     staying_nodes: usize,
@@ -356,7 +356,8 @@ impl Status {
 
     /// Lists the ranges of which `node` has a working voter, if `breaks` returns true for their votes.
     fn breaking_without(&self, node: NodeId, breaks: fn(&Votes) -> bool) -> Vec<String> {
-        let mut broken = Vec::new();
+        let (mut broken, facts) = (Vec::new(), self.cluster.facts().borrow().clone());
+        let is_full = |node: NodeId| alarms_of(node, &facts).iter().any(|it| it.condition() == Condition::DiskFull);
         for control in &self.controls {
             let landscape = control.landscape();
             // A node that has just started opens its stores first, and reports its replicas by gossip later.
@@ -365,7 +366,8 @@ impl Status {
                 is_alive && !self.rpc.is_unreachable(*node)
             };
             let stays = |other: &&NodeId| {
-                **other != node && is_live(other) && landscape.nodes.get(*other).is_some_and(|it| !it.draining)
+                let is_draining = landscape.nodes.get(*other).is_none_or(|it| it.draining);
+                **other != node && is_live(other) && !is_draining && !is_full(**other)
             };
             let may_vote =
                 |node: &&NodeId| landscape.nodes.get(*node).is_some_and(|it| it.region != RegionState::Standby);
@@ -384,6 +386,9 @@ impl Status {
                     let drained = match live - staying - 1 {
                         0 if votes.is_changing => ", and its members are being changed".to_owned(),
                         0 => String::new(),
+                        _ if homes().any(|home| *home != node && is_live(home) && is_full(*home)) => {
+                            ", but one of them has a full disk".to_owned()
+                        }
                         others => format!(", and {others} of the others may stop too"),
                     };
                     let (store, range) = (control.store(), range.range);
