@@ -127,7 +127,8 @@ pub struct NodeView {
     pub draining: bool,
     /// The node runs a release that can't read the Raft logs of this cluster. It gets no replica until it is upgraded.
     pub outdated: bool,
-    /// Disk space of the node for replicas of this store. Only the store `inbox` reports it.
+    /// Disk space of the node for replicas of this store. Stores other than `inbox` report only whether the node
+    /// refuses messages, as [`Room::Short`].
     pub room: Room,
     /// Size and load of the node's replica of the single range. Only the store `inbox` reports it, until it is split.
     pub load: Load,

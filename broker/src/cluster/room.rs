@@ -136,6 +136,15 @@ pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
     }
 }
 
+/// Marks the nodes that refuse messages in the landscape of a store whose replicas don't move for disk space.
+pub(super) fn mark_full(landscape: &mut Landscape, facts: &Facts) {
+    for (id, node) in &mut landscape.nodes {
+        if Space::shared_by(*id, facts).is_some_and(|space| space.left == 0) {
+            node.room = Room::Short;
+        }
+    }
+}
+
 /// Returns the bytes that each other live node can still store.
 pub(crate) fn left_on_others(cluster: &Cluster) -> Vec<u64> {
     let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());

@@ -3,7 +3,7 @@
 use super::ReplicaCnt;
 use super::share::{Move, Shares};
 use crate::view::{LAG_MAX, is_alive, is_standby, leaders, preference, quorum, replicas, takes};
-use base_kv_api::balance::{Landscape, NodeView, ReplicaView};
+use base_kv_api::balance::{Landscape, NodeView, ReplicaView, Room};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
 use std::collections::BTreeSet;
@@ -136,13 +136,14 @@ impl<'a> Group<'a> {
         kept.into_iter().filter(|member| homes.insert(member.home)).map(|member| member.replica).collect()
     }
 
-    /// Returns the learners that can become voters, first those on the nodes with the fewest voters.
+    /// Returns the learners that can become voters, first those on the nodes with disk space and with the fewest voters.
     pub(super) fn promotable(&self) -> Vec<ReplicaId> {
         let mut homes: BTreeSet<NodeId> =
             self.voters().filter(|member| member.counts()).map(|member| member.home).collect();
         let mut ready: Vec<&Member> =
             self.learners().filter(|member| member.standing == Standing::Here && member.caught_up).collect();
-        ready.sort_by_key(|member| self.rank(member.home));
+        let is_short = |node| self.landscape.nodes.get(&node).is_some_and(|node| node.room == Room::Short);
+        ready.sort_by_key(|member| (is_short(member.home), self.rank(member.home)));
         ready.into_iter().filter(|member| homes.insert(member.home)).map(|member| member.replica).collect()
     }
 

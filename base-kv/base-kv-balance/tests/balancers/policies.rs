@@ -586,6 +586,16 @@ fn a_draining_node_gives_up_its_vote_when_another_takes_over() {
 }
 
 #[test]
+fn the_vote_of_a_draining_node_goes_to_a_learner_with_disk_space() {
+    for (full, roomy) in [(4, 5), (5, 4)] {
+        let mut five = range(5, &[1, 2, 3], &[4, 5]);
+        node(&mut five, 3).draining = true;
+        node(&mut five, full).room = Room::Short;
+        assert_eq!(replica_cnt(3, -1).balance(seconds(0), &five), change(&[1, 2, roomy]));
+    }
+}
+
+#[test]
 fn nodes_that_are_stopped_one_after_the_other_stay_voters() {
     let mut three = range(3, &[1, 2, 3], &[]);
     for pause in [1, 31, 3600] {
