@@ -8,7 +8,7 @@ use crate::services::streams::existing;
 use base_types::{TenantId, WallMs};
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
-use inbox_store::{Catalog, StreamError};
+use inbox_store::Catalog;
 use management::model::{
     self, Alarm, GroupChoice, Missing, StreamGroup, StreamSettings, StreamWorker, UnreadMessages, UnreadSearch,
 };
@@ -232,13 +232,7 @@ impl Nodes {
         if workers > 0 {
             return Err(AskError::conflict(Refusal::HasWorkers));
         }
-        self.node.inbox.streams().delete_group(&stream, &group).await.map_err(|error| match error {
-            // A worker has just joined, and each range decides for itself.
-            StreamError::Refused(Refusal::HasWorkers) => {
-                not_changed(error).partly_applied("some of its positions may be deleted already")
-            }
-            _ => not_changed(error),
-        })?;
+        self.services.streams.delete_group(&stream, &group).await?;
         Ok(self.changed(stream).await)
     }
 }

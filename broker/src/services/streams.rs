@@ -16,14 +16,14 @@ use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::confirmation::BOUND;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::quotas::Quota;
-use inbox_store::Catalog;
+use inbox_store::{Catalog, StreamError};
 use management::words::{list, size};
 use management::{AskError, Condition, ask};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
+use stream_api::{Group, Piece, Refusal, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -154,6 +154,17 @@ impl StreamService {
 
     pub(crate) async fn delete(&self, stream: &Stream) -> Result<(), AskError> {
         self.define(&Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() }).await
+    }
+
+    /// Deletes a group that had no workers a moment ago.
+    pub(crate) async fn delete_group(&self, stream: &Stream, group: &Group) -> Result<(), AskError> {
+        self.node.inbox.streams().delete_group(stream, group).await.map_err(|error| match error {
+            // A worker has just joined, and each range decides for itself.
+            StreamError::Refused(Refusal::HasWorkers) => {
+                not_changed(error).partly_applied("some of its positions may be deleted already")
+            }
+            _ => not_changed(error),
+        })
     }
 
     /// Adds a piece of a backup or an archive to a stream that is being restored.
@@ -341,6 +352,83 @@ fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::http::StatusCode;
+    use base_types::{ClientId, TopicFilter};
+    use hermod_data_path::testing::{Cluster, Fate, until};
+    use stream_api::{Start, WorkerId};
+
+    fn topics(filter: &str) -> Wanted {
+        Wanted { topics: vec![filter.to_owned()], ..Wanted::default() }
+    }
+
+    /// Returns a node with the stream `orders`.
+    async fn begin() -> (Cluster, StreamService, Stream) {
+        let cluster = Cluster::start(1).await;
+        let service = StreamService::new(&cluster.members[0].node, None);
+        let stream = service.create(&TenantId::default(), "orders", &topics("old")).await.unwrap();
+        (cluster, service, stream)
+    }
+
+    /// Changes the topics of the stream to `new`. Runs `meanwhile` once the deciding range has stored the change.
+    async fn change_during(cluster: &Cluster, service: &StreamService, meanwhile: impl Future) -> AskError {
+        let (range, tenant, wanted) = (&cluster.members[0].to_inboxes, TenantId::default(), topics("new"));
+        range.doom("orders", Fate::Unheard);
+        let interfere = async {
+            until("the change is decided", || range.has_come()).await;
+            meanwhile.await;
+            range.release().await;
+        };
+        join(service.change(&tenant, "orders", &wanted), interfere).await.0.unwrap_err()
+    }
+
+    fn routed(service: &StreamService) -> Vec<String> {
+        service.node.dist.stream_routes().iter().map(|route| route.filter.to_string()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_change_that_loses_a_quorum_after_it_was_decided_is_pending_and_completes_by_itself() {
+        for loses_routes in [false, true] {
+            let (cluster, service, _) = begin().await;
+            let store = if loses_routes { &cluster.members[0].to_routes } else { &cluster.members[0].to_inboxes };
+            let error = change_during(&cluster, &service, async { store.doom("new", Fate::Refused) }).await;
+            assert!(matches!(&error, AskError::Failed(why) if why.contains("stored, but pending")), "{error:?}");
+            assert_eq!(routed(&service), ["old"]);
+            service.tend().await.unwrap();
+            assert_eq!(routed(&service), ["new"]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_change_that_loses_its_quorum_before_it_is_decided_can_be_repeated() {
+        let (cluster, service, Stream { tenant, name, .. }) = begin().await;
+        cluster.members[0].to_inboxes.doom("new", Fate::Refused);
+        let error = service.change(&tenant, &name, &topics("new")).await.unwrap_err();
+        assert!(matches!(&error, AskError::Failed(why) if why.contains("may have taken effect")), "{error:?}");
+        service.change(&tenant, &name, &topics("new")).await.unwrap();
+        assert_eq!(routed(&service), ["new"]);
+    }
+
+    #[tokio::test]
+    async fn a_decided_change_that_another_one_overtakes_is_partly_applied() {
+        let (cluster, service, Stream { tenant, name, .. }) = begin().await;
+        let overtake = async { service.change(&tenant, &name, &topics("later")).await.unwrap() };
+        let error = change_during(&cluster, &service, overtake).await;
+        assert!(matches!(error, AskError::Status(StatusCode::FAILED_DEPENDENCY, _)), "{error:?}");
+        assert_eq!(routed(&service), ["later"]);
+    }
+
+    #[tokio::test]
+    async fn the_deletion_of_a_group_that_a_worker_has_just_joined_is_partly_applied() {
+        let cluster = Cluster::start_spread(1).await;
+        let (node, client) = (&cluster.members[0].node, ClientId::new("worker").unwrap());
+        let service = StreamService::new(node, None);
+        let stream = service.create(&TenantId::default(), "orders", &topics("#")).await.unwrap();
+        let group = Group { name: "g".to_owned(), filter: TopicFilter::new("#").unwrap() };
+        let worker = (WorkerId { run: node.run, number: 1 }, &client);
+        node.inbox.streams().join(&stream, &group, worker, Start::First, Some(3)).await.unwrap();
+        let error = service.delete_group(&stream, &group).await.unwrap_err();
+        assert!(matches!(error, AskError::Status(StatusCode::FAILED_DEPENDENCY, _)), "{error:?}");
+    }
 
     #[test]
     fn deleted_streams_count_only_against_their_own_tenant() {

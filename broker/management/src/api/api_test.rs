@@ -1,12 +1,13 @@
 //! Tests how requests reach a node, and who may make them.
 
 use super::{Management, router};
-use crate::model::{ChangedBalancer, ClusterStatus, EvictedNode, StoreStatus};
+use crate::model::{ChangedBalancer, ClusterStatus, EvictedNode, GroupChoice, StoreStatus, StreamSettings};
 use crate::{AskError, Cluster, NodeName, Question};
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;
 use axum::http::{Request, StatusCode};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,6 +47,13 @@ impl Cluster for Echo {
                 [] => json!([]),
             },
             Question::RemoveBridge { name } => json!(["default", format!("$bridge/{name}")]),
+            Question::ChangeStream(StreamSettings { name, .. }) | Question::DeleteGroup(GroupChoice { name, .. }) => {
+                return Err(match &name[..] {
+                    "overtaken" => AskError::conflict("it has changed").partly_applied("a part is stored"),
+                    "pending" => AskError::Failed("there is no quorum".into()),
+                    _ => AskError::conflict("it has changed"),
+                });
+            }
             question => return Err(AskError::Refused(format!("{question:?} is not expected"))),
         })
     }
@@ -65,7 +73,16 @@ async fn send(request: &str, headers: &[(&str, &str)], is_here: bool) -> (Status
 }
 
 async fn send_body(request: &str, headers: &[(&str, &str)], is_here: bool, body: Body) -> (StatusCode, Value) {
-    let gate = Arc::new(Gate::default());
+    send_through(Arc::default(), request, headers, is_here, body).await
+}
+
+async fn send_through(
+    gate: Arc<Gate>,
+    request: &str,
+    headers: &[(&str, &str)],
+    is_here: bool,
+    body: Body,
+) -> (StatusCode, Value) {
     gate.trust(|address| address.ip().is_loopback());
     gate.accept(Arc::new(Viewers));
     let management = Arc::new(Management::new(Arc::new(Echo), gate));
@@ -163,4 +180,22 @@ async fn each_route_refuses_callers_without_the_role_in_its_description() {
         "GET /stores",
     ];
     assert_eq!(public, wanted);
+}
+
+#[tokio::test]
+async fn a_failed_change_of_a_stream_is_audited_if_it_may_have_had_an_effect() {
+    for (name, expected, is_audited) in [("overtaken", 424, true), ("pending", 503, true), ("refused", 409, false)] {
+        for (request, body) in [
+            ("PUT /api/v1/streams".to_owned(), Body::from(json!({ "name": name }).to_string())),
+            (format!("DELETE /api/v1/streams/{name}/groups/g"), Body::empty()),
+        ] {
+            let (gate, audited) = (Arc::new(Gate::default()), Arc::new(Mutex::new(String::new())));
+            let log = Arc::clone(&audited);
+            gate.listen(move |_, change| log.lock().push_str(&change));
+            let json = [("content-type", "application/json")];
+            let (status, answer) = send_through(gate, &request, &json, true, body).await;
+            let has_entry = audited.lock().contains("tried to");
+            assert_eq!((status.as_u16(), has_entry), (expected, is_audited), "{request}: {answer}");
+        }
+    }
 }
