@@ -26,7 +26,6 @@ use crate::remote::follow::{Follower, fetch_from_leader};
 use crate::reply;
 use crate::schema::subscription::Due;
 pub(crate) use crate::split::copy::{Copied, Pass, RecordedChanges};
-use crate::streams::Tallies;
 use crate::timer::{Abandoned, ExpiredEntries, TimerTask};
 pub use crate::transfer::import::{DueWill, ImportedSession, ImportedState};
 use base_kv_api::{Answerer, MutateError, RangeClient};
@@ -64,7 +63,6 @@ pub(crate) struct SessionRange {
     /// Number of the range, which the numbers of new sessions contain. `None` if all sessions are in one range.
     pub(crate) number: Option<u8>,
     pub(crate) queues: Arc<QueueReader>,
-    pub(crate) tallies: Arc<Mutex<Tallies>>,
     /// Number of the copies that queries have made of the streams.
     pub(crate) stream_copies: AtomicU64,
     /// Current queue limits of the tenants; `None` until the broker sets them.
@@ -122,7 +120,6 @@ impl SessionRange {
             deadline,
             number,
             queues,
-            tallies: Arc::default(),
             stream_copies: AtomicU64::new(0),
             limits: RwLock::default(),
             attaching: Attaching::default(),

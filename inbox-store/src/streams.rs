@@ -2,7 +2,8 @@
 //!
 //! - `state` is the replicated state of a range: `log` has its partitions, `group` its groups, and `command` changes
 //!   it.
-//! - `read` and `describe` answer from a replica, with the help of `tally`. `retention` removes old messages.
+//! - `read` and `describe` answer from a replica, with the help of `tally`, whose work `shares` divides among the
+//!   streams. `retention` removes old messages.
 //! - `calls` is the interface of a node, which hides the ranges. `transfer` reads streams for backups and archives.
 
 mod calls;
@@ -12,6 +13,7 @@ mod group;
 mod log;
 mod read;
 mod retention;
+mod shares;
 mod state;
 #[cfg(test)]
 pub(crate) mod streams_test;
@@ -22,4 +24,3 @@ pub use calls::{Catalog, StreamError, Streams};
 pub(crate) use command::StreamCommand;
 pub(crate) use read::StreamQuery;
 pub(crate) use state::StreamsState;
-pub(crate) use tally::Tallies;

@@ -3,14 +3,16 @@
 use super::group::GroupState;
 use super::log::Log;
 use super::state::StreamState;
-use super::tally::{Budget, Foreign, Moment, Tallies, Tally};
+use super::tally::{Foreign, Tallies, Tally, words_for};
 use crate::schema::stream::Partition;
 use base_kv_api::{KvError, KvRead};
-use base_types::WallMs;
+use base_types::{TenantId, WallMs};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Sum;
-use stream_api::{Details, Group, GroupView, Stage, Start, StreamId, StreamView};
+use std::sync::Arc;
+use stream_api::{Details, Group, GroupView, Stage, Start, StreamView};
 
 /// Number of steps in which a [`Cut`] passes through the messages of one millisecond, which may be many.
 const STEPS: u64 = 1024;
@@ -83,8 +85,9 @@ pub(super) struct Census {
 /// Copy of the state of a stream, so that the disk is read without the lock.
 pub(super) struct Outline {
     view: StreamView,
-    logs: BTreeMap<u8, Log>,
+    pub(super) logs: BTreeMap<u8, Log>,
     groups: Vec<GroupState>,
+    pub(super) tallies: Arc<Mutex<Tallies>>,
 }
 
 impl Outline {
@@ -107,28 +110,29 @@ impl Outline {
             },
         };
         let (logs, groups) = (state.logs.clone(), state.groups.values().cloned().collect());
-        Self { view, logs, groups }
+        Self { view, logs, groups, tallies: Arc::clone(&state.tallies) }
     }
 
-    pub(super) fn id(&self) -> StreamId {
-        self.view.stream.id
+    pub(super) fn tenant(&self) -> &TenantId {
+        &self.view.stream.tenant
     }
 
-    /// Examines the messages that wait for groups which read only a part of the stream.
-    pub(super) fn tally(
-        &self,
-        moment: Moment,
-        (tallies, budget): (&mut Tallies, &mut Budget),
-        keys: &dyn KvRead,
-    ) -> Result<(), KvError> {
+    /// Returns the groups that read only a part of the stream.
+    pub(super) fn partial_groups(&self) -> impl Iterator<Item = &GroupState> {
         let stream = &self.view.stream;
-        let partial = self.groups.iter().filter(|it| stream.stage == Stage::Open && stream.exceeds(&it.group.filter));
-        tallies.update((stream.id, moment), partial, &self.logs, budget, keys)
+        self.groups.iter().filter(|it| stream.stage == Stage::Open && stream.exceeds(&it.group.filter))
     }
 
-    pub(super) fn view(mut self, now: WallMs, tallies: &Tallies, keys: &dyn KvRead) -> Result<StreamView, KvError> {
+    /// Returns the size of the tallies once they cover all waiting messages.
+    pub(super) fn words_needed(&self) -> usize {
+        let positions = self.partial_groups().flat_map(|group| &group.positions);
+        positions.filter_map(|(at, position)| Some(words_for(position.offset..self.logs.get(at)?.bounds.next))).sum()
+    }
+
+    pub(super) fn view(mut self, now: WallMs, keys: &dyn KvRead) -> Result<StreamView, KvError> {
+        let tallies = self.tallies.lock();
         for group in &self.groups {
-            let (view, is_examined) = self.group(group, now, tallies, keys)?;
+            let (view, is_examined) = self.group(group, now, &tallies, keys)?;
             self.view.groups.insert(group.group.clone(), view);
             if !is_examined && self.view.stream.exceeds(&group.group.filter) {
                 self.view.details.uncounted.insert(group.group.clone());
@@ -137,13 +141,13 @@ impl Outline {
         Ok(self.view)
     }
 
-    pub(super) fn census(&self, cut: Cut, tallies: &Tallies, keys: &dyn KvRead) -> Result<Census, KvError> {
-        let mut census = Census::default();
+    pub(super) fn census(&self, cut: Cut, keys: &dyn KvRead) -> Result<Census, KvError> {
+        let (mut census, tallies) = (Census::default(), self.tallies.lock());
         for (&partition, log) in &self.logs {
             let end = cut.offset_in(partition, log, keys)?;
             for GroupState { group, positions, .. } in &self.groups {
                 let Some(from) = positions.get(&partition).map(|position| position.offset) else { continue };
-                let foreign = |from| tallies.get(self.id(), group, partition).map_or(0, |it| it.foreign(from..end));
+                let foreign = |from| tallies.get(group, partition).map_or(0, |it| it.foreign(from..end));
                 let (stored, passed) = (from.max(log.bounds.first), foreign(from));
                 *census.unread.entry(group.clone()).or_default() += end.saturating_sub(stored) - foreign(stored);
                 if passed > 0 {
@@ -181,7 +185,7 @@ impl Outline {
             if let Some((_, held)) = position.holder.and_then(|holder| view.workers.get_mut(&holder)) {
                 *held += 1;
             }
-            let tally = tallies.get(self.id(), &group.group, *partition).unwrap_or(&blank);
+            let tally = tallies.get(&group.group, *partition).unwrap_or(&blank);
             let oldest = tally.next_own(position.offset);
             let Some(log) = self.logs.get(partition).filter(|log| oldest < log.bounds.next) else { continue };
             let mark = log.mark(oldest, keys)?;

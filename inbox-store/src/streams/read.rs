@@ -3,6 +3,7 @@
 use super::command::DETAILS_FORMAT;
 use super::describe::{Census, Cut, Division, Outline};
 use super::log::Log;
+use super::shares;
 use super::tally::{Moment, Tallies};
 use crate::corrupt;
 use crate::range::SessionRange;
@@ -50,8 +51,9 @@ pub(crate) enum StreamQuery {
 /// Outcome of a look at the state in memory.
 enum Plan {
     Answer(Page),
-    /// Partitions to read, with their current holds, the dates of their messages, and the notification of news.
-    Read(Vec<(Log, Cursor)>, Dates, Arc<Notify>),
+    /// Partitions to read, with their current holds, the dates of their messages, the tallies of their stream, and the
+    /// notification of news.
+    Read(Vec<(Log, Cursor)>, Dates, Arc<Mutex<Tallies>>, Arc<Notify>),
 }
 
 /// Room that is left in a page.
@@ -149,13 +151,9 @@ impl SessionRange {
 
     async fn census_here(&self, id: StreamId, cut: Cut) -> Result<Census, InboxError> {
         let (outlines, moment) = self.outlines(|stream| stream.id == id);
-        let tallies = Arc::clone(&self.tallies);
         let count = move |keys: &dyn KvRead| {
-            let Some(outline) = outlines.first() else { return Ok(Census::default()) };
-            let mut tallies = tallies.lock();
-            let mut budget = tallies.budget();
-            outline.tally(moment, (&mut tallies, &mut budget), keys)?;
-            outline.census(cut, &tallies, keys)
+            shares::examine(&outlines, moment, keys)?;
+            outlines.first().map_or_else(|| Ok(Census::default()), |outline| outline.census(cut, keys))
         };
         self.queues.with_keys(count).await
     }
@@ -184,15 +182,13 @@ impl SessionRange {
 
     async fn describe_here(&self, tenant: Option<TenantId>) -> Result<Vec<StreamView>, InboxError> {
         let (outlines, moment) = self.outlines(|stream| tenant.as_ref().is_none_or(|tenant| stream.tenant == *tenant));
-        let (now, tallies) = (self.clock.wall(), Arc::clone(&self.tallies));
+        let now = self.clock.wall();
         let describe = move |keys: &dyn KvRead| {
-            let mut tallies = tallies.lock();
             if tenant.is_none() {
-                tallies.retain(|id| outlines.binary_search_by_key(&id, Outline::id).is_ok());
+                shares::renew(&outlines);
             }
-            let mut budget = tallies.budget();
-            outlines.iter().try_for_each(|outline| outline.tally(moment, (&mut tallies, &mut budget), keys))?;
-            outlines.into_iter().map(|outline| outline.view(now, &tallies, keys)).collect()
+            shares::examine(&outlines, moment, keys)?;
+            outlines.into_iter().map(|outline| outline.view(now, keys)).collect()
         };
         self.queues.with_keys(describe).await
     }
@@ -223,7 +219,8 @@ impl SessionRange {
             }
             Some((log, cursor))
         };
-        Plan::Read(read.cursors.iter().filter_map(current).collect(), stream.dates.clone(), Arc::clone(&stream.news))
+        let logs = read.cursors.iter().filter_map(current).collect();
+        Plan::Read(logs, stream.dates.clone(), Arc::clone(&stream.tallies), Arc::clone(&stream.news))
     }
 
     async fn read_stream_here(&self, read: Read) -> Result<(Page, Dates), InboxError> {
@@ -234,13 +231,13 @@ impl SessionRange {
             let Plan::Read(.., news) = self.plan(&read) else { break };
             let mut news = std::pin::pin!(news.notified());
             news.as_mut().enable();
-            let Plan::Read(logs, dates, _) = self.plan(&read) else { break };
+            let Plan::Read(logs, dates, tallies, _) = self.plan(&read) else { break };
             // A worker learns a new hold first, and with it the position of its group.
             let only_looks = read.worker.is_some() && logs.iter().any(|(_, cursor)| is_new(cursor));
             let parts = if only_looks || !logs.iter().any(|(log, cursor)| needs_disk(&read, log, cursor)) {
                 logs.iter().map(|(log, cursor)| part(log, *cursor, Vec::new())).collect()
             } else {
-                let (read, tallies) = (Arc::clone(&read), Arc::clone(&self.tallies));
+                let read = Arc::clone(&read);
                 self.queues.with_keys(move |keys| read_parts(&read, logs, &tallies, keys)).await?
             };
             if !read.waits || parts.iter().any(|part| is_new(&part.cursor)) || timeout_at(until, news).await.is_err() {
@@ -268,7 +265,7 @@ fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
 fn missed(read: &Read, partition: u8, removed: Range<u64>, tallies: &Mutex<Tallies>) -> u64 {
     let foreign = read.worker.as_ref().filter(|_| !removed.is_empty()).and_then(|worker| {
         let group = Group { name: worker.group.clone(), filter: read.filter.clone() };
-        Some(tallies.lock().get(read.stream, &group, partition)?.foreign(removed.clone()))
+        Some(tallies.lock().get(&group, partition)?.foreign(removed.clone()))
     });
     removed.end.saturating_sub(removed.start) - foreign.unwrap_or(0)
 }

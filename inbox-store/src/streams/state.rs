@@ -3,7 +3,7 @@
 use super::command::StreamCommand;
 use super::group::GroupState;
 use super::log::Log;
-use super::tally::Foreign;
+use super::tally::{Foreign, Tallies};
 use crate::command::client_tag;
 use crate::ledger::Ledger;
 use crate::schema::stream::{Partition, Position, decode_group, owner};
@@ -11,6 +11,7 @@ use crate::schema::{KeyKind, all_below, below};
 use crate::state::{Home, each};
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace};
 use base_types::{ClientId, NodeRun, TenantId, WallMs};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use stream_api::{
@@ -40,6 +41,8 @@ pub(super) struct StreamState {
     pub(super) groups: BTreeMap<Group, GroupState>,
     /// Wakes the reads that wait for messages or holds.
     pub(super) news: Arc<Notify>,
+    /// Only queries use these, so they are not replicated.
+    pub(super) tallies: Arc<Mutex<Tallies>>,
 }
 
 impl Drop for StreamState {
@@ -260,8 +263,8 @@ fn remove_workers(group: &mut GroupState, is_gone: impl Fn(&WorkerId) -> bool, s
 
 impl StreamState {
     fn new(stream: Stream, defined_at: WallMs) -> Self {
-        let (dates, logs, groups, news) = Default::default();
-        Self { stream, defined_at, dates, logs, groups, news }
+        let (dates, logs, groups, news, tallies) = Default::default();
+        Self { stream, defined_at, dates, logs, groups, news, tallies }
     }
 
     fn save(&self, space: &mut dyn KvSpace) {

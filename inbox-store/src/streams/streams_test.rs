@@ -3,9 +3,10 @@
 use super::{Catalog, StreamError, Streams};
 use crate::InboxStore;
 use crate::store::store_test::Node;
-use crate::testing::{RUN, START, client, insert, to};
-use base_types::{TenantId, TopicFilter};
-use inbox_api::{InboxReceiver, InsertOutcome};
+use crate::testing::{RUN, START, client, insert, message, to};
+use base_types::{Message, TenantId, TopicFilter, TopicName};
+use inbox_api::{InboxReceiver, Insert, InsertOutcome};
+use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{
     Blocker, Cursor, Failure, Gap, Group, Key, Page, Part, Progress, Read, Refusal, Report, Settings, Stage, Start,
@@ -355,4 +356,61 @@ async fn during_an_upgrade_retention_moves_a_held_position_and_its_worker_report
     streams.trim(&Catalog::default()).await.unwrap();
     let Part { cursor, removed, .. } = read(streams, Some(1), Start::First, held).await;
     assert_eq!((view(&node).await.groups[&group()].lost, cursor.offset, removed), (1, Some(1), 0));
+}
+
+/// Stores messages of this size in a partition of any stream.
+async fn fill(node: &Node, stream: &Stream, partition: u8, topic: &str, (count, size): (usize, usize)) {
+    let message = Arc::new(Message { topic: TopicName::new(topic).unwrap(), ..message(&vec![0; size]) });
+    for _ in 0..count {
+        let receiver = to(partition_id(&stream.name, partition).as_str(), stream.id.number(partition));
+        let insert = Insert { tenant: stream.tenant.clone(), message: message.clone(), ..insert(b"", vec![receiver]) };
+        assert_eq!(node.store.insert(insert).await, Ok(vec![InsertOutcome::Stored]));
+    }
+}
+
+/// Creates a stream with groups that read only the topic `own`.
+async fn with_partial_groups(node: &Node, tenant: &str, number: u64, groups: usize) -> Stream {
+    let (tenant, streams) = (TenantId::new(tenant).unwrap(), node.store.streams());
+    let stream = Stream { tenant, name: format!("s{number}"), id: StreamId::new(number), ..stream() };
+    streams.define(&stream).await.unwrap();
+    for name in 0..groups {
+        let group = Group { name: name.to_string(), filter: TopicFilter::new("own").unwrap() };
+        streams.join(&stream, &group, (worker(1), &client("w")), Start::First, None).await.unwrap();
+    }
+    stream
+}
+
+/// Lets the range examine its streams once, and returns the number of groups of this one whose lag is not exact yet.
+async fn uncounted(node: &Node, stream: &Stream) -> usize {
+    let catalog = node.store.streams().catalog(None, true).await;
+    catalog.streams[&(stream.tenant.clone(), stream.name.clone())].details.uncounted.len()
+}
+
+#[tokio::test]
+async fn the_backlogs_of_other_streams_and_tenants_take_at_most_their_turns_of_the_examination() {
+    for (tenant, streams, size, queries) in [("quiet", 1, 1000, 1), ("busy", 30, 1000, 1), ("busy", 2, 30_000, 2)] {
+        let node = Node::new();
+        for number in 1..=streams {
+            let busy = with_partial_groups(&node, tenant, number, 2).await;
+            fill(&node, &busy, 0, "other", (20, size)).await;
+        }
+        let quiet = with_partial_groups(&node, "quiet", 99, 1).await;
+        fill(&node, &quiet, 0, "other", (8, 1000)).await;
+        for _ in 1..queries {
+            uncounted(&node, &quiet).await;
+        }
+        assert_eq!(uncounted(&node, &quiet).await, 0, "{streams} streams of the tenant {tenant}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_may_use_all_memory_for_tallies_until_another_one_needs_its_share() {
+    let node = Node::new();
+    let (busy, quiet) = (with_partial_groups(&node, "a", 1, 64).await, with_partial_groups(&node, "b", 2, 1).await);
+    for partition in 0..2 {
+        fill(&node, &busy, partition, "other", (1, 0)).await;
+    }
+    assert_eq!(uncounted(&node, &busy).await, 0);
+    fill(&node, &quiet, 0, "other", (1, 0)).await;
+    assert_eq!([uncounted(&node, &quiet).await, uncounted(&node, &busy).await], [0, 1]);
 }

@@ -12,12 +12,14 @@ use base_types::{Message, TopicFilter, filter_matches};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use stream_api::{Group, StreamId};
+use stream_api::Group;
 
 /// Size of the messages that one query examines.
-const EXAMINED_MAX: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
+pub(super) const EXAMINED_MAX: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
+/// Size of the messages after which the turn of a stream ends.
+pub(super) const TURN_BYTES: usize = EXAMINED_MAX / 64;
 /// Maximum number of words in the tallies of a range, which is enough for 134 million messages.
-const WORDS_MAX: usize = 2 << 20;
+pub(super) const WORDS_MAX: usize = if cfg!(test) { 128 } else { 2 << 20 };
 const BITS: u64 = u64::BITS as u64;
 
 /// Foreign messages of a group in one partition.
@@ -29,10 +31,15 @@ pub(super) struct Tally {
     words: VecDeque<u64>,
 }
 
-/// Work that a query may still do.
-pub(super) struct Budget {
+/// Size of the messages that a turn has examined, and the number of words that it may still add.
+struct Turn {
     bytes: usize,
-    words: usize,
+    words_left: usize,
+}
+
+/// Returns the number of words with a bit for each of these offsets.
+pub(super) fn words_for(offsets: Range<u64>) -> usize {
+    usize::try_from(offsets.end.div_ceil(BITS).saturating_sub(offsets.start / BITS)).unwrap_or(usize::MAX)
 }
 
 impl Tally {
@@ -71,34 +78,36 @@ impl Tally {
         if (self.known.start..=self.known.end).contains(&position) {
             let passed = usize::try_from(position / BITS - self.known.start / BITS).unwrap_or(usize::MAX);
             self.words.drain(..passed.min(self.words.len()));
-            if self.words.len() < self.words.capacity() / 4 {
-                self.words.shrink_to_fit();
-            }
             self.known.start = position;
         } else {
             *self = Self { known: position..position, words: VecDeque::new() };
         }
     }
 
-    /// Examines further messages while the budget lasts.
-    fn extend(
-        &mut self,
-        log: &Log,
-        filter: &TopicFilter,
-        budget: &mut Budget,
-        keys: &dyn KvRead,
-    ) -> Result<(), KvError> {
+    /// Forgets the newest messages, so that at most this many words stay, and frees unused memory.
+    fn shorten(&mut self, words: usize) {
+        if words < self.words.len() {
+            self.words.truncate(words);
+            self.known.end = self.known.start.max((self.known.start / BITS + words as u64) * BITS);
+        }
+        if self.words.len() < self.words.capacity() / 4 {
+            self.words.shrink_to_fit();
+        }
+    }
+
+    /// Examines further messages while the turn lasts.
+    fn extend(&mut self, log: &Log, filter: &TopicFilter, turn: &mut Turn, keys: &dyn KvRead) -> Result<(), KvError> {
         let from = record_key(log.number, self.known.end.max(log.bounds.first));
         let to = record_key(log.number, log.bounds.next);
-        if from >= to || budget.bytes == 0 {
+        if from >= to {
             return Ok(());
         }
         keys.scan(&from..&to, &mut |key, value| {
             let Some((_, offset)) = read_numbered(KeyKind::Record, key) else { return Visit::More };
-            let added = (offset / BITS - self.known.start / BITS + 1).saturating_sub(self.words.len() as u64);
-            let Some(added) = usize::try_from(added).ok().filter(|added| *added <= budget.words) else {
+            let added = words_for(self.known.start..offset + 1).saturating_sub(self.words.len());
+            if added > turn.words_left {
                 return Visit::Enough;
-            };
+            }
             self.words.resize(self.words.len() + added, 0);
             let topic = decode_record(value).ok().and_then(|(_, message)| Message::topic_in(message));
             if let Some(word) = self.words.back_mut() {
@@ -106,8 +115,8 @@ impl Tally {
                     u64::from(topic.is_some_and(|topic| !filter_matches(filter.as_str(), topic))) << (offset % BITS);
             }
             self.known.end = offset + 1;
-            (budget.words, budget.bytes) = (budget.words - added, budget.bytes.saturating_sub(value.len()));
-            if budget.bytes > 0 { Visit::More } else { Visit::Enough }
+            (turn.words_left, turn.bytes) = (turn.words_left - added, turn.bytes + value.len());
+            if turn.bytes < TURN_BYTES { Visit::More } else { Visit::Enough }
         })
     }
 }
@@ -121,55 +130,71 @@ pub(super) struct Moment {
     pub(super) recovered_at: u64,
 }
 
-/// Tallies of the groups whose filters match only a part of their streams, in one range.
+/// Tallies of the groups whose filters match only a part of their stream, for one stream in one range.
 #[derive(Debug, Default)]
-pub(crate) struct Tallies(BTreeMap<StreamId, (Moment, OfGroups)>);
-
-/// Tallies of one stream, by group and partition.
-type OfGroups = BTreeMap<Group, BTreeMap<u8, Tally>>;
+pub(super) struct Tallies {
+    groups: BTreeMap<Group, BTreeMap<u8, Tally>>,
+    /// Moment of the positions at which the tallies begin.
+    moment: Moment,
+    /// Index of the tally with which the next turn begins.
+    next: usize,
+    /// Share of [`WORDS_MAX`]; `None` until the range has described all its streams.
+    pub(super) words_max: Option<usize>,
+    /// Size of the examined messages. It is halved whenever the range describes all its streams.
+    pub(super) load: f64,
+}
 
 impl Tallies {
-    pub(super) fn get(&self, id: StreamId, group: &Group, partition: u8) -> Option<&Tally> {
-        self.0.get(&id)?.1.get(group)?.get(&partition)
+    pub(super) fn get(&self, group: &Group, partition: u8) -> Option<&Tally> {
+        self.groups.get(group)?.get(&partition)
     }
 
-    /// Returns the budget for one query.
-    pub(super) fn budget(&self) -> Budget {
-        let all = self.0.values().flat_map(|(_, groups)| groups.values()).flat_map(BTreeMap::values);
-        Budget { bytes: EXAMINED_MAX, words: WORDS_MAX.saturating_sub(all.map(|tally| tally.words.len()).sum()) }
-    }
-
-    pub(super) fn retain(&mut self, exists: impl Fn(StreamId) -> bool) {
-        self.0.retain(|id, _| exists(*id));
-    }
-
-    /// Brings the tallies of a stream up to date with these groups.
-    pub(super) fn update<'a>(
-        &mut self,
-        (id, moment): (StreamId, Moment),
-        groups: impl Iterator<Item = &'a GroupState>,
-        logs: &BTreeMap<u8, Log>,
-        budget: &mut Budget,
-        keys: &dyn KvRead,
-    ) -> Result<(), KvError> {
-        let (last, tallies) = self.0.entry(id).or_default();
+    /// Lets the tallies begin at the positions of these groups, and fits them into the stream's share of the memory.
+    pub(super) fn follow<'a>(&mut self, moment: Moment, groups: impl Iterator<Item = &'a GroupState>) {
         // An older position would look like a seek, after which all messages are examined again.
-        if moment.number < last.number {
-            return Ok(());
+        if moment.number < self.moment.number {
+            return;
         }
-        let mut before = std::mem::take(tallies);
-        if std::mem::replace(last, moment).recovered_at != moment.recovered_at {
+        let mut before = std::mem::take(&mut self.groups);
+        if std::mem::replace(&mut self.moment, moment).recovered_at != moment.recovered_at {
             before.clear();
         }
-        for group in groups {
-            let own = tallies.entry(group.group.clone()).or_insert(before.remove(&group.group).unwrap_or_default());
-            for (partition, position) in &group.positions {
+        let mut words_left = self.words_max.unwrap_or(WORDS_MAX);
+        for GroupState { group, positions, .. } in groups {
+            let own = self.groups.entry(group.clone()).or_insert(before.remove(group).unwrap_or_default());
+            for (partition, position) in positions {
                 let tally = own.entry(*partition).or_default();
                 tally.follow(position.offset);
-                logs.get(partition).map_or(Ok(()), |log| tally.extend(log, &group.group.filter, budget, keys))?;
+                tally.shorten(words_left);
+                words_left -= tally.words.len();
             }
         }
-        Ok(())
+    }
+
+    /// Examines about [`TURN_BYTES`] of messages, or less if no more can be examined. Returns their size.
+    pub(super) fn take_turn(
+        &mut self,
+        moment: Moment,
+        logs: &BTreeMap<u8, Log>,
+        keys: &dyn KvRead,
+    ) -> Result<usize, KvError> {
+        let all = self.groups.iter_mut().flat_map(|(group, own)| own.iter_mut().map(move |it| (&group.filter, it)));
+        let mut all: Vec<_> = all.collect();
+        if all.is_empty() || moment.recovered_at != self.moment.recovered_at {
+            return Ok(0);
+        }
+        let words = all.iter().map(|(_, (_, tally))| tally.words.len()).sum();
+        let mut turn = Turn { bytes: 0, words_left: self.words_max.unwrap_or(WORDS_MAX).saturating_sub(words) };
+        self.next %= all.len();
+        all.rotate_left(self.next);
+        for (filter, (partition, tally)) in all {
+            self.next += 1;
+            logs.get(partition).map_or(Ok(()), |log| tally.extend(log, filter, &mut turn, keys))?;
+            if turn.bytes >= TURN_BYTES {
+                break;
+            }
+        }
+        Ok(turn.bytes)
     }
 }
 
