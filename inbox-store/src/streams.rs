@@ -24,3 +24,4 @@ pub use calls::{Catalog, StreamError, Streams};
 pub(crate) use command::StreamCommand;
 pub(crate) use read::StreamQuery;
 pub(crate) use state::StreamsState;
+pub(crate) use tally::Tally;

@@ -5,15 +5,18 @@
 //! | `Stream` | number of partition 0 | the definition and the time of its last change, extended by its dates |
 //! | `Group` | number of partition 0, group | the workers |
 //! | `Partition` | number of the partition | [`Partition`] |
-//! | `Position` | number of the partition, group | [`Position`], extended by its [`Failures`] |
+//! | `Position` | number of the partition, group | [`Position`], extended by the fields that skip serde |
 //! | `Record` | number of the partition, offset | [`Mark`], then the message |
 //!
 //! Numbers have 8 bytes, big-endian. [`stream_api::encode`] writes the group and all values but that of a record.
 
 use super::{KeyKind, below, incarnation_of, numbered};
+use crate::streams::Tally;
 use base_types::WallMs;
 use base_types::wire::WireError;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::Arc;
 use stream_api::{Group, StreamId, WorkerId, decode, decode_with, encode, encode_with};
 
 /// Bytes that a message takes on disk besides its encoding: its key and its [`Mark`].
@@ -62,7 +65,7 @@ impl Partition {
 }
 
 /// State of a group in a partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// Offset of the first message that is not acknowledged. Retention may have removed it, while the holder still
     /// has it.
@@ -73,6 +76,9 @@ pub(crate) struct Position {
     pub(crate) lost: u64,
     #[serde(skip)]
     pub(crate) failures: Failures,
+    /// Removed messages from `offset` on that were outside the group's filter.
+    #[serde(skip)]
+    pub(crate) removed: Option<Arc<Tally>>,
 }
 
 /// Failures of workers at the message to which a [`Position`] points.
@@ -95,12 +101,18 @@ impl Position {
         self.offset < first && self.holder.is_none()
     }
 
+    /// Returns how many of these removed messages are known to be outside the group's filter.
+    pub(crate) fn foreign(&self, offsets: Range<u64>) -> u64 {
+        self.removed.as_ref().map_or(0, |tally| tally.foreign(offsets))
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
-        encode_with(self, &self.failures, Vec::new())
+        encode_with(self, &(self.failures, self.removed.as_deref()), Vec::new())
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, WireError> {
-        decode_with(value).map(|(position, failures)| Self { failures, ..position })
+        let (position, (failures, removed)): (Self, (_, Option<Tally>)) = decode_with(value)?;
+        Ok(Self { failures, removed: removed.map(Arc::new), ..position })
     }
 }
 

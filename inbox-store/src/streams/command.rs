@@ -96,7 +96,8 @@ pub(crate) enum StreamCommand {
         ahead: i64,
     },
     /// Like [`Self::Trim`], but moves only the positions without a holder, in all partitions. A holder may have read
-    /// the removed messages already, so it reports those that it has missed.
+    /// the removed messages already, so it reports those that it has missed. Its position records which
+    /// of them were outside the group's filter.
     CountingTrim {
         id: StreamId,
         cuts: Vec<(u8, u64)>,

@@ -3,7 +3,7 @@
 use super::group::GroupState;
 use super::log::Log;
 use super::state::StreamState;
-use super::tally::{Foreign, Tallies, Tally, words_for};
+use super::tally::{Foreign, SENT_WORDS_MAX, Span, Tallies, Tally, words_for};
 use crate::schema::stream::Partition;
 use base_kv_api::{KvError, KvRead};
 use base_types::{TenantId, WallMs};
@@ -143,15 +143,19 @@ impl Outline {
 
     pub(super) fn census(&self, cut: Cut, keys: &dyn KvRead) -> Result<Census, KvError> {
         let (mut census, tallies) = (Census::default(), self.tallies.lock());
+        let (blank, mut words_left) = (Tally::default(), SENT_WORDS_MAX);
         for (&partition, log) in &self.logs {
             let end = cut.offset_in(partition, log, keys)?;
             for GroupState { group, positions, .. } in &self.groups {
-                let Some(from) = positions.get(&partition).map(|position| position.offset) else { continue };
-                let foreign = |from| tallies.get(group, partition).map_or(0, |it| it.foreign(from..end));
-                let (stored, passed) = (from.max(log.bounds.first), foreign(from));
-                *census.unread.entry(group.clone()).or_default() += end.saturating_sub(stored) - foreign(stored);
-                if passed > 0 {
-                    census.foreign.0.entry(group.clone()).or_default().insert(partition, (from..end, passed));
+                let Some(position) = positions.get(&partition) else { continue };
+                let (offsets, tally) = (position.offset..end, tallies.get(group, partition).unwrap_or(&blank));
+                let (stored, foreign) = (position.offset.max(log.bounds.first), tally.foreign(offsets.clone()));
+                let unread = end.saturating_sub(stored) - tally.foreign(stored..end);
+                *census.unread.entry(group.clone()).or_default() += unread;
+                if foreign > 0 {
+                    let held = position.holder.map(|_| tally.to_store(position, end, &mut words_left));
+                    let span = Span { offsets, foreign, held };
+                    census.foreign.0.entry(group.clone()).or_default().insert(partition, span);
                 }
             }
         }

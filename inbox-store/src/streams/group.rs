@@ -37,17 +37,18 @@ impl GroupState {
 
     /// Changes the position in a partition. If that has no holder among the workers then, gives it to its assignee.
     pub(super) fn change(&mut self, partition: u8, space: &mut dyn KvSpace, change: impl FnOnce(&mut Position)) {
-        let before = self.positions.get(&partition).copied();
-        let mut position = before.unwrap_or_default();
+        let before = self.positions.get(&partition);
+        let mut position = before.cloned().unwrap_or_default();
         change(&mut position);
         if before.is_some_and(|before| before.offset != position.offset) {
             position.failures = Failures::default();
+            position.removed = position.removed.filter(|tally| !tally.is_passed(position.offset));
         }
         if position.holder.is_none_or(|holder| !self.workers.contains_key(&holder)) {
             position.holder = self.assignee(partition);
             position.epoch += u64::from(position.holder.is_some());
         }
-        if before != Some(position) {
+        if before != Some(&position) {
             let key = group_key(KeyKind::Position, self.stream.number(partition), &self.group);
             space.put(&key, &position.encode());
             self.positions.insert(partition, position);

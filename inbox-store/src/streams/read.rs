@@ -9,7 +9,7 @@ use crate::corrupt;
 use crate::range::SessionRange;
 use crate::remote::follow::ask;
 use crate::remote::query::Query;
-use crate::schema::stream::{decode_record, record_key};
+use crate::schema::stream::{Position, decode_record, group_key, record_key};
 use crate::schema::{KeyKind, read_numbered};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::{Message, TenantId, TopicFilter, filter_matches};
@@ -262,12 +262,22 @@ fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
 }
 
 /// Returns how many messages a reader has missed, because retention has removed these offsets.
-fn missed(read: &Read, partition: u8, removed: Range<u64>, tallies: &Mutex<Tallies>) -> u64 {
-    let foreign = read.worker.as_ref().filter(|_| !removed.is_empty()).and_then(|worker| {
-        let group = Group { name: worker.group.clone(), filter: read.filter.clone() };
-        Some(tallies.lock().get(&group, partition)?.foreign(removed.clone()))
-    });
-    removed.end.saturating_sub(removed.start) - foreign.unwrap_or(0)
+fn missed(
+    read: &Read,
+    partition: u8,
+    removed: Range<u64>,
+    tallies: &Mutex<Tallies>,
+    keys: &dyn KvRead,
+) -> Result<u64, KvError> {
+    let all = removed.end.saturating_sub(removed.start);
+    let Some(worker) = read.worker.as_ref().filter(|_| all > 0) else { return Ok(all) };
+    let group = Group { name: worker.group.clone(), filter: read.filter.clone() };
+    let tallied = tallies.lock().get(&group, partition).map_or(0, |tally| tally.foreign(removed.clone()));
+    // A new replica may not have begun its tallies yet.
+    let stored = keys.get(&group_key(KeyKind::Position, read.stream.number(partition), &group))?;
+    let stored =
+        stored.map(|value| Position::decode(&value)).transpose().map_err(corrupt("read a group's position"))?;
+    Ok(all - stored.map_or(0, |position| position.foreign(removed)).max(tallied))
 }
 
 fn read_parts(
@@ -285,7 +295,7 @@ fn read_parts(
         cursor.offset = Some(from.max(log.bounds.first));
         // Retention may have removed more since the bounds were copied.
         let (records, first) = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;
-        let removed = missed(read, cursor.partition, from..first.unwrap_or(log.bounds.first), tallies);
+        let removed = missed(read, cursor.partition, from..first.unwrap_or(log.bounds.first), tallies, keys)?;
         Ok(Part { removed, ..part(&log, cursor, records) })
     };
     logs.into_iter().map(read_part).collect()

@@ -318,6 +318,11 @@ impl StreamState {
         for (name, group) in &mut self.groups {
             for (&partition, log) in &self.logs {
                 let first = log.bounds.first;
+                if let Some(held) = foreign.get(name, partition).and_then(|span| span.held.as_ref())
+                    && group.positions.get(&partition).is_some_and(|position| position.holder.is_some())
+                {
+                    group.change(partition, space, |position| held.store(position, first));
+                }
                 let position = group.positions.get(&partition).filter(|position| position.is_abandoned(first));
                 let Some(lost) = position.map(|it| foreign.own(name, partition, it.offset..first)) else { continue };
                 group.change(partition, space, |it| (it.offset, it.lost) = (first, it.lost + lost));

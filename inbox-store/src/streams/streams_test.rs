@@ -1,9 +1,10 @@
 //! Tests of streams on a single node, over a Raft group that is simulated in memory.
 
 use super::{Catalog, StreamError, Streams};
-use crate::InboxStore;
 use crate::store::store_test::Node;
 use crate::testing::{RUN, START, client, insert, message, to};
+use crate::{Exported, InboxStore, RangeChoice};
+use base_kv_api::Visit;
 use base_types::{Message, TenantId, TopicFilter, TopicName};
 use inbox_api::{InboxReceiver, Insert, InsertOutcome};
 use std::sync::Arc;
@@ -40,15 +41,21 @@ pub(crate) async fn join(streams: Streams<'_>, number: u64) {
     streams.join(&stream(), &group(), (worker(number), &client("w")), Start::First, None).await.unwrap();
 }
 
-async fn read(streams: Streams<'_>, number: Option<u64>, start: Start, cursor: Cursor) -> Part {
-    let worker = number.map(|number| Worker { group: group().name, id: worker(number) });
-    let (stream, filter, cursors) = (stream(), group().filter, vec![cursor]);
-    let read =
-        Read { stream: stream.id, filter, worker, start, cursors, max_messages: 999, max_bytes: 1 << 20, waits: false };
-    match streams.read(&stream, read).await.unwrap() {
+fn request(cursor: Cursor) -> Read {
+    let (stream, filter, start, cursors) = (stream().id, group().filter, Start::First, vec![cursor]);
+    Read { stream, filter, worker: None, start, cursors, max_messages: 999, max_bytes: 1 << 20, waits: false }
+}
+
+fn first_part(page: Page) -> Part {
+    match page {
         Page::Parts(mut parts) => parts.remove(0),
         other => panic!("{other:?}"),
     }
+}
+
+async fn read(streams: Streams<'_>, number: Option<u64>, start: Start, cursor: Cursor) -> Part {
+    let worker = number.map(|number| Worker { group: group().name, id: worker(number) });
+    first_part(streams.read(&stream(), Read { worker, start, ..request(cursor) }).await.unwrap())
 }
 
 /// Returns the messages that a worker gets from a partition, and its cursor behind them.
@@ -64,6 +71,19 @@ pub(crate) async fn advance(streams: Streams<'_>, number: u64, cursor: Cursor, r
 
 async fn view(node: &Node) -> StreamView {
     node.store.streams().catalog(None, true).await.streams.into_values().next().unwrap()
+}
+
+/// Returns the losses of all groups as they are stored, which is what a backup gets.
+fn stored_losses(node: &Node) -> u64 {
+    let mut lost = 0;
+    let mut add = |part| {
+        if let Exported::Stream(piece) = part {
+            lost += piece.positions.iter().map(|position| position.lost).sum::<u64>();
+        }
+        Visit::More
+    };
+    node.store.snapshot(RangeChoice::All, &mut |snapshot| snapshot.each(true, &mut add)).unwrap();
+    lost
 }
 
 async fn node() -> Node {
@@ -413,4 +433,40 @@ async fn a_stream_may_use_all_memory_for_tallies_until_another_one_needs_its_sha
     assert_eq!(uncounted(&node, &busy).await, 0);
     fill(&node, &quiet, 0, "other", (1, 0)).await;
     assert_eq!([uncounted(&node, &quiet).await, uncounted(&node, &busy).await], [0, 1]);
+}
+
+#[tokio::test]
+async fn removed_messages_of_other_topics_that_a_worker_holds_are_no_loss_in_a_backup_or_on_a_new_replica() {
+    for stays in [true, false] {
+        let node = Node::new();
+        let stream = with_partial_groups(&node, "default", 1, 1).await;
+        let group = Group { name: "0".to_owned(), filter: TopicFilter::new("own").unwrap() };
+        let read = async |node: &Node, cursor| {
+            let (filter, worker) = (group.filter.clone(), Some(Worker { group: group.name.clone(), id: worker(1) }));
+            let read = Read { stream: stream.id, filter, worker, ..request(cursor) };
+            first_part(node.store.streams().read(&stream, read).await.unwrap())
+        };
+        fill(&node, &stream, 1, "other", (3, 1)).await;
+        fill(&node, &stream, 1, "own", (2, 1)).await;
+        let fetched = read(&node, read(&node, Cursor::new(1)).await.cursor).await.cursor;
+        for _ in 0..3 {
+            fill(&node, &stream, 1, "other", (50, 1)).await;
+            fill(&node, &stream, 1, "own", (1, 1)).await;
+            node.pass(Duration::from_secs(200));
+            node.store.streams().trim(&Catalog::default()).await.unwrap();
+        }
+        let backed_up = stored_losses(&node);
+
+        // Like a replica of a new range, a restarted one has nothing but the stored keys.
+        let node = node.restarted();
+        let streams = node.store.streams();
+        let Part { cursor, removed, .. } = read(&node, fetched).await;
+        assert_eq!((backed_up, removed, view(&node).await.groups[&group].waiting), (5, 3, 5));
+        let report = Report { gaps: vec![Gap { partition: 1, before: 158, messages: removed }], ..Report::default() };
+        let progress = Vec::from_iter(stays.then_some(Progress { cursor, releases: false }));
+        streams.report(&stream, (&group, worker(1)), (&progress, &report), !stays).await.unwrap();
+        streams.trim(&Catalog::default()).await.unwrap();
+        let figures = view(&node).await.groups.remove(&group).unwrap();
+        assert_eq!((figures.waiting, figures.lost), (0, if stays { 3 } else { 5 }));
+    }
 }

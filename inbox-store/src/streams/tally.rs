@@ -2,16 +2,19 @@
 //!
 //! Each replica examines a waiting message once, at a limited rate, and keeps one bit for it in memory. A message that
 //! it has not examined counts as one of the group, so no figure is ever too low.
+//!
+//! A removed message can't be examined again. So its bit is stored with each position that has yet to pass it.
 
 use super::group::GroupState;
 use super::log::Log;
-use crate::schema::stream::{decode_record, record_key};
+use crate::schema::stream::{Position, decode_record, record_key};
 use crate::schema::{KeyKind, read_numbered};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::{Message, TopicFilter, filter_matches};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use stream_api::Group;
 
 /// Size of the messages that one query examines.
@@ -20,11 +23,15 @@ pub(super) const EXAMINED_MAX: usize = if cfg!(test) { 20_000 } else { 4 << 20 }
 pub(super) const TURN_BYTES: usize = EXAMINED_MAX / 64;
 /// Maximum number of words in the tallies of a range, which is enough for 134 million messages.
 pub(super) const WORDS_MAX: usize = if cfg!(test) { 128 } else { 2 << 20 };
+/// Maximum number of removed messages whose bits are stored with a position, which is written again whenever it moves.
+const STORED_MAX: u64 = 1 << 20;
+/// Maximum number of words in a command.
+pub(super) const SENT_WORDS_MAX: usize = 64 << 10;
 const BITS: u64 = u64::BITS as u64;
 
 /// Foreign messages of a group in one partition.
-#[derive(Debug, Default)]
-pub(super) struct Tally {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tally {
     /// Offsets that are examined, or were removed before that.
     known: Range<u64>,
     /// A bit for each of these offsets, from the last multiple of [`BITS`] on. It is set for a foreign message.
@@ -43,6 +50,44 @@ pub(super) fn words_for(offsets: Range<u64>) -> usize {
 }
 
 impl Tally {
+    fn at(offset: u64) -> Self {
+        Self { known: offset..offset, words: VecDeque::new() }
+    }
+
+    /// Adds what another tally knows about the offsets below `end`. All offsets between the two must be removed.
+    fn add(&mut self, other: &Self, end: u64) {
+        let offsets = self.known.start..end.min(other.known.end);
+        for (start, word) in other.words_in(offsets.clone()).filter(|(_, word)| *word != 0) {
+            let length = words_for(offsets.start..start + 1);
+            self.words.resize(self.words.len().max(length), 0);
+            self.words[length - 1] |= word;
+        }
+        self.known.end = self.known.end.max(offsets.end);
+    }
+
+    /// Returns the part below `cut` that a position lacks, in at most `words_left` words, and subtracts these.
+    pub(super) fn to_store(&self, position: &Position, cut: u64, words_left: &mut usize) -> Self {
+        let from = position.removed.as_ref().map_or(position.offset, |stored| stored.known.end);
+        let (mut part, fitting) = (Self::at(from), (from / BITS + *words_left as u64) * BITS);
+        part.add(self, cut.min(position.offset + STORED_MAX).min(fitting));
+        *words_left -= part.words.len();
+        part
+    }
+
+    /// Adds the bits of the messages below `first`, which are removed, to those that a position has.
+    pub(super) fn store(&self, position: &mut Position, first: u64) {
+        let mut all = Self::at(position.offset);
+        for part in position.removed.as_deref().into_iter().chain([self]) {
+            all.add(part, first.min(position.offset + STORED_MAX));
+        }
+        position.removed = (!all.words.is_empty()).then(|| Arc::new(all));
+    }
+
+    /// Returns whether this tally knows nothing from an offset on.
+    pub(super) fn is_passed(&self, offset: u64) -> bool {
+        self.known.end <= offset
+    }
+
     /// Returns the words that have some of these offsets, without their other bits, each with the offset of its bit 0.
     fn words_in(&self, offsets: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
         let (from, to) = (offsets.start.max(self.known.start), offsets.end.min(self.known.end));
@@ -55,7 +100,7 @@ impl Tally {
         })
     }
 
-    pub(super) fn foreign(&self, offsets: Range<u64>) -> u64 {
+    pub(crate) fn foreign(&self, offsets: Range<u64>) -> u64 {
         self.words_in(offsets).map(|(_, word)| u64::from(word.count_ones())).sum()
     }
 
@@ -80,7 +125,7 @@ impl Tally {
             self.words.drain(..passed.min(self.words.len()));
             self.known.start = position;
         } else {
-            *self = Self { known: position..position, words: VecDeque::new() };
+            *self = Self::at(position);
         }
     }
 
@@ -165,6 +210,7 @@ impl Tallies {
             for (partition, position) in positions {
                 let tally = own.entry(*partition).or_default();
                 tally.follow(position.offset);
+                position.removed.iter().for_each(|stored| tally.add(stored, u64::MAX));
                 tally.shorten(words_left);
                 words_left -= tally.words.len();
             }
@@ -198,10 +244,18 @@ impl Tallies {
     }
 }
 
-/// Numbers of foreign messages that a command does not count as lost. For each group and partition, it has a span of
-/// offsets and the number of foreign messages in it.
+/// Foreign messages that a command does not count as lost, by group and partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Foreign(pub(super) BTreeMap<Group, BTreeMap<u8, (Range<u64>, u64)>>);
+pub(crate) struct Foreign(pub(super) BTreeMap<Group, BTreeMap<u8, Span>>);
+
+/// Offsets from a group's position on, with the number of foreign messages among them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Span {
+    pub(super) offsets: Range<u64>,
+    pub(super) foreign: u64,
+    /// Bits to store if a worker holds the position, because only that worker will know which messages it has missed.
+    pub(super) held: Option<Tally>,
+}
 
 impl Foreign {
     /// Returns the numbers for some partitions, of one group or of all.
@@ -214,10 +268,14 @@ impl Foreign {
         part
     }
 
+    pub(super) fn get(&self, group: &Group, partition: u8) -> Option<&Span> {
+        self.0.get(group)?.get(&partition)
+    }
+
     /// Returns how many of these offsets may be messages of a group. The group may have moved since the count.
     pub(super) fn own(&self, group: &Group, partition: u8, offsets: Range<u64>) -> u64 {
         let length = |offsets: Range<u64>| offsets.end.saturating_sub(offsets.start);
-        let foreign = self.0.get(group).and_then(|spans| spans.get(&partition)).map_or(0, |(span, foreign)| {
+        let foreign = self.get(group, partition).map_or(0, |Span { offsets: span, foreign, .. }| {
             let shared = length(span.start.max(offsets.start)..span.end.min(offsets.end));
             foreign.saturating_sub(length(span.clone()) - shared)
         });
@@ -248,9 +306,27 @@ mod tests {
     }
 
     #[test]
+    fn a_position_stores_the_bits_of_removed_messages_up_to_its_limits() {
+        let all = Tally { known: 70..2 * STORED_MAX, words: vec![u64::MAX; words_for(70..2 * STORED_MAX)].into() };
+        let mut position = Position::default();
+        for (offset, cut, first, mut words_left, stored) in [
+            (100, 300, 200, 9, 100),
+            (150, 300, 300, 9, 150),
+            (150, 900, 900, 0, 150),
+            (150, 900, 900, 2, 234),
+            (150, u64::MAX, u64::MAX, SENT_WORDS_MAX, STORED_MAX),
+        ] {
+            position.offset = offset;
+            all.to_store(&position, cut, &mut words_left).store(&mut position, first);
+            assert_eq!(position.removed.as_ref().unwrap().foreign(0..u64::MAX), stored);
+            assert_eq!(Position::decode(&position.encode()).unwrap(), position);
+        }
+    }
+
+    #[test]
     fn a_count_from_before_a_move_of_the_group_hides_no_loss() {
         let group = crate::streams::streams_test::group();
-        let foreign = Foreign([(group.clone(), [(0, (10..20, 6))].into())].into());
+        let foreign = Foreign([(group.clone(), [(0, Span { offsets: 10..20, foreign: 6, held: None })].into())].into());
         let own = [10..20, 5..25, 12..20, 18..20, 20..20].map(|offsets| foreign.own(&group, 0, offsets));
         assert_eq!(own, [4, 14, 4, 2, 0]);
     }

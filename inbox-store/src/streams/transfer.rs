@@ -34,11 +34,8 @@ pub fn pieces(keys: &dyn KvRead, after: &[u8], each: &mut dyn FnMut(&[u8], Piece
                     let position = group.positions.get(&partition)?;
                     // The backup lacks the removed messages that a worker still has.
                     let offset = position.offset.max(log.bounds.first);
-                    Some(Position {
-                        group: group.group.clone(),
-                        offset,
-                        lost: position.lost + offset - position.offset,
-                    })
+                    let missed = offset - position.offset - position.foreign(position.offset..offset);
+                    Some(Position { group: group.group.clone(), offset, lost: position.lost + missed })
                 });
                 let (positions, next) =
                     (positions.collect(), records.last().map_or(log.bounds.next, |it| it.offset) + 1);
