@@ -79,6 +79,9 @@ pub(crate) struct Position {
     /// Removed messages from `offset` on that were outside the group's filter.
     #[serde(skip)]
     pub(crate) removed: Option<Arc<Tally>>,
+    /// Part of `lost` that seeks have skipped during the upgrade from release 0.3.0.
+    #[serde(skip)]
+    pub(crate) recounted: u64,
 }
 
 /// Failures of workers at the message to which a [`Position`] points.
@@ -107,12 +110,12 @@ impl Position {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        encode_with(self, &(self.failures, self.removed.as_deref()), Vec::new())
+        encode_with(self, &(self.failures, self.removed.as_deref(), self.recounted), Vec::new())
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, WireError> {
-        let (position, (failures, removed)): (Self, (_, Option<Tally>)) = decode_with(value)?;
-        Ok(Self { failures, removed: removed.map(Arc::new), ..position })
+        let (position, (failures, removed, recounted)): (Self, (_, Option<Tally>, _)) = decode_with(value)?;
+        Ok(Self { failures, removed: removed.map(Arc::new), recounted, ..position })
     }
 }
 

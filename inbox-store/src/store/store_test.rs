@@ -17,7 +17,7 @@ use inbox_api::{
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ impl Node {
         let range = MemRange::new(coproc, node.clock.clone()).unwrap();
         let range = Arc::new(Restricted {
             range,
-            log_format,
+            log_format: log_format.into(),
             lost: AtomicU64::new(0),
             id: Mutex::default(),
             sizes: Mutex::default(),
@@ -369,7 +369,7 @@ async fn an_attach_that_expects_a_session_does_not_create_one() {
 /// Access to a Raft group that has nodes of an older release, or loses commands.
 pub(crate) struct Restricted {
     range: MemRange,
-    log_format: u32,
+    pub(crate) log_format: AtomicU32,
     /// Next commands that don't reach the Raft group. Each command takes one bit, the lowest one first.
     pub(crate) lost: AtomicU64,
     pub(super) id: Mutex<Option<RangeId>>,
@@ -412,7 +412,7 @@ impl RangeClient for Restricted {
     }
 
     fn may_write(&self, log_format: u32) -> bool {
-        log_format <= self.log_format
+        log_format <= self.log_format.load(Ordering::Relaxed)
     }
 
     fn lineage(&self) -> Option<RangeId> {

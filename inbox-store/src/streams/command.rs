@@ -3,6 +3,7 @@
 use super::tally::Foreign;
 use base_types::{ClientId, NodeRun};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use stream_api::{Group, Piece, Progress, Report, Start, Stream, StreamId, WorkerId};
 
 /// First format version of the Raft log with streams.
@@ -48,7 +49,8 @@ pub(crate) enum StreamCommand {
     Evict {
         run: NodeRun,
     },
-    /// Moves all positions of a group, without adding the skipped messages to its losses.
+    /// Moves all positions of a group, without adding the skipped messages to its stored losses. A later
+    /// [`Self::Recount`] adds them.
     Seek {
         id: StreamId,
         group: Group,
@@ -102,5 +104,12 @@ pub(crate) enum StreamCommand {
         id: StreamId,
         cuts: Vec<(u8, u64)>,
         foreign: Foreign,
+    },
+    /// Adds to a group's losses what [`Self::Seek`] has skipped in each of these partitions. Each replica that has
+    /// applied such seeks proposes their sum, and the highest sum counts.
+    Recount {
+        id: StreamId,
+        group: Group,
+        skipped: BTreeMap<u8, u64>,
     },
 }

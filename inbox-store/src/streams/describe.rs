@@ -183,7 +183,7 @@ impl Outline {
     ) -> Result<(GroupView, bool), KvError> {
         let (blank, mut is_examined) = (Tally::default(), true);
         let workers = group.workers.iter().map(|(worker, client)| (*worker, (client.clone(), 0))).collect();
-        let (mut view, mut bytes) = (GroupView { workers, ..GroupView::default() }, 0);
+        let (mut view, mut bytes) = (GroupView { workers, lost: group.unstored_losses(), ..GroupView::default() }, 0);
         for (partition, position) in &group.positions {
             view.lost += position.lost;
             if let Some((_, held)) = position.holder.and_then(|holder| view.workers.get_mut(&holder)) {

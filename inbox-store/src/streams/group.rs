@@ -17,11 +17,29 @@ pub(super) struct GroupState {
     pub(super) group: Group,
     pub(super) workers: BTreeMap<WorkerId, ClientId>,
     pub(super) positions: BTreeMap<u8, Position>,
+    /// Messages in each partition that the seeks of release 0.3.0 have skipped since this replica has loaded its state.
+    /// Replicas differ in this, so it is not stored, and no command depends on it.
+    pub(super) skipped: BTreeMap<u8, u64>,
 }
 
 impl GroupState {
     pub(super) fn new(stream: StreamId, group: Group) -> Self {
-        Self { stream, group, workers: BTreeMap::new(), positions: BTreeMap::new() }
+        Self { stream, group, workers: BTreeMap::new(), positions: BTreeMap::new(), skipped: BTreeMap::new() }
+    }
+
+    /// Returns how many of the `skipped` messages the stored losses lack.
+    pub(super) fn unstored_losses(&self) -> u64 {
+        let unstored = |(at, skipped): (&u8, &u64)| Some(skipped.saturating_sub(self.positions.get(at)?.recounted));
+        self.skipped.iter().filter_map(unstored).sum()
+    }
+
+    /// Stores the `skipped` messages of some replica as losses, except for those that are stored already.
+    pub(super) fn recount(&mut self, skipped: &BTreeMap<u8, u64>, space: &mut dyn KvSpace) {
+        for (partition, skipped) in skipped {
+            let position = self.positions.get(partition);
+            let Some(more) = position.and_then(|it| skipped.checked_sub(it.recounted)) else { continue };
+            self.change(*partition, space, |it| (it.lost, it.recounted) = (it.lost + more, *skipped));
+        }
     }
 
     /// Returns the worker that should have a partition.

@@ -112,6 +112,18 @@ impl SessionRange {
         Ok(())
     }
 
+    /// Stores the losses of the seeks that this replica has applied during the upgrade from release 0.3.0.
+    async fn recount(&self) -> Result<(), StreamError> {
+        let commands: Vec<_> = {
+            let state = self.shared().state.lock();
+            let open = state.streams.streams.values().filter(|it| it.stream.stage == Stage::Open && !state.is_closed());
+            let due = open.flat_map(|it| it.groups.values()).filter(|group| group.unstored_losses() > 0);
+            due.map(|it| StreamCommand::Recount { id: it.stream, group: it.group.clone(), skipped: it.skipped.clone() })
+                .collect()
+        };
+        worst(join_all(commands.iter().filter(|_| self.has_details()).map(|it| self.change_stream(it))).await)
+    }
+
     fn trim_command(&self, id: StreamId, cuts: Vec<(u8, u64)>, foreign: Foreign) -> StreamCommand {
         if self.has_details() {
             StreamCommand::CountingTrim { id, cuts, foreign }
@@ -174,7 +186,7 @@ async fn cut_for_size(
 
 impl Streams<'_> {
     /// Applies the retention of the streams that are too old or too large in a range that this node leads. `catalog`
-    /// has the limits that follow from quotas.
+    /// has the limits that follow from quotas. Also stores the losses that an upgrade has left unstored.
     ///
     /// # Errors
     /// Fails if a range can't be read or changed.
@@ -185,6 +197,7 @@ impl Streams<'_> {
         };
         let large: BTreeMap<_, _> = self.ranges().iter().flat_map(|range| range.find_in_led(large)).collect();
         results.extend(join_all(large.values().map(|stream| self.trim_by_size(stream, catalog))).await);
+        results.extend(join_all(self.ranges().iter().map(|range| range.recount())).await);
         worst(results)
     }
 

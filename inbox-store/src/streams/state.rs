@@ -194,6 +194,12 @@ impl StreamsState {
             C::CountingSeek { id, group, to, foreign } => {
                 self.change(id, Stage::Open, |state| state.seek(&group, to, Some(&foreign), ledger, space))
             }
+            C::Recount { id, group, skipped } => self.change(id, Stage::Open, |state| {
+                if let Some(group) = state.groups.get_mut(&group) {
+                    group.recount(&skipped, space);
+                }
+                Ok(Ok(()))
+            }),
             C::Skip { id, group, partition, offset } => {
                 self.change(id, Stage::Open, |state| Ok(state.skip(&group, (partition, offset), ledger, space)))
             }
@@ -377,7 +383,7 @@ impl StreamState {
     }
 
     /// Moves a group. Its holders get a new epoch, so that their acknowledgements of earlier messages move nothing.
-    /// Without `foreign`, the skipped messages don't count as lost.
+    /// Without `foreign`, the stored losses stay the same, as on the replicas that run release 0.3.0.
     fn seek(
         &mut self,
         name: &Group,
@@ -389,14 +395,16 @@ impl StreamState {
         let Some(group) = self.groups.get_mut(name) else { return Ok(Ok(())) };
         for (partition, log) in &self.logs {
             let offset = log.offset_of(to, space)?;
-            group.change(*partition, space, |position| {
-                let own = |upto| foreign.unwrap_or(&Foreign::default()).own(name, *partition, position.offset..upto);
-                let (missed, removed) = (own(offset), own(log.bounds.first).min(own(offset)));
-                ledger.count(|stats| stats.removed_unread += removed);
-                ledger.count(|stats| stats.skipped_unread += missed - removed);
-                position.lost += foreign.map_or(0, |_| missed);
-                (position.offset, position.holder) = (offset, None);
-            });
+            let from = group.positions.get(partition).map_or(0, |position| position.offset);
+            let own = |upto| foreign.unwrap_or(&Foreign::default()).own(name, *partition, from..upto);
+            let (missed, removed) = (own(offset), own(log.bounds.first).min(own(offset)));
+            ledger.count(|stats| stats.removed_unread += removed);
+            ledger.count(|stats| stats.skipped_unread += missed - removed);
+            if foreign.is_none() {
+                *group.skipped.entry(*partition).or_default() += missed;
+            }
+            let lost = foreign.map_or(0, |_| missed);
+            group.change(*partition, space, |it| (it.offset, it.holder, it.lost) = (offset, None, it.lost + lost));
         }
         Ok(Ok(()))
     }

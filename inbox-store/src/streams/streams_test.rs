@@ -8,6 +8,7 @@ use base_kv_api::Visit;
 use base_types::{Message, TenantId, TopicFilter, TopicName};
 use inbox_api::{InboxReceiver, Insert, InsertOutcome};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use stream_api::{
     Blocker, Cursor, Failure, Gap, Group, Key, Page, Part, Progress, Read, Refusal, Report, Settings, Stage, Start,
@@ -247,7 +248,28 @@ async fn during_an_upgrade_a_group_changes_only_as_release_0_3_0_would_change_it
     assert_eq!(streams.skip(&stream(), &group(), 1, 0).await, Err(StreamError::Refused(Refusal::NeedsUpgrade)));
     streams.seek(&stream(), &group(), Start::Now).await.unwrap();
     let StreamView { groups, details, .. } = view(&node).await;
-    assert_eq!((groups[&group()].lost, node.store.stats().skipped_unread, details.dates_ahead), (0, 1, [0].into()));
+    assert_eq!((stored_losses(&node), node.store.stats().skipped_unread, details.dates_ahead), (0, 1, [0].into()));
+    assert_eq!(groups[&group()].waiting, 0);
+}
+
+#[tokio::test]
+async fn the_losses_of_a_seek_during_an_upgrade_are_shown_at_once_and_stored_after_it() {
+    let (node, range) = Node::restricted(4);
+    let streams = node.store.streams();
+    streams.define(&stream()).await.unwrap();
+    join(streams, 1).await;
+    for (format, skipped, shown, stored) in [(4, 3, 3, 0), (4, 2, 5, 0), (5, 0, 5, 5), (5, 1, 6, 6)] {
+        range.log_format.store(format, Ordering::Relaxed);
+        for partition in 0..skipped {
+            write(&node.store, partition, b"a").await;
+        }
+        streams.seek(&stream(), &group(), Start::Now).await.unwrap();
+        // Two replicas propose the same losses. The first command gets lost, and is repeated after the second.
+        range.lost.store(u64::from(skipped == 0), Ordering::Relaxed);
+        let catalog = Catalog::default();
+        assert_eq!(tokio::join!(streams.trim(&catalog), streams.trim(&catalog)), (Ok(()), Ok(())));
+        assert_eq!((view(&node).await.groups[&group()].lost, stored_losses(&node)), (shown, stored));
+    }
 }
 
 #[tokio::test]
