@@ -51,8 +51,7 @@ impl Client {
     /// # Errors
     /// The broker closes the connection without a CONNACK.
     pub fn refused(to: SocketAddr, connect: &Connect<'_>) -> io::Result<u8> {
-        let mut client = Self::unconnected(tcp(to)?, connect);
-        client.handshake(connect)
+        Self::refused_over(tcp(to)?, connect)
     }
 }
 
@@ -70,6 +69,11 @@ impl<S: Read + Write> Client<S> {
                 format!("the broker refused the client with reason code {code:#04x}"),
             )),
         }
+    }
+
+    /// Like [`Client::refused`], but over an open stream.
+    pub(crate) fn refused_over(stream: S, connect: &Connect<'_>) -> io::Result<u8> {
+        Self::unconnected(stream, connect).handshake(connect)
     }
 
     /// Returns whether the broker had a session for the client.

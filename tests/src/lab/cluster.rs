@@ -8,6 +8,7 @@ use super::net::Net;
 use crate::wait::pause_after;
 use crate::{Daemon, Disk, Tool, Usage, free_port};
 use rustix::process::Signal;
+use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -84,6 +85,8 @@ pub struct Cluster<'a> {
     recovery: Option<String>,
     /// Additional YAML at the top level of each configuration file.
     more: String,
+    /// Settings of `tlsListener` besides its address; `None` if the nodes have no such listener.
+    tls: Option<Value>,
 }
 
 #[derive(Debug)]
@@ -97,6 +100,7 @@ struct Member {
 #[derive(Clone, Copy, Debug)]
 struct Ports {
     mqtt: u16,
+    tls: u16,
     http: u16,
     cluster: u16,
 }
@@ -161,6 +165,16 @@ impl<'a> Cluster<'a> {
         self.more = yaml;
     }
 
+    /// Enables `tlsListener` with these settings, for nodes that start from now on.
+    pub(super) fn listen_with_tls(&mut self, settings: Value) {
+        self.tls = Some(settings);
+    }
+
+    /// Returns the address of a node's `tlsListener`.
+    pub(super) fn tls(&self, node: usize) -> SocketAddr {
+        (self.net.address(node), self.nodes[node].ports.tls).into()
+    }
+
     /// Sets the number of initial nodes, for nodes that start from now on. A single one runs without a cluster.
     pub(super) fn resize(&mut self, nodes: usize) {
         self.setup.nodes = nodes;
@@ -175,13 +189,13 @@ impl<'a> Cluster<'a> {
         let mut nodes = Vec::new();
         for _ in 0..net.hosts() {
             let ports = match net.limits() {
-                None => Ports { mqtt: 1883, http: 8091, cluster: 8899 },
-                Some(_) => Ports { mqtt: free_port()?, http: free_port()?, cluster: free_port()? },
+                None => Ports { mqtt: 1883, tls: 8883, http: 8091, cluster: 8899 },
+                Some(_) => Ports { mqtt: free_port()?, tls: free_port()?, http: free_port()?, cluster: free_port()? },
             };
             let disk = if setup.disks { Some(Disk::new(1 << 30)?) } else { None };
             nodes.push(Member { daemon: None, stopped: false, ports, disk });
         }
-        Ok(Self { net, setup, directory: directory.to_owned(), nodes, recovery: None, more: String::new() })
+        Ok(Self { net, setup, directory: directory.to_owned(), nodes, recovery: None, more: String::new(), tls: None })
     }
 
     /// Returns the number of nodes with which the cluster starts.
@@ -482,15 +496,20 @@ impl<'a> Cluster<'a> {
     }
 
     fn yaml(&self, node: usize, seeds: &[usize]) -> String {
-        let Ports { mqtt, http, cluster } = self.nodes[node].ports;
+        let Ports { mqtt, tls, http, cluster } = self.nodes[node].ports;
         let host = self.net.address(node);
         let address = |seed: &usize| format!("{}:{}", self.net.address(*seed), self.nodes[*seed].ports.cluster);
         let seeds: Vec<String> = seeds.iter().map(address).collect();
+        let tls = self.tls.clone().map_or(String::new(), |mut listener| {
+            (listener["enable"], listener["host"], listener["port"]) =
+                (true.into(), host.to_string().into(), tls.into());
+            format!("tlsListener: {listener}\n    ")
+        });
         let mut yaml = format!(
             "dataDir: {}\n\
              mqttServiceConfig:\n  server:\n    \
              tcpListener: {{ host: \"{host}\", port: {mqtt} }}\n    \
-             wsListener: {{ enable: false }}\n\
+             {tls}wsListener: {{ enable: false }}\n\
              apiServerConfig: {{ host: \"{host}\", httpPort: {http}, token: {TOKEN} }}\n\
              allowAnonymous: true\n",
             self.data(node).display()

@@ -10,6 +10,7 @@ mod disasters;
 mod faults;
 mod honesty;
 mod maintenance;
+mod names;
 mod operator;
 mod regions;
 mod revocations;

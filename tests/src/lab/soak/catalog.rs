@@ -2,7 +2,7 @@
 
 use super::faults::FaultKind;
 use super::site::Site;
-use super::{access, accounting, bridge, disasters, maintenance, regions, revocations, streams, tenants};
+use super::{access, accounting, bridge, disasters, maintenance, names, regions, revocations, streams, tenants};
 use Theme::{Access, Disasters, Maintenance, Queues, Regions, Streams};
 use std::io;
 
@@ -53,6 +53,11 @@ impl Kind {
     /// Returns whether each node needs a file system of its own.
     pub(super) fn needs_disks(&self) -> bool {
         self.name == "bridge-on-full-disks" || self.fault().is_some_and(FaultKind::needs_disk)
+    }
+
+    /// Returns whether each node needs a listener with mutual TLS.
+    pub(super) fn needs_tls(&self) -> bool {
+        self.name == "try-hostile-names"
     }
 
     pub(super) fn fault(&self) -> Option<FaultKind> {
@@ -127,6 +132,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("revoke-while-cut-off", Access, revocations::while_cut_off, &[("reads", &["queue", "stream"])]),
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),
+    action("try-hostile-names", Access, names::probe, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
     action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),

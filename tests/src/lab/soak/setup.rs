@@ -4,7 +4,7 @@ use super::SoakPlan;
 use super::access::Model;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
-use super::streams;
+use super::{names, streams};
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::net::Net;
 use crate::random::Random;
@@ -25,7 +25,10 @@ pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::
     let disks = plan.list.steps.iter().any(|step| step.kind.needs_disks());
     let setup = ClusterSetup { voters: 3, disks, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
     let mut cluster = Cluster::prepare(net, setup, directory)?;
-    fs::write(directory.join("jwt.secret"), "the secret for the JWTs of the laboratory")?;
+    fs::write(directory.join("jwt.secret"), names::JWT_SECRET)?;
+    if plan.list.steps.iter().any(|step| step.kind.needs_tls()) {
+        names::add_listener(&mut cluster).map_err(io::Error::other)?;
+    }
     cluster.configure(yaml(line, directory));
     if line.is("link", "slow") {
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
