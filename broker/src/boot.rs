@@ -118,7 +118,7 @@ pub(crate) async fn start(
     };
 
     // Start the tasks and the threads that serve clients.
-    let node = shared::create(config, &access, metrics, &stores, &network);
+    let node = shared::create(config, &access, sockets.mqtt_tls, metrics, &stores, &network);
     node.conditions.set(Condition::Starting, true);
     stores.events.connect(&node);
     let mut certificates = sockets.certificates;

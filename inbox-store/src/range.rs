@@ -25,6 +25,7 @@ use crate::limits::TenantLimits;
 use crate::remote::follow::{Follower, fetch_from_leader};
 use crate::reply;
 use crate::schema::subscription::Due;
+use crate::schema::will::CERTIFICATES_FORMAT;
 pub(crate) use crate::split::copy::{Copied, Pass, RecordedChanges};
 use crate::timer::{Abandoned, ExpiredEntries, TimerTask};
 pub use crate::transfer::import::{DueWill, ImportedSession, ImportedState};
@@ -163,7 +164,7 @@ impl Drop for SessionRange {
 }
 
 impl SessionRange {
-    pub(crate) async fn attach(&self, attach: Attach) -> Result<Attached, AttachError> {
+    pub(crate) async fn attach(&self, mut attach: Attach) -> Result<Attached, AttachError> {
         let needs_none = attach.expiry_secs == 0 && attach.will.is_none() && attach.expected.is_none();
         if needs_none && self.seems_absent(&attach.inbox) {
             // The client may have connected to another node a moment ago.
@@ -186,6 +187,9 @@ impl SessionRange {
                     ended_subscriptions: 0,
                 });
             }
+        }
+        if let Some(will) = attach.will.as_mut().filter(|_| !self.range.may_write(CERTIFICATES_FORMAT)) {
+            will.certificates.clear();
         }
         let mut pending = PendingAttach::begin(self, &attach);
         let is_stamped = self.range.may_write(command::STAMPED_FORMAT);

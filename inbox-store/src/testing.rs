@@ -51,7 +51,13 @@ pub(crate) fn message(payload: &[u8]) -> Message {
 }
 
 pub(crate) fn will(delay_secs: u32) -> PendingWill {
-    PendingWill { message: Arc::new(message(b"will")), delay_secs, expiry_secs: None, owner: ByteString::new() }
+    PendingWill {
+        message: Arc::new(message(b"will")),
+        delay_secs,
+        expiry_secs: None,
+        owner: ByteString::new(),
+        certificates: Vec::new(),
+    }
 }
 
 pub(crate) fn to(name: &str, incarnation: u64) -> InboxReceiver {

@@ -1,6 +1,7 @@
 //! Tests of certificates that Mosquitto accepts and rustls alone does not. `openssl` creates them.
 
-use hermod_tests::{Daemon, Node, NodeSetup, Program, Tool, free_port, hermod, lacks, loopback, wait_until};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, Daemon, Node, NodeSetup, Program, Tool, free_port, hermod, lacks, loopback, wait_until};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
@@ -194,6 +195,65 @@ fn a_revocation_disconnects_its_client_and_an_expired_list_raises_an_alarm() -> 
         fs::write(&crl, &valid)?;
         wait_until("the list is valid again", LIMIT, || Ok(!is_invalid()?))?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_waiting_will_is_dropped_if_its_certificate_is_revoked_or_its_authority_is_removed() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    let devices = [("good", "ca"), ("stolen", "ca"), ("orphan", "other")];
+    for (name, authority) in devices {
+        pki.issue(name, &format!("/CN={name}"), (authority, 1), Some("basicConstraints=CA:FALSE"))?;
+    }
+    let sign =
+        |ca: &str, what: &str| pki.openssl(&format!("ca -config ca.cnf -cert {ca}.pem -keyfile {ca}.key {what}"));
+    let (port, [certificate, key, ca, trusted, crl]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "trusted.pem", "crl.pem"].map(|it| pki.path(it)));
+    let of_other = sign("other", "-gencrl -crldays 1")?;
+    fs::write(&crl, sign("ca", "-gencrl -crldays 1")? + &of_other)?;
+    fs::write(&trusted, fs::read_to_string(&ca)? + &fs::read_to_string(pki.path("other.pem"))?)?;
+    let server = format!(
+        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+         {key}, trustCertsFile: {trusted}, crlFile: {crl}, clientAuth: REQUIRED }} }}"
+    );
+    let top = "allowAnonymous: true\nauth: { providers: [certificate], reloadIntervalSec: 1 }\n".to_owned();
+    let mut node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
+    for (name, _) in devices {
+        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
+        let line = format!(
+            "-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -V 5 -i {name} -x 3600 \
+             --will-topic wills --will-payload {name} -D will will-delay-interval 3600"
+        );
+        let has_event = |text| Ok(node.run(&["events", "--client", name])?.1.contains(text));
+        let device = Tool::start("mosquitto_sub", &line.split(' ').collect::<Vec<_>>())?;
+        wait_until("the device is connected", LIMIT, || has_event("connected"))?;
+        drop(device);
+        wait_until("the device is disconnected", LIMIT, || has_event("disconnected"))?;
+    }
+    let is_published = |node: &Node, name: &str| {
+        let dropped = || node.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}");
+        let mut watcher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "watcher"))?;
+        watcher.subscribe("wills", 1)?;
+        let (before, mut has_arrived) = (dropped()?, false);
+        assert!(node.run(&["client", name, "--end-session", "--yes"])?.0);
+        wait_until("the will is published or dropped", LIMIT, || {
+            has_arrived = watcher.drain()?.iter().any(|will| will.payload == name);
+            Ok(has_arrived || dropped()? > before)
+        })?;
+        Ok::<_, io::Error>(has_arrived)
+    };
+
+    fs::copy(&ca, &trusted)?;
+    wait_until("the node has read the file", LIMIT, || Ok(node.log().contains("were read again")))?;
+    let orphan = is_published(&node, "orphan")?;
+    sign("ca", "-revoke stolen.pem")?;
+    fs::write(&crl, sign("ca", "-gencrl -crldays 1")?)?;
+    node.restart()?;
+    assert_eq!([orphan, is_published(&node, "stolen")?, is_published(&node, "good")?], [false, false, true]);
     Ok(())
 }
 

@@ -33,6 +33,7 @@ pub(crate) fn samples() -> Vec<Record> {
             delay_secs: 7,
             expiry_secs: Some(0),
             owner: "ann".into(),
+            certificates: Vec::new(),
         },
         due: Some(WallMs(9)),
     };

@@ -382,7 +382,7 @@ impl StoredWill {
             None => None,
         };
         let message = Arc::new(Message::decode(r.prefixed()?)?);
-        Ok(Self { will: PendingWill { message, delay_secs, expiry_secs, owner }, due })
+        Ok(Self { will: PendingWill { message, delay_secs, expiry_secs, owner, certificates: Vec::new() }, due })
     }
 }
 

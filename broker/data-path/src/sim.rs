@@ -88,6 +88,7 @@ impl Broker {
             settings: Settings::default(),
             access,
             owners: Owners::default(),
+            tls: Vec::new(),
             subscribe_denied: ReasonCode::NotAuthorized,
             metrics: Metrics::new(BuildInfo { version: "", commit: "" }),
             dist,

@@ -321,6 +321,7 @@ impl Cluster {
                 settings: Settings::default(),
                 access: Arc::clone(&access),
                 owners: Owners::new([], !access.has_users()),
+                tls: Vec::new(),
                 subscribe_denied: ReasonCode::NotAuthorized,
                 metrics: Metrics::new(BuildInfo { version: "", commit: "" }),
                 dist: Arc::new(dist),

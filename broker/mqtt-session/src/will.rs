@@ -56,5 +56,6 @@ pub(crate) fn accept(will: &Will, client: &ClientId, settings: &Settings) -> Res
         delay_secs: will.delay_interval,
         expiry_secs: will.message_expiry_interval,
         owner: ByteString::new(),
+        certificates: Vec::new(),
     })
 }

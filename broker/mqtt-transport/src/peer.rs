@@ -40,6 +40,11 @@ pub struct TlsPeer {
 }
 
 impl TlsPeer {
+    /// Returns the client's certificate in DER format, followed by the intermediate CAs that it has sent.
+    pub fn chain(&self) -> impl Iterator<Item = &[u8]> {
+        self.client_cert_der.as_deref().into_iter().chain(self.standing.iter().flat_map(|it| it.intermediates()))
+    }
+
     /// Returns whether the client's certificate has been revoked since the handshake, or its CA is no longer trusted.
     pub fn is_revoked(&self) -> bool {
         self.standing.as_ref().zip(self.client_cert_der.as_ref()).is_some_and(|(it, der)| it.is_revoked(der))

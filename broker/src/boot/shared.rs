@@ -11,6 +11,7 @@ use hermod_data_path::machine::disk::Disk;
 use hermod_data_path::tenants::owners::Owners;
 use mqtt_auth::Access;
 use mqtt_codec::ReasonCode;
+use mqtt_transport::Tls;
 use node_config::{DeniedSubAck, NodeConfig};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use telemetry::Metrics;
 pub(super) fn create(
     config: &NodeConfig,
     access: &Arc<Access>,
+    tls: Vec<Arc<Tls>>,
     metrics: Arc<Metrics>,
     stores: &Stores,
     network: &Network,
@@ -35,6 +37,7 @@ pub(super) fn create(
         settings: config.tenant.clone(),
         access: Arc::clone(access),
         owners: owners(config, access),
+        tls,
         subscribe_denied: match config.auth.sub_ack_denied_code {
             DeniedSubAck::NotAuthorized => ReasonCode::NotAuthorized,
             DeniedSubAck::Generic => ReasonCode::UnspecifiedError,

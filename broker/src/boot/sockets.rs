@@ -21,6 +21,8 @@ pub(super) struct NodeSockets {
     pub(super) api_tls: Option<Arc<Tls>>,
     /// Certificates of all listeners.
     pub(super) certificates: Certificates,
+    /// TLS configurations of the listeners for MQTT clients.
+    pub(super) mqtt_tls: Vec<Arc<Tls>>,
     /// Connections of each listener for MQTT clients.
     pub(super) listeners: Vec<Arc<ListenerConnections>>,
 }
@@ -51,6 +53,7 @@ impl NodeSockets {
             mqtt: Vec::new(),
             api: Vec::new(),
             api_tls: None,
+            mqtt_tls: Vec::new(),
             cluster: None,
             certificates: Certificates::default(),
             listeners: Vec::new(),
@@ -58,6 +61,9 @@ impl NodeSockets {
         let mut refused = Vec::new();
         for listener in server.listeners().filter(|listener| listener.enable) {
             let setup = Arc::new(setup(listener, server.conn_timeout_sec, &handshakes, &mut bound.certificates)?);
+            if let Kind::Tls(tls) | Kind::Wss(tls, _) = &setup.kind {
+                bound.mqtt_tls.push(Arc::clone(tls));
+            }
             let max = listener.max_connections as usize;
             let connections = Arc::new(ListenerConnections::new(Arc::clone(&setup.listener), max));
             bound.listeners.push(Arc::clone(&connections));

@@ -1,6 +1,7 @@
 //! Wills of persistent sessions, and what can happen to them.
 
 use base_types::Message;
+use bytes::Bytes;
 use bytestring::ByteString;
 use std::sync::Arc;
 
@@ -19,6 +20,9 @@ pub struct PendingWill {
     /// store, this is the [`crate::Attach::owner`] of the connection that set the will. In the will of an
     /// [`crate::Attach`], this field is ignored.
     pub owner: ByteString,
+    /// Certificate chain of the client in DER format, so that a revocation can cancel the will while it waits. Empty if
+    /// it is unknown: it is stored from log format 5 on, and is neither backed up nor imported.
+    pub certificates: Vec<Bytes>,
 }
 
 /// Time in seconds between the shutdown of a server and the publication of its clients' wills. If a client connects

@@ -2,13 +2,15 @@
 //!
 //! Key: kind (1 byte), session number and number of the connection (8 bytes each). Value: format version (1 byte), due
 //! time (0 while the connection is open), tenant, client id, owner (missing in format 1), will delay, expiry interval
-//! plus 1 (0 if the message never expires), and message.
+//! plus 1 (0 if the message never expires), message, and the client's certificates if the delay has the flag
+//! [`HAS_CERTIFICATES`].
 //!
 //! A will has a key of its own because it can outlive its connection and its session. The due times are also kept in
 //! memory. After a restart, a leader reads them from these keys, so there are no keys ordered by time.
 
-use super::inbox::{client_id, read_u32, tenant_id};
+use super::inbox::{client_id, tenant_id};
 use super::{KeyKind, numbered, read_numbered};
+use crate::command::read_list;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Message, WallMs};
 use bytes::{BufMut, Bytes};
@@ -18,6 +20,10 @@ use std::sync::Arc;
 
 const FORMAT: u8 = 2;
 const WITHOUT_OWNER: u8 = 1;
+/// Flag above the 32 bits of the will delay.
+const HAS_CERTIFICATES: u64 = 1 << 32;
+/// First format version of the Raft log with [`HAS_CERTIFICATES`].
+pub(crate) const CERTIFICATES_FORMAT: u32 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WillRecord {
@@ -36,15 +42,22 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<SessionVersion> {
 }
 
 pub(crate) fn encode_will(will: &PendingWill, out: &mut impl BufMut) {
-    put_varint(out, u64::from(will.delay_secs));
+    let flag = if will.certificates.is_empty() { 0 } else { HAS_CERTIFICATES };
+    put_varint(out, u64::from(will.delay_secs) | flag);
     put_varint(out, will.expiry_secs.map_or(0, |secs| u64::from(secs) + 1));
     let mut message = Vec::with_capacity(will.message.encoded_len_max());
     will.message.encode_to(&mut message);
     put_prefixed(out, &message);
+    if flag != 0 {
+        put_varint(out, will.certificates.len() as u64);
+        will.certificates.iter().for_each(|der| put_prefixed(out, der));
+    }
 }
 
 pub(crate) fn decode_will(r: &mut Reader) -> Result<PendingWill, WireError> {
-    let delay_secs = read_u32(r, "a will delay")?;
+    let value = r.varint()?;
+    let delay_secs =
+        u32::try_from(value & !HAS_CERTIFICATES).map_err(|_| WireError::Invalid { what: "a will delay", value })?;
     let expiry_secs = match r.varint()? {
         0 => None,
         n => Some(u32::try_from(n - 1).map_err(|_| WireError::Invalid { what: "a message expiry", value: n })?),
@@ -54,6 +67,7 @@ pub(crate) fn decode_will(r: &mut Reader) -> Result<PendingWill, WireError> {
         delay_secs,
         expiry_secs,
         owner: ByteString::new(),
+        certificates: if value & HAS_CERTIFICATES == 0 { Vec::new() } else { read_list(r, Reader::prefixed)? },
     })
 }
 
@@ -94,7 +108,7 @@ mod tests {
     proptest! {
         #[test]
         fn wills_round_trip(due in prop::option::of(1u64..), delay_secs in any::<u32>(), expiry_secs in any::<Option<u32>>(),
-                            owner in ".{0,20}",
+                            owner in ".{0,20}", certificates in prop::collection::vec(".{0,20}", 0..3),
                             payload in prop::collection::vec(any::<u8>(), 0..50)) {
             let message = Message {
                 topic: TopicName::new("a/b").unwrap(),
@@ -105,10 +119,12 @@ mod tests {
                 expires_at: None,
                 publisher: None,
             };
+            let certificates = certificates.into_iter().map(Bytes::from).collect();
+            let (message, owner) = (Arc::new(message), owner.into());
             let record = WillRecord {
                 id: ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() },
                 due: due.map(WallMs),
-                will: PendingWill { message: Arc::new(message), delay_secs, expiry_secs, owner: owner.into() },
+                will: PendingWill { message, delay_secs, expiry_secs, owner, certificates },
             };
             prop_assert_eq!(decode(encode(&record.id, &record.will.owner, record.due, &record.will).into()), Ok(record));
         }

@@ -18,7 +18,7 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
-use inbox_api::QueueLimits;
+use inbox_api::{PendingWill, QueueLimits};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -82,7 +82,9 @@ pub(crate) const RESTORED_FORMAT: u32 = 4;
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
-    put_prefixed(out, &will::encode(&record.id, &record.will.owner, record.due, &record.will));
+    // The importing cluster may have nodes that can't read certificates.
+    let will = PendingWill { certificates: Vec::new(), ..record.will.clone() };
+    put_prefixed(out, &will::encode(&record.id, &will.owner, record.due, &will));
 }
 
 impl Part {

@@ -245,6 +245,21 @@ async fn an_imported_will_is_cancelled_if_its_client_connects_before_or_just_aft
 }
 
 #[tokio::test]
+async fn the_certificates_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
+    let will = PendingWill { owner: "ann".into(), certificates: vec!["leaf".into(), "issuer".into()], ..will(9) };
+    let count = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().certificates.len();
+    for (format, stored) in [(NEWEST_LOG_FORMAT, 2), (4, 0)] {
+        let (node, _) = Node::restricted(format);
+        node.attach(inbox_api::Attach { will: Some(will.clone()), ..attach("c", 100) }).await;
+        assert_eq!(count(&node), stored);
+    }
+    let (node, _) = Node::restricted(4);
+    let state = session().state.map(|state| ImportedState { will: Some(DueWill { will, due: None }), ..state });
+    node.store.import(ImportedSession { state, ..session() }).await.unwrap();
+    assert_eq!(count(&node), 0);
+}
+
+#[tokio::test]
 async fn neither_another_user_nor_an_older_log_format_cancels_an_imported_will() {
     for (format, owner) in [(NEWEST_LOG_FORMAT, "bob"), (4, "ann")] {
         let (node, _) = Node::restricted(format);

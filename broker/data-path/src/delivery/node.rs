@@ -26,6 +26,7 @@ use inbox_store::InboxStore;
 use mqtt_auth::Access;
 use mqtt_codec::ReasonCode;
 use mqtt_session::Settings;
+use mqtt_transport::Tls;
 use retain_store::RetainStore;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -46,6 +47,8 @@ pub struct Node {
     /// Authenticates clients, and knows their permissions.
     pub access: Arc<Access>,
     pub owners: Owners,
+    /// TLS configurations of the MQTT listeners.
+    pub(crate) tls: Vec<Arc<Tls>>,
     /// Reason code in SUBACK for a filter that the access rules deny.
     pub subscribe_denied: ReasonCode,
     pub metrics: Arc<Metrics>,
@@ -100,6 +103,8 @@ pub struct NodeParts {
     /// Authenticates clients, and knows their permissions.
     pub access: Arc<Access>,
     pub owners: Owners,
+    /// TLS configurations of the MQTT listeners.
+    pub tls: Vec<Arc<Tls>>,
     pub subscribe_denied: ReasonCode,
     pub metrics: Arc<Metrics>,
     pub dist: Arc<DistWorker>,
@@ -128,7 +133,7 @@ pub struct ClientLimits {
 impl Node {
     /// Creates the node. It accepts messages from other nodes from now on.
     pub fn new(parts: NodeParts) -> Arc<Self> {
-        let NodeParts { clock, calendar, limits, settings, access, owners, subscribe_denied, .. } = parts;
+        let NodeParts { clock, calendar, limits, settings, access, owners, tls, subscribe_denied, .. } = parts;
         let NodeParts { metrics, dist, inbox, retain, disk, shard_count, mesh, is_in_cluster, timing_factor, .. } =
             parts;
         let confirmation = Confirmation::new(clock.now(), is_in_cluster, timing_factor, dist.resets());
@@ -141,6 +146,7 @@ impl Node {
             tenants: Tenants::new(settings, shard_count),
             access,
             owners,
+            tls,
             subscribe_denied,
             metrics,
             live: ShardedLock::default(),

@@ -2,8 +2,11 @@
 
 use crate::delivery::node::Node;
 use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
+use bytes::Bytes;
 use bytestring::ByteString;
+use inbox_api::PendingWill;
 use mqtt_auth::{Permissions, Principal, WillRules};
+use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -66,15 +69,20 @@ impl Node {
         self.access_refresh.get().is_none_or(|refresh| refresh())
     }
 
-    /// Records in the will of a new connection which rules apply to it, for [`Self::may_publish_will`].
-    pub(crate) fn record_will_rules(&self, client: &Principal, will: &mut Arc<Message>) {
-        if let Some(rules) = self.access.will_rules(client, will) {
-            Arc::make_mut(will).expires_at = Some(encode(rules));
+    /// Records in the will of a new connection what [`Self::may_publish_will`] needs to know about its client.
+    pub(crate) fn record_will_rights(&self, client: &Principal, peer: &Peer, will: &mut PendingWill) {
+        if let Some(rules) = self.access.will_rules(client, &will.message) {
+            Arc::make_mut(&mut will.message).expires_at = Some(encode(rules));
+        }
+        // A chain is larger than most wills. One without a delay does without: its connection notices a revocation.
+        if let Some(tls) = peer.tls.as_ref().filter(|_| will.delay_secs > 0) {
+            will.certificates = tls.chain().map(Bytes::copy_from_slice).collect();
         }
     }
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
-    pub(crate) fn may_publish_will(&self, client: &ClientKey, owner: &ByteString, will: &Message) -> bool {
+    pub(crate) fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> bool {
+        let PendingWill { message: will, owner, certificates, .. } = will;
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
         let is_allowed = match will.expires_at.and_then(decode) {
             Some(rules) => {
@@ -85,7 +93,7 @@ impl Node {
             }
             None => self.stored_rights(client, owner).iter().any(allows),
         };
-        is_allowed && !self.is_banned(client, owner)
+        is_allowed && !self.is_banned(client, owner) && !is_chain_revoked(&self.tls, certificates)
     }
 
     /// Returns whether the client of a persistent session is banned, or is offline and can't log in.

@@ -162,10 +162,10 @@ async fn publish_will(
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
     }
-    if !node.may_publish_will(inbox, &will.owner, &will.message) {
+    if !node.may_publish_will(inbox, will) {
         node.metrics.node().denied.inc(counters::denied_publish(will.message.retain));
         node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);
-        info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the access rules no longer allow the client to publish it");
+        info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the client is no longer authorized to publish it");
         return delete().await;
     }
     let will = Will { node, inbox, version, message, permit };

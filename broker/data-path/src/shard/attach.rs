@@ -119,7 +119,7 @@ impl Shard {
         let (user, accepted) = (UserName::new(&conn.identity.user), conn.identity.accepted.take());
         let principal = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted };
         if let Some(will) = &mut request.will {
-            self.node.record_will_rules(&principal, &mut will.message);
+            self.node.record_will_rights(&principal, &conn.peer, will);
         }
         conn.identity.principal = Some(principal);
         drop_server_will(conn.identity.permissions(&self.node.access), &mut request);

@@ -1,7 +1,8 @@
-//! Tracks whether the certificate of a connected client is still trusted after the TLS files have changed.
+//! Tracks whether the certificate of a client is still trusted after the TLS files have changed.
 
 use super::Tls;
 use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,6 +20,10 @@ impl Standing {
         Self { tls: Arc::clone(tls), intermediates: intermediates.into(), checked: AtomicU64::new(generation) }
     }
 
+    pub(crate) fn intermediates(&self) -> impl Iterator<Item = &[u8]> {
+        self.intermediates.iter().map(AsRef::as_ref)
+    }
+
     pub(crate) fn is_revoked(&self, certificate: &[u8]) -> bool {
         let in_force = self.tls.in_force.load();
         let Some(clients) = &in_force.clients else { return false };
@@ -31,6 +36,17 @@ impl Standing {
         }
         is_revoked
     }
+}
+
+/// Returns whether a listener has revoked a client's [chain](crate::TlsPeer::chain) or removed its CA, and no other one
+/// accepts it. A chain that the listeners have never known is not revoked: it may belong to another node's listener.
+pub fn is_chain_revoked(listeners: &[Arc<Tls>], chain: &[impl AsRef<[u8]>]) -> bool {
+    let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
+    let Some((certificate, intermediates)) = chain.split_first() else { return false };
+    let verifiers: Vec<_> = listeners.iter().filter_map(|tls| tls.in_force.load().clients.clone()).collect();
+    let now = UnixTime::now();
+    verifiers.iter().any(|it| it.has_withdrawn(certificate, intermediates, now))
+        && verifiers.iter().all(|it| it.verify_client_cert(certificate, intermediates, now).is_err())
 }
 
 impl PartialEq for Standing {

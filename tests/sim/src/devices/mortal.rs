@@ -53,6 +53,7 @@ impl ClientWithWill {
             delay_secs: 0,
             expiry_secs: None,
             owner: "".into(),
+            certificates: Vec::new(),
         };
         let started = self.world.now();
         // Without an answer to the request it is unknown whether the will was stored, so the simulation does not record
