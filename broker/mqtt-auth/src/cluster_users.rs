@@ -31,7 +31,7 @@ pub trait UserSource: Send + Sync + 'static {
     fn get(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable>;
 
     /// Returns a number that changes when a user is removed and added again, but not when it is edited. It differs
-    /// between users. Returns `None` if it is unknown.
+    /// between users. Returns `None` if there is no such user.
     fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable>;
 
     /// Returns the user who follows next in the order of tenants and names, or else the first one.

@@ -109,7 +109,7 @@ impl Gossiped {
         }
         let users = self.users.users().borrow().clone();
         for UserChange { name, version: (at, node), account } in users.changes_since(users_shown) {
-            let row = row(&account.unwrap_or_default(), (at, NodeId(node)));
+            let row = user_row(&account.unwrap_or_default(), (at, NodeId(node)));
             rows.extend(key_of(Table::Users, &name).map(|key| (key, row)));
         }
         *users_shown = users;
@@ -194,6 +194,12 @@ impl Interim for Gossiped {
 fn row(value: &Value, (number, node): (u64, NodeId)) -> Option<Row> {
     let (version, changed, until) = (Version { number, node }, WallMs(number), expiry_of(value));
     (!value.is_null()).then(|| Row { version, created: version, changed, until, value: value.to_string() })
+}
+
+/// Like [`row`], for a user. Gossip doesn't tell an edit from an addition, so all its users count as added before the
+/// first transaction. Each thus has one incarnation until it is removed from the imported tables.
+pub(super) fn user_row(account: &Value, version: (u64, NodeId)) -> Option<Row> {
+    row(account, version).map(|row| Row { created: Version { number: 0, node: NodeId(0) }, ..row })
 }
 
 /// Renames a damaged file, so that gossip does not overwrite it. Returns whether the file is or was damaged.

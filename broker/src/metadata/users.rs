@@ -59,10 +59,8 @@ impl UserSource for Source {
 
     fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable> {
         self.read(|tables| {
-            // Gossiped rows don't tell an edit from an addition.
-            let is_imported = tables.head()?.is_some();
             let row = tables.get(&Key::new(Table::Users, tenant, name))?;
-            Ok(row.filter(|_| is_imported).map(|row| row.created.number ^ salt(name)))
+            Ok(row.map(|row| row.created.number ^ salt(name)))
         })
     }
 
@@ -76,5 +74,64 @@ impl UserSource for Source {
 
     fn tenants(&self, limit: usize) -> Result<Vec<TenantId>, UsersUnavailable> {
         self.read(|tables| tables.tenants(Table::Users, limit))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::gossiped::user_row;
+    use super::*;
+    use base_kv_api::testing::MemRange;
+    use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
+    use base_types::{ManualClock, NodeId, WallMs};
+    use bytes::Bytes;
+    use metadata_store::{Author, Draft, MetadataCoproc, Store};
+    use serde_json::json;
+
+    struct NoRoutes;
+
+    impl Coproc for NoRoutes {
+        fn mutate(&mut self, _: &ApplyCx, _: &Bytes, _: &mut dyn KvSpace) -> Result<Bytes, KvError> {
+            Ok(Bytes::new())
+        }
+
+        fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_gossiped_user_keeps_its_incarnation_through_the_import_until_it_is_removed() {
+        let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
+        let (coproc, feed) = MetadataCoproc::new(NoRoutes);
+        let range = Arc::new(MemRange::new(coproc, clock.clone()).unwrap());
+        let store = Store::open(range, feed, NodeId(1), clock, directory.path());
+        let (tenant, source) = (TenantId::default(), Source(Arc::downgrade(store.view())));
+        let (key, incarnation) =
+            (Key::new(Table::Users, &tenant, "ann"), || source.incarnation(&tenant, "ann").unwrap());
+        let gossip = |at| {
+            store.view().set_interim(&[(key.clone(), user_row(&json!({"edited": at}), (at, NodeId(2))))]);
+            store.view().refresh().unwrap();
+        };
+        let change = async |is_removal: bool| {
+            let plan = |draft: &mut Draft<'_>| {
+                if is_removal {
+                    assert!(draft.remove(&key))
+                } else {
+                    draft.put(key.clone(), "{}".into(), None)
+                }
+                Ok::<_, ()>(())
+            };
+            store.change(&Author::default(), "a change", plan).await.unwrap().unwrap();
+        };
+        gossip(1);
+        let first = incarnation().expect("a will that is set during an upgrade needs the incarnation");
+        gossip(2);
+        store.import().await.unwrap();
+        change(false).await;
+        assert_eq!(incarnation(), Some(first));
+        change(true).await;
+        change(false).await;
+        assert!(incarnation().is_some_and(|second| second != first));
     }
 }
