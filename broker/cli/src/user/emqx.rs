@@ -5,7 +5,7 @@ use crate::erlang::{Parser, Term};
 use mqtt_auth::{EmqxAlgorithm, HashCost, check_hash, hash_password};
 use serde::Deserializer as _;
 use serde::de::{Error as _, SeqAccess, Visitor};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::str::FromStr;
@@ -200,21 +200,28 @@ impl<'de> Visitor<'de> for JsonUsers<'_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut users: A) -> Result<(), A::Error> {
-        let field = |(name, value): (String, Value)| match value {
-            Value::Null => None,
-            Value::String(text) => Some((name, text)).filter(|(_, text)| !text.is_empty()),
-            other => Some((name, other.to_string())),
-        };
         let mut number = 0;
-        while let Some(user) = users.next_element::<BTreeMap<String, Value>>()? {
+        while let Some(user) = users.next_element::<BTreeMap<String, &RawValue>>()? {
             number += 1;
-            if let Err(why) = (self.add)(user.into_iter().filter_map(field).collect()) {
+            if let Err(why) = json_fields(user).and_then(&mut *self.add) {
                 *self.mistake = Some(format!("user {number}: {why}"));
                 return Err(A::Error::custom(why));
             }
         }
         Ok(())
     }
+}
+
+/// Returns the fields of a user as they are written. Parsing a number would round a long one, such as an ICCID.
+fn json_fields(user: BTreeMap<String, &RawValue>) -> Result<Fields, String> {
+    let field = |(name, value): (String, &RawValue)| match value.get() {
+        text if text.starts_with('"') => match serde_json::from_str(text) {
+            Ok(text) => Ok((name, text)),
+            Err(_) => Err(format!("the field {name:?} is not valid Unicode")),
+        },
+        text => Ok((name, text.to_owned())),
+    };
+    user.into_iter().filter(|(_, value)| !["null", "\"\""].contains(&value.get())).map(field).collect()
 }
 
 fn user(mut fields: Fields, algorithm: Option<&Hashing>) -> Result<EmqxUser, String> {
@@ -264,6 +271,16 @@ mod tests {
         );
         let wanted = Ok(vec![("a,b".to_owned(), true), ("7".to_owned(), false)]);
         assert_eq!([names(&csv), names(&json)], [wanted.clone(), wanted]);
+    }
+
+    #[test]
+    fn a_number_in_a_json_file_keeps_its_text() {
+        let users = |text: &str| read(text, Some(&"md5-prefix".parse().unwrap()), drop).unwrap();
+        for number in ["89490200000123456789012", "1e3", "1.50", "-0"] {
+            let json = users(&format!(r#"[{{"user_id": {number} , "password_hash": "{HASH}", "salt": {number}}}]"#));
+            let csv = users(&format!("user_id,password_hash,salt\n{number},{HASH},{number}\n"));
+            assert_eq!((&*json[0].name, &json[0].hash), (number, &csv[0].hash));
+        }
     }
 
     #[test]
