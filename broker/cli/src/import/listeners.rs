@@ -75,6 +75,11 @@ pub(super) fn import<'a>(
                     auth.aclFile can allow them";
         imported.notes.push(note.to_owned());
     }
+    if logins.iter().any(|logins| logins.has_named_topics) {
+        let note = "a `pattern` with %c or %u allows nothing if that client ID or username contains `/`, as in \
+                    Mosquitto 2.1; if such clients relied on it in Mosquitto 2.0, give their users `topic` lines";
+        imported.notes.push(note.to_owned());
+    }
     Ok(listeners.iter().find_map(Listener::local_url))
 }
 

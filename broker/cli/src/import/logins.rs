@@ -16,6 +16,8 @@ pub(super) struct Logins {
     acl_file: Option<String>,
     user_is_client_id: bool,
     pub(super) has_rules: bool,
+    /// Whether the `acl_file` allows topics that contain the client id or the user name.
+    pub(super) has_named_topics: bool,
 }
 
 /// Kind of a file by which Mosquitto decides about clients.
@@ -117,8 +119,8 @@ impl Logins {
         let allows = [listener.take_flag("listener_allow_anonymous"), security.take_flag("allow_anonymous")];
         let allows = allows.into_iter().flatten().next().unwrap_or(head.is_none() && !has_users);
         let is_anonymous = allows && name_part.is_none() && !user_is_client_id;
-        let has_names = |text: String| text.lines().any(|it| it.trim_start().starts_with("user ") || it.contains("%u"));
-        let needs_names = rules.and_then(|file| (machine.read)(Path::new(file.peek()))).is_some_and(has_names);
+        let text = rules.and_then(|file| (machine.read)(Path::new(file.peek()))).unwrap_or_default();
+        let needs_names = text.lines().any(|it| it.trim_start().starts_with("user ") || it.contains("%u"));
         if !has_users && (!is_anonymous || needs_names) {
             let why = if allows {
                 "Mosquitto believes each client its user name here. Hermod does not: make a password_file with the users"
@@ -127,9 +129,10 @@ impl Logins {
             };
             return Err(head.map_or_else(|| why.to_owned(), |head| head.refusal(why)));
         }
+        let has_named_topics = text.lines().any(allows_named_topic);
         let has_rules = dynamic.or(rules).is_some();
         let [users_file, acl_file] = [users, rules].map(|file| file.map(|file| quoted(file.take())));
-        Ok(Self { is_anonymous, providers, users_file, acl_file, user_is_client_id, has_rules })
+        Ok(Self { is_anonymous, providers, users_file, acl_file, user_is_client_id, has_rules, has_named_topics })
     }
 
     /// Writes the users and rules into a configuration file. `section` is empty for the node, or ends with a dot.
@@ -142,6 +145,12 @@ impl Logins {
         set("auth.aclFile", self.acl_file.as_deref());
         set("auth.userIsClientId", self.user_is_client_id.then_some("true"));
     }
+}
+
+/// Returns whether a line of an `acl_file` allows a topic with `%c` or `%u`.
+fn allows_named_topic(line: &str) -> bool {
+    let mut words = line.split_whitespace();
+    words.next() == Some("pattern") && words.next() != Some("deny") && (line.contains("%c") || line.contains("%u"))
 }
 
 /// Returns the setting that takes the user name from a certificate, and Hermod's name for that part of it. Mosquitto

@@ -79,6 +79,21 @@ fn every_setting_without_a_counterpart_is_reported() {
 }
 
 #[test]
+fn a_pattern_that_allows_a_name_is_reported_because_of_names_with_a_slash() {
+    let conf = "listener 1883\nlistener 1884\npassword_file passwd\nacl_file acl\n";
+    let settings = read_lines(conf, Path::new("mosquitto.conf"), 0).unwrap();
+    for (rules, count) in [
+        ("pattern dev/%c/#", 1),
+        ("topic a\n pattern  read dev/%u", 1),
+        ("pattern deny dev/%c/key\npattern read news\ntopic %u\n# pattern %c", 0),
+    ] {
+        let machine = Machine { host_name: "gate", has_bridges_in_node: false, read: &|_| Some(rules.to_owned()) };
+        let notes = convert(&settings, None, &machine).unwrap().notes;
+        assert_eq!(notes.iter().filter(|note| note.contains("contains `/`")).count(), count, "{rules}");
+    }
+}
+
+#[test]
 fn a_remark_ends_a_value_where_it_does_in_mosquitto() {
     let conf = "per_listener_settings 1 # the ports differ\n\
         retain_available true # always\n\
