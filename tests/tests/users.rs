@@ -298,6 +298,25 @@ fn a_renamed_user_takes_over_its_own_connection_after_discarding_the_old_session
 }
 
 #[test]
+fn a_merged_user_takes_over_its_connection_under_any_old_name_on_any_node() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=a=c,b=c".to_owned()];
+    let setup = ClusterSetup { voters: 1, arguments, ..ClusterSetup::of(2)? };
+    let cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let [a, c, stranger] = [add(&cluster, 0, &["a"])?, add(&cluster, 0, &["c"])?, add(&cluster, 0, &["stranger"])?];
+    for (node, session_expiry) in [(0, 3600), (0, 0), (1, 3600), (1, 0)] {
+        let client_id = &format!("pump-{node}-{session_expiry}");
+        let pump = |name, password| Connect { client_id, session_expiry, ..named(name, password) };
+        let mut half_open = Client::connect(cluster.mqtt(0), &pump("a", &a))?;
+        assert_eq!(Client::refused(cluster.mqtt(0), &pump("stranger", &stranger))?, 0x85);
+        let mut new = Client::connect(cluster.mqtt(node), &pump("c", &c))?;
+        wait_until("one of the connections has ended", LIMIT, || Ok(new.drain().and(half_open.drain()).is_err()))?;
+        assert!(new.drain().is_ok(), "{client_id}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io::Result<()> {
     let (node, restored) = (node_with_users()?, node_with_users()?);
     add_to(&node, "default", "boss")?;

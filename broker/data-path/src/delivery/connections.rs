@@ -215,7 +215,11 @@ impl ClientConnections {
                 continue;
             };
             let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
-            if stays(ours, theirs) {
+            // The other node may not know the rename. So it can only make this connection yield: if it let this one
+            // stay, both nodes could keep theirs.
+            if own.stamp < other.stamp && node.is_renamed_user(&own.id.tenant, &own.user, &other.user) {
+                releases.push(end(node, session, false));
+            } else if stays(ours, theirs) {
                 self.tell(own);
             } else {
                 // A connection without a user name can belong to the same client as one with a user name.

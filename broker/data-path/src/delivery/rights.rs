@@ -5,7 +5,7 @@ use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::PendingWill;
-use mqtt_auth::{Permissions, Principal, WillRules};
+use mqtt_auth::{Permissions, Principal, UserName, WillRules};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -158,6 +158,13 @@ impl Node {
     pub(crate) fn is_owner(&self, client: &Principal, owner: &str) -> bool {
         let is_gone = |name: &str| self.access.tenant_lacks_user(&client.tenant, name);
         client.user.as_ref().is_some_and(|user| self.owners.owns(&client.tenant, user, owner, is_gone))
+    }
+
+    /// Returns whether two different [owners](crate::tenants::owners::Owners::owner) are names of one renamed user.
+    pub(crate) fn is_renamed_user(&self, tenant: &TenantId, owner: &str, other: &str) -> bool {
+        let is_gone = |name: &str| self.access.tenant_lacks_user(tenant, name);
+        let owns_other = |user: &UserName| self.owners.owns(tenant, user, other, is_gone);
+        owner != other && self.owners.names(tenant, owner, is_gone).iter().flatten().any(owns_other)
     }
 
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.

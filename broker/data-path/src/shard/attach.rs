@@ -314,7 +314,9 @@ impl Shard {
         let adopts = self.node.owners.adopts(&owner, may_adopt);
         let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));
         let stamp = self.node.client_connections.stamp(self.node.clock.wall().max(after));
-        let Ok(older) = self.node.registry.claim(id.clone(), conn.me, &owner, adopts, stamp) else {
+        let connected = self.node.owners.has_renames().then(|| self.node.registry.user(id)).flatten();
+        let alias = connected.filter(|user| self.node.is_renamed_user(&id.tenant, &owner, user));
+        let Ok(older) = self.node.registry.claim(id.clone(), conn.me, (&owner, alias.as_ref()), adopts, stamp) else {
             conn.report.refusal = Some(Reason::OtherUser);
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         };

@@ -40,17 +40,17 @@ impl Claim {
 
 impl Registry {
     /// Registers `session` as the connection of a client id, and returns the previous one. Fails if the previous
-    /// connection belongs to another user, unless `adopts` allows the takeover.
+    /// connection belongs to another user, unless `adopts` allows the takeover or `alias` is that user.
     pub(crate) fn claim(
         &self,
         id: ClientKey,
         session: SessionRef,
-        user: &ByteString,
+        (user, alias): (&ByteString, Option<&ByteString>),
         adopts: Adopts,
         stamp: ConnectionNumber,
     ) -> Result<Option<SessionRef>, OtherUser> {
         let mut sessions = self.sessions.write();
-        if sessions.get(&id).is_some_and(|claim| !adopts.allows(user, &claim.user)) {
+        if sessions.get(&id).is_some_and(|claim| !adopts.allows(user, &claim.user) && alias != Some(&claim.user)) {
             return Err(OtherUser);
         }
         let before = sessions.insert(id, Claim { session, user: user.clone(), stamp, is_open: true });
@@ -91,6 +91,11 @@ impl Registry {
         sessions.iter().filter(|(_, claim)| claim.is_open).map(|(id, claim)| claim.to_send(id)).collect()
     }
 
+    /// Returns the user of a client's connection.
+    pub(crate) fn user(&self, id: &ClientKey) -> Option<ByteString> {
+        self.sessions.read().get(id).map(|claim| claim.user.clone())
+    }
+
     /// Returns the connection of a client.
     pub(crate) fn find(&self, id: &ClientKey) -> Option<SessionRef> {
         self.sessions.read().get(id).map(|claim| claim.session)
@@ -108,13 +113,16 @@ mod tests {
         let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
         let session = |slot| SessionRef { shard: 0, slot, generation: 1 };
         let (ann, bob) = (ByteString::from_static("ann"), ByteString::from_static("bob"));
-        assert_eq!(registry.claim(id.clone(), session(1), &ann, Adopts::Anonymous, ConnectionNumber(1)), Ok(None));
         assert_eq!(
-            registry.claim(id.clone(), session(2), &bob, Adopts::Anonymous, ConnectionNumber(1)),
+            registry.claim(id.clone(), session(1), (&ann, None), Adopts::Anonymous, ConnectionNumber(1)),
+            Ok(None)
+        );
+        assert_eq!(
+            registry.claim(id.clone(), session(2), (&bob, None), Adopts::Anonymous, ConnectionNumber(1)),
             Err(OtherUser)
         );
         assert_eq!(
-            registry.claim(id.clone(), session(3), &ann, Adopts::Anonymous, ConnectionNumber(1)),
+            registry.claim(id.clone(), session(3), (&ann, None), Adopts::Anonymous, ConnectionNumber(1)),
             Ok(Some(session(1)))
         );
         registry.close(&id, session(1));
@@ -125,7 +133,13 @@ mod tests {
         assert!(!registry.is_open(&id), "the connection has ended, although it still has the client id");
         registry.release(&id, session(3));
         let nobody = ByteString::new();
-        assert_eq!(registry.claim(id.clone(), session(4), &nobody, Adopts::Nobodys, ConnectionNumber(1)), Ok(None));
-        assert_eq!(registry.claim(id, session(5), &bob, Adopts::Anonymous, ConnectionNumber(1)), Ok(Some(session(4))));
+        assert_eq!(
+            registry.claim(id.clone(), session(4), (&nobody, None), Adopts::Nobodys, ConnectionNumber(1)),
+            Ok(None)
+        );
+        assert_eq!(
+            registry.claim(id, session(5), (&bob, None), Adopts::Anonymous, ConnectionNumber(1)),
+            Ok(Some(session(4)))
+        );
     }
 }
