@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
 
 /// A boxed future is compiled in this crate, and not in the unoptimized ones that await it in the `quick` profile.
-pub(crate) type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Longest time between two attempts to connect.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -198,10 +198,12 @@ impl Bridge {
         self
     }
 
-    /// Lets the bridge look into the queue of its local session.
+    /// Lets the bridge look into the queue of its local session, and connect to the remote broker only while this node
+    /// holds that session.
     #[must_use]
     pub fn with_queue(self, queue: Arc<dyn LocalQueue>) -> Self {
-        Self { queue: Some(queue), ..self }
+        let [local, remote] = self.links;
+        Self { links: [local, remote.fenced(Arc::clone(&queue))], queue: Some(queue), ..self }
     }
 
     /// Passes messages on, and connects again after each failure, until `stop` completes.

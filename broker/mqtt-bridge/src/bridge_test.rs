@@ -714,6 +714,21 @@ async fn a_bridge_without_its_local_broker_does_not_connect_to_the_remote_one() 
     assert_eq!(rig.remote.state().connections, 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_bridge_that_another_node_has_taken_over_before_or_while_it_connects_sends_nothing() {
+    for connections in [0, 1] {
+        let mut rig = Rig::new(Version::V5);
+        let (queue, remote) = (Arc::new(rig.local.clone()), rig.remote.clone());
+        rig.local.state().is_taken_over = Box::new(move || remote.state().connections >= connections);
+        rig.local.publish(&retained("state", "old"));
+        rig.start(ALL, "", |bridge| bridge.with_queue(queue));
+        sleep(MINUTE).await;
+        assert_eq!(rig.local.state().queue.len(), 1);
+        assert_eq!(rig.remote.payloads(), [""; 0]);
+        assert_eq!(rig.remote.state().connections, connections);
+    }
+}
+
 /// Makes a broker misbehave in phases until a time. It never accepts messages that begin with `bad`.
 fn misbehave(broker: &Mock, seed: u64, until: Instant) {
     use ReasonCode::{NotAuthorized, PacketTooLarge, QuotaExceeded, ServerBusy, UnspecifiedError};

@@ -20,7 +20,7 @@ mod topic_size;
 mod way;
 mod witness;
 
-pub use bridge::{Bridge, BridgeError, Incident, Pipe, Report};
+pub use bridge::{Boxed, Bridge, BridgeError, Incident, Pipe, Report};
 pub use file::{BridgeFile, Definition, yaml_as_json};
 pub use local_queue::LocalQueue;
 pub use witness::WITNESS_PREFIX;

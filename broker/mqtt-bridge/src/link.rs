@@ -1,6 +1,7 @@
 //! Connection to one of the two brokers, which is opened again with backoff whenever it is lost.
 
 use crate::bridge::Boxed;
+use crate::local_queue::LocalQueue;
 use mqtt_client::{Client, ClientError, Incoming, Options};
 use mqtt_codec::{ConnAck, ReasonCode};
 use std::sync::Arc;
@@ -57,6 +58,23 @@ impl Link {
     pub(crate) fn new(urls: Vec<String>, dial: Dial, pause_max: Duration) -> Self {
         let state = State::PausedUntil(Instant::now());
         Self { urls, dial, state, losses: 0, pause: PAUSE_MIN, pause_max, evictions: 0 }
+    }
+
+    /// Uses a connection only if this node still holds the local session once the connection is open. A node that takes
+    /// over later also takes over the remote session, so no message of this node can follow its newer ones.
+    pub(crate) fn fenced(self, queue: Arc<dyn LocalQueue>) -> Self {
+        let unfenced = self.dial;
+        let dial: Dial = Box::new(move |url| {
+            let (attempt, queue) = (unfenced(url)?, Arc::clone(&queue));
+            Ok(Box::pin(async move {
+                // The attempt alone would disconnect the node that has taken over.
+                queue.until_held().await;
+                let greeted = attempt.await?;
+                queue.until_held().await;
+                Ok(greeted)
+            }))
+        });
+        Self { dial, ..self }
     }
 
     /// Returns the URL of the current connection, or of the next attempt.

@@ -1,5 +1,6 @@
 //! Insight into the queue of a bridge's local session, which only a bridge in a node has.
 
+use crate::bridge::Boxed;
 use base_types::{PacketId, TopicName};
 
 /// Messages that wait for the bridge at the local broker.
@@ -13,4 +14,7 @@ pub trait LocalQueue: Send + Sync {
 
     /// Returns whether a retained message with this topic waits behind the last message that the bridge has received.
     fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool;
+
+    /// Waits until a quorum confirms that no other node had taken over the session at the time of the call.
+    fn until_held(&self) -> Boxed<'_, ()>;
 }

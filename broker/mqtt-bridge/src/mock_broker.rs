@@ -1,5 +1,6 @@
 //! In-memory broker with one persistent session, which misbehaves as a test tells it to. It works on paused time.
 
+use crate::bridge::Boxed;
 use crate::link::Dial;
 use crate::local_queue::LocalQueue;
 use base_types::{PacketId, QoS, TopicName};
@@ -42,6 +43,8 @@ pub(super) struct State {
     /// Whether the next connection closes between CONNECT and CONNACK.
     pub(super) loses_connack: bool,
     pub(super) is_copying: bool,
+    /// Returns whether another node has taken over the session, which the connection does not show yet.
+    pub(super) is_taken_over: Box<dyn Fn() -> bool + Send>,
     /// Maximum number of unacknowledged messages to the bridge.
     pub(super) window: usize,
     pub(super) react: Box<dyn FnMut(&Publish) -> Reaction + Send>,
@@ -84,6 +87,7 @@ impl Mock {
             is_slow: false,
             loses_connack: false,
             is_copying: false,
+            is_taken_over: Box::new(|| false),
             window: 100,
             react: Box::new(|_| Reaction::Accept),
             grant: Box::new(|_| Some(ReasonCode::GrantedQoS1)),
@@ -247,6 +251,10 @@ impl LocalQueue for Mock {
 
     fn has_retained(&self, name: &TopicName, last_received: Option<PacketId>) -> bool {
         self.state().queue.iter().any(|it| it.retain && topic(it) == name.as_str() && it.packet_id > last_received)
+    }
+
+    fn until_held(&self) -> Boxed<'_, ()> {
+        if (self.state().is_taken_over)() { Box::pin(std::future::pending()) } else { Box::pin(async {}) }
     }
 }
 

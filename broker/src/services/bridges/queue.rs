@@ -3,7 +3,7 @@
 use base_types::{ClientKey, PacketId, TopicName};
 use hermod_data_path::delivery::node::Node;
 use inbox_api::{Entry, PACKET_IDS, packet_id_of};
-use mqtt_bridge::{Definition, LocalQueue};
+use mqtt_bridge::{Boxed, Definition, LocalQueue};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,6 +18,8 @@ const SEARCHED_MAX: usize = 4096;
 const TOPICS_MAX: usize = 100_000;
 /// Time after a batch of copied retained messages in which the next one is expected.
 const NEXT_BATCH_WITHIN: Duration = Duration::from_millis(1500);
+/// Pause between two attempts to confirm that this node holds the session.
+const CONFIRM_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) struct Queue {
     node: Arc<Node>,
@@ -76,6 +78,12 @@ impl Queue {
         }
     }
 
+    /// Returns whether a quorum confirms that the session is connected to this node.
+    async fn is_held(&self) -> bool {
+        let Node { inbox, run, .. } = &*self.node;
+        inbox.linearize_range(inbox.number_of(&self.session)).await.is_ok() && inbox.holder(&self.session) == Some(*run)
+    }
+
     /// Returns the number and size of the waiting messages.
     pub(super) fn size(&self) -> (u64, u64) {
         self.seen.lock().size
@@ -99,6 +107,14 @@ impl LocalQueue for Queue {
 
     fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool {
         self.seen.lock().has_retained(topic, last_received)
+    }
+
+    fn until_held(&self) -> Boxed<'_, ()> {
+        Box::pin(async {
+            while !self.is_held().await {
+                tokio::time::sleep(CONFIRM_EVERY).await;
+            }
+        })
     }
 }
 
@@ -204,5 +220,17 @@ mod tests {
             queue.oldest().is_some()
         })
         .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn only_the_node_with_the_newest_connection_holds_the_session() {
+        let cluster = Cluster::start(2).await;
+        let keys = serde_json::json!({"remote": {"url": "mqtt://centre"}, "topics": [{"topic": "t"}]});
+        let bridge = Definition::read("centre", &keys).unwrap();
+        let [old, new] = [0, 1].map(|member| Queue::new(&cluster.members[member].node, &bridge));
+        let _first = cluster.connect_bridge(0, "$bridge/centre").await;
+        assert_eq!((old.is_held().await, new.is_held().await), (true, false));
+        let _second = cluster.connect_bridge(1, "$bridge/centre").await;
+        assert_eq!((old.is_held().await, new.is_held().await), (false, true));
     }
 }
