@@ -111,6 +111,19 @@ fn a_bridge_of_the_configuration_passes_messages_back_and_keeps_its_id_and_passw
 }
 
 #[test]
+fn a_shared_subscription_is_refused_in_a_new_bridge_and_blocks_no_other_topic_of_a_configured_one() -> io::Result<()> {
+    let centre = Node::start_default()?;
+    let shared = keys(&centre).replace("topics: [", "topics: [{topic: $oshare/group/a}, ");
+    let hall = Node::start(NodeSetup { top: format!("bridges: {{centre: {shared}}}\n"), ..NodeSetup::default() })?;
+    let file = hall.scratch().join("other.yml");
+    fs::write(&file, shared)?;
+    let (is_done, why) = hall.run(&["bridges", "set", "other", &file.to_string_lossy()])?;
+    assert!(!is_done && why.contains("can't use shared subscriptions"), "{why}");
+    wait_until("the bridge is connected", LIMIT, || Ok(hall.run(&["bridges"])?.1.ends_with(" connected\n")))?;
+    wait_until("the log names the topic", LIMIT, || Ok(hall.log().contains("so it ignores this topic")))
+}
+
+#[test]
 fn a_new_bridge_subscribes_when_the_first_node_has_restarted() -> io::Result<()> {
     let (net, scratch, centre) = (Net::loopback(3), TempDir::new()?, Node::start_default()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;

@@ -126,6 +126,14 @@ impl Definition {
         self.remote.check_files()
     }
 
+    /// Checks that the bridge ignores none of its topics. [`Self::read`] accepts `$oshare/`, because release 0.3.0 did.
+    ///
+    /// # Errors
+    /// Fails if a topic is a shared subscription.
+    pub fn check_unshared(&self) -> Result<(), String> {
+        self.topics.check_unshared()
+    }
+
     /// Returns a key of the definition for which a node of release 0.3.0 would ignore the whole bridge.
     #[must_use]
     pub fn new_key(&self) -> Option<&'static str> {
@@ -200,6 +208,11 @@ pub(super) struct PassedTopic {
 }
 
 impl PassedTopic {
+    /// Returns whether Hermod would end the connection for this subscription, because it has the option No Local.
+    fn is_shared(&self) -> bool {
+        self.filter.as_str().starts_with("$oshare/")
+    }
+
     /// Returns the topic at the receiving broker, or `None` if the bridge does not pass the message on.
     pub(super) fn target(&self, topic: &TopicName) -> Option<TopicName> {
         let rest = topic.as_str().get(self.removed..).filter(|_| self.filter.matches(topic))?;
@@ -229,7 +242,7 @@ impl BridgeFile {
         if file.local.needs_older_version() {
             return Err("the local broker needs MQTT 5.0, so that no message goes in circles".to_owned());
         }
-        file.topics.check().map(|()| file)
+        file.topics.check().and(file.topics.check_unshared()).map(|()| file)
     }
 }
 
@@ -239,6 +252,11 @@ impl Topics {
             return Err("`topics` is empty, so the bridge would pass nothing on".to_owned());
         }
         self.0.iter().try_for_each(|topic| topic.passed(true).and(topic.passed(false)).map(drop))
+    }
+
+    fn check_unshared(&self) -> Result<(), String> {
+        let mut topics = [true, false].into_iter().flat_map(|local| self.listed_from(local));
+        topics.find(PassedTopic::is_shared).map_or(Ok(()), |topic| Err(shared(topic.filter.as_str())))
     }
 
     pub(super) fn has_both_directions(&self) -> bool {
@@ -255,10 +273,18 @@ impl Topics {
 
     /// Returns the topics that the bridge passes on from the local broker, or from the remote one.
     pub(super) fn passed_from(&self, local: bool) -> Vec<PassedTopic> {
-        let other = if local { Direction::In } else { Direction::Out };
-        let topics = self.0.iter().filter(|topic| topic.direction != other);
-        topics.filter_map(|topic| topic.passed(local).ok()).collect()
+        self.listed_from(local).filter(|topic| !topic.is_shared()).collect()
     }
+
+    fn listed_from(&self, local: bool) -> impl Iterator<Item = PassedTopic> {
+        let other = if local { Direction::In } else { Direction::Out };
+        let topics = self.0.iter().filter(move |topic| topic.direction != other);
+        topics.filter_map(move |topic| topic.passed(local).ok())
+    }
+}
+
+fn shared(filter: &str) -> String {
+    format!("topic {filter:?}: a bridge can't use shared subscriptions")
 }
 
 impl Topic {
@@ -273,7 +299,7 @@ impl Topic {
         };
         let text = format!("{removed}{}", self.topic);
         if text.starts_with("$share/") {
-            return Err(format!("topic {text:?}: a bridge can't use shared subscriptions"));
+            return Err(shared(&text));
         }
         // The wildcards of the filter stand behind the prefix, so a prefix must be the beginning of a topic.
         TopicName::new(format!("{removed}x")).map_err(|error| format!("prefix {removed:?}: {error}"))?;
@@ -402,6 +428,7 @@ mod tests {
             ("topic: a", "topic: a, direction: up", "expected one of `out`, `in`, `both`"),
             ("topic: a", "topic: a, localPrefix: '+/'", "prefix \"+/\""),
             ("topic: a", "topic: $share/a/b", "shared subscriptions"),
+            ("topic: a", "topic: b, direction: in, remotePrefix: $oshare/a/", "shared subscriptions"),
         ] {
             let error = BridgeFile::parse(&good.replacen(from, to, 1)).unwrap_err();
             assert!(error.contains(wanted), "{to}: {error}");

@@ -91,6 +91,9 @@ pub(super) fn check_files(loaded: &Loaded) -> Result<(), CliError> {
     let mut problems = Vec::new();
     for bridge in &config.bridges.0 {
         problems.extend(bridge.check_files().err().map(|error| format!("bridges.{}: {error}", bridge.name)));
+        if let Err(why) = bridge.check_unshared() {
+            output::warn(format_args!("bridges.{}: {why}, so it ignores this topic", bridge.name));
+        }
     }
     match Access::open(access_config(config)) {
         Ok(access) => access.warnings().into_iter().for_each(output::warn),

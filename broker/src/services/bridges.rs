@@ -179,6 +179,7 @@ impl Bridges {
         bytes: Option<u64>,
     ) -> Result<(), AskError> {
         let bridge = Definition::read(&name, &keys).map_err(refused)?;
+        bridge.check_unshared().map_err(refused)?;
         self.check_not_in_file(&name)?;
         // Bridges came with the release that has streams.
         if !self.node.inbox.streams().are_known() {

@@ -138,6 +138,9 @@ async fn keep_running(
 ) {
     let name = &definition.name;
     info!(bridge = name, "this node runs the bridge {name} now");
+    if let Err(why) = definition.check_unshared() {
+        warn!(bridge = name, "bridge {name}: {why}, so it ignores this topic; remove it from `topics`");
+    }
     while !stop.is_cancelled() {
         let (own_node, own_name, own_health) = (Arc::clone(&node), name.clone(), Arc::clone(&health));
         let report = move |report| record(&own_node, &own_name, &own_health, report);
