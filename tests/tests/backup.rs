@@ -725,3 +725,48 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     assert!(new.ask("GET /api/v1/bridges", &[], "")?.1.contains(&remote.mqtt().to_string()));
     Ok(())
 }
+
+#[test]
+fn the_bridge_of_a_restored_tenant_delivers_its_remote_backlog_to_the_restored_sessions_and_streams() -> io::Result<()>
+{
+    let (scratch, old, remote) = (TempDir::new()?, Node::start_default()?, Node::start_default()?);
+    let path = |name: &str| scratch.path().join(name).display().to_string();
+    let topics = "[{topic: 'commands/#', direction: in}]";
+    fs::write(path("down.yml"), format!("{{remote: {{url: 'mqtt://{}'}}, topics: {topics}}}", remote.mqtt()))?;
+    run(&old, &["bridges", "set", "down", &path("down.yml")])?;
+    run(&old, &["stream", "create", "log", "commands/#", "--max-size", "100MB"])?;
+    let mut pump = persistent(old.mqtt(), "pump")?;
+    pump.subscribe("commands/pump", 1)?;
+    pump.disconnect()?;
+    wait_until("the bridge is connected", LIMIT, || Ok(run(&old, &["bridges"])?.ends_with(" connected\n")))?;
+    run(&old, &["backup", "create", &path("all")])?;
+    drop(old);
+    assert_eq!(guest(remote.mqtt())?.publish("commands/pump", "go", 1, false)?, 0);
+
+    let new = Node::start_default()?;
+    assert!(run(&new, &["restore", &path("all"), "--tenant", "default"])?.contains("1 bridge"));
+    assert_eq!(persistent(new.mqtt(), "pump")?.message()?.payload, "go");
+    let stored = || run(&new, &["stream", "read", "log", "#", "--json"]);
+    wait_until("the stream has the command", LIMIT, || Ok(stored()?.contains("commands/pump")))?;
+    // With so few routes, a bridge that starts too early rarely loses the command.
+    let steps = || ["restored a backup", "this node runs the bridge"].map(|text| new.log().find(text));
+    wait_until("the log has both steps", LIMIT, || Ok(steps().iter().all(Option::is_some)))?;
+    assert!(steps().is_sorted(), "the bridge has started before the end of the restore");
+    Ok(())
+}
+
+#[test]
+fn a_restore_without_bridges_is_refused_if_it_would_start_a_bridge_of_the_configuration() -> io::Result<()> {
+    let (remote, file) = backed_up_pump()?;
+    let bridge = format!("-Dbridges={{up: {{remote: {{url: 'mqtt://{}'}}, topics: [{{topic: a}}]}}}}", remote.mqtt());
+    let arguments = vec!["-DstateStoreConfig.awaitRestore=true".to_owned(), bridge];
+    let (net, scratch) = (Net::loopback(1), TempDir::new()?);
+    let mut new = Cluster::prepare(&net, ClusterSetup { arguments, ..ClusterSetup::of(1)? }, scratch.path())?;
+    new.launch(0)?;
+    let refusal = || Client::refused(new.mqtt(0), &Connect::persistent(Level::V5, "pump"));
+    wait_until("the node refuses clients", LIMIT, || Ok(refusal().is_ok_and(|code| code == 0x88)))?;
+    let (code, text) = new.run(0, &["restore", &file, "--no-bridges"])?;
+    assert!(code == Some(1) && text.contains("remove \"up\" from `bridges`"), "{text}");
+    assert_eq!(refusal()?, 0x88);
+    Ok(())
+}

@@ -10,7 +10,7 @@ use backup_file::{Block, Head, Record, SettingKind, Totals, records};
 use base_types::TenantId;
 use bytes::Bytes;
 use clap::Args;
-use management::model::{Restore, RestoreEnd, Restored, RestoredPart, ToRestore};
+use management::model::{Bridge, Restore, RestoreEnd, Restored, RestoredPart, ToRestore};
 use management::words::{count, grouped, list};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -53,7 +53,8 @@ pub struct RestoreArgs {
     /// applies to the default tenant
     #[arg(long, value_name = "NAME", value_parser = super::tenant)]
     tenant: Option<TenantId>,
-    /// Exclude bridges. Use this while the original cluster still runs them, for example to test a backup
+    /// Exclude bridges. Use this while the original cluster still runs them, for example to test a backup. A full
+    /// restore is then refused if the configuration of the new cluster has a bridge
     #[arg(long)]
     no_bridges: bool,
     #[command(flatten)]
@@ -74,7 +75,11 @@ impl RestoreArgs {
             }
         }
         let node = self.access.node()?;
+        if self.no_bridges && self.is_whole() {
+            refuse_configured_bridges(&node)?;
+        }
         let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
+        let (mut wanted, mut bridges) = (ToRestore::default(), Vec::new());
         let (mut left_out, mut added) = (BTreeSet::new(), Some(Restored::default()));
         let mut logins = Restored::default();
         let mut send = |run: &str, part| {
@@ -86,10 +91,13 @@ impl RestoreArgs {
             match block {
                 Block::Head(head) => {
                     is_copied = self.is_whole() && !head.is_extended && !self.no_bridges;
-                    run = self.begin(&node, head)?;
+                    wanted = self.wanted(&node, head)?;
+                    run = begin(&node, &wanted)?;
                 }
                 Block::Records(block) if is_copied => part.extend_from_slice(&block),
-                Block::Records(block) => self.select(block, &mut part, &mut sent, &mut logins, &mut left_out),
+                Block::Records(block) => {
+                    bridges.extend(self.select(block, &mut part, &mut sent, &mut logins, &mut left_out))
+                }
                 Block::Same(_) | Block::Totals(_) => {}
             }
             if part.len() < PART_BYTES { Ok(()) } else { send(&run, std::mem::take(&mut part)) }
@@ -97,20 +105,12 @@ impl RestoreArgs {
         if !part.is_empty() {
             send(&run, part)?;
         }
-        loop {
-            let end: RestoreEnd = read(node.post(&format!("/api/v1/restore/{run}/end"), &Value::Null)?)?;
-            for name in &end.renamed_streams {
-                output::warn(format_args!("a stream of the backup exists already, so it was restored as {name:?}"));
-            }
-            for name in &end.outdated_streams {
-                output::warn(format_args!(
-                    "the stream {name:?} removes the restored messages that are older than its `--keep`"
-                ));
-            }
-            if !end.is_unfinished {
-                break;
-            }
-            output::note("the node is still connecting the sessions with their topics");
+        end(&node, &run)?;
+        // A bridge starts at once, and its incoming messages reach the sessions and streams only after their restore.
+        if !bridges.is_empty() {
+            let run = begin(&node, &wanted)?;
+            bridges.into_iter().try_for_each(|bridge| send(&run, bridge))?;
+            end(&node, &run)?;
         }
         all.bridges = sent.bridges;
         if self.no_bridges {
@@ -152,8 +152,8 @@ impl RestoreArgs {
         self.only.is_empty() && self.tenant.is_none()
     }
 
-    /// Begins the restore of a backup, and returns its number.
-    fn begin(&self, node: &Node, head: Head) -> Result<String, CliError> {
+    /// Checks that the node can restore a backup, and returns the request for it.
+    fn wanted(&self, node: &Node, head: Head) -> Result<ToRestore, CliError> {
         warn_of_gaps(&head);
         // An earlier release would refuse the records only after it has begun to refuse clients.
         if head.is_extended
@@ -165,12 +165,7 @@ impl RestoreArgs {
         }
         let tenant = self.tenant.iter().map(|tenant| format!("tenant:{}", tenant.as_str()));
         let only = self.only.iter().map(|part| part.text().to_owned()).chain(tenant).collect();
-        let wanted = ToRestore { backup: head.id, at_millis: head.at_millis, only };
-        let Restore { run, goes_on } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
-        if goes_on {
-            output::note("this restore was interrupted before; it continues");
-        }
-        Ok(run)
+        Ok(ToRestore { backup: head.id, at_millis: head.at_millis, only })
     }
 
     fn is_wanted(&self, record: &Record) -> bool {
@@ -187,7 +182,8 @@ impl RestoreArgs {
     }
 
     /// Adds the wanted records of a block to `part`, and counts them. Adds the users and tokens among them to
-    /// `logins`, and some of the other tenants with such records to `left_out`.
+    /// `logins`, and some of the other tenants with such records to `left_out`. Returns the bridges of a partial
+    /// restore instead of adding them, because only a full restore keeps bridges from running.
     fn select(
         &self,
         block: Bytes,
@@ -195,13 +191,20 @@ impl RestoreArgs {
         totals: &mut Totals,
         logins: &mut Restored,
         left_out: &mut BTreeSet<String>,
-    ) {
+    ) -> Vec<Vec<u8>> {
         let (tenant, default) = (self.tenant.clone().unwrap_or_default(), TenantId::default());
+        let mut bridges = Vec::new();
         // The records were decoded before, when the block was checked.
         for record in records(block).flatten().filter(|record| self.is_wanted(record)) {
             if self.is_whole() || record.is_of(&tenant) {
                 totals.add(&record);
-                record.encode_to(part);
+                if !self.is_whole() && matches!(record, Record::Setting { kind: SettingKind::Bridge, .. }) {
+                    let mut bridge = Vec::new();
+                    record.encode_to(&mut bridge);
+                    bridges.push(bridge);
+                } else {
+                    record.encode_to(part);
+                }
                 match &record {
                     Record::Setting { kind: SettingKind::User, key, .. } => logins.add_user(name_in(key)),
                     Record::Setting { kind: SettingKind::Token, key, .. } => logins.add_token(name_in(key)),
@@ -216,6 +219,49 @@ impl RestoreArgs {
                 left_out.insert(record.tenant().unwrap_or(default.as_str()).to_owned());
             }
         }
+        bridges
+    }
+}
+
+/// Fails if the configuration has a bridge, because the end of a full restore would start it.
+fn refuse_configured_bridges(node: &Node) -> Result<(), CliError> {
+    let bridges: Vec<Bridge> = read(node.get("/api/v1/bridges")?)?;
+    let names: Vec<_> = bridges.iter().filter(|it| it.is_in_file).map(|it| format!("{:?}", it.name)).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Backup(format!(
+        "`--no-bridges` can't exclude the bridges in the configuration of this cluster; remove {} from `bridges`, \
+         restart the nodes, and repeat the restore",
+        list(&names)
+    )))
+}
+
+/// Begins a restore, and returns its number.
+fn begin(node: &Node, wanted: &ToRestore) -> Result<String, CliError> {
+    let Restore { run, goes_on } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
+    if goes_on {
+        output::note("this restore was interrupted before; it continues");
+    }
+    Ok(run)
+}
+
+/// Ends a restore, and waits until its sessions and streams get new messages.
+fn end(node: &Node, run: &str) -> Result<(), CliError> {
+    loop {
+        let end: RestoreEnd = read(node.post(&format!("/api/v1/restore/{run}/end"), &Value::Null)?)?;
+        for name in &end.renamed_streams {
+            output::warn(format_args!("a stream of the backup exists already, so it was restored as {name:?}"));
+        }
+        for name in &end.outdated_streams {
+            output::warn(format_args!(
+                "the stream {name:?} removes the restored messages that are older than its `--keep`"
+            ));
+        }
+        if !end.is_unfinished {
+            return Ok(());
+        }
+        output::note("the node is still connecting the sessions with their topics");
     }
 }
 
