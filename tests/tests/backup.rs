@@ -770,3 +770,39 @@ fn a_restore_without_bridges_is_refused_if_it_would_start_a_bridge_of_the_config
     assert_eq!(refusal()?, 0x88);
     Ok(())
 }
+
+#[test]
+fn the_restored_queue_of_a_bridge_stays_when_another_tenants_bridge_with_its_name_is_removed() -> io::Result<()> {
+    let (scratch, port) = (TempDir::new()?, hermod_tests::free_port()?);
+    let path = |name: &str| scratch.path().join(name).display().to_string();
+    let start = |tenant: &str| -> io::Result<Node> {
+        let keys = format!("{{tenant: {tenant}, remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: [{{topic: a}}]}}");
+        let node = Node::start_default()?;
+        fs::write(path("keys"), keys)?;
+        run(&node, &["bridges", "set", "cloud", &path("keys")])?;
+        let has_session = || Ok(node.run(&["client", "$bridge/cloud", "--tenant", tenant])?.0);
+        wait_until("the bridge has a session", LIMIT, has_session)?;
+        run(&node, &["backup", "create", &path(tenant)])?;
+        Ok(node)
+    };
+    let [_, _, node] = [start("acme")?, start("beta")?, start("zeta")?];
+    let mut restored = String::new();
+    for tenant in ["acme", "beta"] {
+        restored = run(&node, &["restore", &path(tenant), "--tenant", tenant])?;
+    }
+    let until_listed = |wanted: &[&str]| {
+        wait_until(&format!("only {wanted:?} are listed"), LIMIT, || {
+            let listed = run(&node, &["bridges"])?;
+            Ok(["acme", "beta", "zeta"].iter().all(|it| listed.contains(it) == wanted.contains(it)))
+        })
+    };
+    until_listed(&["acme", "beta", "zeta"])?;
+    run(&node, &["bridges", "remove", "cloud"])?;
+    run(&node, &["client", "$bridge/cloud", "--tenant", "acme"])?;
+    until_listed(&["acme", "beta"])?;
+    assert!(restored.contains("because the tenant \"zeta\" has a bridge with this name"), "{restored}");
+    assert!(refused(&node, &["bridges", "remove", "cloud"])?.contains("several tenants"));
+    assert!(run(&node, &["bridges"])?.contains("`hermod client '$bridge/cloud' --tenant acme --end-session`"));
+    run(&node, &["client", "$bridge/cloud", "--tenant", "acme", "--end-session", "--yes"])?;
+    until_listed(&["beta"])
+}

@@ -30,7 +30,13 @@ pub(super) fn routes() -> [Route; 3] {
             .commits(),
         Route::new(DELETE, "/bridges/{name}", Administer, "Removes a bridge with its waiting messages")
             .act(async |management, caller, OneBridge { name }| {
-                let orphan = management.bridges().await.into_iter().find(|it| it.name == name && it.is_orphan());
+                let mut same = management.bridges().await.into_iter().filter(|it| it.name == name);
+                let orphan = same.next().filter(Bridge::is_orphan);
+                if orphan.is_some() && same.next().is_some() {
+                    return Err(Problem::Conflict(format!(
+                        "several tenants have a queue of a bridge {name:?}; `hermod bridges` shows how to delete each"
+                    )));
+                }
                 let is_orphan = orphan.is_some();
                 let mut removed = match orphan {
                     Some(orphan) => Changed::new(session_of(orphan), None),
@@ -83,6 +89,17 @@ impl Management {
             }
             is_same
         });
+        // A name stands for the bridge, and not for a queue that is left in another tenant.
+        all.sort_by_key(|bridge| (bridge.name.clone(), bridge.is_orphan()));
+        for same in all.chunk_by_mut(|one, other| one.name == other.name).filter(|same| same.len() > 1) {
+            for orphan in same.iter_mut().filter(|it| it.is_orphan()) {
+                let (tenant, client) = session_of(orphan.clone());
+                orphan.fault = Some(format!(
+                    "no longer configured, but its queue still grows; delete it with \
+                     `hermod client '{client}' --tenant {tenant} --end-session`"
+                ));
+            }
+        }
         all
     }
 }

@@ -153,8 +153,16 @@ impl Backups {
                 .then(|| "the ACL was not restored, because the cluster has another one".to_owned()),
             Table::Bridges => {
                 let new = bridge(key, value)?;
-                let mut others = others().filter_map(|(key, row)| bridge(&key, &row.value));
-                let other = others.find(|other| other.name != new.name && other.competes_with(&new))?;
+                let others: Vec<_> = others().filter_map(|(key, row)| bridge(&key, &row.value)).collect();
+                if let Some(other) = others.iter().find(|other| other.name == new.name && other.session != new.session)
+                {
+                    return Some(format!(
+                        "the bridge {:?} was not restored, because the tenant {:?} has a bridge with this name",
+                        new.name,
+                        other.session.tenant.as_str()
+                    ));
+                }
+                let other = others.iter().find(|other| other.name != new.name && other.competes_with(&new))?;
                 Some(format!(
                     "the bridge {:?} was not restored, because {:?} has its client id at the same broker",
                     new.name, other.name
