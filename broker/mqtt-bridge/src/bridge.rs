@@ -368,11 +368,13 @@ impl Bridge {
         let lacks_room = self.has_deferred || self.is_flooded();
         let [out, back] = &mut self.ways;
         match incoming {
-            Incoming::Message(message) if broker == LOCAL => out.add(message, |_| false),
+            Incoming::Message(message) if broker == LOCAL => out.add(message, |_, _| false),
             Incoming::Message(message) if lacks_room && message.packet_id.is_some() => self.has_deferred = true,
             Incoming::Message(mut message) => {
                 let (is_outdated, queue) = (self.overwritten.outdates(&mut message), self.queue.as_deref());
-                back.add(message, |it| self.shares_retained && (is_outdated || out.has_retained(it, queue)));
+                back.add(message, |remote, local| {
+                    self.shares_retained && (is_outdated || out.will_retain(local, remote, queue))
+                });
             }
             Incoming::Acknowledged { packet_id, refusal, .. } => {
                 if broker == REMOTE

@@ -596,6 +596,28 @@ async fn a_remote_retained_message_stays_if_the_local_one_has_left_for_another_t
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_remote_retained_message_stays_if_the_waiting_local_one_is_for_another_topic() {
+    let rig =
+        behind_a_backlog("{topic: '#', remotePrefix: up/}, {topic: '#', direction: in, remotePrefix: a/}", 0).await;
+    rig.local.publish(&retained("state", "local"));
+    rig.remote.publish(&retained("a/state", "remote"));
+    rig.drain().await;
+    assert_eq!(values(&rig, "state")[0], Some("remote".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remote_retained_message_stays_if_the_waiting_local_one_has_expired() {
+    for (seconds, wanted) in [(30, "remote"), (600, "local")] {
+        let rig = behind_a_backlog("{topic: '#', direction: both}", 0).await;
+        rig.local.publish(&Publish { message_expiry_interval: Some(seconds), ..retained("state", "local") });
+        rig.remote.publish(&retained("state", "remote"));
+        sleep(MINUTE).await;
+        rig.drain().await;
+        assert_eq!(values(&rig, "state"), [Some(wanted.into()), Some(wanted.into())]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_retained_message_that_has_left_with_qos_0_is_not_replaced_either() {
     let rig = behind_a_backlog("{topic: '#', direction: both}", 5000).await;
     rig.remote.publish(&retained("a/state", "remote"));

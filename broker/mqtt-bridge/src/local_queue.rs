@@ -12,7 +12,8 @@ pub trait LocalQueue: Send + Sync {
     /// the length of the queue doesn't show how many are left.
     fn is_copying(&self) -> bool;
 
-    /// Returns whether a retained message with this topic waits behind the last message that the bridge has received.
+    /// Returns whether a retained message with this topic waits behind the last message that the bridge has received,
+    /// and has not expired.
     fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool;
 
     /// Waits until a quorum confirms that no other node had taken over the session at the time of the call.

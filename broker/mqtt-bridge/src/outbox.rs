@@ -36,7 +36,7 @@ pub(crate) struct Entry {
     pub(crate) source: Option<TopicName>,
     /// Mark by which the bridge would recognize the message if it came back.
     pub(crate) loop_mark: Option<u64>,
-    pub(crate) received: Instant,
+    received: Instant,
     state: State,
     is_retry: bool,
     /// Number of failures as a control.
@@ -63,6 +63,18 @@ impl Entry {
             failures: 0,
             is_spare: false,
         }
+    }
+
+    /// Returns the rest of an expiry interval, or `None` if the message has waited for too long.
+    pub(crate) fn left_of(&self, seconds: u32) -> Option<u32> {
+        let waited = u32::try_from(self.received.elapsed().as_secs()).unwrap_or(u32::MAX);
+        // Mosquitto takes an interval of 0 for no expiry, so waiting must not produce one.
+        seconds.checked_sub(waited).filter(|left| *left > 0 || waited == 0)
+    }
+
+    fn has_yet_to_pass(&self) -> bool {
+        let is_alive = || self.message.message_expiry_interval.is_none_or(|seconds| self.left_of(seconds).is_some());
+        self.is_in_flight() || self.state == State::Waiting && is_alive()
     }
 
     fn is_in_flight(&self) -> bool {
@@ -161,7 +173,7 @@ impl Outbox {
 
     /// Returns whether a retained message with this topic at the sending broker has yet to pass.
     pub(crate) fn holds_retained(&self, source: &TopicName) -> bool {
-        self.entries.iter().any(|it| it.message.retain && !it.is_finished() && it.source.as_ref() == Some(source))
+        self.entries.iter().any(|it| it.message.retain && it.source.as_ref() == Some(source) && it.has_yet_to_pass())
     }
 
     pub(crate) fn push(&mut self, mut entry: Entry) {

@@ -176,21 +176,26 @@ impl Way {
         }
     }
 
-    /// Returns whether a retained message with this topic at the sending broker has yet to pass.
-    pub(crate) fn has_retained(&self, topic: &TopicName, queue: Option<&dyn LocalQueue>) -> bool {
-        self.outbox.holds_retained(topic) || queue.is_some_and(|queue| queue.has_retained(topic, self.last_received))
+    /// Returns the topic at the receiving broker for one at the sending broker.
+    fn target(&self, source: &TopicName) -> Option<TopicName> {
+        self.topics.iter().find_map(|passed| passed.target(source))
     }
 
-    /// Adds a message that the sending broker has delivered. `is_taken` returns whether the receiving broker has a
-    /// retained message on a topic that must not be replaced.
-    pub(crate) fn add(&mut self, mut message: Publish, is_taken: impl FnOnce(&TopicName) -> bool) {
+    /// Returns whether a retained message has yet to pass from the topic `source` to the topic `target`.
+    pub(crate) fn will_retain(&self, source: &TopicName, target: &TopicName, queue: Option<&dyn LocalQueue>) -> bool {
+        let is_queued = || queue.is_some_and(|queue| queue.has_retained(source, self.last_received));
+        self.target(source).as_ref() == Some(target) && (self.outbox.holds_retained(source) || is_queued())
+    }
+
+    /// Adds a message that the sending broker has delivered. `is_taken` gets its topics at both brokers, and returns
+    /// whether the receiving one has a retained message that must not be replaced.
+    pub(crate) fn add(&mut self, mut message: Publish, is_taken: impl FnOnce(&TopicName, &TopicName) -> bool) {
         self.last_received = message.packet_id.or(self.last_received);
         if self.copies.is_copy(&message) {
             return self.outbox.push_skipped(message);
         }
-        let target = |topic: &TopicName| self.topics.iter().find_map(|passed| passed.target(topic));
         // The session can still have a subscription from an earlier version of the file.
-        let Some(target) = message.topic.as_ref().and_then(target) else {
+        let Some(target) = message.topic.as_ref().and_then(|topic| self.target(topic)) else {
             self.left_out_often(Frequent::Unwanted, &message, format_args!("which is no longer in `topics`"));
             return self.outbox.push_skipped(message);
         };
@@ -212,7 +217,8 @@ impl Way {
             return self.left_out_often(Frequent::Overflow, &message, why);
         }
         // Otherwise the two brokers would swap their retained messages.
-        message.retain = message.retain && self.retains && !is_taken(&target);
+        message.retain =
+            message.retain && self.retains && !message.topic.as_ref().is_some_and(|it| is_taken(it, &target));
         let source = message.topic.replace(target);
         self.outbox.push(Entry::new(message, source, loop_mark));
     }
@@ -282,11 +288,9 @@ impl Way {
 
     /// Returns the PUBLISH for the receiving broker, or `None` if the message has expired.
     fn outgoing(&self, turn: Turn, to: &Client) -> Option<Publish> {
-        let Entry { message, received, .. } = self.outbox.entry(turn.at);
-        let waited = u32::try_from(received.elapsed().as_secs()).unwrap_or(u32::MAX);
+        let entry @ Entry { message, .. } = self.outbox.entry(turn.at);
         let message_expiry_interval = match message.message_expiry_interval {
-            // Mosquitto takes an interval of 0 for no expiry, so waiting must not produce one.
-            Some(seconds) => Some(seconds.checked_sub(waited).filter(|left| *left > 0 || waited == 0)?),
+            Some(seconds) => Some(entry.left_of(seconds)?),
             None => None,
         };
         // If a broker refuses a topic, it refuses only the message with QoS 1, but ends the connection after one with

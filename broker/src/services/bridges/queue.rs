@@ -1,6 +1,6 @@
 //! Watches the queue of a bridge. Each node with a replica does, so that the queue keeps its age in a failover.
 
-use base_types::{ClientKey, PacketId, TopicName};
+use base_types::{ClientKey, PacketId, TopicName, WallMs};
 use hermod_data_path::delivery::node::Node;
 use inbox_api::{Entry, PACKET_IDS, packet_id_of};
 use mqtt_bridge::{Boxed, Definition, LocalQueue};
@@ -41,8 +41,8 @@ struct Seen {
     first: Option<u64>,
     /// Number of the first message that was not searched yet.
     searched_upto: u64,
-    /// Number of the newest waiting retained message of each topic.
-    retained: HashMap<TopicName, u64>,
+    /// Number and expiry of the newest waiting retained message of each topic.
+    retained: HashMap<TopicName, (u64, Option<WallMs>)>,
     /// Number of the last retained message copied for a new subscription, and the last time at which it waited.
     copied: Option<(u64, Instant)>,
 }
@@ -106,7 +106,7 @@ impl LocalQueue for Queue {
     }
 
     fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool {
-        self.seen.lock().has_retained(topic, last_received)
+        self.seen.lock().has_retained(topic, last_received, self.node.clock.wall())
     }
 
     fn until_held(&self) -> Boxed<'_, ()> {
@@ -122,7 +122,7 @@ impl Seen {
     fn search(&mut self, entries: &[Entry], now: Instant) {
         for Entry { seq, message, .. } in entries.iter().filter(|entry| entry.retain) {
             if self.retained.len() < TOPICS_MAX || self.retained.contains_key(&message.topic) {
-                self.retained.insert(message.topic.detached(), *seq);
+                self.retained.insert(message.topic.detached(), (*seq, message.expires_at));
             }
             // In a copy for a new subscription, only the entry has the flag.
             if !message.retain {
@@ -136,20 +136,20 @@ impl Seen {
         self.copied.is_some_and(|(_, at)| now < at + NEXT_BATCH_WITHIN)
     }
 
-    fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool {
-        let Some((first, seq)) = self.first.zip(self.retained.get(topic)) else { return false };
+    fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>, now: WallMs) -> bool {
+        let Some((first, (seq, expires_at))) = self.first.zip(self.retained.get(topic)) else { return false };
         // The bridge may have received messages that the last look still found in the queue.
         let number = |id: PacketId| u64::from(id.get());
         let received =
             last_received.map_or(0, |id| (number(id) + 1 + PACKET_IDS - number(packet_id_of(first))) % PACKET_IDS);
-        *seq >= first + received
+        *seq >= first + received && expires_at.is_none_or(|at| now < at)
     }
 
     /// Records the size of the queue, and the number of its first message.
     fn update(&mut self, first: Option<u64>, size: (u64, u64), now: Instant) {
         (self.first, self.size) = (first, size);
         let is_waiting = |seq: u64| first.is_some_and(|first| seq >= first);
-        self.retained.retain(|_, seq| is_waiting(*seq));
+        self.retained.retain(|_, (seq, _)| is_waiting(*seq));
         self.copied = self.copied.map(|(seq, at)| (seq, if is_waiting(seq) { now } else { at }));
         let Some(first) = first else { return self.ends.clear() };
         self.ends.retain(|(end, _)| *end > first);
@@ -189,12 +189,21 @@ mod tests {
             let (mut seen, entry, now) = (Seen::default(), retained(first + 500, false), Instant::now());
             seen.update(Some(first), (501, 0), now);
             seen.search(std::slice::from_ref(&entry), now);
-            let waits = |last: Option<u64>| seen.has_retained(&entry.message.topic, last.map(packet_id_of));
+            let waits = |last: Option<u64>| seen.has_retained(&entry.message.topic, last.map(packet_id_of), WallMs(0));
             assert!([None, Some(first - 1), Some(first), Some(first + 499)].into_iter().all(waits));
             assert!(!waits(Some(first + 500)) && !waits(Some(first + 900)) && !seen.is_copying(now));
             seen.update(None, (0, 0), now);
             assert!(seen.retained.is_empty());
         }
+    }
+
+    #[test]
+    fn a_retained_message_waits_until_it_expires() {
+        let (mut seen, mut entry, now) = (Seen::default(), retained(7, false), Instant::now());
+        Arc::make_mut(&mut entry.message).expires_at = Some(WallMs(100));
+        seen.update(Some(7), (1, 0), now);
+        seen.search(std::slice::from_ref(&entry), now);
+        assert_eq!([99, 100].map(|at| seen.has_retained(&entry.message.topic, None, WallMs(at))), [true, false]);
     }
 
     #[test]
