@@ -482,8 +482,13 @@ impl Bridge {
             None if matches!(self.told, Some(Report::Connected(_))) => return,
             None if !is_subscribed || self.ways.iter().any(Way::is_retrying) => return,
             None => {
+                let version = match self.links[REMOTE].client().map(|client| client.version()) {
+                    Some(Version::V3) => " over MQTT 3.1",
+                    Some(Version::V4) => " over MQTT 3.1.1",
+                    Some(Version::V5) | None => "",
+                };
                 let [local, remote] = self.links.each_ref().map(Link::url);
-                Report::Connected(format!("the bridge connects {local} with {remote}"))
+                Report::Connected(format!("the bridge connects {local} with {remote}{version}"))
             }
         };
         if self.told.as_ref() != Some(&state) {

@@ -864,3 +864,18 @@ async fn a_connection_that_closes_before_connack_does_not_downgrade_a_known_brok
         assert_eq!(connect.version, Version::V5);
     }
 }
+
+#[tokio::test]
+async fn a_new_broker_gets_mqtt_3_1_1_only_after_it_has_closed_three_connections() {
+    let remote = bridge_over_tcp("mqtt", "").await;
+    for wanted in [Version::V5, Version::V5, Version::V5, Version::V4] {
+        let Some(Packet::Connect(connect)) = Peer::accept(&remote).await.next().await else { panic!("no CONNECT") };
+        assert_eq!(connect.version, wanted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bridge_reports_that_it_uses_an_older_version() {
+    let state = Rig::connected(Version::V4, ALL).await.state();
+    assert!(matches!(&state, Some(Report::Connected(text)) if text.ends_with("over MQTT 3.1.1")), "{state:?}");
+}

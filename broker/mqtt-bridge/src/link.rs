@@ -3,7 +3,7 @@
 use crate::bridge::Boxed;
 use crate::local_queue::LocalQueue;
 use mqtt_client::{Client, ClientError, Incoming, Options};
-use mqtt_codec::{ConnAck, ReasonCode};
+use mqtt_codec::{ConnAck, ReasonCode, Version};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -15,6 +15,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Number of idle connections in a row that a broker must close before a competing client is suspected.
 const EVICTIONS_MAX: u32 = 3;
+/// Number of connections with MQTT 5.0 that a broker must close in a row before the bridge tries an older version.
+const CLOSED_MAX: u32 = 3;
 /// Time limit for sending a DISCONNECT.
 const DISCONNECT: Duration = Duration::from_secs(1);
 
@@ -169,15 +171,18 @@ pub(crate) async fn connect_with_first(
     understood: Arc<AtomicUsize>,
 ) -> Result<Greeted, ClientError> {
     let mut error = ClientError::Closed;
+    let count = attempts.len();
     for (number, options) in (1_usize..).zip(attempts) {
-        let is_bridge = options.connect.is_bridge;
-        error = match Client::connect(options).await {
+        let (is_bridge, is_known) = (options.connect.is_bridge, understood.load(Relaxed) == number);
+        // A load balancer with a dead backend closes a connection just like an old broker.
+        let is_in_doubt = options.connect.version == Version::V5 && !is_known && number < count;
+        error = match connect_until_answered(options, if is_in_doubt { CLOSED_MAX } else { 1 }).await {
             Ok((client, connack)) => {
                 understood.store(number, Relaxed);
                 return Ok((client, connack, is_bridge));
             }
             // This is an outage, and an older version would lose properties and refusals.
-            Err(ClientError::Closed) if understood.load(Relaxed) == number => return Err(ClientError::Closed),
+            Err(ClientError::Closed) if is_known => return Err(ClientError::Closed),
             Err(error) => error,
         };
         if !may_be_about_version(&error) {
@@ -185,6 +190,17 @@ pub(crate) async fn connect_with_first(
         }
     }
     Err(error)
+}
+
+/// Connects up to `tries` times while the broker closes the connection without a CONNACK.
+async fn connect_until_answered(options: Options, tries: u32) -> Result<(Client, ConnAck), ClientError> {
+    for _ in 0..tries {
+        match Client::connect(options.clone()).await {
+            Err(ClientError::Closed) => {}
+            answered => return answered,
+        }
+    }
+    Err(ClientError::Closed)
 }
 
 /// Returns whether a broker may have refused a connection because it does not know its MQTT version.
