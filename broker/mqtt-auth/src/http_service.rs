@@ -138,7 +138,13 @@ impl Ask for Check {
         }
         let headers = vec![("tenant_id", tenant.to_owned()), ("user_id", user.to_owned())];
         let parse = |reply: &Reply| {
-            let allow = !reply.is_denial() && reply.successful()?.trim_ascii().eq_ignore_ascii_case(b"true");
+            // A denial removes subscriptions with their queues, so the error page of a proxy must not count as one.
+            let allow = !reply.is_denial()
+                && match reply.successful()?.trim_ascii().to_ascii_lowercase().as_slice() {
+                    b"true" => true,
+                    b"false" => false,
+                    _ => return Err("the answer is neither `true` nor `false`".to_owned()),
+                };
             Ok(Verdict { allow, valid_for: reply.max_age })
         };
         let question = Question { path: "check", user, headers, json: question(action).to_string() };
@@ -184,6 +190,7 @@ impl Provider for HttpService {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Ruling;
     use crate::registry::Request;
     use base_types::{ClientId, TopicName, WallMs};
     use line::{DEADLINE, SILENT_MAX};
@@ -342,13 +349,13 @@ mod tests {
         };
         let subscribe = |filter: &str, qos| Action::Subscribe { filter: filter.into(), qos };
         for (action, want) in [
-            (publish("a", QoS::AtMostOnce, false), true),
-            (publish("a", QoS::AtLeastOnce, true), false),
-            (subscribe("$share/g/a", QoS::ExactlyOnce), true),
-            (subscribe("b", QoS::AtMostOnce), false),
-            (publish("garbage", QoS::AtMostOnce, false), false),
+            (publish("a", QoS::AtMostOnce, false), Ruling::Allowed),
+            (publish("a", QoS::AtLeastOnce, true), Ruling::Denied),
+            (subscribe("$share/g/a", QoS::ExactlyOnce), Ruling::Allowed),
+            (subscribe("b", QoS::AtMostOnce), Ruling::Denied),
+            (publish("garbage", QoS::AtMostOnce, false), Ruling::Undecided),
         ] {
-            assert_eq!(answers.ask(&client, &action).await, want, "{action:?}");
+            assert_eq!(answers.decide(&client, &action).await, want, "{action:?}");
         }
         let other = crate::Principal { user: UserName::new(" bob"), ..client };
         assert!(!answers.ask(&other, &publish("a", QoS::AtMostOnce, false)).await);
