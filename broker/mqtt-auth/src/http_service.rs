@@ -96,9 +96,10 @@ impl HttpService {
             name => TenantId::new(name.to_owned())
                 .map_err(|_| Refusal::Invalid("the HTTP service names an invalid tenant"))?,
         };
+        let acl = acl.filter(|acl| !acl.is_null() && !acl.as_array().is_some_and(Vec::is_empty));
         let rights = match (acl, &self.answers) {
-            (None | Some(Value::Null), None) => Rights::Node,
-            (None | Some(Value::Null), Some(answers)) => Rights::Ask(Arc::clone(answers)),
+            (None, None) => Rights::Node,
+            (None, Some(answers)) => Rights::Ask(Arc::clone(answers)),
             (Some(acl), _) => Rights::Rules(Arc::new(Rules::from(TokenRules::parse(&acl).map_err(Refusal::Invalid)?))),
         };
         Ok(Grant { tenant, rights, ..Grant::to(user) })
@@ -359,6 +360,14 @@ mod tests {
         }
         let other = crate::Principal { user: UserName::new(" bob"), ..client };
         assert!(!answers.ask(&other, &publish("a", QoS::AtMostOnce, false)).await);
+    }
+
+    #[tokio::test]
+    async fn an_empty_list_of_rules_leaves_the_decisions_to_the_service() {
+        let fetch: Fetch = |_| Box::pin(async { Ok(reply(200, r#"{"ok": {"userId": "bob", "acl": []}}"#)) });
+        let url = "http://auth.example".parse().unwrap();
+        let service = HttpService::new(url, true, fetch, Arc::new(Fingerprints::new().unwrap()));
+        assert!(matches!(service.login(&info("c", "bob")).await, Answer::Accept(Grant { rights: Rights::Ask(_), .. })));
     }
 
     #[tokio::test(start_paused = true)]
