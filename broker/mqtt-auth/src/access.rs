@@ -143,6 +143,8 @@ struct Guess<'a> {
     counted_as: Cow<'a, str>,
     peer: IpAddr,
     password: Fingerprint,
+    /// Digest of the password and the certificate.
+    credentials: u64,
     /// Digest of everything else on which the result depends. The password may be right in another context.
     context: u64,
 }
@@ -351,13 +353,11 @@ impl Access {
         }
         match (&guess, &decision) {
             (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.was_wrong(guess),
-            // Neither a token nor a certificate proves the name in CONNECT. Its holder could get more guesses for any
-            // user with each new client id.
-            (Some(guess), Decision::Accept(grant, accepted))
-                if !self.was_signed(accepted)
-                    && (grant.is_for(guess.name) || !self.was_certified(info, first, accepted)) =>
-            {
-                self.known_devices.add(guess.name, &info.client_id)
+            // A login as another user does not prove the name in CONNECT, and neither does a token. The client could
+            // get more guesses for any user with each new client id.
+            (Some(guess), Decision::Accept(grant, accepted)) if !self.was_signed(accepted) => {
+                let only_with = (!grant.is_for(guess.name)).then_some(guess.credentials);
+                self.known_devices.add(guess.name, &info.client_id, only_with);
             }
             _ => {}
         }
@@ -373,10 +373,6 @@ impl Access {
     fn certifier(&self, info: &ConnectInfo, first: usize) -> Option<usize> {
         info.certificate.as_ref()?;
         self.providers.iter().skip(first).position(|(name, _)| name == Certificate::NAME).map(|index| first + index)
-    }
-
-    fn was_certified(&self, info: &ConnectInfo, first: usize, accepted: &Acceptance) -> bool {
-        self.certifier(info, first).is_some_and(|index| Some(index) <= accepted.provider)
     }
 
     /// Returns whether a client has a valid token. A client of another tenant may have sent wrong passwords with the
@@ -465,17 +461,19 @@ impl Access {
         }
         let name = info.username.as_deref().filter(|_| !self.providers.is_empty() && info.exchange.is_none())?;
         let password = self.fingerprints.of(&self.realm_of(name), info.password.as_deref().unwrap_or_default());
-        let counted_as = self.known_devices.counted_as(name, &info.client_id);
+        let certificate = info.certificate.as_ref().map_or(0, |it| self.fingerprints.of("", it).short());
+        let credentials = password.short() ^ certificate;
+        let counted_as = self.known_devices.counted_as(name, &info.client_id, credentials);
         let mut context = self.generation_of_all();
         // The password may be wrong only for this certificate, or, with a service, for this client ID.
         if certifier.is_some() || self.providers.iter().any(|(name, _)| name == HttpService::NAME) {
             context ^= self.fingerprints.of(&info.client_id, info.certificate.as_deref().unwrap_or_default()).short();
         }
-        Some(Guess { name, counted_as, peer: info.peer, password, context })
+        Some(Guess { name, counted_as, peer: info.peer, password, credentials, context })
     }
 
     /// Refuses a client without asking the providers, if it has sent too many wrong passwords, or the same one before.
-    fn refuse_guess(&self, Guess { name, counted_as, peer, password, context }: &Guess<'_>) -> Option<Refusal> {
+    fn refuse_guess(&self, Guess { name, counted_as, peer, password, context, .. }: &Guess<'_>) -> Option<Refusal> {
         match self.limiter.look(counted_as, *peer, password, *context, Instant::now()) {
             Verdict::KeptOut => Some(Refusal::TooManyFailures),
             Verdict::Wrong { again } => {
@@ -492,7 +490,7 @@ impl Access {
         }
     }
 
-    fn was_wrong(&self, Guess { name, counted_as, peer, password, context }: &Guess<'_>) {
+    fn was_wrong(&self, Guess { name, counted_as, peer, password, context, .. }: &Guess<'_>) {
         if self.limiter.failed(counted_as, *peer, password, *context, Instant::now()) {
             let LoginLimit { failures, penalty, .. } = self.limiter.limit();
             let seconds = penalty.as_secs();

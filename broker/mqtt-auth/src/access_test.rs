@@ -808,6 +808,31 @@ async fn a_login_by_certificate_gains_no_guesses_for_the_username_in_connect() {
 }
 
 #[tokio::test]
+async fn a_service_that_names_another_user_exempts_only_the_same_credentials_from_a_lockout() {
+    struct Service;
+
+    #[async_trait]
+    impl Provider for Service {
+        async fn login(&self, info: &ConnectInfo) -> Answer {
+            let is_device = info.certificate.is_some() || info.password.as_deref() == Some(b"token");
+            if is_device { Answer::Accept(Grant::to(UserName::new("device").unwrap())) } else { Answer::NotMine(None) }
+        }
+    }
+
+    let bob = |password| ConnectInfo { client_id: "mine".into(), ..connect(Some("bob"), password, THERE) };
+    for device in [ConnectInfo { certificate: certificate("ann"), ..bob("b") }, bob("token")] {
+        let files = Files::new(&[("bob", "b")], None);
+        let access = files.open().with_providers([Arc::new(Service) as _]);
+        assert_eq!(login(&access, &device).await, accepted(Some("device")));
+        for guess in GUESSES {
+            assert!(login(&access, &connect(Some("bob"), guess, THERE)).await.is_err());
+        }
+        assert_eq!(login(&access, &bob("b")).await, Err(Refusal::TooManyFailures));
+        assert_eq!(login(&access, &device).await, accepted(Some("device")));
+    }
+}
+
+#[tokio::test]
 async fn wrong_passwords_count_against_the_name_in_the_certificate() {
     let mut files = Files::new(&[("ann", "a"), ("bob", "b")], None);
     files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({ "password": true }) });

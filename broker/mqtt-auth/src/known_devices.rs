@@ -21,12 +21,12 @@ pub(crate) struct KnownDevices {
 }
 
 impl KnownDevices {
-    /// Remembers a device that has logged in.
-    pub(crate) fn add(&self, user: &str, client_id: &str) {
+    /// Remembers a device that has logged in. With `only_with`, it is known only while it sends these credentials.
+    pub(crate) fn add(&self, user: &str, client_id: &str, only_with: Option<u64>) {
         if client_id.is_empty() {
             return;
         }
-        let device = self.hasher.hash_one((user, client_id));
+        let device = self.hasher.hash_one((user, client_id, only_with));
         let mut sets = self.sets.lock();
         if sets[0].len() >= DEVICES_MAX && !sets[0].contains(&device) {
             sets[1] = std::mem::take(&mut sets[0]);
@@ -36,10 +36,10 @@ impl KnownDevices {
 
     /// Returns the name under which wrong passwords of a device are counted: its user name, or a name of its own if the
     /// device is known.
-    pub(crate) fn counted_as<'a>(&self, user: &'a str, client_id: &str) -> Cow<'a, str> {
-        let device = self.hasher.hash_one((user, client_id));
+    pub(crate) fn counted_as<'a>(&self, user: &'a str, client_id: &str, credentials: u64) -> Cow<'a, str> {
+        let devices = [None, Some(credentials)].map(|only_with| self.hasher.hash_one((user, client_id, only_with)));
         // Neither a user name nor a client id contains a null character (MQTT 5.0 §1.5.4).
-        match self.sets.lock().iter().any(|set| set.contains(&device)) {
+        match self.sets.lock().iter().any(|set| devices.iter().any(|device| set.contains(device))) {
             true => Cow::Owned(format!("{user}\0{client_id}")),
             false => Cow::Borrowed(user),
         }
@@ -53,20 +53,20 @@ mod tests {
     #[test]
     fn only_devices_that_logged_in_lately_have_a_limit_of_their_own() {
         let known = KnownDevices::default();
-        known.add("fleet", "pump-1");
-        known.add("fleet", "");
-        assert_eq!(known.counted_as("fleet", "pump-1"), "fleet\0pump-1");
+        known.add("fleet", "pump-1", None);
+        known.add("fleet", "", None);
+        assert_eq!(known.counted_as("fleet", "pump-1", 0), "fleet\0pump-1");
         for (user, client_id) in [("fleet", "pump-2"), ("ann", "pump-1"), ("fleet", "")] {
-            assert_eq!(known.counted_as(user, client_id), user);
+            assert_eq!(known.counted_as(user, client_id, 0), user);
         }
         for device in 0..DEVICES_MAX {
-            known.add("ann", &device.to_string());
+            known.add("ann", &device.to_string(), None);
         }
-        assert_eq!(known.counted_as("fleet", "pump-1"), "fleet\0pump-1");
+        assert_eq!(known.counted_as("fleet", "pump-1", 0), "fleet\0pump-1");
         for device in 0..=DEVICES_MAX {
-            known.add("bob", &device.to_string());
+            known.add("bob", &device.to_string(), None);
         }
-        assert_eq!(known.counted_as("fleet", "pump-1"), "fleet");
+        assert_eq!(known.counted_as("fleet", "pump-1", 0), "fleet");
         assert!(known.sets.lock().iter().all(|set| set.len() <= DEVICES_MAX));
     }
 }
