@@ -7,7 +7,7 @@ mod wills;
 
 use crate::account_files::{DynamicSecurityFile, UsersFile};
 use crate::accounts::Passwords;
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, is_subject_or_uri};
 use crate::cluster_users::ClusterAccounts;
 use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::http_service::HttpService;
@@ -399,7 +399,7 @@ impl Access {
                 }
                 Answer::Continue(data) => return Decision::Continue(data),
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
-                Answer::Accept(grant) if first > 0 && !info.username.as_ref().is_some_and(|it| grant.is_for(it)) => {
+                Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";
                     return Decision::Refuse(Refusal::Invalid(why));
                 }
@@ -581,6 +581,13 @@ impl std::fmt::Debug for Access {
         let providers: Vec<&str> = self.providers.iter().map(|(name, _)| name.as_str()).collect();
         f.debug_struct("Access").field("providers", &providers).finish_non_exhaustive()
     }
+}
+
+/// Returns whether a grant is for the user whom an earlier provider has named, see [`Answer::Named`].
+fn is_for_named(grant: &Grant, info: &ConnectInfo) -> bool {
+    let Some(name) = info.username.as_deref() else { return false };
+    let has_no_tenant = || info.certificate.as_ref().is_some_and(|certificate| is_subject_or_uri(certificate, name));
+    grant.is_for(name) || grant.user.as_deref() == Some(name) && has_no_tenant()
 }
 
 fn open_providers(specs: Vec<ProviderSpec>, setup: &Setup) -> Result<Providers, AccessError> {

@@ -876,12 +876,31 @@ async fn a_certificate_needs_the_credentials_of_its_own_user() {
         ("acme/ann", "other:acme/ann", false),
         ("acme/ann", "acme:acme/ann", true),
         ("acme/ann", "default:acme/ann", true),
+        ("org:acme/ann", "other:org:acme/ann", false),
+        ("org=acme/ann", "other:org=acme/ann", false),
         ("spiffe://plant/ann", "other:spiffe://plant/ann", true),
     ] {
         let info = ConnectInfo { certificate: certificate(name), ..connect(Some("bob"), password, THERE) };
         assert_eq!(login(&access, &info).await.is_ok(), is_accepted, "{name} {password}");
     }
     assert_eq!(login(&access, &connect(Some("ann"), "default:bob", THERE)).await, accepted(Some("bob")));
+}
+
+#[tokio::test]
+async fn a_slash_in_a_subject_or_a_uri_names_no_tenant() {
+    let mut params = rcgen::CertificateParams::default();
+    params.distinguished_name.push(rcgen::DnType::CommonName, "a/b");
+    params.subject_alt_names.push(rcgen::SanType::URI("urn:plant:a/b".try_into().unwrap()));
+    let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    for (name, password) in [("subject", "acme:CN=a/b"), ("uri", "acme:urn:plant:a/b")] {
+        let options = json!({ "name": name, "password": true });
+        let providers = vec![ProviderSpec { name: "certificate".into(), options }];
+        let mut access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+        access.providers.push(("own".to_owned(), Arc::new(ByPassword)));
+        let certificate = Some(Bytes::copy_from_slice(certificate.der()));
+        let info = ConnectInfo { certificate, ..connect(Some("bob"), password, THERE) };
+        assert!(login(&access, &info).await.is_ok(), "{name}");
+    }
 }
 
 #[test]

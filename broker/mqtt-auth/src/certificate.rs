@@ -58,6 +58,13 @@ impl NamePart {
     }
 }
 
+/// Returns whether a name is the subject of a certificate, or its absolute URI. A slash in these ends no tenant's name.
+pub(crate) fn is_subject_or_uri(certificate: &[u8], name: &str) -> bool {
+    let has_scheme = name.split('/').next().is_some_and(|start| start.contains(':'));
+    let is_part = |part: NamePart| part.of(certificate).as_deref() == Some(name);
+    is_part(NamePart::Subject) || has_scheme && is_part(NamePart::Uri)
+}
+
 #[async_trait]
 impl Provider for Certificate {
     fn has_tenants(&self) -> bool {

@@ -175,8 +175,8 @@ impl Grant {
         let Some(user) = self.user.as_deref() else { return false };
         match ClusterUsers::split_login(login) {
             Some((tenant, name)) if tenant == self.tenant => user == name || user == login,
-            // A slash in a URI or in a certificate's subject does not end the name of a tenant.
-            Some((tenant, _)) if !tenant.as_str().contains([':', '=']) => {
+            // The scheme of a URI is no tenant.
+            Some((tenant, name)) if !(tenant.as_str().ends_with(':') && name.starts_with('/')) => {
                 user == login && self.tenant == TenantId::default()
             }
             _ => user == login,

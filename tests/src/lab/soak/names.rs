@@ -21,11 +21,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 pub(super) const JWT_SECRET: &str = "the secret for the JWTs of the laboratory";
-const TENANT: &str = "names";
+/// With its colon, a login of this tenant resembles a URI.
+const TENANT: &str = "lab:names";
 /// User in the only certificate, which the nodes present too.
-const HOLDER: &str = "names/holder";
+const HOLDER: &str = "lab:names/holder";
 /// User whose password the holder of the certificate guesses.
-const VICTIM: &str = "names/victim";
+const VICTIM: &str = "lab:names/victim";
 /// Enough wrong passwords for a lockout, even if a fault divides them between two minutes.
 const GUESSES: usize = 21;
 /// The last two lines are for the other clients of the run.
