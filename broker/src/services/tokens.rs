@@ -183,8 +183,7 @@ pub(crate) async fn add(editor: &Editor<'_>, token: Token) -> Result<NewToken, A
     let what = format!("create the token {name:?}");
     let added = editor.edit(&what, |draft| {
         refuse_if_deleted(draft, &key.tenant)?;
-        draft.get(&key);
-        draft.put(key.clone(), value.to_string(), until_millis.map(WallMs));
+        draft.replace(key.clone(), value.to_string(), until_millis.map(WallMs));
         Ok(())
     });
     added.await.map(|()| NewToken { token: secret })

@@ -87,6 +87,14 @@ impl<'a> Draft<'a> {
         self.txn.writes.push(Write::Put { key, value, until });
     }
 
+    /// Like [`Self::get`] and [`Self::put`], but the row counts as a new one: a pending removal of the old one fails.
+    pub fn replace(&mut self, key: Key, value: String, until: Option<WallMs>) {
+        if self.get(&key).is_some() {
+            self.txn.writes.push(Write::Delete(key.clone()));
+        }
+        self.put(key, value, until);
+    }
+
     /// Deletes a row, and returns whether it existed. The change is committed even if somebody has edited the row
     /// meanwhile, but not if the row was deleted and added again.
     pub fn remove(&mut self, key: &Key) -> bool {

@@ -120,6 +120,18 @@ async fn a_pending_change_does_not_undo_those_of_the_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pending_removal_spares_the_replacement_of_its_row() {
+    let (cluster, token) = (Cluster::start().await, key(Table::Tokens, "ci"));
+    cluster.change(0, set(&token, "old")).await;
+    cluster.cut_off(2);
+    cluster.change(2, revoke(&token)).await;
+    cluster.gossip().await;
+    cluster.change(0, |draft| draft.replace(token.clone(), "new".into(), None)).await;
+    assert_eq!(cluster.heal(2).await.len(), 1);
+    assert_eq!(cluster.values(&token), ["new"; 3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_addition_does_not_revive_a_row_that_was_added_and_removed_meanwhile() {
     let (cluster, [ann, bob, eve]) = (Cluster::start().await, ["ann", "bob", "eve"].map(|it| key(Table::Users, it)));
     cluster.change(0, set(&eve, "old")).await;
