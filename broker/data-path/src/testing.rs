@@ -272,7 +272,7 @@ impl Cluster {
         Self::start_divided(size, retain_config, access, Division::Whole).await
     }
 
-    async fn start_divided(size: u64, retain_config: RetainConfig, access: Access, division: Division) -> Self {
+    pub async fn start_divided(size: u64, retain_config: RetainConfig, access: Access, division: Division) -> Self {
         let links = MemHub::default();
         let stop = CancellationToken::new();
         let skipping = Arc::new(Skipping::default());

@@ -97,25 +97,39 @@ impl Node {
     }
 
     /// Returns whether the client of a persistent session is banned, or is offline and can't log in.
-    pub(crate) fn is_session_banned(&self, tenant: &TenantId, client: &ClientId) -> bool {
+    pub(crate) fn is_session_banned(&self, tenant: &TenantId, client: &ClientId, incarnation: u64) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        if !self.bans.is_empty() && self.inbox.owner(&id).is_some_and(|owner| self.is_banned(&id, &owner)) {
+        if !self.bans.is_empty() && self.owner_of(&id, incarnation).is_some_and(|owner| self.is_banned(&id, &owner)) {
             return true;
         }
-        !self.is_connected(tenant, client) && !self.check_receiver(id, |rights| !rights.is_empty())
+        !self.is_connected(tenant, client) && !self.check_receiver(id, incarnation, |rights| !rights.is_empty())
     }
 
     /// Returns whether a client with a persistent session may receive messages of a topic. A ban only delays them. If
     /// this node doesn't admit the client, another node may, now or later, so the client's connection decides.
-    pub(crate) fn may_receive(&self, tenant: &TenantId, client: &ClientId, topic: &TopicName) -> bool {
+    pub(crate) fn may_receive(
+        &self,
+        tenant: &TenantId,
+        client: &ClientId,
+        incarnation: u64,
+        topic: &TopicName,
+    ) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        self.check_receiver(id, |rights| rights.is_empty() || rights.iter().any(|rights| rights.may_receive(topic)))
+        self.check_receiver(id, incarnation, |rights| {
+            rights.is_empty() || rights.iter().any(|rights| rights.may_receive(topic))
+        })
+    }
+
+    /// Returns the owner of the session with this number. With several ranges, this node's routes can be ahead of its
+    /// sessions, so it may still know an earlier session of the client, which belonged to someone else.
+    fn owner_of(&self, id: &ClientKey, incarnation: u64) -> Option<ByteString> {
+        if self.inbox.incarnation(id) == Some(incarnation) { self.inbox.owner(id) } else { None }
     }
 
     /// Calls `allows` with all permissions with which the client of a persistent session could connect.
-    fn check_receiver(&self, id: ClientKey, allows: impl Fn(&[Permissions]) -> bool) -> bool {
+    fn check_receiver(&self, id: ClientKey, incarnation: u64, allows: impl Fn(&[Permissions]) -> bool) -> bool {
         // A session that this node does not know yet has just been created.
-        let Some(owner) = self.inbox.owner(&id) else { return true };
+        let Some(owner) = self.owner_of(&id, incarnation) else { return true };
         let generation = self.access.generation_of_all();
         {
             let known = self.rights.0.read();

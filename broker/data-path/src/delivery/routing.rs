@@ -217,8 +217,8 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
 impl Node {
     /// Returns whether a persistent session with a matching subscription gets a message. With rules of Mosquitto, a
     /// client may subscribe to more than it may receive, and the other messages must not fill its queue.
-    fn may_get(&self, tenant: &TenantId, client: &ClientId, message: &Message) -> bool {
-        !self.access.accepts_wide_filters() || self.may_receive(tenant, client, &message.topic)
+    fn may_get(&self, tenant: &TenantId, client: &ClientId, incarnation: u64, message: &Message) -> bool {
+        !self.access.accepts_wide_filters() || self.may_receive(tenant, client, incarnation, &message.topic)
     }
 
     /// Finds the receivers of `message`. `from` is the session of its publisher, if that is on this node.
@@ -266,7 +266,7 @@ impl Node {
         }
         into.inboxes.reserve_exact(into.matches.groups.len() + into.matches.streams.len());
         if self.access.accepts_wide_filters() {
-            into.inboxes.retain(|receiver| self.may_get(tenant, &receiver.client, message));
+            into.inboxes.retain(|receiver| self.may_get(tenant, &receiver.client, receiver.incarnation, message));
         }
         if !into.matches.groups.is_empty() {
             let groups_max = usize::try_from(self.tenants.settings(tenant).max_group_fanout).unwrap_or(usize::MAX);
@@ -339,7 +339,9 @@ impl Node {
         // The streams have the message already.
         matches.streams.clear();
         let is_known = move |client: &ClientId| known.iter().any(|sessions| sessions.contains(client));
-        let gets = move |found: &InboxMatch| !is_echo(found, message) && self.may_get(tenant, &found.client, message);
+        let gets = move |found: &InboxMatch| {
+            !is_echo(found, message) && self.may_get(tenant, &found.client, found.incarnation, message)
+        };
         matches.inboxes.drain(..).filter(move |found| !is_known(&found.client) && gets(found))
     }
 

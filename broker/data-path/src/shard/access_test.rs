@@ -4,7 +4,8 @@ use super::detach_test::with_will;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use async_trait::async_trait;
-use base_types::{QoS, TenantId, WallMs};
+use base_types::{ClientId, ClientKey, QoS, TenantId, WallMs};
+use inbox_store::Division;
 use management::model::BanKind;
 use mqtt_auth::{
     Access, AccessConfig, Answer, ClusterRules, ConnectInfo, Grant, Principal, Provider, Rights, Rules, Standing,
@@ -176,6 +177,46 @@ async fn a_subscriber_gets_its_messages_although_the_list_of_users_lacks_or_rest
             publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
             assert_eq!(device.payload().await, "kept");
         }
+    }
+}
+
+/// Provider that lists every user, and needs no password.
+struct ByName;
+
+#[async_trait]
+impl Provider for ByName {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        Answer::Accept(Grant::to(UserName::new(info.username.as_deref().unwrap()).unwrap()))
+    }
+
+    fn standing(&self, _: &Principal) -> Standing {
+        Standing::Listed(Rights::Node)
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_catching_up_does_not_filter_a_session_by_the_owner_of_an_earlier_one() {
+    for filter in ["t", "$share/group/t"] {
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(ByName) as _]);
+        let cluster = Cluster::start_divided(2, RetainConfig::default(), access, Division::Spread).await;
+        set_rules(&cluster, "user ann\ntopic t");
+        let of = |user: &str, connect| Connect { username: Some(user.into()), ..connect };
+        let mut publisher = cluster.connect(1, of("ann", clean(Version::V5, "publisher"))).await;
+        publisher.subscribe("t", QoS::AtMostOnce).await;
+        let _earlier = cluster.connect(0, of("bob", persistent(Version::V5, "device"))).await;
+
+        cluster.ranges.iter().for_each(|range| range.hold(1));
+        let mut last = cluster.connect(0, of("bob", clean(Version::V5, "device"))).await;
+        last.send(Packet::Disconnect(Default::default())).await;
+        last.closed().await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+        until("bob has left", || cluster.members[0].node.registry.find(&id).is_none()).await;
+        let mut device = cluster.connect(0, of("ann", persistent(Version::V5, "device"))).await;
+        device.subscribe(filter, QoS::AtLeastOnce).await;
+        publisher.send(Packet::Publish(publish("t", "kept", QoS::AtLeastOnce, 1))).await;
+        while !matches!(publisher.read().await.unwrap(), Packet::Publish(_)) {}
+        cluster.ranges.iter().for_each(|range| range.release(1));
+        assert_eq!(device.payload().await, "kept");
     }
 }
 

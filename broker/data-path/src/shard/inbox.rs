@@ -185,9 +185,12 @@ impl Shard {
         if denied.is_empty() {
             return 0;
         }
-        let Some((id, _)) = conn.inbox() else { return denied.len() as u64 };
+        let Some((id, version)) = conn.inbox() else { return denied.len() as u64 };
         let (filters, sent_upto) = (Filters::parse(&conn.subscriptions.filters), conn.attachment.resent_below);
-        denied.iter().map(|entry| pass_on_denied(&self.node, &id, &filters, entry, sent_upto)).sum()
+        denied
+            .iter()
+            .map(|entry| pass_on_denied(&self.node, &id, version.incarnation, &filters, entry, sent_upto))
+            .sum()
     }
 
     /// Removes messages from the stored queue of a session without sending them: the access rules deny them, or the

@@ -41,7 +41,8 @@ impl Node {
         let shared: &SharedFilter = &group.filter;
         let pick_live = || live.pick(tenant, shared, message, &self.access).map(Picked::Live);
         let may_receive = |member: &&InboxMatch| {
-            !self.is_session_banned(tenant, &member.client) && self.may_receive(tenant, &member.client, &message.topic)
+            !self.is_session_banned(tenant, &member.client, member.incarnation)
+                && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
         };
         let others = group.nodes.iter().filter(|run| **run != self.run && !tried.contains(&run.node));
         let nodes: SmallVec<[NodeRun; 8]> = others.filter(|run| self.other_nodes.is_alive(**run)).copied().collect();
@@ -50,7 +51,8 @@ impl Node {
         }
         // If all members are locked out, one of them keeps the message until it may connect again.
         let pick_banned = || {
-            let allowed = group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, &message.topic));
+            let allowed =
+                group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
             self.pick_ordered(allowed, message.publisher.as_ref(), &[], || None)
         };
         if shared.mode == SharedMode::Ordered {
@@ -174,8 +176,8 @@ impl Node {
             member.client != denied.client
                 && member.options.qos > QoS::AtMostOnce
                 && (is_first || member.client > denied.client || is_away(member))
-                && !self.is_session_banned(tenant, &member.client)
-                && self.may_receive(tenant, &member.client, &message.topic)
+                && !self.is_session_banned(tenant, &member.client, member.incarnation)
+                && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
         });
         candidates.min_by_key(|member| (is_away(member), member.client.clone())).cloned().map(Picked::Inbox)
     }

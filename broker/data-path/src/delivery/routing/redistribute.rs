@@ -106,13 +106,14 @@ pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, en
 pub(crate) fn pass_on_denied(
     node: &Arc<Node>,
     id: &ClientKey,
+    incarnation: u64,
     filters: &Filters,
     entry: &Entry,
     sent_upto: u64,
 ) -> u64 {
     let (tenant, message) = (&id.tenant, &entry.message);
     for_each_group(node, tenant, filters, entry, sent_upto, |group, _| {
-        if !node.may_receive(tenant, &id.client, &message.topic) {
+        if !node.may_receive(tenant, &id.client, incarnation, &message.topic) {
             return node.deliver_to_group(tenant, &group, message, &[]);
         }
         let publisher = ClientId::new(PASSED_ON).ok();
