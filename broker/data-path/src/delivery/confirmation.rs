@@ -299,6 +299,15 @@ impl Node {
         confirmed.map_err(|_| InboxError::Unavailable { cause: cause() })
     }
 
+    /// Returns false only if the leader of its range confirms that a client has no stored session.
+    pub(crate) async fn may_have_session(&self, inbox: &ClientKey) -> bool {
+        let is_known = || self.inbox.incarnation(inbox).is_some();
+        let caught_up = self.inbox.linearize_range(self.inbox.number_of(inbox));
+        is_known()
+            || !matches!(tokio::time::timeout(self.confirmation.timeout(), caught_up).await, Ok(Ok(())))
+            || is_known()
+    }
+
     /// Waits until this node knows to whom a persistent session belonged when the function was called. If all sessions
     /// are in one range, a confirmation proves this already, and the function returns at once.
     pub(crate) async fn learn_owner(&self, inbox: &ClientKey) {

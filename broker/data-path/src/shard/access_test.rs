@@ -303,6 +303,33 @@ async fn a_clean_start_succeeds_if_it_has_nothing_to_wait_for() {
     cluster.connect(1, clean(Version::V5, "device")).await.subscribe("t", QoS::AtLeastOnce).await;
 }
 
+#[tokio::test]
+async fn a_node_that_is_catching_up_lets_no_removed_user_discard_a_session_that_it_has_missed() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+    let range = &cluster.members[1].to_inboxes;
+    range.is_electing.store(true, Ordering::Relaxed);
+    cluster.inboxes.hold(1);
+    let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+    device.subscribe("t", QoS::AtLeastOnce).await;
+    device.send(Packet::Disconnect(Default::default())).await;
+    device.closed().await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
+
+    let mut removed = Device::begin(cluster.members[1].at, clean(Version::V5, "device")).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let is_waiting = || cluster.members[1].node.registry.find(&id).is_some() && range.reads.load(Ordering::Relaxed) > 0;
+    until("the client waits for its session", is_waiting).await;
+    set_rules(&cluster, "rules: [{deny: connect, clients: device}]");
+    cluster.inboxes.release(1);
+    range.is_electing.store(false, Ordering::Relaxed);
+    let Some(Packet::ConnAck(ack)) = removed.answer().await else { panic!("no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::NotAuthorized);
+    set_rules(&cluster, "rules: [{allow: all, topics: t}]");
+    assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "kept");
+}
+
 const EXACT_DENIAL: &str = "rules: [{deny: subscribe, topics: 'a/#', exact: true}, {allow: all, topics: '#'}]";
 
 #[tokio::test]

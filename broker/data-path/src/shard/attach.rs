@@ -221,10 +221,11 @@ impl Shard {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
         }
         if let Some(announcement) = announcement {
-            announcement.arrived().await;
+            let discards = async { request.clean_start && !owner.is_empty() && self.node.may_have_session(&id).await };
+            let ((), discards) = tokio::join!(announcement.arrived(), Box::pin(discards));
             // A node that has missed the removal of a user must not let that user delete its session. One that has
             // missed the addition of a user must not give its session away.
-            if inherited.is_some() || request.clean_start && !owner.is_empty() && self.node.inbox.owner(&id).is_some() {
+            if inherited.is_some() || discards {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
                 let is_admitted = tokio::time::timeout(FRESH_WAIT, Box::pin(self.confirm_access(me))).await;
