@@ -317,6 +317,17 @@ fn a_merged_user_takes_over_its_connection_under_any_old_name_on_any_node() -> i
 }
 
 #[test]
+fn a_merged_user_who_is_refused_a_session_does_not_disconnect_its_owner() -> io::Result<()> {
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=a=c,b=c".to_owned()];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    ["a", "b", "c"].into_iter().try_for_each(|name| add_to(&node, "default", name))?;
+    Client::connect(node.mqtt(), &device("a", "pump"))?.disconnect()?;
+    let mut owner = Client::connect(node.mqtt(), &device("c", "pump"))?;
+    assert_eq!(Client::refused(node.mqtt(), &device("b", "pump"))?, 0x85);
+    owner.drain().map(drop)
+}
+
+#[test]
 fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io::Result<()> {
     let (node, restored) = (node_with_users()?, node_with_users()?);
     add_to(&node, "default", "boss")?;

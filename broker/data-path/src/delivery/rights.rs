@@ -181,6 +181,14 @@ impl Node {
         owner != other && self.owners.names(tenant, owner, is_gone).iter().flatten().any(owns_other)
     }
 
+    /// Returns whether a client's persistent session belongs to a user who was merged with its own one, `owner`. The
+    /// client could replace that user's connection, but would then be refused the session.
+    pub(crate) fn is_session_of_merged_user(&self, client: &Principal, id: &ClientKey, owner: &str) -> bool {
+        let is_foreign =
+            |stored: ByteString| self.is_renamed_user(&id.tenant, owner, &stored) && !self.is_owner(client, &stored);
+        self.owners.has_renames() && self.inbox.is_persistent(id) && self.inbox.owner(id).is_some_and(is_foreign)
+    }
+
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.
     fn is_banned(&self, client: &ClientKey, owner: &ByteString) -> bool {
         if self.bans.is_empty() {

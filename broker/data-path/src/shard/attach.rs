@@ -317,7 +317,9 @@ impl Shard {
         let stamp = self.node.client_connections.stamp(self.node.clock.wall().max(after));
         let connected = self.node.owners.has_renames().then(|| self.node.registry.user(id)).flatten();
         let alias = connected.filter(|user| self.node.is_renamed_user(&id.tenant, &owner, user));
-        let Ok(older) = self.node.registry.claim(id.clone(), conn.me, (&owner, alias.as_ref()), adopts, stamp) else {
+        let claim = || self.node.registry.claim(id.clone(), conn.me, (&owner, alias.as_ref()), adopts, stamp).ok();
+        let is_foreign = principal.is_some_and(|client| self.node.is_session_of_merged_user(client, id, &owner));
+        let Some(older) = (!is_foreign).then(claim).flatten() else {
             conn.report.refusal = Some(Reason::OtherUser);
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         };
