@@ -382,6 +382,37 @@ fn a_removed_users_will_does_not_pass_to_its_new_name_from_the_same_import() -> 
 }
 
 #[test]
+fn a_former_name_gets_no_will_past_a_rule_or_a_ban() -> io::Result<()> {
+    let directory = TempDir::new()?;
+    let [secret, users, rules] = ["secret", "users", "acl.yml"].map(|name| directory.path().join(name));
+    let hash = mqtt_auth::hash_password(b"secret", mqtt_auth::HashCost::minimal()).map_err(io::Error::other)?;
+    fs::write(&secret, "with a provider of JWTs, any name may exist")?;
+    fs::write(&users, format!("filed:{hash}\n"))?;
+    fs::write(&rules, "rules: [{deny: publish, users: [denied, filed], topics: wills}, {allow: all, topics: wills}]")?;
+    let providers = json!([{"jwt": {"secret": secret, "audience": "mqtt"}}, "clusterUsers"]);
+    let renamed = ["a=denied", "b=filed", "c=banned", "d=allowed"];
+    let top = format!("auth: {}\n", json!({"providers": providers, "usersFile": users, "renamedUsers": renamed}));
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    ["denied", "banned", "allowed"].into_iter().try_for_each(|name| add_to(&node, "default", name))?;
+    let names = ["denied", "filed", "banned", "allowed"];
+    for name in names {
+        let will = Some(Will { topic: "wills", payload: name, delay: 3600 });
+        drop(Client::connect(node.mqtt(), &Connect { will, session_expiry: 3600, ..device(name, name) })?);
+    }
+    run(&node, &["acl", "set"], &[&rules.display().to_string()])?;
+    run(&node, &["ban", "add", "user", "banned"], &[])?;
+
+    let mut watcher = Client::connect(node.mqtt(), &device("allowed", "watcher"))?;
+    watcher.subscribe("wills", 1)?;
+    names.into_iter().try_for_each(|name| run(&node, &["client", name, "--end-session", "--yes"], &[]).map(drop))?;
+    assert_eq!(watcher.message()?.payload, "allowed");
+    wait_until("the other wills are dropped", LIMIT, || {
+        assert_eq!(watcher.drain()?, []);
+        Ok(node.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}")? >= 3.0)
+    })
+}
+
+#[test]
 fn any_name_that_can_be_added_can_be_shown_changed_and_removed() -> io::Result<()> {
     let node = node_with_users()?;
     let send = |request: &str, body: Value| {

@@ -14,31 +14,38 @@ use std::sync::{Arc, OnceLock};
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
 const CLIENTS_MAX: usize = 64 * 1024;
 
-/// Unit of the kind in the stored form of [`WillRules`]. An incarnation takes the lower bits.
+/// Unit of the kind in the stored form of [`WillRules`]. The lower bits have an incarnation, or else a [`name_tag`].
 const KIND: u64 = 1 << 50;
+
+/// Returns a hash (FNV-1a) that tells apart the names of a renamed user. It is stored, so it must never change.
+fn name_tag(client: &Principal) -> u64 {
+    let name = client.user.as_deref().unwrap_or_default();
+    name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+        % KIND
+}
 
 /// Returns the stored form of `rules`, for the `expires_at` of a will's message. All releases store and back up that
 /// field, and replace it when they publish the will.
-fn encode(rules: WillRules) -> WallMs {
+fn encode(rules: WillRules, name_tag: u64) -> WallMs {
     WallMs(match rules {
-        WillRules::Own => KIND,
-        WillRules::Service => 2 * KIND,
-        WillRules::Shared => 3 * KIND,
+        WillRules::Own => KIND + name_tag,
+        WillRules::Service => 2 * KIND + name_tag,
+        WillRules::Shared => 3 * KIND + name_tag,
         WillRules::ClusterUser(incarnation) if incarnation < KIND => 5 * KIND + incarnation,
-        WillRules::Listed | WillRules::ClusterUser(_) => 4 * KIND,
+        WillRules::Listed | WillRules::ClusterUser(_) => 4 * KIND + name_tag,
     })
 }
 
-fn decode(stored: WallMs) -> Option<WillRules> {
-    let user = WillRules::ClusterUser(stored.0 % KIND);
-    let all = [WillRules::Own, WillRules::Service, WillRules::Shared, WillRules::Listed, user];
-    all.into_iter().find(|rules| encode(*rules) == stored)
+fn decode(stored: WallMs) -> Option<(WillRules, u64)> {
+    let tag = stored.0 % KIND;
+    let all = [WillRules::Own, WillRules::Service, WillRules::Shared, WillRules::Listed, WillRules::ClusterUser(tag)];
+    all.into_iter().find(|rules| encode(*rules, tag) == stored).map(|rules| (rules, tag))
 }
 
 /// Ties a will from a backup or an archive to its username, because imported users get new incarnations.
 pub fn tie_to_username(will: &mut Arc<Message>) {
-    if let Some(WillRules::ClusterUser(_)) = will.expires_at.and_then(decode) {
-        Arc::make_mut(will).expires_at = Some(encode(WillRules::Listed));
+    if let Some((WillRules::ClusterUser(_), _)) = will.expires_at.and_then(decode) {
+        Arc::make_mut(will).expires_at = Some(encode(WillRules::Listed, 0));
     }
 }
 
@@ -72,7 +79,7 @@ impl Node {
     /// Records in the will of a new connection what [`Self::may_publish_will`] needs to know about its client.
     pub(crate) fn record_will_rights(&self, client: &Principal, peer: &Peer, will: &mut PendingWill) {
         if let Some(rules) = self.access.will_rules(client, &will.message) {
-            Arc::make_mut(&mut will.message).expires_at = Some(encode(rules));
+            Arc::make_mut(&mut will.message).expires_at = Some(encode(rules, name_tag(client)));
         }
         // A chain is larger than most wills. One without a delay does without: its connection notices a revocation.
         if let Some(tls) = peer.tls.as_ref().filter(|_| will.delay_secs > 0) {
@@ -85,15 +92,37 @@ impl Node {
         let PendingWill { message: will, owner, certificates, .. } = will;
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
         let is_allowed = match will.expires_at.and_then(decode) {
-            Some(rules) => {
-                let names = self.principals(client, owner);
-                let is_removed = matches!(rules, WillRules::ClusterUser(incarnation)
-                    if !names.iter().any(|it| self.access.has_cluster_user(it, incarnation)));
-                !is_removed && names.iter().any(|it| self.access.allows_will(it, rules, will))
+            Some((rules, tag)) => {
+                let names = self.will_authors(client, owner, rules, tag);
+                names.iter().any(|it| self.access.allows_will(it, rules, will)) && !self.are_banned(names)
             }
-            None => self.stored_rights(client, owner).iter().any(allows),
+            None => self.stored_rights(client, owner).iter().any(allows) && !self.is_banned(client, owner),
         };
-        is_allowed && !self.is_banned(client, owner) && !is_chain_revoked(&self.tls, certificates)
+        is_allowed && !is_chain_revoked(&self.tls, certificates)
+    }
+
+    /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.
+    /// The other names of a renamed user must not get the will past a rule or a ban.
+    fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u64) -> Vec<Principal> {
+        let mut names = self.principals(client, owner);
+        if let WillRules::ClusterUser(incarnation) = rules {
+            names.retain(|it| self.access.has_cluster_user(it, incarnation));
+        } else if names.iter().any(|it| name_tag(it) == tag) {
+            // A node without users counts every client as anonymous too.
+            names.retain(|it| it.user.is_none() || name_tag(it) == tag);
+        } else if rules == WillRules::Listed {
+            names = self.prefer_listed(names);
+        }
+        names
+    }
+
+    /// Returns those names of a user that a provider lists, or all if it lists none. With JWTs or a service, any name
+    /// may exist, so a removed one would count for ever.
+    fn prefer_listed(&self, mut names: Vec<Principal>) -> Vec<Principal> {
+        if names.len() > 1 && names.iter().any(|it| self.access.is_listed(it)) {
+            names.retain(|it| self.access.is_listed(it));
+        }
+        names
     }
 
     /// Returns whether the client of a persistent session is banned, or is offline and can't log in.
@@ -191,13 +220,15 @@ impl Node {
 
     /// Returns whether an operator has banned a client, or the user to whom its session belongs.
     fn is_banned(&self, client: &ClientKey, owner: &ByteString) -> bool {
-        if self.bans.is_empty() {
-            return false;
-        }
+        !self.bans.is_empty() && self.are_banned(self.prefer_listed(self.principals(client, owner)))
+    }
+
+    /// Returns whether bans keep out a client that has any of these names.
+    fn are_banned(&self, names: Vec<Principal>) -> bool {
         let now = self.calendar.wall();
-        let (banned, others): (Vec<_>, Vec<_>) = self.principals(client, owner).into_iter().partition(|it| {
+        let (banned, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|it| {
             let user = it.user.as_deref().unwrap_or_default();
-            self.bans.find(&client.tenant, client.client.as_str(), &[user], None, now).is_some()
+            self.bans.find(&it.tenant, it.client.as_str(), &[user], None, now).is_some()
         });
         // A renamed user may still log in with its other name.
         let may_log_in =

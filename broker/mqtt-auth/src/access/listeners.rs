@@ -151,6 +151,13 @@ impl Access {
         self.everywhere().filter(could_log_in).filter_map(permissions).collect()
     }
 
+    /// Returns whether a client's name is among the users of the cluster or of a file, at any listener.
+    #[must_use]
+    pub fn is_listed(&self, client: &Principal) -> bool {
+        let mut lists = self.all_providers().filter(|(name, _)| name != Certificate::NAME);
+        client.user.is_some() && lists.any(|(_, provider)| matches!(provider.standing(client), Standing::Listed(_)))
+    }
+
     /// Returns the permissions that a client would get with a certificate alone, if this listener accepts that.
     fn permissions_by_certificate(&self, client: &Principal) -> Option<Permissions> {
         let generation = self.generation();
