@@ -104,6 +104,16 @@ async fn a_name_in_the_cluster_and_in_a_file_belongs_to_the_cluster() {
     assert_eq!([logs_in("ann", "file").await, logs_in("bob", "b").await], [Ok(()), Err(Refusal::BadCredentials)]);
 }
 
+#[test]
+fn a_certificate_with_the_name_of_a_user_gets_no_will_past_the_rules_of_that_user() {
+    let mut node = Node::new(None);
+    node.files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({}) });
+    node.set("bob", "b", Some(json!({"pub": ["open"]})));
+    let (access, bob) = (node.files.open(), principal(Some("bob"), "c"));
+    let allows = |name| access.allows_will(&bob, WillRules::ClusterUser(0), &will_to(name));
+    assert_eq!(["open", "denied"].map(allows), [true, false]);
+}
+
 #[tokio::test]
 async fn a_client_from_the_file_follows_its_user_into_the_cluster() {
     let node = Node::new(None);

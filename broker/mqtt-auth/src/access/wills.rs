@@ -69,6 +69,12 @@ impl Access {
             WillRules::Shared => self.at_any_unlisted(client, |shared| {
                 allows(&shared.permissions(&Rights::Node, client, self.generation()), will)
             }),
+            // The client has used a password, so what a certificate or a JWT with its name could do plays no part.
+            WillRules::Listed | WillRules::ClusterUser(_) if self.is_listed(client) => {
+                let lists =
+                    |access: &&Self| access.names_clients() && matches!(access.standing(client), Standing::Listed(_));
+                self.everywhere().filter(lists).any(|access| allows(&access.permissions_here(client), will))
+            }
             WillRules::Listed | WillRules::ClusterUser(_) => {
                 // If the user was removed, no JWT or service has authorized the will.
                 let permissions = |access: &Self| match access.standing(client) {
