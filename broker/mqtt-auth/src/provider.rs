@@ -233,6 +233,12 @@ pub struct Acceptance {
 }
 
 impl Principal {
+    /// Returns a number that changes with the password of a connected user of the cluster, or `None` for other clients.
+    #[must_use]
+    pub fn password_digest(&self) -> Option<u64> {
+        self.accepted.as_ref()?.user.as_ref()?.password_digest()
+    }
+
     /// Returns the answers of the service that decides about each PUBLISH and SUBSCRIBE of a connected client. Returns
     /// `None` if access rules decide.
     #[must_use]

@@ -2,14 +2,14 @@
 
 use super::detach_test::with_will;
 use crate::records::counters;
-use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
+use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId, WallMs};
 use inbox_store::Division;
 use management::model::BanKind;
 use mqtt_auth::{
-    Access, AccessConfig, Answer, ClusterRules, ConnectInfo, Grant, Principal, Provider, Rights, Rules, Standing,
-    UserName,
+    Access, AccessConfig, Account, Answer, ClusterRules, ClusterUsers, ConnectInfo, Grant, HashCost, Principal,
+    Provider, ProviderSpec, Rights, Rules, Standing, UserName, UserSource, UsersUnavailable, hash_password,
 };
 use mqtt_codec::{Connect, Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
@@ -305,6 +305,11 @@ async fn a_clean_start_succeeds_if_it_has_nothing_to_wait_for() {
 
 #[tokio::test]
 async fn a_node_that_is_catching_up_lets_no_removed_user_discard_a_session_that_it_has_missed() {
+    check_removed_user(clean(Version::V5, "device")).await;
+    check_removed_user(Connect { clean_start: false, ..clean(Version::V5, "device") }).await;
+}
+
+async fn check_removed_user(connect: Connect) {
     let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
     let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
     let range = &cluster.members[1].to_inboxes;
@@ -317,7 +322,7 @@ async fn a_node_that_is_catching_up_lets_no_removed_user_discard_a_session_that_
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
     publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
 
-    let mut removed = Device::begin(cluster.members[1].at, clean(Version::V5, "device")).await;
+    let mut removed = Device::begin(cluster.members[1].at, connect).await;
     let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
     let is_waiting = || cluster.members[1].node.registry.find(&id).is_some() && range.reads.load(Ordering::Relaxed) > 0;
     until("the client waits for its session", is_waiting).await;
@@ -328,6 +333,59 @@ async fn a_node_that_is_catching_up_lets_no_removed_user_discard_a_session_that_
     assert_eq!(ack.reason_code, ReasonCode::NotAuthorized);
     set_rules(&cluster, "rules: [{allow: all, topics: t}]");
     assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "kept");
+}
+
+/// Users of a cluster who all have the same password hash.
+struct SameHash(Arc<parking_lot::Mutex<String>>);
+
+impl UserSource for SameHash {
+    fn get(&self, _: &TenantId, _: &str) -> Result<Option<String>, UsersUnavailable> {
+        Ok(Some(Account::new(&self.0.lock(), None).unwrap().to_json()))
+    }
+
+    fn incarnation(&self, _: &TenantId, _: &str) -> Result<Option<u64>, UsersUnavailable> {
+        Ok(Some(1))
+    }
+
+    fn near(&self, _: &TenantId, _: &str) -> Result<Option<String>, UsersUnavailable> {
+        Ok(None)
+    }
+
+    fn tenants(&self, _: usize) -> Result<Vec<TenantId>, UsersUnavailable> {
+        Ok(vec![TenantId::default()])
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_catching_up_refuses_a_password_that_was_changed() {
+    let hash = |password: &str| hash_password(password.as_bytes(), HashCost::minimal()).unwrap();
+    let with = |password: &'static str, connect| Connect {
+        username: Some("ann".into()),
+        password: Some(password.into()),
+        ..connect
+    };
+    for connect in [clean(Version::V5, "device"), persistent(Version::V5, "device")] {
+        let (users, stored) = (ClusterUsers::default(), Arc::new(parking_lot::Mutex::new(hash("old"))));
+        users.read_from(SameHash(Arc::clone(&stored)));
+        let providers = vec![ProviderSpec { name: "clusterUsers".into(), options: serde_json::json!({}) }];
+        let access = Access::open(AccessConfig { providers, cluster_users: users.clone(), ..AccessConfig::default() });
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access.unwrap()).await;
+        let _device = cluster.connect(0, with("old", persistent(Version::V5, "device"))).await;
+
+        let Member { node, at, to_inboxes, .. } = &cluster.members[1];
+        to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        let mut thief = Device::begin(*at, with("old", connect)).await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+        until("the client waits for its session", || node.registry.find(&id).is_some()).await;
+        node.shards_have_delivered().await;
+        *stored.lock() = hash("new");
+        users.changed(None);
+        to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        let Some(Packet::ConnAck(ack)) = thief.answer().await else { panic!("no CONNACK") };
+        assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+        assert!(cluster.connect(0, with("new", persistent(Version::V5, "device"))).await.session_present);
+    }
 }
 
 const EXACT_DENIAL: &str = "rules: [{deny: subscribe, topics: 'a/#', exact: true}, {allow: all, topics: '#'}]";

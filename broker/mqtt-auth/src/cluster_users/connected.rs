@@ -7,6 +7,7 @@ use crate::{Rights, Standing};
 use base_types::TenantId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Weak};
 
 type UserId = (TenantId, String);
@@ -36,6 +37,7 @@ enum State {
         rights: Rights,
         rules_digest: Option<String>,
         incarnation: Option<u64>,
+        password_digest: u64,
     },
 }
 
@@ -99,6 +101,11 @@ impl ConnectedUser {
         if let State::Present { incarnation, .. } = &*self.state.lock() { *incarnation } else { None }
     }
 
+    /// Returns a number that changes with the user's password, if the cluster has the user.
+    pub(crate) fn password_digest(&self) -> Option<u64> {
+        if let State::Present { password_digest, .. } = &*self.state.lock() { Some(*password_digest) } else { None }
+    }
+
     /// Updates `state`, and returns whether the rights have changed.
     fn read(&self, source: &dyn UserSource, state: &mut State) -> Result<bool, UsersUnavailable> {
         let known = match &*state {
@@ -120,13 +127,14 @@ impl ConnectedUser {
             return Ok(!matches!(std::mem::replace(state, State::Gone), State::Unread));
         };
         let digest = account.acl().map(|rules| digest(&rules.to_string()));
-        if let State::Present { rules_digest, incarnation: stored, .. } = &mut *state
+        let password_digest = BuildHasherDefault::<DefaultHasher>::default().hash_one(account.hash());
+        if let State::Present { rules_digest, incarnation: stored, password_digest: password, .. } = &mut *state
             && *rules_digest == digest
         {
-            *stored = incarnation;
+            (*stored, *password) = (incarnation, password_digest);
             return Ok(false);
         }
-        *state = State::Present { rights: account.rights(), rules_digest: digest, incarnation };
+        *state = State::Present { rights: account.rights(), rules_digest: digest, incarnation, password_digest };
         Ok(true)
     }
 }
