@@ -339,13 +339,17 @@ fn measure_snapshots(hermod: Option<PathBuf>, megabytes: usize, spread: bool) ->
 
 fn measure_split(hermod: Option<PathBuf>) -> io::Result<ExitCode> {
     let directory = tempfile::TempDir::with_prefix("hermod-lab-")?;
-    let Splitting { highest_rate, rate, took, pause, lost } =
+    let Splitting { highest_rate, rate, took, pause, lost, lost_in_stream } =
         split_under_load(&program(hermod.as_ref())?, directory.path())?;
     println!(
         "at {rate:.0} of at most {highest_rate:.0} messages/s, the move took {took:.0?}; longest pause {pause:.1?}; \
-         {lost} acknowledged messages lost"
+         the subscribers lack {lost} acknowledged messages, and the stream {lost_in_stream}"
     );
-    Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if lost + lost_in_stream == 0 {
+        return Ok(ExitCode::SUCCESS);
+    }
+    println!("the logs are in {}", directory.keep().display());
+    Ok(ExitCode::FAILURE)
 }
 
 fn measure_waves(hermod: Option<PathBuf>, sessions: usize) -> io::Result<ExitCode> {

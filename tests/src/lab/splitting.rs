@@ -28,8 +28,10 @@ pub struct Splitting {
     pub took: Duration,
     /// Longest time for which no message of a device arrived.
     pub pause: Duration,
-    /// Acknowledged messages that the subscribers or the stream lack.
+    /// Acknowledged messages that the subscribers lack.
     pub lost: u64,
+    /// Acknowledged messages that the stream lacks.
+    pub lost_in_stream: u64,
 }
 
 /// Finds the highest rate of a cluster of three nodes with a stream. Then splits the cluster's sessions by their size,
@@ -76,7 +78,8 @@ pub fn split_under_load(program: &Path, directory: &Path) -> io::Result<Splittin
         rate: number(&load, "acknowledged")? / took.as_secs_f64(),
         took,
         pause: Duration::from_secs_f64(number(&load, "longestPauseMs")? / 1e3),
-        lost: (number(&flood, "lost")? + number(&load, "lost")? + missing) as u64,
+        lost: (number(&flood, "lost")? + number(&load, "lost")?) as u64,
+        lost_in_stream: missing as u64,
     })
 }
 
