@@ -6,13 +6,20 @@ use hermod_tests::{Client, Daemon, Node, NodeSetup, Peer, Program, free_port, he
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-use std::time::Duration;
-use std::{fs, io};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
 use tempfile::TempDir;
 
 /// Time limit for a test that hangs.
 const LIMIT: Duration = Duration::from_secs(300);
+/// Packet types of MQTT.
+const CONNECT: u8 = 1;
+const PUBLISH: u8 = 3;
+const SUBSCRIBE: u8 = 8;
 
 /// A running `hermod bench` with six devices.
 struct Bench {
@@ -71,6 +78,36 @@ fn qos_2_stays_exactly_once_through_the_kill_of_each_node_and_no_session_remains
     let report = bench.finish_without_faults()?;
     assert!(report["reconnects"].as_u64() >= Some(9), "{report}");
     wait_until("the sessions are removed", LIMIT, || Ok(!has_sessions(&cluster)?))
+}
+
+/// Acknowledges the CONNECT and SUBSCRIBE of an MQTT 3.1.1 client, and reports the type and time of each short packet.
+fn acknowledge(mut client: TcpStream, packets: &mpsc::Sender<(u8, Instant)>) -> io::Result<()> {
+    loop {
+        let (mut head, mut body) = ([0; 2], [0; 127]);
+        client.read_exact(&mut head)?;
+        client.read_exact(&mut body[..head[1].into()])?;
+        packets.send((head[0] >> 4, Instant::now())).map_err(io::Error::other)?;
+        match head[0] >> 4 {
+            CONNECT => client.write_all(&[0x20, 2, 0, 0])?,
+            SUBSCRIBE => client.write_all(&[0x90, 3, body[0], body[1], 1])?,
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn the_devices_wait_until_all_nodes_of_a_cluster_can_know_the_subscriptions() -> io::Result<()> {
+    let (broker, (packets, arrived)) = (TcpListener::bind(loopback(0))?, mpsc::channel());
+    let _bench = Bench::start(&format!("{} -V 311 --subscribers 1", broker.local_addr()?))?;
+    for client in broker.incoming().take(1 + 6) {
+        let (client, packets) = (client?, packets.clone());
+        thread::spawn(move || acknowledge(client, &packets));
+    }
+    drop(packets);
+    let first = |kind| arrived.iter().find(|(it, _)| *it == kind).unwrap().1;
+    let (subscribed, published) = (first(SUBSCRIBE), first(PUBLISH));
+    assert!(published - subscribed >= Duration::from_millis(50), "{:?}", published - subscribed);
+    Ok(())
 }
 
 /// The two nodes are separate brokers. Both acknowledge messages, but the subscriber is connected to the first.

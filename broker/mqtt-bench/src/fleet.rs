@@ -11,10 +11,13 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Barrier, Semaphore};
-use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 /// Number of clients that connect at the same time.
 const CONCURRENT_CONNECTS: usize = 32;
+/// Time between the last SUBACK and the first message. The other nodes of a cluster learn of a subscription a little
+/// later (Hermod's within 50 ms), and the messages that it misses until then would count as lost.
+const SETTLING: Duration = Duration::from_millis(250);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// State that all clients of a run share.
@@ -121,8 +124,12 @@ async fn connect<'m, 'f>(
             while client.step_over_messages().await.is_ok() {}
             pending().await
         };
+        let settled = async {
+            sleep(SETTLING).await;
+            all_connected.wait().await
+        };
         tokio::select! {
-            _ = all_connected.wait() => {}
+            _ = settled => {}
             () = keep_alive => {}
         }
         Ok((member, client))
