@@ -71,8 +71,11 @@ impl Decoder {
             };
         }
         let packet = PacketType::of(first).ok_or(DecodeError::ForbiddenPacketType)?;
-        // MQTT 3.1 leaves the flags of CONNECT unused (3.1 §3.1), and some clients set them.
-        let flags = if packet == PacketType::Connect && may_be_connect_of_3_1(buf) { 0 } else { first & 0x0f };
+        // MQTT 3.1 leaves the flags of CONNECT unused (3.1 §3.1), and some clients set them. A bad length is
+        // reported whether or not the protocol name has arrived.
+        let ignores_flags =
+            packet == PacketType::Connect && (may_be_connect_of_3_1(buf) || self.frame(packet, buf).is_err());
+        let flags = if ignores_flags { 0 } else { first & 0x0f };
         self.check_first_byte(packet, flags).map_err(|error| other_protocol(buf).unwrap_or(error))?;
         let Some((header, size)) = self.frame(packet, buf)? else { return Ok(None) };
         use PacketType::{PubAck, PubComp, PubRec, PubRel};

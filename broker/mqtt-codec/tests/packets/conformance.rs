@@ -578,6 +578,14 @@ fn a_peer_with_another_protocol_is_told_apart_from_a_faulty_one() {
 }
 
 #[test]
+fn a_connect_that_is_too_large_gets_the_same_error_however_much_of_it_has_arrived() {
+    let too_large = DecodeError::PacketTooLarge { packet: PacketType::Connect, size: 16_386, max: 1000 };
+    for begin in [&b"\x1f\xff\x7f"[..], b"\x1f\xff\x7f\0\x04MQTT"] {
+        assert_eq!(Decoder::new(Server, 1000).decode(&mut BytesMut::from(begin)).err().as_ref(), Some(&too_large));
+    }
+}
+
+#[test]
 fn the_flags_of_3_1_let_every_packet_be_marked_as_sent_again() {
     accepts(
         Server,
