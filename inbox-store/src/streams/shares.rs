@@ -1,5 +1,5 @@
 //! Shares the reads and the memory for tallies evenly among the tenants of a range, and then among each tenant's
-//! streams. What one of them does not need goes to the others.
+//! streams. An unused share goes to the others.
 
 use super::describe::Outline;
 use super::tally::{EXAMINED_MAX, Moment, TURN_BYTES, WORDS_MAX};

@@ -136,7 +136,7 @@ impl<'a> Group<'a> {
         kept.into_iter().filter(|member| homes.insert(member.home)).map(|member| member.replica).collect()
     }
 
-    /// Returns the learners that can become voters, first those on the nodes with disk space and with the fewest voters.
+    /// Returns the learners that can become voters, first those on nodes with disk space and with the fewest voters.
     pub(super) fn promotable(&self) -> Vec<ReplicaId> {
         let mut homes: BTreeSet<NodeId> =
             self.voters().filter(|member| member.counts()).map(|member| member.home).collect();
