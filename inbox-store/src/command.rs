@@ -75,6 +75,8 @@ const ATTACH_STAMPED: u8 = 28;
 const DEFER_WILLS: u8 = 29;
 const RETAINED_PAGE: u8 = 30;
 const RESUME_EXPIRY: u8 = 31;
+/// [`NUMBER`] that begins with the time of the range's last recovery.
+const NUMBER_RECOVERED: u8 = 32;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -89,7 +91,8 @@ pub(crate) const HANDING_FORMAT: u32 = 3;
 pub(crate) const RESUMING_FORMAT: u32 = 4;
 /// First format version of the Raft log with [`ATTACH_STAMPED`].
 pub(crate) const STAMPED_FORMAT: u32 = 5;
-/// First format version of the Raft log with [`Commit::freeing`], and with the time of a recovery in [`INSERT`].
+/// First format version of the Raft log with [`Commit::freeing`], [`NUMBER_RECOVERED`], and the time of a recovery
+/// in [`INSERT`].
 pub(crate) const FREEING_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`extended`] commands and [`RETAINED_PAGE`].
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
@@ -608,7 +611,8 @@ impl Command {
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },
             SWEEP => Self::Sweep { incarnation: r.varint()?, max: r.varint()? },
-            NUMBER => Self::Number(read_number(&mut r)?),
+            NUMBER => Self::Number(read_number(None, &mut r)?),
+            NUMBER_RECOVERED => Self::Number(read_number(Some(WallMs(r.varint()?)), &mut r)?),
             ASSIGN => {
                 let (incarnation, seq, gone, receiver) = read_assign(&mut r)?;
                 Self::Assign { incarnation, seq, gone, receiver }

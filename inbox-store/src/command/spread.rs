@@ -1,11 +1,11 @@
 //! Encoding of the commands that are needed only if the sessions are spread over several ranges.
 
 use super::insert::content_tag;
-use super::{ASSIGN, FORGET, NUMBER, begin, put_version, read_list, read_packet_id, read_version};
+use super::{ASSIGN, FORGET, NUMBER, NUMBER_RECOVERED, begin, put_version, read_list, read_packet_id, read_version};
 use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::source::SourceKind;
 use base_types::wire::{Reader, WireError, put_varint};
-use base_types::{Message, PacketId};
+use base_types::{Message, PacketId, WallMs};
 use bytes::{BufMut, Bytes};
 use inbox_api::{InboxReceiver, SessionVersion};
 
@@ -33,6 +33,7 @@ pub(crate) struct NumberCommand {
     /// Hash of the message, see [`content_tag`].
     pub(crate) content: u32,
     pub(crate) members: Vec<InboxReceiver>,
+    pub(crate) recovered_at: Option<WallMs>,
 }
 
 pub(super) fn put_source(out: &mut impl BufMut, source: &Source) {
@@ -52,8 +53,10 @@ pub(crate) fn number(
     packet_id: PacketId,
     message: &Message,
     members: &[InboxReceiver],
+    recovered_at: Option<WallMs>,
 ) -> Bytes {
-    let mut out = begin(NUMBER, 32);
+    let mut out = begin(recovered_at.map_or(NUMBER, |_| NUMBER_RECOVERED), 32);
+    recovered_at.into_iter().for_each(|at| put_varint(&mut out, at.0));
     put_version(&mut out, version);
     put_varint(&mut out, u64::from(packet_id.get()));
     out.put_u32(content_tag(message));
@@ -61,10 +64,10 @@ pub(crate) fn number(
     out.into()
 }
 
-pub(super) fn read_number(r: &mut Reader) -> Result<NumberCommand, WireError> {
+pub(super) fn read_number(recovered_at: Option<WallMs>, r: &mut Reader) -> Result<NumberCommand, WireError> {
     let (version, packet_id) = (read_version(r)?, read_packet_id(r)?);
     let content = u32::from_be_bytes([r.u8()?, r.u8()?, r.u8()?, r.u8()?]);
-    Ok(NumberCommand { version, packet_id, content, members: read_receivers(r)? })
+    Ok(NumberCommand { version, packet_id, content, members: read_receivers(r)?, recovered_at })
 }
 
 /// Encodes the command that chooses the receiver of a message that an ended session has left, unless one was chosen

@@ -5,7 +5,7 @@ use super::pacer::Proposal;
 use super::retry::refused;
 use crate::command::{self, InsertContext, KnownSource, Source, Span};
 use crate::reply::{self, Assigned, Numbered};
-use base_types::{Chain, Message, PacketId, QoS, TenantId};
+use base_types::{Chain, Message, PacketId, QoS, TenantId, WallMs};
 use bytes::Bytes;
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion};
 use std::sync::atomic::Ordering;
@@ -51,9 +51,13 @@ impl SessionRange {
     }
 
     fn context_of(&self, insert: &Insert) -> InsertContext {
-        let has_time = insert.message.qos == QoS::ExactlyOnce && self.range.may_write(command::FREEING_FORMAT);
-        let recovered_at = has_time.then(|| self.last_recovery()).flatten();
-        InsertContext { limits: self.limits_of(&insert.tenant), recovered_at }
+        InsertContext { limits: self.limits_of(&insert.tenant), recovered_at: self.recovery_for(&insert.message) }
+    }
+
+    /// Returns the time of the last recovery, if the command for a message needs it and all nodes can read it.
+    fn recovery_for(&self, message: &Message) -> Option<WallMs> {
+        let has_time = message.qos == QoS::ExactlyOnce && self.range.may_write(command::FREEING_FORMAT);
+        has_time.then(|| self.last_recovery()).flatten()
     }
 
     /// Returns the current queue limits of a tenant, or `None` while some node can't read commands that carry them.
@@ -133,7 +137,10 @@ impl SessionRange {
         message: &Message,
         members: &[InboxReceiver],
     ) -> InboxFuture<Option<Numbered>> {
-        self.send(command::number(version, packet_id, message, members), reply::read_numbered)
+        self.send(
+            command::number(version, packet_id, message, members, self.recovery_for(message)),
+            reply::read_numbered,
+        )
     }
 
     /// Stores who gets a message that an ended session has left. An earlier choice stays, unless the session with the

@@ -129,11 +129,7 @@ impl State {
             tracing::warn!(%client, "client {client} does not answer the PUBRELs that free its packet ids after a restore or recovery, so it may discard new QoS 2 messages as duplicates; reconnect it with Clean Start");
         }
         if is_stamped && is_recovered {
-            // The recovery may have lost the PUBRELs for these packet ids. A new message with the same id and content
-            // would be acknowledged as a repetition, and dropped.
-            for id in std::mem::take(&mut inbox.inbound).into_keys() {
-                space.delete(&inbound::key(version.incarnation, id));
-            }
+            inbox.forget_inbound_before(WallMs(recovered_at), space);
         }
         inbox.save_record(space);
         let (subscriptions, retained_due) = if inbox.subscriptions.all == 0 {

@@ -7,6 +7,7 @@ use crate::reply::{self, Numbered};
 use crate::schema::inbound::{self, Inbound, Progress};
 use crate::schema::source::SourceKind;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
+use base_types::WallMs;
 use bytes::Bytes;
 use inbox_api::{DropCause, InsertOutcome};
 
@@ -22,8 +23,8 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let Some(publisher) = self.owned(from.version) else { return Ok(reply::fenced()) };
-        let known = publisher.inbound.get(&from.packet_id).copied();
-        let repeated = known.filter(|known| known.may_be(from.content));
+        let (known, recovered_at) = (publisher.inbound.get(&from.packet_id).copied(), insert.context.recovered_at);
+        let repeated = known.filter(|known| known.may_be(from.content, recovered_at));
         let progress = match repeated {
             Some(Inbound { number: Some(number), .. }) => {
                 // The first attempt had receivers in other ranges too, so this range knows its own ones by the number.
@@ -47,7 +48,7 @@ impl State {
         let key = inbound::key(from.version.incarnation, from.packet_id);
         let progress = from.span.upto.map(|upto| Progress { upto: upto.max(done), is_accepted });
         if is_accepted || progress.is_some() {
-            let since = from.content.map(|_| repeated.and_then(|known| known.since).unwrap_or(cx.stamped));
+            let since = from.content.map(|_| first_seen(repeated, cx, recovered_at));
             let now = Inbound { content: from.content, since, progress, number: None };
             publisher.inbound.insert(from.packet_id, now);
             match known {
@@ -72,9 +73,10 @@ impl State {
         command: &NumberCommand,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        let &NumberCommand { version, packet_id, content, .. } = command;
+        let &NumberCommand { version, packet_id, content, recovered_at, .. } = command;
         let Some(publisher) = self.owned(version) else { return Ok(reply::fenced()) };
-        let known = publisher.inbound.get(&packet_id).filter(|known| known.may_be(Some(content))).copied();
+        let known =
+            publisher.inbound.get(&packet_id).filter(|known| known.may_be(Some(content), recovered_at)).copied();
         let key = inbound::key(version.incarnation, packet_id);
         let (number, first_members) = match known {
             Some(Inbound { number: Some(number), .. }) => {
@@ -84,7 +86,7 @@ impl State {
             Some(Inbound { progress: None, .. }) => return Ok(reply::numbered(None)),
             _ => {
                 let number = self.allot(cx, None, space).incarnation;
-                let since = known.and_then(|known| known.since).or(Some(cx.stamped));
+                let since = Some(first_seen(known, cx, recovered_at));
                 let now = Inbound { content: Some(content), since, progress: None, number: Some(number) };
                 space.put(&key, &inbound::encode_with_members(&now, &command.members));
                 if let Some(publisher) = self.owned(version) {
@@ -104,7 +106,27 @@ impl State {
     }
 }
 
+/// Returns when a message came first. A new one counts as later than the last recovery, even if the leader's clock is
+/// behind that of the node that has recovered the range.
+fn first_seen(known: Option<Inbound>, cx: &ApplyCx, recovered_at: Option<WallMs>) -> WallMs {
+    let earliest = WallMs(recovered_at.map_or(0, |at| at.0 + 1));
+    known.and_then(|known| known.since).unwrap_or(cx.stamped.max(earliest))
+}
+
 impl Inbox {
+    /// Removes the packet ids from before a recovery, whose PUBRELs may never come. The previous connection may have
+    /// outlasted the recovery, so it can have left later ones too.
+    pub(super) fn forget_inbound_before(&mut self, recovered_at: WallMs, space: &mut dyn KvSpace) {
+        let incarnation = self.incarnation();
+        self.inbound.retain(|id, known| {
+            let is_later = known.since > Some(recovered_at);
+            if !is_later {
+                space.delete(&inbound::key(incarnation, *id));
+            }
+            is_later
+        });
+    }
+
     /// Returns how the ranges of the receivers recognize a QoS 2 message that the client of this session has published.
     fn published(&self, number: u64) -> Source {
         let settled = self.inbound.values().filter_map(|inbound| inbound.number).min().unwrap_or(number);
@@ -113,8 +135,10 @@ impl Inbox {
 }
 
 impl Inbound {
-    /// Returns whether a message with this hash may be a repetition of this one.
-    fn may_be(&self, content: Option<u32>) -> bool {
-        self.content.is_none() || content.is_none() || self.content == content
+    /// Returns whether a message with this hash may be a repetition of this one. If this one is older than the last
+    /// recovery, its PUBREL may be lost. A new message would then be acknowledged as a repetition, and dropped.
+    fn may_be(&self, content: Option<u32>, recovered_at: Option<WallMs>) -> bool {
+        let is_outdated = self.since.is_some_and(|since| Some(since) <= recovered_at);
+        !is_outdated && (self.content.is_none() || content.is_none() || self.content == content)
     }
 }

@@ -98,19 +98,40 @@ async fn a_connection_from_before_a_recovery_ends_before_it_sends_a_message_with
     assert!(!node.told().contains(&TestAnswer::Interrupted(inbox("c"), new)));
 }
 
+/// Publishes a QoS 2 message with the same packet id and content as all others, and returns the length of the queue.
+async fn publish(node: &Node, version: SessionVersion) -> u64 {
+    let packet_id = PacketId::new(1).unwrap();
+    let origin = Origin::Inbound { inbox: inbox("c"), version, packet_id, has_other_receivers: false, members: None };
+    let message = Arc::new(Message { qos: QoS::ExactlyOnce, ..message(b"pulse") });
+    node.store.insert(Insert { origin, message, ..insert(b"", vec![to("c", version.incarnation)]) }).await.unwrap();
+    node.store.stats().queued_messages
+}
+
 #[tokio::test]
 async fn after_a_recovery_a_message_with_the_packet_id_and_content_of_an_earlier_one_is_queued() {
     let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
-    let queued_after_publish = async |since| {
-        let ((version, _), packet_id) = (connect(&node, since).await, PacketId::new(1).unwrap());
-        let origin =
-            Origin::Inbound { inbox: inbox("c"), version, packet_id, has_other_receivers: false, members: None };
-        node.store.insert(Insert { origin, ..insert(b"pulse", vec![to("c", version.incarnation)]) }).await.unwrap();
-        node.store.stats().queued_messages
-    };
+    let queued_after_publish = async |since| publish(&node, connect(&node, since).await.0).await;
     assert_eq!([queued_after_publish(START.0).await, queued_after_publish(START.0).await], [1, 1]);
     let at = recover(&range);
     assert_eq!([queued_after_publish(at + 1).await, queued_after_publish(at + 2).await], [2, 2]);
+}
+
+#[tokio::test]
+async fn a_connection_that_outlasts_a_recovery_can_reuse_a_packet_id_whose_release_was_lost() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (version, _) = connect(&node, START.0).await;
+    assert_eq!(publish(&node, version).await, 1);
+    recover(&range);
+    assert_eq!([publish(&node, version).await, publish(&node, version).await], [2, 2]);
+}
+
+#[tokio::test]
+async fn a_message_from_after_a_recovery_is_queued_once_although_its_connection_is_older() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (version, _) = connect(&node, START.0).await;
+    let at = recover(&range);
+    assert_eq!(publish(&node, version).await, 1);
+    assert_eq!(publish(&node, connect(&node, at + 1).await.0).await, 1);
 }
 
 #[tokio::test]

@@ -11,8 +11,8 @@ use crate::{
 };
 use async_trait::async_trait;
 use base_kv_api::testing::{MemGroup, MemReplica};
-use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, Visit};
-use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId, TenantId};
+use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId, Visit};
+use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId, QoS, TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use inbox_api::{
@@ -20,7 +20,7 @@ use inbox_api::{
     Origin, QueueLimits, SessionVersion, WillFate,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 const NODES: usize = 2;
 const ID: PacketId = PacketId::new(9).unwrap();
@@ -33,6 +33,8 @@ struct Cluster {
     stores: Vec<Arc<InboxStore>>,
     /// Fates of the next commands of the first node, see [`Unreliable`].
     fates: Arc<AtomicU64>,
+    /// ID of all ranges, as the first node knows it.
+    lineage: Arc<OnceLock<RangeId>>,
 }
 
 /// Access to a range that may lose commands or replies.
@@ -41,6 +43,7 @@ struct Unreliable {
     /// Number in base 3 with one digit for each command, the lowest one first: 0 if the command arrives, 1 if it is
     /// lost, and 2 if its reply is lost.
     fates: Arc<AtomicU64>,
+    lineage: Arc<OnceLock<RangeId>>,
 }
 
 #[async_trait]
@@ -69,6 +72,10 @@ impl RangeClient for Unreliable {
 
     async fn ready(&self) {}
 
+    fn lineage(&self) -> Option<RangeId> {
+        self.lineage.get().copied()
+    }
+
     fn answer_with(&self, answerer: Weak<dyn Answerer>) {
         self.replica.answer_with(answerer);
     }
@@ -94,7 +101,7 @@ fn receivers(sessions: &[Connected]) -> Vec<InboxReceiver> {
 impl Cluster {
     fn new() -> Self {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::new(START));
-        let fates = Arc::new(AtomicU64::new(0));
+        let (fates, lineage) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
         let (mut groups, mut handles) = (Vec::new(), vec![Vec::new(); NODES]);
         for _ in 0..RANGES {
             let replicas = (0..NODES).map(|node| InboxCoproc::new(InboxConfig::new(run(node).node)));
@@ -107,14 +114,15 @@ impl Cluster {
         let start = |(node, handles): (usize, &Vec<InboxHandle>)| {
             let ranges = std::array::from_fn(|range| {
                 let replica = groups[range].on(node);
-                let unreliable = Arc::new(Unreliable { replica: replica.clone(), fates: Arc::clone(&fates) });
+                let (fates, lineage) = (Arc::clone(&fates), Arc::clone(&lineage));
+                let unreliable = Arc::new(Unreliable { replica: replica.clone(), fates, lineage });
                 let client: Arc<dyn RangeClient> = if node == 0 { unreliable } else { Arc::new(replica) };
                 (client, handles[range].clone())
             });
             InboxStore::spread(ranges, &clock)
         };
         let stores = handles.iter().enumerate().map(start).collect();
-        Self { groups, handles, stores, fates }
+        Self { groups, handles, stores, fates, lineage }
     }
 
     async fn attach(&self, node: usize, attach: Attach) -> SessionVersion {
@@ -297,6 +305,22 @@ async fn a_failed_message_stops_the_later_ones_of_its_connection_but_not_those_o
     cluster.groups[5].release(0);
     assert_eq!(waiting.await, Ok(vec![InsertOutcome::Stored]));
     assert_eq!(cluster.queues(&sessions).await, [vec![b"1".to_vec(), b"2".to_vec()], vec![b"2".to_vec()]]);
+}
+
+#[tokio::test]
+async fn after_a_recovery_a_reused_packet_id_stands_for_a_new_message_in_all_ranges() {
+    let (cluster, name) = (Cluster::new(), name_in(0, 0));
+    let version = cluster.attach(0, attach(&name, 100)).await;
+    let sessions = cluster.sessions(&[1, 5], None).await;
+    let publish = async || {
+        let insert = exactly_once(&name, version, b"1", &sessions);
+        let message = Arc::new(Message { qos: QoS::ExactlyOnce, ..Message::clone(&insert.message) });
+        cluster.stores[0].insert(Insert { message, ..insert }).await.unwrap()
+    };
+    assert_eq!(publish().await, [InsertOutcome::Stored; 2]);
+    cluster.lineage.set(RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(WallMs(1_800_000_000_000), 0, 1)).unwrap();
+    assert_eq!(publish().await, [InsertOutcome::Stored; 2]);
+    assert_eq!(publish().await, [InsertOutcome::Repeated; 2]);
 }
 
 #[tokio::test]
