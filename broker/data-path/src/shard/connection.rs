@@ -73,6 +73,8 @@ pub(super) struct Rare {
     /// Last message that the client got on each topic with recent messages. It is compared with the retained message of
     /// the topic, to find out whether the client missed the newest one.
     pub(super) latest: Latest,
+    /// Whether a task waits until this node has the latest retained messages for the client's new subscriptions.
+    pub(super) is_confirming_retained: bool,
     /// Operators who wait until their changes of the client's subscriptions have taken effect, in the order of their
     /// requests.
     pub(super) operators: VecDeque<oneshot::Sender<Result<(), ReasonCode>>>,

@@ -17,7 +17,7 @@ use inbox_api::SessionVersion;
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, Origin};
 use mqtt_session::Delivery;
 use retain_store::api::{PAGE_BYTES, Page, Position};
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -34,8 +34,11 @@ const PAGES_IN_A_ROW: usize = 4;
 /// attempt fails if another message passes through the store of the retained messages between these two steps.
 const BEGIN_TRIES: usize = 5;
 
-/// Pause after a retained message could not be stored in the queue of a persistent session, before the next attempt.
-const QUEUE_AGAIN: Duration = Duration::from_millis(250);
+/// Pause before another attempt to confirm or queue the retained messages for a persistent session.
+const AGAIN: Duration = Duration::from_millis(250);
+
+/// Number of cursors that a connection may have beyond two for each of its subscriptions.
+const SPARE_CURSORS: usize = 64;
 
 /// Size of the client's unsent output, in bytes, above which the next page of retained messages waits.
 const OUTBOX_LOW: usize = 64 * 1024;
@@ -49,6 +52,15 @@ static SLOW_FILTERS: LazyLock<LogLimit<TenantId>> = LazyLock::new(LogLimit::defa
 /// Filter of a subscription, and the topic up to which its retained messages are queued; `None` for all of them.
 type Progress = (TopicFilter, Option<TopicName>);
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// No leader has confirmed yet that this node has the latest retained messages.
+    Unconfirmed,
+    Reading,
+    /// A page of retained messages is being stored in the queue of the persistent session.
+    Queueing,
+}
+
 /// Progress of a new subscription in reading the retained messages that it gets.
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -60,8 +72,7 @@ pub(super) struct Cursor {
     is_finished: bool,
     /// Whether the `$SYS` values were read. The node has them in memory, and sends them before the retained messages.
     is_sys_read: bool,
-    /// Whether a page of retained messages is being stored in the queue of the persistent session.
-    is_queueing: bool,
+    stage: Stage,
     sent: usize,
     /// Number of topics that were examined in vain.
     skipped: usize,
@@ -86,7 +97,7 @@ impl Cursor {
             after: None,
             is_finished: false,
             is_sys_read: false,
-            is_queueing: false,
+            stage: Stage::Reading,
             sent: 0,
             skipped: 0,
             upto: Position::LAST,
@@ -112,11 +123,6 @@ impl Cursor {
         Self { is_stored, ..self }
     }
 
-    /// Leaves out retained messages that were published after the message with the sequence number `upto`.
-    pub(super) fn up_to(self, upto: Position) -> Self {
-        Self { upto, ..self }
-    }
-
     fn may_have_messages(&self) -> bool {
         let has_more = |first: &Page| !first.messages.is_empty() || first.next.is_some();
         self.filter.as_str().starts_with('$') || self.first.as_ref().is_none_or(has_more)
@@ -124,10 +130,24 @@ impl Cursor {
 }
 
 impl Conn {
+    /// Adds the cursors of a SUBSCRIBE. If the client repeats subscriptions faster than it takes their retained
+    /// messages, only the latest SUBSCRIBE for each filter gets them.
+    pub(super) fn add_cursors(&mut self, cursors: impl IntoIterator<Item = Cursor>) {
+        self.retained.extend(cursors);
+        let filters = &self.subscriptions.filters;
+        if self.retained.len() > 2 * filters.len() + SPARE_CURSORS {
+            // The first cursor stays, because a page of it may be on its way.
+            let (mut later, mut seen) = (Vec::from(self.retained.split_off(1)), HashSet::new());
+            later.reverse();
+            later.retain(|cursor| filters.contains(cursor.filter.as_str()) && seen.insert(cursor.filter.clone()));
+            self.retained.extend(later.into_iter().rev());
+        }
+    }
+
     /// Returns how many retained messages the session can take now.
     fn retained_room(&self) -> usize {
         match self.retained.front() {
-            Some(cursor) if !cursor.is_queueing => self.session.retained_room(PAGE_BYTES).min(PAGE),
+            Some(cursor) if cursor.stage == Stage::Reading => self.session.retained_room(PAGE_BYTES).min(PAGE),
             _ => 0,
         }
     }
@@ -187,13 +207,72 @@ impl Shard {
         cursors.iter_mut().for_each(|cursor| cursor.upto = begun.unwrap_or(Position::LAST));
     }
 
+    /// Begins to send retained messages to the new subscriptions of a persistent session.
+    pub(super) async fn answer_with_retained(&self, me: SessionRef, mut cursors: Vec<Cursor>) {
+        let mut upto = Some(Position::LAST);
+        if !cursors.is_empty() {
+            // Other nodes may publish without the new route for up to `BOUND`. Messages that they retain meanwhile are
+            // among the retained ones that are read here.
+            if self.node.other_nodes.is_in_cluster() {
+                tokio::time::sleep(BOUND).await;
+            }
+            upto = self.confirmed_position().await;
+        }
+        for cursor in &mut cursors {
+            (cursor.stage, cursor.upto) = upto.map_or((Stage::Unconfirmed, cursor.upto), |upto| (Stage::Reading, upto));
+        }
+        let Some(conn) = self.find(me) else { return };
+        let must_confirm = {
+            let mut conn_ref = conn.borrow_mut();
+            conn_ref.add_cursors(cursors);
+            conn_ref.rare().latest.begin_answers();
+            self.mark_dirty(&conn, &mut conn_ref);
+            upto.is_none() && !std::mem::replace(&mut conn_ref.rare().is_confirming_retained, true)
+        };
+        drop(conn);
+        if must_confirm {
+            self.confirm_cursors(me).await;
+        }
+    }
+
+    /// Lets the unconfirmed cursors of a connection begin as soon as the store of the retained messages works again.
+    /// A persistent session would never get the messages that this node's replica lacks, because they were routed
+    /// before it subscribed.
+    async fn confirm_cursors(&self, me: SessionRef) {
+        while self.pause_for(me).await {
+            let Some(upto) = self.confirmed_position().await else { continue };
+            let Some(conn) = self.find(me) else { return };
+            let mut conn_ref = conn.borrow_mut();
+            conn_ref.rare().is_confirming_retained = false;
+            for cursor in conn_ref.retained.iter_mut().filter(|cursor| cursor.stage == Stage::Unconfirmed) {
+                (cursor.stage, cursor.upto) = (Stage::Reading, upto);
+            }
+            return self.mark_dirty(&conn, &mut conn_ref);
+        }
+    }
+
+    /// Returns [`Self::position_of_earlier`], or `None` if this node may lack acknowledged retained messages.
+    async fn confirmed_position(&self) -> Option<Position> {
+        if self.update_retained().await { Some(self.position_of_earlier().await) } else { None }
+    }
+
+    /// Waits until this node has all retained messages that any node has acknowledged before the call. Returns false if
+    /// no leader confirms this in time.
+    pub(super) async fn update_retained(&self) -> bool {
+        let fresh = self.node.retain.fresh().await;
+        if let Err(error) = &fresh {
+            debug!(%error, "no leader has confirmed that this node has the latest retained messages for a new subscription");
+        }
+        fresh.is_ok()
+    }
+
     /// Waits until the messages that were published before the call have reached the connected clients of this shard,
     /// or are being stored in the queues of their sessions. In a cluster, this can't be checked, because other nodes
     /// send messages too. So this function waits for [`BOUND`] there.
     ///
     /// Returns the sequence number of the last of these messages that passed through the store of the retained
     /// messages. New subscriptions of a persistent session get the retained messages up to this one.
-    pub(super) async fn position_of_earlier(&self) -> Position {
+    async fn position_of_earlier(&self) -> Position {
         if self.node.other_nodes.is_in_cluster() {
             let position = self.node.retain.position();
             tokio::time::sleep(BOUND).await;
@@ -352,7 +431,7 @@ impl Shard {
         let progress = cursor.is_stored.then(|| (cursor.filter.clone(), cursor.after.clone()));
         // The first page of a filter with `$` has the values in memory, and no last topic.
         let progress = progress.filter(|(_, after)| after.is_some() || cursor.is_finished);
-        (cursor.is_queueing, cursor.is_stored) = (true, cursor.is_stored && !cursor.is_finished);
+        (cursor.stage, cursor.is_stored) = (Stage::Queueing, cursor.is_stored && !cursor.is_finished);
         let insert = |message: Arc<Message>| {
             let receiver = InboxReceiver {
                 client: id.client.clone(),
@@ -430,7 +509,12 @@ impl Shard {
             client = %id.client, %error,
             "a retained message for a new subscription of this client could not be queued in its persistent session yet; tries again"
         );
-        tokio::time::sleep(QUEUE_AGAIN).await;
+        self.pause_for(me).await
+    }
+
+    /// Pauses before another attempt. Returns whether the client is still connected.
+    async fn pause_for(&self, me: SessionRef) -> bool {
+        tokio::time::sleep(AGAIN).await;
         self.find(me).is_some_and(|conn| conn.borrow().is_open())
     }
 
@@ -438,7 +522,7 @@ impl Shard {
         let Some(conn) = self.find(me) else { return };
         let mut conn_ref = conn.borrow_mut();
         if let Some(cursor) = conn_ref.retained.front_mut() {
-            cursor.is_queueing = false;
+            cursor.stage = Stage::Reading;
         }
         self.mark_dirty(&conn, &mut conn_ref);
     }
@@ -464,6 +548,7 @@ mod tests {
     use base_types::QoS;
     use bytes::Bytes;
     use mqtt_codec::{Packet, Publish, Version};
+    use std::sync::atomic::Ordering;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_persistent_session_gets_a_retained_message_although_a_command_fails() {
@@ -476,6 +561,45 @@ mod tests {
         subscriber.subscribe("t", QoS::AtLeastOnce).await;
         assert_eq!(subscriber.payload().await, "kept");
         assert!(inboxes.has_come());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_persistent_session_gets_retained_messages_only_after_a_leader_has_confirmed_them() {
+        let cluster = Cluster::start(2).await;
+        let mut publisher = cluster.connect(1, clean(Version::V5, "publisher")).await;
+        publisher.publish(Publish { retain: true, ..publish("t", "kept", QoS::AtLeastOnce, 1) }).await;
+        let mut subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+        let range = &cluster.members[0].to_retained;
+        range.is_electing.store(true, Ordering::Relaxed);
+        let reads = range.reads.load(Ordering::Relaxed);
+        subscriber.subscribe("t", QoS::AtLeastOnce).await;
+        tokio::select! {
+            () = until("the node asks again", || range.reads.load(Ordering::Relaxed) > reads + 1) => {}
+            payload = subscriber.payload() => panic!("the subscriber got {payload:?}, which may be outdated"),
+        }
+        range.is_electing.store(false, Ordering::Relaxed);
+        assert_eq!(subscriber.payload().await, "kept");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn repeated_subscriptions_of_a_client_that_takes_no_messages_do_not_pile_up() {
+        const REPEATS: usize = 500;
+        let cluster = Cluster::start(1).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        for topic in ["t", "end"] {
+            publisher.publish(Publish { retain: true, ..publish(topic, topic, QoS::AtLeastOnce, 1) }).await;
+        }
+        let mut connect = clean(Version::V5, "slow");
+        connect.properties.receive_maximum = std::num::NonZeroU16::new(1);
+        let mut subscriber = cluster.connect(0, connect).await;
+        for filter in ["t"; REPEATS].into_iter().chain(["end"]) {
+            subscriber.subscribe(filter, QoS::AtLeastOnce).await;
+        }
+        let mut copies = 0;
+        while subscriber.payload().await == "t" {
+            copies += 1;
+        }
+        assert!((2..REPEATS / 4).contains(&copies), "{copies}");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

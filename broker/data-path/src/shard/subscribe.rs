@@ -7,8 +7,8 @@ use super::retained::Cursor;
 use super::streams::Opening;
 use super::subscribe_order::{SubscribeOrder, Turn};
 use super::takeover::taken_over;
+use crate::delivery::confirmation::CLIENT_TIMEOUT;
 use crate::delivery::confirmation::FRESH_WAIT;
-use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT};
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use crate::tenants::quotas::{Quota, Shortage};
@@ -440,26 +440,6 @@ impl Shard {
         }
     }
 
-    /// Begins to send retained messages to the new subscriptions of a persistent session.
-    async fn answer_with_retained(&self, me: SessionRef, mut cursors: Vec<Cursor>) {
-        if !cursors.is_empty() {
-            // Other nodes may publish without the new route for up to `BOUND`. Messages that they retain meanwhile are
-            // among the retained ones that are read here.
-            if self.node.other_nodes.is_in_cluster() {
-                tokio::time::sleep(BOUND).await;
-            }
-            self.update_retained().await;
-            let upto = self.position_of_earlier().await;
-            cursors = cursors.into_iter().map(|cursor| cursor.up_to(upto)).collect();
-        }
-        if let Some(conn) = self.find(me) {
-            let mut conn_ref = conn.borrow_mut();
-            conn_ref.retained.extend(cursors);
-            conn_ref.rare().latest.begin_answers();
-            self.mark_dirty(&conn, &mut conn_ref);
-        }
-    }
-
     /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. `began` is
     /// the time of the SUBSCRIBE. Unless it `has_new` routes, this also works while the disk is full.
     async fn add_routes(
@@ -519,16 +499,6 @@ impl Shard {
         );
     }
 
-    /// Waits until this node has all retained messages that any node has acknowledged before the call. Returns false if
-    /// no leader confirms this in time.
-    async fn update_retained(&self) -> bool {
-        let fresh = self.node.retain.fresh().await;
-        if let Err(error) = &fresh {
-            debug!(%error, "a new subscription may get outdated retained messages: no leader has confirmed that this node has the latest ones");
-        }
-        fresh.is_ok()
-    }
-
     fn subscribed(
         self: &Rc<Self>,
         me: SessionRef,
@@ -541,7 +511,7 @@ impl Shard {
             conn.subscriptions.end();
             conn.forget_refused();
             conn.stop_unsubscribed(self.node.clock.now());
-            conn.retained.extend(cursors);
+            conn.add_cursors(cursors);
         }
         let refusal = outcomes.first().and_then(|outcome| match outcome {
             SubscribeOutcome::Granted(_) => None,
