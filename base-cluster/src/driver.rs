@@ -269,16 +269,17 @@ impl<S: Datagrams, L: Links + ?Sized> Driver<S, L> {
         });
     }
 
-    /// Passes the addresses of all nodes to `links`, through which this node calls them. If a node has left, or has
-    /// been dead for long, removes it from `links`.
+    /// Passes the addresses of all nodes to `links`, through which this node calls them. Removes a node that has left,
+    /// and a dead one after a long time or when another node has its address.
     fn link(&mut self, members: &Members) {
         let now = Instant::now();
+        let is_taken = |addr| members.nodes.values().any(|other| other.addr == addr && other.state.is_live());
         for member in members.nodes.values().filter(|member| member.run.node != members.me) {
             let node = member.run.node;
             let is_over = match member.state {
                 MemberState::Alive | MemberState::Suspect => false,
                 MemberState::Left(_) => true,
-                MemberState::Dead(since) => now.saturating_duration_since(since) > DEAD_LINKED,
+                MemberState::Dead(since) => now.saturating_duration_since(since) > DEAD_LINKED || is_taken(member.addr),
             };
             if is_over || member.addr.port() == 0 {
                 if self.linked.remove(&node).is_some() {

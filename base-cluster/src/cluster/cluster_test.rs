@@ -47,7 +47,9 @@ struct Node<L = MemLinks> {
     links: Arc<L>,
 }
 
+/// Returns the address of a node. Node 103 has that of node 3, and so on.
 fn at(node: u64) -> SocketAddr {
+    let node = node % 100;
     SocketAddr::from(([10, 0, 0, node as u8], 7000))
 }
 
@@ -321,6 +323,19 @@ async fn a_crash_a_new_run_and_a_good_bye() {
     let seen: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
     use MemberEvent::{Dead, Left, Up};
     assert_eq!(seen, [Dead(run(3, 1)), Up(run(3, 2)), Left(run(3, 2))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_node_is_no_longer_called_when_another_one_has_its_address() {
+    let world = World::default();
+    let mut nodes = world.cluster(3).await;
+    world.kill(nodes.pop().unwrap());
+    nodes[0].until(5, "dead", |node| matches!(node.state(3), Some(MemberState::Dead(_)))).await;
+    nodes.push(world.boot(103, 1, &[1, 2]).await);
+    for node in &nodes {
+        node.until(15, "the new node has joined", |node| node.live() == [1, 2, 103].into()).await;
+        node.until(15, "the old one is not called", |node| !node.links.peers.lock().contains_key(&NodeId(3))).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
