@@ -100,6 +100,20 @@ async fn send_through(
 }
 
 #[tokio::test]
+async fn every_route_of_the_api_refuses_a_misspelled_tenant() {
+    let (_, document) = send("GET /api/v1/openapi.json", &[], true).await;
+    let paths = document["paths"].as_object().unwrap().iter().filter(|(path, _)| path.starts_with("/api/v1/"));
+    let routes: Vec<_> =
+        paths.flat_map(|(path, methods)| methods.as_object().unwrap().keys().map(move |it| (it, path))).collect();
+    assert!(routes.len() > 50);
+    for (method, path) in routes {
+        let request = format!("{} {}?tenat=acme", method.to_uppercase(), path.replace(['{', '}'], ""));
+        let (status, answer) = send(&request, &[], true).await;
+        assert!(status == 400 && answer["error"].as_str().unwrap().contains("tenat"), "{request}: {status} {answer}");
+    }
+}
+
+#[tokio::test]
 async fn parameters_come_from_the_path_the_query_or_headers() {
     let names = [("store_name", "inbox"), ("balancer_factory_class", "A")];
     for (request, headers, status, answer) in [

@@ -214,6 +214,32 @@ impl Route {
         Self { answer: Some(SchemaGenerator::subschema_for::<T>), ..self }
     }
 
+    /// Refuses requests with a query parameter that the route does not declare. A misspelled `tenant` would otherwise
+    /// direct a request at the default tenant. The routes outside `/api/v1` have always ignored such parameters.
+    fn strict(self) -> Self {
+        if self.base != BASE {
+            return self;
+        }
+        let operation = self.describe(&mut SchemaGenerator::default());
+        let declared = operation["parameters"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
+        // The CLI adds these two to all requests of a command.
+        let known: Arc<BTreeSet<String>> =
+            Arc::new(declared.chain(["tenant", REQUIRE_COMMIT]).map(str::to_owned).collect());
+        let check = move |request: Request, next: Next| {
+            let mut parameters = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
+            let unknown = parameters.find(|(name, _)| !known.contains(&**name)).map(|(name, _)| {
+                Problem::Wrong(format!("unknown parameter {name:?}; {BASE}/openapi.json lists those of each path"))
+            });
+            async move {
+                match unknown {
+                    Some(problem) => problem.into_response(),
+                    None => next.run(request).await,
+                }
+            }
+        };
+        Self { handler: self.handler.route_layer(from_fn(check)), ..self }
+    }
+
     /// If the path of `other` matches a value of this route's last parameter, as `/users/import` does for
     /// `/users/{name}`, returns a handler that serves this route with that value at the path of `other`.
     fn hidden_by(&self, other: &Self) -> Option<MethodRouter<Arc<Management>>> {
@@ -359,7 +385,7 @@ impl RouteList {
 
     /// Adds HTTP routes to the list.
     pub(super) fn with(mut self, routes: impl IntoIterator<Item = Route>) -> Self {
-        self.0.extend(routes);
+        self.0.extend(routes.into_iter().map(Route::strict));
         self
     }
 
