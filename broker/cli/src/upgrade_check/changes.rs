@@ -35,7 +35,9 @@ pub(super) struct Change {
 impl Change {
     fn new(text: &'static str) -> Self {
         let line = text.split_whitespace().collect::<Vec<_>>().join(" ").replace("**", "");
-        let end = [". ", ": "].iter().filter_map(|end| line.find(end)).min().unwrap_or(line.len());
+        let is_in_prose = |at: &usize| line[..*at].matches('`').count().is_multiple_of(2);
+        let ends = [". ", ": "].into_iter().flat_map(|end| line.match_indices(end)).map(|(at, _)| at);
+        let end = ends.filter(is_in_prose).min().unwrap_or(line.len());
         Self { title: line[..end].trim_end_matches('.').to_owned(), text }
     }
 }
@@ -83,6 +85,7 @@ mod tests {
         for change in between(first, this) {
             assert!(change.title.len() > 5 && change.title.len() < 160 && !change.title.contains("**"), "{change:?}");
             assert!(change.text.starts_with("**"), "{change:?}");
+            assert!(change.title.matches('`').count().is_multiple_of(2), "{change:?}");
         }
     }
 
