@@ -184,7 +184,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: Full queues, streams or bridges drop messages that their publishers take for delivered
+              summary: Full queues, streams, bridges or a recovery drop messages that their publishers take for delivered
               description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
 
   - name: a queue fills up and drops messages, and a new node has the address of a lost one
@@ -208,7 +208,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: Full queues, streams or bridges drop messages that their publishers take for delivered
+              summary: Full queues, streams, bridges or a recovery drop messages that their publishers take for delivered
               description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
       - { eval_time: 14m, alertname: HermodStrangersOnClusterPort, exp_alerts: [] }
 

@@ -114,10 +114,10 @@ groups:
           description: "`hermod status` says what to do, and `hermod top` names the client."
 
       - alert: HermodAcknowledgedMessagesDropped
-        expr: sum(increase(hermod_messages_dropped_total{cause=~"queue_full|queue_full_oldest|queue_full_newest|stream_retention|stream_skipped|stream_refused|bridge_left_out"}[5m])) > 0 or sum(clamp_min(delta(hermod_stream_group_lost_messages[5m]), 0)) > 0
+        expr: sum(increase(hermod_messages_dropped_total{cause=~"queue_full|queue_full_oldest|queue_full_newest|stream_retention|stream_skipped|stream_refused|bridge_left_out|route_lost"}[5m])) > 0 or sum(clamp_min(delta(hermod_stream_group_lost_messages[5m]), 0)) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Full queues, streams or bridges drop messages that their publishers take for delivered"
+          summary: "Full queues, streams, bridges or a recovery drop messages that their publishers take for delivered"
           description: "`hermod status` says what to do, and the page Dropped of the dashboard names the clients."
 
       - alert: HermodStreamGroupBehind

@@ -111,6 +111,7 @@ pub fn expect(node: &NodeMetrics) {
     node.dropped.expect(drops.map(drop_cause));
     node.dropped.expect([NOT_AUTHORIZED, WILL_NOT_AUTHORIZED, SLOW_RECEIVER, OFFLINE, UNAVAILABLE, BRIDGE_LEFT_OUT]);
     node.dropped.expect([NODE_AWAY, GROUP_FANOUT, PERSISTENT_FANOUT, DISK_ALARM, TENANT_QUOTA, TENANT_DISABLED]);
+    node.dropped.expect([ROUTE_LOST]);
     node.denied.expect([PUBLISH, SUBSCRIBE, RETAIN, STREAM, STREAM_REFUSED]);
     node.handshakes_failed.expect([
         "proxy_header",
