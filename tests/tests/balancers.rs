@@ -235,6 +235,8 @@ fn one_of_two_nodes_can_leave_for_good() -> io::Result<()> {
         let notes = reported(&cluster, 0, "notes");
         Ok(notes.contains("`hermod balancer set ReplicaCntBalancer votersPerRange=1`"))
     })?;
+    let (_, said) = cluster.run(0, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=4"])?;
+    assert!(said.contains("so ranges get 3"), "{said}");
     cluster.ask_to_leave(1)?;
     let (code, said) = cluster.run(0, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
     assert_eq!(code, Some(0), "{said}");

@@ -127,7 +127,12 @@ pub fn run_balancer(args: &BalancerArgs) -> Result<bool, CliError> {
         Action::Disable(named) => change(args, named, "disable", &Value::Null)?,
         Action::Set { named, options } => {
             let options: Map<String, Value> = options.iter().cloned().collect();
+            let voters = options.get("votersPerRange").and_then(Value::as_u64);
             change(args, named, "rules", &Value::Object(options))?;
+            if let Some(even) = voters.filter(|voters| *voters > 0 && voters.is_multiple_of(2)) {
+                let odd = even - 1;
+                output::warn(format_args!("{even} voters tolerate no more failures than {odd}, so ranges get {odd}"));
+            }
         }
     }
     Ok(true)
