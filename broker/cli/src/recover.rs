@@ -333,7 +333,7 @@ fn render_report(report: &Recovered) -> String {
 /// Maximum number of client ids in the text about a recovery.
 const SESSIONS_SHOWN: usize = 10;
 
-const WRITES: &str = "These numbers are upper limits, and often nothing is missing. A write is a message, but also an \
+const WRITES: &str = "These numbers are estimates, and often nothing is missing. A write is a message, but also an \
                       acknowledgement, a subscription or a login. Streams are in the ranges of the store inbox.";
 
 /// Warning after a recovery. Raft can't tell the return of lost nodes from a normal start, so the operator has to know.

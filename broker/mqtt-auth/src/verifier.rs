@@ -162,8 +162,8 @@ impl Queue {
                     waiting,
                     seconds,
                     threads,
-                    "too many logins at once: they wait longer than 1 s for their password check; for long random \
-                    passwords, `hermod user add --random` makes hashes that are checked faster"
+                    "too many logins at once, or too little CPU time: they wait longer than 1 s for their password \
+                    check; for long random passwords, `hermod user add --random` makes hashes that are checked faster"
                 );
                 self.backlog = Some(Backlog { begun: now, said: now, checked: 0 });
             }

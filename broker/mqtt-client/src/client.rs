@@ -318,7 +318,10 @@ impl Client {
         let answer = client.read().await?;
         let Packet::ConnAck(connack) = answer else { return Err(unexpected(&answer)) };
         if connack.reason_code.is_error() {
-            let reason = explain(connack.reason_code, connack.properties.reason_string.as_deref());
+            let mut reason = explain(connack.reason_code, connack.properties.reason_string.as_deref());
+            if let Some(other) = &connack.properties.server_reference {
+                reason += &format!(" (it refers to {})", other.escape_debug());
+            }
             return Err(ClientError::Refused { code: connack.reason_code, reason, hint: hint(connack.reason_code) });
         }
         let seconds = connack.properties.server_keep_alive.unwrap_or(keep_alive);
@@ -641,7 +644,7 @@ fn hint(code: ReasonCode) -> &'static str {
         ReasonCode::ClientIdentifierNotValid => "; try another client id (-i)",
         ReasonCode::ConnectionRateExceeded => "; too many logins from this machine have failed, so wait some minutes",
         ReasonCode::Banned => "; an operator has banned this client id, user or address",
-        ReasonCode::UseAnotherServer => "; this node is stopping or drained, so connect to another one (-h)",
+        ReasonCode::UseAnotherServer => "; this node does not serve the client now, so connect to another one (-h)",
         ReasonCode::ServerUnavailable | ReasonCode::ServerBusy => "; try again later, or connect to another node (-h)",
         _ => "",
     }
