@@ -46,7 +46,7 @@ impl Cluster<'_> {
         http(self.api(node), request, &[("Authorization", &format!("Bearer {TOKEN}"))], body, ANSWER)
     }
 
-    fn look(&self, node: usize, path: &str) -> io::Result<(u16, String)> {
+    pub(in crate::lab) fn look(&self, node: usize, path: &str) -> io::Result<(u16, String)> {
         http_get(self.api(node), path, ASK)
     }
 

@@ -214,11 +214,13 @@ impl<'n> Site<'n> {
     }
 
     fn begin_fault(&mut self) -> io::Result<()> {
-        let running = self.working();
-        let may_begin = !self.holds_fault && !running.is_empty();
-        let Some(Due { kind, step, .. }) = self.due.take_if(|due| may_begin && due.at <= Instant::now()) else {
+        let Some(due) = self.due.as_ref().filter(|due| !self.holds_fault && due.at <= Instant::now()) else {
             return Ok(());
         };
+        let mut running = self.working();
+        // A node rightly refuses to start if it can't create its data directory.
+        running.retain(|node| due.kind != FaultKind::FullDisk || self.cluster.look(*node, "/health").is_ok());
+        let Some(Due { kind, step, .. }) = self.due.take_if(|_| !running.is_empty()) else { return Ok(()) };
         let leader = running.iter().find(|node| step.is("victim", "leader") && self.cluster.leads(**node, "inbox"));
         let node = *leader.unwrap_or_else(|| Random::new(step.seed).pick(&running));
         self.strike(kind, node, self.tolerable(step.seconds("lasts")))
