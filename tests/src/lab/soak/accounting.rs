@@ -202,11 +202,12 @@ pub(super) fn leave_group(site: &mut Site<'_>) -> io::Result<()> {
             Ok(())
         })?;
     }
-    site.without_fault(|site| {
-        // A fault may have swallowed the last DISCONNECT.
-        let tenant = ledger.tenant.clone();
-        site.retry(move |mqtt, _| login(mqtt, &tenant, Connect::clean(Level::V5, "leaver"))?.disconnect())?;
-        ledger.collect(site, GROUP, "members left a shared subscription")
-    })?;
+    site.outlast_fault()?;
+    // A fault may have swallowed the last DISCONNECT.
+    let tenant = ledger.tenant.clone();
+    site.retry(move |mqtt, _| login(mqtt, &tenant, Connect::clean(Level::V5, "leaver"))?.disconnect())?;
+    // After a long fault, the status names the absent member as a problem until it has returned.
+    ledger.fetch(site, GROUP)?;
+    site.without_fault(|site| ledger.collect(site, GROUP, "members left a shared subscription"))?;
     ledger.close(site)
 }
