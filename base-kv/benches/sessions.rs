@@ -48,6 +48,7 @@ async fn session(store: &InboxStore, n: usize) -> InboxReceiver {
         expiry_secs: u32::MAX,
         owner: "".into(),
         adopts: Adopts::default(),
+        rules: inbox_api::SessionRules::Unknown,
         node: NodeRun { node: NodeId(1), incarnation: Incarnation(1) },
         since: 0,
         will: None,

@@ -109,6 +109,7 @@ async fn world(inboxes: usize, attached: bool) -> World {
             expiry_secs: u32::MAX,
             owner: "".into(),
             adopts: inbox_api::Adopts::default(),
+            rules: inbox_api::SessionRules::Unknown,
             node: run,
             will: None,
             limits,

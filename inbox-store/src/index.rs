@@ -7,7 +7,7 @@
 use crate::will_only::WillOnly;
 use base_types::{ClientKey, NodeId, NodeRun, TenantId};
 use bytestring::ByteString;
-use inbox_api::SessionVersion;
+use inbox_api::{Ownership, SessionRules, SessionVersion};
 use std::collections::BTreeMap;
 
 /// Sessions as a node knows them.
@@ -20,8 +20,8 @@ pub(crate) trait KnownSessions {
     fn owns(&self, inbox: &ClientKey, version: SessionVersion) -> bool;
     /// Returns the node process to which the client of a session is connected.
     fn holder(&self, inbox: &ClientKey) -> Option<NodeRun>;
-    /// Returns the user who owns a session.
-    fn owner(&self, inbox: &ClientKey) -> Option<ByteString>;
+    /// Returns the latest connection of a session.
+    fn ownership(&self, inbox: &ClientKey) -> Option<Ownership>;
     /// Returns whether a will of the client waits to be published.
     fn has_will(&self, inbox: &ClientKey) -> bool;
     /// Returns the number of sessions of a tenant.
@@ -43,6 +43,7 @@ pub(crate) struct ListedClient {
 pub(crate) struct ListedSession {
     pub(crate) version: SessionVersion,
     pub(crate) owner: ByteString,
+    pub(crate) rules: SessionRules,
     /// Node process to which the client is connected.
     pub(crate) holder: Option<NodeRun>,
     /// Whether the session ends with its connection. Leaders before 0.4.0 never say so.
@@ -141,8 +142,8 @@ impl KnownSessions for SessionIndex {
         self.session(inbox)?.holder
     }
 
-    fn owner(&self, inbox: &ClientKey) -> Option<ByteString> {
-        self.session(inbox).map(|session| session.owner.clone())
+    fn ownership(&self, inbox: &ClientKey) -> Option<Ownership> {
+        self.session(inbox).map(|it| Ownership { version: it.version, owner: it.owner.clone(), rules: it.rules })
     }
 
     fn has_will(&self, inbox: &ClientKey) -> bool {

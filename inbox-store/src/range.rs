@@ -34,10 +34,9 @@ use base_types::{
     ClientId, ClientKey, Clock, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs,
 };
 use bytes::Bytes;
-use bytestring::ByteString;
 use inbox_api::{
     Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, InboxError, InboxFuture, InboxListener,
-    InboxStats, InboxSummary, InboxView, SessionVersion,
+    InboxStats, InboxSummary, InboxView, Ownership, SessionVersion,
 };
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -343,8 +342,8 @@ impl SessionRange {
         self.handle.shared.known().holder(inbox)
     }
 
-    pub(crate) fn owner(&self, inbox: &ClientKey) -> Option<ByteString> {
-        self.handle.shared.known().owner(inbox)
+    pub(crate) fn ownership(&self, inbox: &ClientKey) -> Option<Ownership> {
+        self.handle.shared.known().ownership(inbox)
     }
 
     pub(crate) fn may_live(&self, inbox: &ClientKey, incarnation: u64) -> bool {

@@ -30,7 +30,8 @@ use futures_util::stream::FuturesUnordered;
 use inbox_api::QueueFill;
 use inbox_api::{
     Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, InboxError, InboxFuture, InboxListener,
-    InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, SessionVersion, SubscriptionPage,
+    InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Ownership, SessionVersion,
+    SubscriptionPage,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -394,7 +395,12 @@ impl InboxStore {
     /// Returns the user who owns a session; empty for anonymous. `None` if this node does not know the session. Reads
     /// only local memory.
     pub fn owner(&self, inbox: &ClientKey) -> Option<ByteString> {
-        self.range_of(inbox).owner(inbox)
+        self.ownership(inbox).map(|ownership| ownership.owner)
+    }
+
+    /// Returns the latest connection of a session that this node knows. Reads only local memory.
+    pub fn ownership(&self, inbox: &ClientKey) -> Option<Ownership> {
+        self.range_of(inbox).ownership(inbox)
     }
 
     /// Returns whether a persistent session may still exist, so that routes to it must be kept. `incarnation` is the

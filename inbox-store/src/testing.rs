@@ -30,6 +30,7 @@ pub(crate) fn attach(name: &str, expiry_secs: u32) -> Attach {
         expiry_secs,
         owner: "ann".into(),
         adopts: Adopts::default(),
+        rules: inbox_api::SessionRules::Unknown,
         node: RUN,
         since: 0,
         will: None,

@@ -174,6 +174,7 @@ async fn a_client_of_a_node_without_a_replica_gets_each_message_once_and_in_orde
         expiry_secs: 3600,
         owner: "ann".into(),
         adopts: Adopts::default(),
+        rules: inbox_api::SessionRules::Unknown,
         node: run(REMOTE_NODE, 1),
         since: 0,
         will: None,

@@ -156,6 +156,7 @@ mod tests {
                 expiry_secs: 60,
                 owner: ByteString::new(),
                 adopts: Adopts::Anybodys,
+                rules: inbox_api::SessionRules::Unknown,
                 node: run,
                 since: 0,
                 will: None,

@@ -112,6 +112,7 @@ async fn end(node: Arc<Node>, inbox: ClientKey, asleep_since: Option<WallMs>) ->
         expiry_secs: 0,
         owner: found.summary.owner,
         adopts: Adopts::Anybodys,
+        rules: inbox_api::SessionRules::Unknown,
         node: by,
         since,
         will: None,

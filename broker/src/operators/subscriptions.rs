@@ -104,6 +104,7 @@ async fn of_sleeper(
         expiry_secs: view.expiry_secs,
         owner,
         adopts: Adopts::Anybodys,
+        rules: inbox_api::SessionRules::Unknown,
         node: node.run,
         since: node.next_connection_number(),
         will: None,

@@ -106,6 +106,29 @@ impl Adopts {
     }
 }
 
+/// Access rules that applied to the latest connection of a session. Different providers can accept the same username.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SessionRules {
+    /// The session comes from a backup or an import, or its client last connected before log format 5.
+    #[default]
+    Unknown = 0,
+    /// Any node can find the rules by the name of the session's owner.
+    OfOwner = 1,
+    /// The rules came with the login, for example in a JWT, so only the connection knows them.
+    OfLogin = 2,
+}
+
+/// Latest connection of a session, as far as a node knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ownership {
+    /// Version that the connection got.
+    pub version: SessionVersion,
+    /// User who owns the session; empty for anonymous.
+    pub owner: ByteString,
+    /// Access rules of the connection.
+    pub rules: SessionRules,
+}
+
 /// Request to connect a client to its persistent session, or to create the session.
 #[derive(Clone, Debug)]
 pub struct Attach {
@@ -120,6 +143,8 @@ pub struct Attach {
     pub owner: ByteString,
     /// Sessions of other users that may be taken over. They belong to `owner` afterwards.
     pub adopts: Adopts,
+    /// Access rules of the connection. Ignored with `expected`, because an operator then acts for the client.
+    pub rules: SessionRules,
     /// Node process that holds the connection. When it dies, the session counts as disconnected.
     pub node: NodeRun,
     /// Number that orders the connections of a client, even if their commands are applied in another order. A

@@ -1,12 +1,12 @@
 //! Encoding of the command that connects a client to its persistent session.
 
 use super::{ATTACH, ATTACH_STAMPED, begin, put_inbox, put_run, put_version, read_inbox, read_run, read_version};
-use crate::schema::inbox::{decode_policy, encode_policy, read_u32};
+use crate::schema::inbox::{encode_policy, read_limits, read_u32, with_rules};
 use crate::schema::will::{decode_will, encode_will};
 use base_types::WallMs;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
-use inbox_api::{Adopts, Attach, QueueLimits};
+use inbox_api::{Adopts, Attach, SessionRules};
 
 /// Form of the command that connects a client. It decides how sessions and their connections are numbered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(crate) enum AttachForm {
     /// The number of a new session contains the time, and its connections are counted.
     Timed,
     /// Like [`Self::Timed`], but a connection that resumes a session has at least the time as its number. The reply
-    /// also says how many subscriptions have ended with the previous session.
+    /// also says how many subscriptions have ended with the previous session. Only this form has [`Attach::rules`].
     Stamped,
 }
 
@@ -41,7 +41,8 @@ pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>, is_stamped:
     put_run(&mut out, attach.node);
     put_varint(&mut out, attach.limits.messages);
     put_varint(&mut out, attach.limits.bytes);
-    out.put_u8(encode_policy(attach.limits.when_full));
+    let rules = if is_stamped { attach.rules } else { SessionRules::Unknown };
+    out.put_u8(with_rules(encode_policy(attach.limits.when_full), rules));
     if let Some(will) = &attach.will {
         encode_will(will, &mut out);
     }
@@ -81,18 +82,21 @@ const ATTACH_RANGED: u8 = 0b1000_0000;
 pub(super) fn read_attach(r: &mut Reader) -> Result<(Attach, Option<u8>, bool), WireError> {
     let inbox = read_inbox(r)?;
     let flags = r.u8()?;
+    let (expiry_secs, owner, node) = (read_u32(r, "a session expiry")?, r.text("user name")?, read_run(r)?);
+    let (limits, rules) = read_limits(r)?;
     let attach = Attach {
         inbox,
         clean_start: flags & 1 != 0,
-        expiry_secs: read_u32(r, "a session expiry")?,
-        owner: r.text("user name")?,
+        expiry_secs,
+        owner,
         adopts: match (flags & ATTACH_ADOPTS_ANYBODYS, flags & ATTACH_ADOPTS_ANONYMOUS) {
             (0, 0) => Adopts::Nobodys,
             (0, _) => Adopts::Anonymous,
             _ => Adopts::Anybodys,
         },
-        node: read_run(r)?,
-        limits: QueueLimits { messages: r.varint()?, bytes: r.varint()?, when_full: r.u8().and_then(decode_policy)? },
+        rules,
+        node,
+        limits,
         will: if flags & 2 == 0 { None } else { Some(decode_will(r)?) },
         since: if flags & ATTACH_SINCE == 0 { 0 } else { r.varint()? },
         expected: if flags & ATTACH_EXPECTS == 0 { None } else { Some(read_version(r)?) },

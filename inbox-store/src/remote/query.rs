@@ -6,6 +6,7 @@
 use crate::command::{put_inbox, put_run, put_version, read_inbox, read_list, read_packet_id, read_run, read_version};
 use crate::index::{ListedClient, ListedSession};
 use crate::schema::entry::{self, EntryBody, EntryHead};
+use crate::schema::inbox::{read_with_rules, with_rules};
 use crate::schema::spreading::{self, Spreading};
 use crate::streams::StreamQuery;
 use base_kv_api::RangeId;
@@ -130,7 +131,7 @@ fn put_clients(out: &mut BytesMut, clients: &[ListedClient]) {
     for ListedClient { client, session, has_will } in clients {
         put_inbox(out, client);
         out.put_u8(u8::from(*has_will));
-        out.put_u8(session.as_ref().map_or(0, |session| if session.is_will_only { WILL_ONLY } else { 1 }));
+        out.put_u8(session.as_ref().map_or(0, |it| with_rules(if it.is_will_only { WILL_ONLY } else { 1 }, it.rules)));
         if let Some(session) = session {
             put_version(out, session.version);
             put_prefixed(out, session.owner.as_bytes());
@@ -148,12 +149,12 @@ fn read_client(r: &mut Reader) -> Result<ClientKey, WireError> {
 fn read_clients(r: &mut Reader) -> Result<Vec<ListedClient>, WireError> {
     read_list(r, |r| {
         let (client, has_will) = (read_client(r)?, r.u8()? != 0);
-        let session = match r.u8()? {
-            0 => None,
-            kind => {
+        let session = match read_with_rules(r)? {
+            (0, _) => None,
+            (kind, rules) => {
                 let (version, owner) = (read_version(r)?, r.text("user name")?.to_string().into());
                 let holder = read_option(r, read_run)?;
-                Some(ListedSession { version, owner, holder, is_will_only: kind == WILL_ONLY })
+                Some(ListedSession { version, owner, rules, holder, is_will_only: kind == WILL_ONLY })
             }
         };
         Ok(ListedClient { client, session, has_will })
@@ -465,7 +466,8 @@ mod tests {
 
     #[test]
     fn answers_survive_the_wire_and_every_cut_is_refused() {
-        let session = ListedSession { version: version(), owner: "ann".into(), holder: Some(RUN), is_will_only: false };
+        let (owner, rules) = ("ann".into(), inbox_api::SessionRules::OfLogin);
+        let session = ListedSession { version: version(), owner, rules, holder: Some(RUN), is_will_only: false };
         let will_only = ListedSession { is_will_only: true, ..session.clone() };
         let clients = vec![
             ListedClient { client: inbox("w"), session: Some(will_only), has_will: false },

@@ -12,7 +12,7 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ClientKey, Incarnation, NodeId, NodeRun, TenantId, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
-use inbox_api::{FullPolicy, QueueLimits, SessionVersion};
+use inbox_api::{FullPolicy, QueueLimits, SessionRules, SessionVersion};
 use std::ops::Range;
 
 const FORMAT: u8 = 1;
@@ -23,6 +23,8 @@ const HANDS_ON: u8 = 0b1000;
 const ROLLBACK: u8 = 0b1_0000;
 const WAS_CHOSEN: u8 = 0b10_0000;
 const PAUSED: u8 = 0b100_0000;
+/// Position of [`SessionRules`] in a byte whose lower bits have another field. Before log format 5, they are 0.
+const RULES_SHIFT: u8 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InboxRecord {
@@ -30,6 +32,7 @@ pub(crate) struct InboxRecord {
     /// Number of the call that connected the client, so that the call can be undone if its reply was lost.
     pub(crate) token: u64,
     pub(crate) owner: ByteString,
+    pub(crate) rules: SessionRules,
     pub(crate) expiry_secs: u32,
     pub(crate) limits: QueueLimits,
     pub(crate) holder: Holder,
@@ -97,6 +100,29 @@ pub(crate) fn decode_policy(value: u8) -> Result<FullPolicy, WireError> {
     }
 }
 
+/// Adds [`SessionRules`] to a byte with a small number.
+pub(crate) fn with_rules(number: u8, rules: SessionRules) -> u8 {
+    number | (rules as u8) << RULES_SHIFT
+}
+
+/// Reads a byte that [`with_rules`] has returned.
+pub(crate) fn read_with_rules(r: &mut Reader) -> Result<(u8, SessionRules), WireError> {
+    let byte = r.u8()?;
+    let rules = match byte >> RULES_SHIFT {
+        0 => SessionRules::Unknown,
+        1 => SessionRules::OfOwner,
+        2 => SessionRules::OfLogin,
+        other => return Err(WireError::Invalid { what: "the access rules of a session", value: u64::from(other) }),
+    };
+    Ok((byte % (1 << RULES_SHIFT), rules))
+}
+
+/// Reads the limits of a queue, whose last byte also has the session's rules.
+pub(crate) fn read_limits(r: &mut Reader) -> Result<(QueueLimits, SessionRules), WireError> {
+    let (messages, bytes, (policy, rules)) = (r.varint()?, r.varint()?, read_with_rules(r)?);
+    Ok((QueueLimits { messages, bytes, when_full: decode_policy(policy)? }, rules))
+}
+
 pub(crate) fn read_u32(r: &mut Reader, what: &'static str) -> Result<u32, WireError> {
     let value = r.varint()?;
     u32::try_from(value).map_err(|_| WireError::Invalid { what, value })
@@ -147,7 +173,7 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     put_varint(&mut out, u64::from(record.expiry_secs));
     put_varint(&mut out, record.limits.messages);
     put_varint(&mut out, record.limits.bytes);
-    out.put_u8(encode_policy(record.limits.when_full));
+    out.put_u8(with_rules(encode_policy(record.limits.when_full), record.rules));
     let attached = if record.is_attached() { ATTACHED } else { 0 };
     let since = if record.since > 0 { SINCE } else { 0 };
     let hands_on = if record.hands_on { HANDS_ON } else { 0 };
@@ -188,7 +214,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
     let token = r.varint()?;
     let owner = r.text("user name")?;
     let expiry_secs = read_u32(&mut r, "a session expiry")?;
-    let limits = QueueLimits { messages: r.varint()?, bytes: r.varint()?, when_full: r.u8().and_then(decode_policy)? };
+    let (limits, rules) = read_limits(&mut r)?;
     let flags = r.u8()?;
     let holder = if flags & ATTACHED == 0 {
         Holder::DetachedAt(WallMs(r.varint()?))
@@ -211,6 +237,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
         version,
         token,
         owner,
+        rules,
         expiry_secs,
         limits,
         holder,
@@ -237,6 +264,7 @@ mod tests {
         fn record()(
             (incarnation, attach, messages, bytes, policy) in any::<(u64, u64, u64, u64, u8)>(),
             owner in "[a-z]{0,9}",
+            rules in prop::sample::select(vec![SessionRules::Unknown, SessionRules::OfOwner, SessionRules::OfLogin]),
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on, was_chosen, is_paused) in any::<(Option<u32>, u64, bool, bool, bool)>(),
@@ -246,6 +274,7 @@ mod tests {
                 version: SessionVersion { incarnation, attach },
                 token: run ^ node,
                 owner: owner.into(),
+                rules,
                 expiry_secs,
                 limits: QueueLimits { messages, bytes, when_full: decode_policy(policy % 3).unwrap() },
                 holder: if attached {

@@ -19,7 +19,7 @@ use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
-use inbox_api::InboxStats;
+use inbox_api::{InboxStats, SessionRules};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -148,6 +148,7 @@ impl State {
             version,
             token: 0,
             owner: from.owner.to_string().into(),
+            rules: SessionRules::Unknown,
             expiry_secs: from.expiry_secs,
             limits: from.limits,
             holder: Holder::DetachedAt(from.detached_at.unwrap_or(cx.stamped)),

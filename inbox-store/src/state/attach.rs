@@ -82,6 +82,7 @@ impl State {
             version,
             token,
             owner: attach.owner.to_string().into(),
+            rules: before.filter(|_| attach.expected.is_some()).map_or(attach.rules, |before| before.rules),
             expiry_secs: attach.expiry_secs,
             limits: attach.limits,
             holder: Holder::Attached(attach.node),

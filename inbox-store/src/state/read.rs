@@ -13,8 +13,7 @@ use crate::schema::inbox::Holder;
 use crate::tail::Page;
 use crate::will_only::WillOnly;
 use base_types::{ClientId, ClientKey, NodeRun, PacketId, TenantId, WallMs};
-use bytestring::ByteString;
-use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, QueueFill, QueueLimits, SessionVersion};
+use inbox_api::{DropCause, InboxStats, InboxSummary, InboxView, Ownership, QueueFill, QueueLimits, SessionVersion};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -303,8 +302,9 @@ impl KnownSessions for State {
         }
     }
 
-    fn owner(&self, inbox: &ClientKey) -> Option<ByteString> {
-        Some(self.inboxes.get(self.names.get(inbox)?)?.record.owner.clone())
+    fn ownership(&self, inbox: &ClientKey) -> Option<Ownership> {
+        let record = &self.inboxes.get(self.names.get(inbox)?)?.record;
+        Some(Ownership { version: record.version, owner: record.owner.clone(), rules: record.rules })
     }
 
     fn count_of(&self, tenant: &TenantId) -> u64 {

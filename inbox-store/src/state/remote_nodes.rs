@@ -151,6 +151,7 @@ impl State {
         let session = session.map(|inbox| ListedSession {
             version: inbox.version(),
             owner: inbox.record.owner.clone(),
+            rules: inbox.record.rules,
             is_will_only: inbox.record.expiry_secs == 0,
             holder: match inbox.record.holder {
                 Holder::Attached(run) => Some(run),

@@ -399,6 +399,7 @@ impl World {
                     will: delay.map(will),
                     limits: limits(*client),
                     adopts: Adopts::Nobodys,
+                    rules: inbox_api::SessionRules::Unknown,
                     expected: None,
                 };
                 let want = self.model.attach(*client, &attach, *owner, now);

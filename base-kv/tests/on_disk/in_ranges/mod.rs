@@ -68,6 +68,7 @@ pub(crate) async fn attach(node: &Node, run: NodeRun, name: &str) -> SessionVers
         expiry_secs: 3600,
         owner: "ann".into(),
         adopts: Adopts::default(),
+        rules: inbox_api::SessionRules::Unknown,
         node: run,
         since: 0,
         will: None,

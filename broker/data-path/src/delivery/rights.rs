@@ -4,7 +4,7 @@ use crate::delivery::node::Node;
 use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::PendingWill;
+use inbox_api::{Ownership, PendingWill, SessionRules};
 use mqtt_auth::{Permissions, Principal, UserName, WillRules};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
@@ -61,7 +61,7 @@ pub(crate) type AccessRefresh = OnceLock<Box<dyn Fn() -> bool + Send + Sync>>;
 struct Known {
     /// Value of [`mqtt_auth::Access::generation_of_all`] for these permissions.
     generation: u64,
-    clients: HashMap<ClientKey, (ByteString, Vec<Permissions>)>,
+    clients: HashMap<ClientKey, (ByteString, SessionRules, Vec<Permissions>)>,
 }
 
 impl Node {
@@ -128,14 +128,18 @@ impl Node {
     /// Returns whether the client of a persistent session is banned, or is offline and can't log in.
     pub(crate) fn is_session_banned(&self, tenant: &TenantId, client: &ClientId, incarnation: u64) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        if !self.bans.is_empty() && self.owner_of(&id, incarnation).is_some_and(|owner| self.is_banned(&id, &owner)) {
-            return true;
+        let is_connected = self.is_connected(tenant, client);
+        if is_connected && self.bans.is_empty() {
+            return false;
         }
-        !self.is_connected(tenant, client) && !self.check_receiver(id, incarnation, |rights| !rights.is_empty())
+        self.ownership(&id, incarnation).is_some_and(|session| {
+            self.is_banned(&id, &session.owner) || !is_connected && self.check_receiver(&id, &session, <[_]>::is_empty)
+        })
     }
 
-    /// Returns whether a client with a persistent session may receive messages of a topic. A ban only delays them. If
-    /// this node doesn't admit the client, another node may, now or later, so the client's connection decides.
+    /// Returns false only if it is certain that a client with a persistent session may not receive messages of a topic.
+    /// Otherwise the client's connection decides. A ban only delays messages, and if this node doesn't admit the
+    /// client, another node may, now or later.
     pub(crate) fn may_receive(
         &self,
         tenant: &TenantId,
@@ -144,41 +148,40 @@ impl Node {
         topic: &TopicName,
     ) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        self.check_receiver(id, incarnation, |rights| {
-            rights.is_empty() || rights.iter().any(|rights| rights.may_receive(topic))
-        })
+        let Some(session) = self.ownership(&id, incarnation) else { return true };
+        let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
+        session.rules == SessionRules::OfLogin || self.check_receiver(&id, &session, allows)
     }
 
-    /// Returns the owner of the session with this number. With several ranges, this node's routes can be ahead of its
-    /// sessions, so it may still know an earlier session of the client, which belonged to someone else.
-    fn owner_of(&self, id: &ClientKey, incarnation: u64) -> Option<ByteString> {
-        if self.inbox.incarnation(id) == Some(incarnation) { self.inbox.owner(id) } else { None }
+    /// Returns the latest connection of the session with this number. With several ranges, this node's routes can be
+    /// ahead of its sessions, so it may know no session yet, or an earlier one, which belonged to someone else.
+    fn ownership(&self, id: &ClientKey, incarnation: u64) -> Option<Ownership> {
+        self.inbox.ownership(id).filter(|session| session.version.incarnation == incarnation)
     }
 
-    /// Calls `allows` with all permissions with which the client of a persistent session could connect.
-    fn check_receiver(&self, id: ClientKey, incarnation: u64, allows: impl Fn(&[Permissions]) -> bool) -> bool {
-        // A session that this node does not know yet has just been created.
-        let Some(owner) = self.owner_of(&id, incarnation) else { return true };
+    /// Calls `check` with all permissions with which the client of a persistent session could connect.
+    fn check_receiver(&self, id: &ClientKey, session: &Ownership, check: impl Fn(&[Permissions]) -> bool) -> bool {
         let generation = self.access.generation_of_all();
         {
             let known = self.rights.0.read();
             if known.generation == generation
-                && let Some((of, rights)) = known.clients.get(&id)
-                && *of == owner
+                && let Some((owner, rules, rights)) = known.clients.get(id)
+                && (owner, *rules) == (&session.owner, session.rules)
             {
-                return allows(rights);
+                return check(rights);
             }
         }
-        let mut rights = self.stored_rights(&id, &owner);
-        let unlisted = self.principals(&id, &owner).into_iter().flat_map(|it| self.access.of_unlisted(&it));
+        let mut rights = self.stored_rights(id, &session.owner);
+        let of_unlisted = |it: Principal| self.access.of_unlisted(&it, session.rules != SessionRules::OfOwner);
+        let unlisted = self.principals(id, &session.owner).into_iter().flat_map(of_unlisted);
         rights.extend(unlisted.filter(Permissions::may_connect));
-        let is_allowed = allows(&rights);
+        let result = check(&rights);
         let mut known = self.rights.0.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {
             *known = Known { generation, clients: HashMap::new() };
         }
-        known.clients.insert(id, (owner, rights));
-        is_allowed
+        known.clients.insert(id.clone(), (session.owner.clone(), session.rules, rights));
+        result
     }
 
     /// Returns the permissions of a client whose session or will belongs to `owner`. After renamings, the user can have

@@ -8,8 +8,8 @@ use base_types::{ClientId, ClientKey, QoS, TenantId, WallMs};
 use inbox_store::Division;
 use management::model::BanKind;
 use mqtt_auth::{
-    Access, AccessConfig, Account, Answer, ClusterRules, ClusterUsers, ConnectInfo, Grant, HashCost, Principal,
-    Provider, ProviderSpec, Rights, Rules, Standing, UserName, UserSource, UsersUnavailable, hash_password,
+    Access, AccessConfig, Account, Anonymous, Answer, ClusterRules, ClusterUsers, ConnectInfo, Grant, HashCost,
+    Principal, Provider, ProviderSpec, Rights, Rules, Standing, UserName, UserSource, UsersUnavailable, hash_password,
 };
 use mqtt_codec::{Connect, Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
@@ -220,6 +220,72 @@ async fn a_node_that_is_catching_up_does_not_filter_a_session_by_the_owner_of_an
     }
 }
 
+/// Provider without a list, which accepts clients that send a password. The password holds their rules, if any.
+struct Tokens;
+
+#[async_trait]
+impl Provider for Tokens {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        let (Some(user), Some(token)) = (&info.username, &info.password) else { return Answer::NotMine(None) };
+        let rules = Rules::parse(str::from_utf8(token).unwrap()).ok().filter(|_| !token.is_empty());
+        let rights = rules.map_or(Rights::Node, |rules| Rights::Rules(Arc::new(rules)));
+        Answer::Accept(Grant { rights, ..Grant::to(UserName::new(user).unwrap()) })
+    }
+}
+
+/// Like [`ByName`], but leaves clients without a username to `allowAnonymous`.
+struct Named;
+
+#[async_trait]
+impl Provider for Named {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        if info.username.is_some() { ByName.login(info).await } else { Answer::NotMine(None) }
+    }
+
+    fn standing(&self, client: &Principal) -> Standing {
+        ByName.standing(client)
+    }
+}
+
+/// Username and password of a client.
+type Login = (Option<&'static str>, Option<&'static str>);
+
+const ANONYMOUS: Login = (None, None);
+const ANN: Login = (Some("ann"), None);
+const BOSS: Login = (Some("boss"), None);
+const ANN_WITH_TOKEN: Login = (Some("ann"), Some("rules: [{allow: all, topics: '#'}]"));
+
+fn login((user, password): Login, connect: Connect) -> Connect {
+    Connect { username: user.map(Into::into), password: password.map(Into::into), ..connect }
+}
+
+async fn start_with_tokens(size: u64, division: Division) -> Cluster {
+    let config = AccessConfig { anonymous: Anonymous::Always, ..AccessConfig::default() };
+    let access = Access::open(config).unwrap().with_providers([Arc::new(Tokens) as _, Arc::new(Named) as _]);
+    let cluster = Cluster::start_divided(size, RetainConfig::default(), access, division).await;
+    set_rules(&cluster, "topic read news\nuser ann\ntopic read news\ntopic read own\nuser boss\ntopic #");
+    cluster
+}
+
+#[tokio::test]
+async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    let without_rules = (Some("ann"), Some(""));
+    for (ann, is_queued) in [(ANN, false), (ANN_WITH_TOKEN, true), (without_rules, false)] {
+        let connect = login(ann, persistent(Version::V5, "device"));
+        let mut device = cluster.connect(0, connect.clone()).await;
+        device.subscribe("#", QoS::AtLeastOnce).await;
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+        let stats = || cluster.members[0].node.inbox.stats().queued_messages;
+        let before = stats();
+        publisher.publish(publish("other", "x", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(stats() > before, is_queued, "{ann:?}");
+        cluster.connect(0, Connect { clean_start: true, ..connect }).await;
+    }
+}
+
 #[tokio::test]
 async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
     let allow = "rules: [{allow: all, topics: t}]";
@@ -235,12 +301,16 @@ async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
         let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
         publisher.publish(publish("t", "queued", QoS::AtLeastOnce, 1)).await;
 
-        // The node gets no confirmation meanwhile.
+        set_rules(&cluster, old);
         let range = &cluster.members[1].to_inboxes;
+        range.doom("device", Fate::Late);
+        let mut device = Device::begin(cluster.members[1].at, persistent(Version::V5, "device")).await;
+        until("the client waits for its session", || range.has_come()).await;
+        // The node gets no confirmation from now on.
         range.is_electing.store(true, Ordering::Relaxed);
         cluster.skip(Duration::from_secs(1));
-        set_rules(&cluster, old);
-        let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+        range.release().await;
+        assert!(matches!(device.answer().await, Some(Packet::ConnAck(ack)) if ack.session_present));
         cluster.members[1].node.shards_have_delivered().await;
         set_rules(&cluster, new);
         range.is_electing.store(false, Ordering::Relaxed);

@@ -17,7 +17,9 @@ use crate::tenants::usage::Recount;
 use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
 use futures_util::FutureExt;
-use inbox_api::{Adopts, Attach, AttachError, Attached, Detach, InboxError, QueueLimits, SessionVersion, WillFate};
+use inbox_api::{
+    Adopts, Attach, AttachError, Attached, Detach, InboxError, QueueLimits, SessionRules, SessionVersion, WillFate,
+};
 use mqtt_auth::{Permissions, Principal, Ruling, UserName};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{AttachRequest, Event, SubscribeEntry};
@@ -58,6 +60,7 @@ struct Claimed {
     /// Name under which new sessions of the user are stored.
     owner: ByteString,
     adopts: Adopts,
+    rules: SessionRules,
     stamp: ConnectionNumber,
     /// `None` on a node without a cluster.
     announcement: Option<Announcement>,
@@ -211,7 +214,7 @@ impl Shard {
         claimed: Claimed,
         limits: QueueLimits,
     ) -> Result<Opened, AttachError> {
-        let Claimed { admission, owner, adopts, stamp, announcement, older, reviewed } = claimed;
+        let Claimed { admission, owner, adopts, rules, stamp, announcement, older, reviewed } = claimed;
         // The session of a renamed user may be stored under another one of its names.
         let is_own = |stored: &ByteString| reviewed.as_ref().is_some_and(|client| self.node.is_owner(client, stored));
         let stored = self.node.owners.has_renames().then(|| self.node.inbox.owner(&id)).flatten();
@@ -252,6 +255,7 @@ impl Shard {
             expiry_secs: request.expiry_secs,
             owner: inherited.unwrap_or(owner),
             adopts,
+            rules,
             node: self.node.run,
             since: stamp.0,
             will: request.will,
@@ -346,8 +350,8 @@ impl Shard {
         self.node.tenants.enter(&conn.identity.tenant, self.index);
         conn.attachment.order = ConnectionOrder { incarnation: 0, number: stamp.0 };
         conn.attachment.young_until = Some(now + SETTLES);
-        let reviewed = conn.identity.principal.clone();
-        Ok(Claimed { admission, owner, adopts, stamp, announcement, older, reviewed })
+        let (reviewed, rules) = (conn.identity.principal.clone(), conn.identity.session_rules(&self.node.access));
+        Ok(Claimed { admission, owner, adopts, rules, stamp, announcement, older, reviewed })
     }
 
     /// Releases a stored session whose connection ended before it had the session.

@@ -11,6 +11,7 @@ use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, TopicName, WallMs
 use bytes::Bytes;
 use bytestring::ByteString;
 use futures_util::FutureExt;
+use inbox_api::SessionRules;
 use management::Activity;
 use management::model::BanKind;
 use mqtt_auth::{Acceptance, Access, ConnectInfo, Decision, Exchange, Grant, Permissions, Principal};
@@ -102,6 +103,12 @@ impl Identity {
         // The permissions may have changed since the client subscribed.
         self.permissions(access);
         self.coverage == Coverage::Whole || self.permissions.may_receive(topic)
+    }
+
+    /// Returns where other nodes can find the rules of this client.
+    pub(super) fn session_rules(&self, access: &Access) -> SessionRules {
+        let is_of_login = |client| access.has_rules_of_login(client, self.connect_info.is_some());
+        if self.principal.as_ref().is_some_and(is_of_login) { SessionRules::OfLogin } else { SessionRules::OfOwner }
     }
 
     pub(super) fn is_logged_in(&self) -> bool {

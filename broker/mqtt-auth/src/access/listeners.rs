@@ -130,10 +130,20 @@ impl Access {
         all
     }
 
-    /// Returns what a stored session may receive in addition to [`Self::of_stored`], because its client may have used a
-    /// JWT or a service instead of the listed user's password. Its connection checks each message again.
+    /// Returns whether the rules of a connected client have come with its login, so that its name doesn't tell them.
+    /// If it `may_renew` its token, the next one can bring such rules.
     #[must_use]
-    pub fn of_unlisted(&self, client: &Principal) -> Vec<Permissions> {
+    pub fn has_rules_of_login(&self, client: &Principal, may_renew: bool) -> bool {
+        let accepted = client.accepted.as_ref().filter(|it| may_renew || !matches!(it.rights, Rights::Node));
+        let provider = accepted.and_then(|accepted| self.of(client).providers.get(accepted.provider?));
+        provider.is_some_and(|(_, provider)| matches!(provider.standing(client), Standing::NoList))
+    }
+
+    /// Returns what a stored session may receive in addition to [`Self::of_stored`], because its client may have used a
+    /// JWT or a service instead of the listed user's password. That is everything if the client `may_have_rules` of
+    /// its own. Its connection checks each message again.
+    #[must_use]
+    pub fn of_unlisted(&self, client: &Principal, may_have_rules: bool) -> Vec<Permissions> {
         let generation = self.generation();
         let could_log_in = |access: &&Self| {
             let mut standings = access.providers.iter().map(|(_, provider)| provider.standing(client));
@@ -141,12 +151,7 @@ impl Access {
         };
         let permissions = |access: &Self| {
             let shared = access.shared_rules()?.permissions(&Rights::Node, client, generation);
-            // Otherwise a subscription to `#` would fill its queue with denied messages.
-            Some(if self.accepts_wide_filters() {
-                shared
-            } else {
-                Permissions::as_granted(generation, shared.may_connect())
-            })
+            Some(if may_have_rules { Permissions::as_granted(generation, shared.may_connect()) } else { shared })
         };
         self.everywhere().filter(could_log_in).filter_map(permissions).collect()
     }

@@ -272,7 +272,7 @@ async fn play(ops: Vec<Op>) {
                         (
                             known.incarnation(&client),
                             known.holder(&client),
-                            known.owner(&client),
+                            known.ownership(&client),
                             known.has_will(&client),
                         )
                     });

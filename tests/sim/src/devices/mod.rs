@@ -89,6 +89,7 @@ pub(crate) fn attach(inbox: &ClientKey, node: &crate::node::Node, will: Option<P
         expiry_secs: u32::MAX,
         owner: "".into(),
         adopts: inbox_api::Adopts::default(),
+        rules: inbox_api::SessionRules::Unknown,
         node: node.run,
         will,
         limits: QueueLimits { messages: 100_000, bytes: 1 << 30, when_full: FullPolicy::Reject },
