@@ -1,6 +1,6 @@
 //! Table that gives each client id a short number, so that routes take less memory.
 
-use base_types::ClientId;
+use base_types::{ClientId, ConnectionOrder};
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use slab::Slab;
@@ -18,6 +18,8 @@ pub(crate) struct Clients {
 struct Slot {
     id: ClientId,
     routes: u32,
+    /// Session number and number of the newest connection that has set one of the routes.
+    set_by: (u64, u64),
 }
 
 impl Clients {
@@ -36,10 +38,22 @@ impl Clients {
             self.slots[number as usize].routes += 1;
             return number;
         }
-        let number = self.slots.insert(Slot { id: id.detached(), routes: 1 }) as u32;
+        let number = self.slots.insert(Slot { id: id.detached(), routes: 1, set_by: (0, 0) }) as u32;
         self.numbers
             .insert_unique(self.hash.hash_one(id), number, |&other| self.hash.hash_one(&self.slots[other as usize].id));
         number
+    }
+
+    /// Records that a connection has set a route of a client.
+    pub(crate) fn record(&mut self, id: &ClientId, set_by: ConnectionOrder) {
+        if let Some(slot) = self.find(id).and_then(|number| self.slots.get_mut(number as usize)) {
+            slot.set_by = slot.set_by.max((set_by.incarnation, set_by.number));
+        }
+    }
+
+    pub(crate) fn has_newer_connection(&self, id: &ClientId, than: ConnectionOrder) -> bool {
+        let slot = self.find(id).and_then(|number| self.slots.get(number as usize));
+        slot.is_some_and(|slot| slot.set_by > (than.incarnation, than.number))
     }
 
     pub(crate) fn give_back(&mut self, number: u32) {

@@ -65,10 +65,12 @@ impl Coproc for DistCoproc {
                 (Op::Add, Some((stored, _))) => {
                     space.put(&entry.key, &entry.value);
                     // A client that reconnects subscribes again to the filters that it had. Then only the owner of the
-                    // route changes, which the index does not store.
+                    // route changes.
                     let (old, new) = (seen(&stored), seen(&entry.route));
                     if old.is_none() || old != new {
                         self.changes.push(Change::Add(entry.route));
+                    } else {
+                        self.changes.push(Change::Renew(entry.route));
                     }
                     if old.map(|(incarnation, _)| incarnation) != new.map(|(incarnation, _)| incarnation) {
                         self.changes.push(Change::Remove(stored));
@@ -174,7 +176,7 @@ impl DistCoproc {
     }
 }
 
-/// Returns the fields of a route that the index stores besides its key.
+/// Returns the fields of a route that a match contains besides its key.
 fn seen(route: &Route) -> Option<(u64, SubscriptionOptions)> {
     match route.receiver {
         Receiver::Node(_) | Receiver::Stream(_) => None,

@@ -5,7 +5,7 @@ mod routes;
 use crate::api::{DistListener, InboxMatch, Matches, Receiver, Route};
 use crate::clients::Clients;
 use crate::index::routes::Routes;
-use base_types::{NodeRun, TenantId, TopicFilter, TopicName};
+use base_types::{ClientKey, ConnectionOrder, NodeRun, TenantId, TopicFilter, TopicName};
 use crossbeam_utils::sync::ShardedLock;
 use foldhash::fast::RandomState;
 use std::collections::{BTreeMap, HashMap};
@@ -118,6 +118,12 @@ impl RouteIndex {
         }
     }
 
+    /// See [`DistWorker::has_newer_connection`](crate::DistWorker::has_newer_connection).
+    pub(crate) fn has_newer_connection(&self, id: &ClientKey, than: ConnectionOrder) -> bool {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        state.tenants.get(&id.tenant).is_some_and(|tenant| tenant.clients.has_newer_connection(&id.client, than))
+    }
+
     /// Returns the number of all replicated routes, including those that the index leaves out.
     #[must_use]
     pub fn route_count(&self) -> usize {
@@ -179,6 +185,7 @@ impl RouteIndex {
             for change in changes.by_ref().take(CHANGES_AT_ONCE) {
                 match change {
                     Change::Add(route) => state.add(&route, self.own),
+                    Change::Renew(route) => state.record_connection(&route),
                     Change::Remove(route) => state.remove(&route, self.own),
                 }
             }
@@ -216,6 +223,8 @@ impl RouteIndex {
 #[derive(Debug)]
 pub(crate) enum Change {
     Add(Route),
+    /// Another connection has set the same route again.
+    Renew(Route),
     Remove(Route),
 }
 
@@ -272,6 +281,16 @@ impl State {
         let routes = tenant.filters.get_or_insert_with(route.filter.topic_filter(), Routes::default);
         routes.add(route, &mut tenant.clients);
         self.filters += tenant.filters.len() - before;
+        self.record_connection(route);
+    }
+
+    fn record_connection(&mut self, route: &Route) {
+        if let Receiver::Inbox { client, incarnation, attach, .. } = &route.receiver
+            && *attach != Receiver::ANY_OWNER
+            && let Some(tenant) = self.tenants.get_mut(&route.tenant)
+        {
+            tenant.clients.record(client, ConnectionOrder { incarnation: *incarnation, number: *attach });
+        }
     }
 
     /// Removes a route from the index if it exists.

@@ -6,7 +6,7 @@ use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
-use base_types::{Message, NodeRun, TenantId, TopicName};
+use base_types::{ClientKey, ConnectionOrder, Message, NodeRun, TenantId, TopicName};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
@@ -248,6 +248,12 @@ impl DistWorker {
     /// memory.
     pub fn runs(&self) -> Vec<(NodeRun, usize)> {
         self.index.runs()
+    }
+
+    /// Returns whether a newer connection of a client than this one has set a route to its persistent session. Reads
+    /// only local memory.
+    pub fn has_newer_connection(&self, id: &ClientKey, than: ConnectionOrder) -> bool {
+        self.index.has_newer_connection(id, than)
     }
 
     /// Returns whether this node leads the Raft group of the routes. Only the leader cleans up outdated routes.

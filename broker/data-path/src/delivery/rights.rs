@@ -150,7 +150,9 @@ impl Node {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
         let Some(session) = self.ownership(&id, incarnation) else { return true };
         let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
-        session.rules == SessionRules::OfLogin || self.check_receiver(&id, &session, allows)
+        // A connection that changes the rules of a session sets its routes again, see `Shard::announce_rules`.
+        let is_outdated = || self.inbox.is_spread() && self.dist.has_newer_connection(&id, session.version.into());
+        session.rules == SessionRules::OfLogin || self.check_receiver(&id, &session, allows) || is_outdated()
     }
 
     /// Returns the latest connection of the session with this number. With several ranges, this node's routes can be

@@ -287,6 +287,34 @@ async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
 }
 
 #[tokio::test]
+async fn a_node_that_is_catching_up_does_not_filter_a_session_by_an_earlier_login() {
+    for (first, second, topic) in [(ANONYMOUS, ANN, "own"), (ANN, ANN_WITH_TOKEN, "other")] {
+        for (filter, subscribes_again) in [("#", true), ("#", false), ("$share/group/#", false)] {
+            let cluster = start_with_tokens(2, Division::Spread).await;
+            let mut publisher = cluster.connect(1, login(BOSS, clean(Version::V5, "publisher"))).await;
+            publisher.subscribe(topic, QoS::AtMostOnce).await;
+            let mut earlier = cluster.connect(0, login(first, persistent(Version::V5, "device"))).await;
+            earlier.subscribe(filter, QoS::AtLeastOnce).await;
+            earlier.send(Packet::Disconnect(Default::default())).await;
+            earlier.closed().await;
+            publisher.publish(publish("denied", "x", QoS::AtLeastOnce, 1)).await;
+            assert_eq!(cluster.members[0].node.inbox.stats().queued_messages, 0);
+
+            cluster.ranges.iter().for_each(|range| range.hold(1));
+            let mut device = cluster.connect(0, login(second, persistent(Version::V5, "device"))).await;
+            if subscribes_again {
+                device.subscribe(filter, QoS::AtLeastOnce).await;
+            }
+            publisher.send(Packet::Publish(publish(topic, "kept", QoS::AtLeastOnce, 1))).await;
+            while !matches!(publisher.read().await.unwrap(), Packet::Publish(_)) {}
+            cluster.ranges.iter().for_each(|range| range.release(1));
+            publisher.send(Packet::Publish(publish("news", "marker", QoS::AtLeastOnce, 2))).await;
+            assert_eq!(device.payload().await, "kept", "{second:?} {filter}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
     let allow = "rules: [{allow: all, topics: t}]";
     for (old, new, expected) in

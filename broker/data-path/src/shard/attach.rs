@@ -16,9 +16,11 @@ use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
 use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
 use bytestring::ByteString;
+use dist_worker::api::Route;
 use futures_util::FutureExt;
 use inbox_api::{
-    Adopts, Attach, AttachError, Attached, Detach, InboxError, QueueLimits, SessionRules, SessionVersion, WillFate,
+    Adopts, Attach, AttachError, Attached, Detach, InboxError, Ownership, QueueLimits, SessionRules, SessionVersion,
+    WillFate,
 };
 use mqtt_auth::{Permissions, Principal, Ruling, UserName};
 use mqtt_codec::ReasonCode;
@@ -262,9 +264,21 @@ impl Shard {
             limits,
             expected: None,
         };
+        let is_unchanged = |before: &Ownership| {
+            before.owner == attach.owner && (before.rules != SessionRules::OfOwner || rules == SessionRules::OfOwner)
+        };
+        let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let result = self.node.inbox.attach(attach).await;
         drop(admission);
         let mut attached = result?;
+        if let Some(version) = attached.version.filter(|version| Some(version.incarnation) != unchanged)
+            && !attached.subscriptions.is_empty()
+            && self.node.inbox.is_spread()
+            && let Err(cause) = Box::pin(self.announce_rules(&id, version, &attached)).await
+        {
+            self.give_back(id, Ok(Opened { attached, has_withdrawn: false }));
+            return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
+        }
         if password.is_some() && self.node.other_nodes.is_in_cluster() {
             // The wait is short, because clients can connect while the route store has no quorum.
             drop(tokio::time::timeout(self.node.confirmation.timeout(), Box::pin(self.node.confirm_routes())).await);
@@ -281,6 +295,20 @@ impl Shard {
             None => false,
         };
         Ok(Opened { attached, has_withdrawn })
+    }
+
+    /// Sets the routes of a session again, because its previous connection may have had other access rules. With
+    /// several ranges, a publisher's node confirms only its routes. They now tell it if its sessions are outdated.
+    async fn announce_rules(
+        self: &Rc<Self>,
+        id: &ClientKey,
+        version: SessionVersion,
+        session: &Attached,
+    ) -> Result<(), String> {
+        let subscriptions = session.subscriptions.iter().cloned();
+        let routes =
+            subscriptions.map(|(filter, options)| Route::to_inbox(id.clone(), version.into(), filter, options));
+        self.add_routes(id, version, routes.collect(), false, self.node.clock.now()).await
     }
 
     /// Checks whether a client may connect, and registers its client id for this connection on all nodes.

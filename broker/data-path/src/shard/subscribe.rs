@@ -442,7 +442,7 @@ impl Shard {
 
     /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. `began` is
     /// the time of the SUBSCRIBE. Unless it `has_new` routes, this also works while the disk is full.
-    async fn add_routes(
+    pub(super) async fn add_routes(
         self: &Rc<Self>,
         id: &ClientKey,
         version: SessionVersion,
