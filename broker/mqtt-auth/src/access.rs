@@ -443,13 +443,15 @@ impl Access {
             if let Some(user) = user.as_ref().filter(|_| accepted_by == ClusterAccounts::NAME) {
                 user.record_login();
             }
+            acceptance.password = user.as_ref().and_then(|user| user.password_digest());
             acceptance.user = user;
         }
         Decision::Accept(Box::new(grant), acceptance)
     }
 
     fn acceptance(&self, provider: Option<usize>, rights: Rights) -> Acceptance {
-        Acceptance { listener: self.listener.as_ref().map(|listener| listener.index), provider, rights, user: None }
+        let listener = self.listener.as_ref().map(|listener| listener.index);
+        Acceptance { listener, provider, rights, user: None, password: None }
     }
 
     fn guess<'a>(&self, info: &'a ConnectInfo, first: usize) -> Option<Guess<'a>> {

@@ -230,13 +230,22 @@ pub struct Acceptance {
     pub(crate) rights: Rights,
     /// Current rights of a user of the cluster, which replace `rights`.
     pub(crate) user: Option<Arc<ConnectedUser>>,
+    /// Digest of the password that the user of the cluster had at the login.
+    pub(crate) password: Option<u64>,
 }
 
 impl Principal {
-    /// Returns a number that changes with the password of a connected user of the cluster, or `None` for other clients.
+    /// Returns whether a connected client has logged in as a user of the cluster.
     #[must_use]
-    pub fn password_digest(&self) -> Option<u64> {
-        self.accepted.as_ref()?.user.as_ref()?.password_digest()
+    pub fn is_cluster_user(&self) -> bool {
+        self.accepted.as_ref().is_some_and(|accepted| accepted.password.is_some())
+    }
+
+    /// Returns whether the cluster now has another password for the user of a connected client than at its login.
+    #[must_use]
+    pub fn has_outdated_password(&self) -> bool {
+        let Some(Acceptance { user: Some(user), password, .. }) = &self.accepted else { return false };
+        user.password_digest().is_some_and(|current| Some(current) != *password)
     }
 
     /// Returns the answers of the service that decides about each PUBLISH and SUBSCRIBE of a connected client. Returns

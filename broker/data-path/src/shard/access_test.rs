@@ -433,6 +433,30 @@ async fn check_removed_user(connect: Connect) {
     assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "kept");
 }
 
+#[tokio::test]
+async fn a_node_that_is_catching_up_lets_no_removed_user_shorten_a_session() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+    let _device = cluster.connect(0, persistent(Version::V5, "device")).await;
+
+    let Member { node, at, to_inboxes, .. } = &cluster.members[1];
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    let mut brief = persistent(Version::V5, "device");
+    brief.properties.session_expiry_interval = Some(1);
+    let mut removed = Device::begin(*at, brief).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let is_waiting = || to_inboxes.reads.load(Ordering::Relaxed) > 0 || node.directory.find(&id).is_some();
+    until("the client waits for its session, or has it", || node.registry.find(&id).is_some() && is_waiting()).await;
+    set_rules(&cluster, "rules: [{deny: connect, clients: device}]");
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    let Some(Packet::ConnAck(ack)) = removed.answer().await else { panic!("no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::NotAuthorized);
+    set_rules(&cluster, "rules: [{allow: all, topics: t}]");
+    cluster.skip(Duration::from_secs(2));
+    assert!(cluster.connect(0, persistent(Version::V5, "device")).await.session_present);
+}
+
 /// Users of a cluster who all have the same password hash.
 struct SameHash(Arc<parking_lot::Mutex<String>>);
 
@@ -484,6 +508,21 @@ async fn a_node_that_is_catching_up_refuses_a_password_that_was_changed() {
         assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
         assert!(cluster.connect(0, with("new", persistent(Version::V5, "device"))).await.session_present);
     }
+}
+
+#[tokio::test]
+async fn a_node_that_can_not_catch_up_refuses_a_user_of_the_cluster() {
+    let (users, hash) = (ClusterUsers::default(), hash_password(b"secret", HashCost::minimal()).unwrap());
+    users.read_from(SameHash(Arc::new(parking_lot::Mutex::new(hash))));
+    let providers = vec![ProviderSpec { name: "clusterUsers".into(), options: serde_json::json!({}) }];
+    let access = Access::open(AccessConfig { providers, cluster_users: users, ..AccessConfig::default() });
+    let cluster = Cluster::start_with(2, RetainConfig::default(), access.unwrap()).await;
+    cluster.members[1].to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    let connect = login((Some("ann"), Some("secret")), persistent(Version::V5, "device"));
+    let mut device = Device::begin(cluster.members[1].at, connect).await;
+    let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
 }
 
 const EXACT_DENIAL: &str = "rules: [{deny: subscribe, topics: 'a/#', exact: true}, {allow: all, topics: '#'}]";

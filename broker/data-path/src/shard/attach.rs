@@ -221,30 +221,28 @@ impl Shard {
         let is_own = |stored: &ByteString| reviewed.as_ref().is_some_and(|client| self.node.is_owner(client, stored));
         let stored = self.node.owners.has_renames().then(|| self.node.inbox.owner(&id)).flatten();
         let inherited = stored.filter(|stored| *stored != owner && is_own(stored));
-        // The login may have used a password that was changed while this node was cut off.
-        let password = reviewed.as_ref().and_then(Principal::password_digest);
-        let is_outdated = || {
-            let current = reviewed.as_ref().and_then(Principal::password_digest);
-            password.zip(current).is_some_and(|(used, current)| used != current)
-        };
-        let unconfirmed =
-            || AttachError::Inbox(InboxError::Unavailable { cause: "its access could not be confirmed".to_owned() });
         let waits = older.is_some() || announcement.is_some();
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
         }
         if let Some(announcement) = announcement {
-            let ends_session = request.clean_start || request.expiry_secs == 0;
-            let discards = async { ends_session && !owner.is_empty() && self.node.may_have_session(&id).await };
-            let ((), discards) = tokio::join!(announcement.arrived(), Box::pin(discards));
-            // A node that has missed the removal of a user must not let that user delete its session. One that has
-            // missed the addition of a user must not give its session away.
-            if inherited.is_some() || discards {
+            let deadline = tokio::time::Instant::now() + FRESH_WAIT;
+            // A node that was cut off may have missed a new password, or the removal of a user, who must not read, end
+            // or shorten its session. If it has missed the addition of a user, it must not give its session away.
+            let needs_current_access = async {
+                reviewed.as_ref().is_some_and(Principal::is_cluster_user)
+                    || inherited.is_some()
+                    || !owner.is_empty() && self.node.may_have_session(&id).await
+            };
+            if tokio::join!(announcement.arrived(), Box::pin(needs_current_access)).1 {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
-                let is_admitted = tokio::time::timeout(FRESH_WAIT, Box::pin(self.confirm_access(me))).await;
-                if is_admitted != Ok(true) || is_outdated() || !inherited.as_ref().is_none_or(is_own) {
-                    return Err(unconfirmed());
+                if tokio::time::timeout_at(deadline, Box::pin(self.confirm_access(me))).await != Ok(true)
+                    || reviewed.as_ref().is_some_and(Principal::has_outdated_password)
+                    || !inherited.as_ref().is_none_or(is_own)
+                {
+                    let cause = "its access could not be confirmed".to_owned();
+                    return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
                 }
             }
         }
@@ -278,14 +276,6 @@ impl Shard {
         {
             self.give_back(id, Ok(Opened { attached, has_withdrawn: false }));
             return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
-        }
-        if password.is_some() && self.node.other_nodes.is_in_cluster() {
-            // The wait is short, because clients can connect while the route store has no quorum.
-            drop(tokio::time::timeout(self.node.confirmation.timeout(), Box::pin(self.node.confirm_routes())).await);
-            if self.node.refresh_access() && is_outdated() {
-                self.give_back(id, Ok(Opened { attached, has_withdrawn: false }));
-                return Err(unconfirmed());
-            }
         }
         // Wills of earlier connections are published before the messages of this one. A will that can't be published
         // now does not keep the client from connecting.

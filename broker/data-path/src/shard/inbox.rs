@@ -83,7 +83,10 @@ impl Shard {
             let is_current = is_confirmed && self.node.refresh_access();
             let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) else { return false };
             if is_current {
-                conn.borrow_mut().rare().access_confirmed = Some(resumed);
+                // A client that only logs in needs no such state.
+                if let Some(rare) = &mut conn.borrow_mut().rare {
+                    rare.access_confirmed = Some(resumed);
+                }
                 let Some(reason) = self.reason_to_leave(&mut conn.borrow_mut()) else { return true };
                 self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard });
                 return false;
