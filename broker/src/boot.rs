@@ -123,6 +123,7 @@ pub(crate) async fn start(
     stores.events.connect(&node);
     let mut certificates = sockets.certificates;
     certificates.0.extend(network.certificates.clone().map(|nodes| ("clusterConfig.tls".to_owned(), nodes as _)));
+    certificates.save_authorities();
     let certificates = Arc::new(certificates);
     let status = membership.as_ref().map(|membership| Arc::clone(&membership.status));
     let listeners: Arc<[_]> = sockets.listeners.into();

@@ -35,6 +35,8 @@ pub struct TrustedClients {
     subjects: Vec<DistinguishedName>,
     /// Subjects of the CAs that are revoked, or that an earlier verifier of this listener trusted and this one doesn't.
     withdrawn: HashSet<Vec<u8>>,
+    /// CAs that an earlier verifier of this listener trusted and this one doesn't.
+    removed: Vec<CertificateDer<'static>>,
     unchecked: Vec<String>,
     lists: RevocationLists,
     algorithms: WebPkiSupportedAlgorithms,
@@ -60,15 +62,31 @@ impl TrustedClients {
             withdrawn.extend(gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()));
         }
         let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
-        Ok(Self { authorities, anchors, revoked, subjects, withdrawn, unchecked, lists, algorithms, policy })
+        let removed = Vec::new();
+        Ok(Self { authorities, anchors, revoked, subjects, withdrawn, removed, unchecked, lists, algorithms, policy })
     }
 
     /// Records which CAs of the listener's previous verifier are no longer trusted, for [`Self::has_withdrawn`].
     pub fn replace(&mut self, previous: &Self) {
-        let kept: HashSet<_> = self.anchors.roots.iter().collect();
-        let removed = previous.anchors.roots.iter().zip(&previous.subjects).filter(|(it, _)| !kept.contains(it));
-        self.withdrawn.extend(removed.map(|(_, subject)| subject.as_ref().to_vec()));
+        self.remember(previous.known_authorities().cloned());
         self.withdrawn.extend(previous.withdrawn.iter().cloned());
+    }
+
+    /// Like [`Self::replace`], with the [`Self::known_authorities`] of the previous verifier.
+    pub fn remember(&mut self, earlier: impl IntoIterator<Item = CertificateDer<'static>>) {
+        let kept: HashSet<_> = self.anchors.roots.iter().collect();
+        for der in earlier {
+            let mut anchor = RootCertStore::empty();
+            if anchor.add(der.clone()).is_ok() && !anchor.roots.iter().any(|it| kept.contains(it)) {
+                self.withdrawn.extend(anchor.subjects().iter().map(|subject| subject.as_ref().to_vec()));
+                self.removed.push(der);
+            }
+        }
+    }
+
+    /// Iterates over the CAs that the listener trusts or has trusted.
+    pub fn known_authorities(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
+        self.authorities.iter().chain(&self.removed)
     }
 
     /// Returns whether a chain that an earlier verifier accepted has since been revoked, or has lost its CA. Verifies

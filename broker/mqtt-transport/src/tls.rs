@@ -1,6 +1,7 @@
 //! Loads the TLS configuration of a listener from files, and reads the client's identity after a handshake.
 
 pub(crate) mod client_hello;
+mod known;
 pub(crate) mod records;
 pub(crate) mod standing;
 mod tickets;
@@ -102,6 +103,8 @@ pub struct TlsFiles {
 #[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
+    /// File for [`Tls::save_authorities`].
+    known_file: Option<PathBuf>,
     in_force: ArcSwap<InForce>,
     /// Digest of the TLS files when they were last read, even if their content was refused. `None` if unreadable.
     seen: Mutex<Option<Digest>>,
@@ -122,9 +125,25 @@ struct InForce {
 impl Tls {
     /// Loads the TLS configuration from its files.
     pub fn load(files: TlsFiles) -> Result<Arc<Self>, TlsError> {
+        Self::load_remembering(files, None)
+    }
+
+    /// Like [`Self::load`]. The CAs in `known_file` count as removed unless they are still trusted.
+    pub fn load_remembering(files: TlsFiles, known_file: Option<PathBuf>) -> Result<Arc<Self>, TlsError> {
         let seen = Mutex::new(Some(content(&files)?));
-        let in_force = ArcSwap::from_pointee(build(&files, None)?);
-        Ok(Arc::new(Self { files, in_force, seen, refused: Mutex::default() }))
+        let known = known_file.as_deref().map(known::read).unwrap_or_default();
+        let in_force = ArcSwap::from_pointee(build(&files, None, known)?);
+        Ok(Arc::new(Self { files, known_file, in_force, seen, refused: Mutex::default() }))
+    }
+
+    /// Stores the CAs that the listener trusts or has trusted, for [`Self::load_remembering`]. Blocks on file I/O.
+    pub fn save_authorities(&self) -> std::io::Result<()> {
+        // The file must have only one writer at a time.
+        let _writing = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        match (&self.known_file, &self.in_force.load_full().clients) {
+            (Some(file), Some(clients)) => known::write(file, clients.known_authorities()),
+            _ => Ok(()),
+        }
     }
 
     /// Loads the TLS configuration again if the content of a file has changed, and returns whether that was the case.
@@ -139,7 +158,7 @@ impl Tls {
         if digest.zip(before).is_some_and(|(digest, before)| digest.as_ref() == before.as_ref()) {
             return Ok(false);
         }
-        let built = read.and_then(|_| build(&self.files, Some(&self.in_force.load_full())));
+        let built = read.and_then(|_| build(&self.files, Some(&self.in_force.load_full()), Vec::new()));
         *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = built.as_ref().err().map(ToString::to_string);
         self.in_force.store(Arc::new(built?));
         Ok(true)
@@ -209,7 +228,11 @@ fn content(files: &TlsFiles) -> Result<Digest, TlsError> {
     Ok(context.finish())
 }
 
-fn build(files: &TlsFiles, previous: Option<&InForce>) -> Result<InForce, TlsError> {
+fn build(
+    files: &TlsFiles,
+    previous: Option<&InForce>,
+    known: Vec<CertificateDer<'static>>,
+) -> Result<InForce, TlsError> {
     let TlsFiles { cert_file, key_file, trust_certs_file, crl_file, client_auth, legacy_certificates } = files;
     let chain = certificates("certFile", cert_file)?;
     let validity = validity(&chain);
@@ -231,6 +254,7 @@ fn build(files: &TlsFiles, previous: Option<&InForce>) -> Result<InForce, TlsErr
             };
             let mut clients = TrustedClients::new(authorities, lists, policy)
                 .map_err(|error| TlsError::Trust { file: file.clone(), reason: error.to_string() })?;
+            clients.remember(known);
             if let Some(previous) = previous.and_then(|previous| previous.clients.as_ref()) {
                 clients.replace(previous);
             }

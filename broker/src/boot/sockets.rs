@@ -8,6 +8,7 @@ use hermod_data_path::machine::certificates::Certificates;
 use mqtt_transport::{HandshakeLimit, Kind, ListenOptions, ProxyPolicy, Setup, Tls, WsOptions, listen};
 use node_config::{Listener, ListenerKind, Loaded, ProxyProtocolMode, SslConfig};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -60,7 +61,8 @@ impl NodeSockets {
         };
         let mut refused = Vec::new();
         for listener in server.listeners().filter(|listener| listener.enable) {
-            let setup = Arc::new(setup(listener, server.conn_timeout_sec, &handshakes, &mut bound.certificates)?);
+            let timeout = server.conn_timeout_sec;
+            let setup = Arc::new(setup(listener, timeout, &handshakes, &config.data_dir, &mut bound.certificates)?);
             if let Kind::Tls(tls) | Kind::Wss(tls, _) = &setup.kind {
                 bound.mqtt_tls.push(Arc::clone(tls));
             }
@@ -112,10 +114,12 @@ fn setup(
     listener: &Listener,
     timeout_secs: u16,
     handshakes: &HandshakeLimit,
+    data_dir: &Path,
     certificates: &mut Certificates,
 ) -> Result<Setup, StartError> {
     let mut tls = |ssl: &SslConfig| {
-        let tls = Tls::load(tls_files(ssl))
+        let known_file = data_dir.join(format!("known-cas.{}.bin", listener.name()));
+        let tls = Tls::load_remembering(tls_files(ssl), Some(known_file))
             .map_err(|error| StartError::Tls { listener: listener.name().to_owned(), error: Box::new(error) })?;
         certificates.0.push((listener.name().to_owned(), Arc::clone(&tls) as _));
         Ok::<_, StartError>(tls)

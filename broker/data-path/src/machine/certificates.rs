@@ -30,6 +30,11 @@ pub trait PortCertificates: Send + Sync {
     /// files can't be used, the old certificates stay in force, and the error is returned only once.
     fn reload_if_changed(&self) -> Result<bool, String>;
 
+    /// Stores which CAs the port has trusted, so that it still knows them after a restart.
+    fn save_authorities(&self) -> std::io::Result<()> {
+        Ok(())
+    }
+
     /// Returns the error of the last reload, until the files are corrected.
     fn reload_error(&self) -> Option<String> {
         None
@@ -50,6 +55,10 @@ pub trait PortCertificates: Send + Sync {
 impl PortCertificates for Tls {
     fn reload_if_changed(&self) -> Result<bool, String> {
         self.reload_if_changed().map_err(|error| error.to_string())
+    }
+
+    fn save_authorities(&self) -> std::io::Result<()> {
+        self.save_authorities()
     }
 
     fn reload_error(&self) -> Option<String> {
@@ -144,13 +153,29 @@ pub fn revocation_warnings(port: &str, tls: &Tls) -> Vec<String> {
     unchecked.chain(expired).map(|why| format!("{port}: {why}")).collect()
 }
 
+fn save_authorities(port: &str, certificates: &dyn PortCertificates) {
+    if let Err(error) = certificates.save_authorities() {
+        warn!(
+            port, %error,
+            "the CAs of {port} can't be recorded in the data directory, so a restarted node may publish the wills of a \
+             removed CA's clients: {error}"
+        );
+    }
+}
+
 impl Certificates {
+    /// Stores which CAs the ports trust. Call it once the node owns its data directory.
+    pub fn save_authorities(&self) {
+        self.0.iter().for_each(|(port, certificates)| save_authorities(port, &**certificates));
+    }
+
     /// Loads the certificates again whose files have changed, and logs the result. Returns whether any were loaded.
     pub fn reload(&self) -> bool {
         let mut has_changed = false;
         for (port, certificates) in &self.0 {
             match certificates.reload_if_changed() {
                 Ok(true) => {
+                    save_authorities(port, &**certificates);
                     info!(port, "the certificates of {port} were read again; new connections use them");
                     has_changed = true;
                 }
