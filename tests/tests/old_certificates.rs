@@ -205,7 +205,7 @@ fn a_waiting_will_is_dropped_if_its_certificate_is_revoked_or_its_authority_is_r
     }
     let pki = Pki::new()?;
     pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
-    let devices = [("good", "ca"), ("stolen", "ca"), ("orphan", "other")];
+    let devices = [("good", "ca"), ("stolen", "ca"), ("orphan", "other"), ("forgotten", "other")];
     for (name, authority) in devices {
         pki.issue(name, &format!("/CN={name}"), (authority, 1), Some("basicConstraints=CA:FALSE"))?;
     }
@@ -254,7 +254,46 @@ fn a_waiting_will_is_dropped_if_its_certificate_is_revoked_or_its_authority_is_r
     fs::write(&crl, sign("ca", "-gencrl -crldays 1")?)?;
     node.restart()?;
     assert_eq!([orphan, is_published(&node, "stolen")?, is_published(&node, "good")?], [false, false, true]);
+    assert!(!is_published(&node, "forgotten")?, "the restarted node has forgotten the removed CA");
     Ok(())
+}
+
+#[test]
+fn a_will_without_a_delay_is_dropped_if_its_authority_is_removed_while_the_node_is_down() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    pki.issue("orphan", "/CN=orphan", ("other", 1), Some("basicConstraints=CA:FALSE"))?;
+    let (port, [certificate, key, ca, trusted]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "trusted.pem"].map(|it| pki.path(it)));
+    fs::copy(pki.path("other.pem"), &trusted)?;
+    let server = format!(
+        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+         {key}, trustCertsFile: {trusted}, clientAuth: REQUIRED }} }}"
+    );
+    let top = "allowAnonymous: true\ntenantSettings: { NoLWTWhenServerShuttingDown: false }\n".to_owned();
+    let mut node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
+    let [certificate, key] = ["orphan.pem", "orphan.key"].map(|it| pki.path(it));
+    let line = format!(
+        "-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -i orphan --will-topic wills \
+         --will-payload gone --will-retain"
+    );
+    let device = Tool::start("mosquitto_sub", &line.split(' ').collect::<Vec<_>>())?;
+    let is_connected = || Ok(node.run(&["events", "--client", "orphan"])?.1.contains("connected"));
+    wait_until("the device is connected", LIMIT, is_connected)?;
+    node.daemon().kill()?;
+    drop(device);
+    fs::copy(&ca, &trusted)?;
+    node.restart()?;
+
+    let mut watcher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "watcher"))?;
+    watcher.subscribe("wills", 1)?;
+    wait_until("the will is dropped", LIMIT, || {
+        assert_eq!(watcher.drain()?, [], "the will was published");
+        Ok(node.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}")? > 0.0)
+    })
 }
 
 #[test]

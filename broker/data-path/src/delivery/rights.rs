@@ -81,8 +81,8 @@ impl Node {
         if let Some(rules) = self.access.will_rules(client, &will.message) {
             Arc::make_mut(&mut will.message).expires_at = Some(encode(rules, name_tag(client)));
         }
-        // A chain is larger than most wills. One without a delay does without: its connection notices a revocation.
-        if let Some(tls) = peer.tls.as_ref().filter(|_| will.delay_secs > 0) {
+        // A will without a delay waits too, after a shutdown or a crash. The TLS handshake limits a chain to 64 KiB.
+        if let Some(tls) = &peer.tls {
             will.certificates = tls.chain().map(Bytes::copy_from_slice).collect();
         }
     }
