@@ -398,6 +398,11 @@ impl InboxStore {
         self.ownership(inbox).map(|ownership| ownership.owner)
     }
 
+    /// Returns whether no node can run release 0.3.0 any more.
+    pub fn is_upgraded(&self) -> bool {
+        self.ranges().all().iter().all(|range| range.range.may_write(crate::command::STAMPED_FORMAT))
+    }
+
     /// Returns the latest connection of a session that this node knows. Reads only local memory.
     pub fn ownership(&self, inbox: &ClientKey) -> Option<Ownership> {
         self.range_of(inbox).ownership(inbox)

@@ -348,7 +348,12 @@ impl Shard {
             }
         };
         let principal = conn.identity.principal.as_ref();
-        let owner = self.node.owners.owner(&id.tenant, principal.and_then(|principal| principal.user.as_ref()));
+        let user = principal.and_then(|principal| principal.user.as_ref());
+        let owner = if self.node.owners.has_renames() && !self.node.inbox.is_upgraded() {
+            self.node.owners.owner_during_upgrade(&id.tenant, user)
+        } else {
+            self.node.owners.owner(&id.tenant, user)
+        };
         let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
         let adopts = self.node.owners.adopts(&owner, may_adopt);
         let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));

@@ -27,22 +27,32 @@ impl Owners {
         owners
     }
 
-    /// Returns the name under which new sessions of a client are stored: the oldest name of its user, from before all
-    /// renamings, or an empty one for a client without a user. This node also sends this name to other nodes, instead
-    /// of the current one.
+    /// Returns the name under which new sessions of a client are stored: the oldest name of its user, or an empty one
+    /// for a client without a user. This node also sends this name to other nodes, instead of the current one.
+    ///
+    /// Merged users have the name into which they were merged, which nodes know even if they lack one of the entries.
     pub fn owner(&self, tenant: &TenantId, user: Option<&UserName>) -> ByteString {
+        self.owner_by(tenant, user, only)
+    }
+
+    /// Like [`Self::owner`], while nodes may run release 0.3.0. They use only the last entry with a new name.
+    pub(crate) fn owner_during_upgrade(&self, tenant: &TenantId, user: Option<&UserName>) -> ByteString {
+        self.owner_by(tenant, user, <[String]>::last)
+    }
+
+    fn owner_by(&self, tenant: &TenantId, user: Option<&UserName>, choose: ChooseName) -> ByteString {
         match user {
             None => ByteString::new(),
             Some(user) if self.renamed.is_empty() => user.as_bytestring().clone(),
-            Some(user) => self.oldest(&prefix(tenant), user).into(),
+            Some(user) => self.oldest(&prefix(tenant), user, choose).into(),
         }
     }
 
-    fn oldest<'a>(&'a self, prefix: &str, user: &'a str) -> &'a str {
+    fn oldest<'a>(&'a self, prefix: &str, user: &'a str, choose: ChooseName) -> &'a str {
         let mut name = user;
         // Two users that exchanged their names form a cycle, so the number of steps is limited.
         for _ in 0..self.renamed.len() {
-            match self.renamed.get(&format!("{prefix}{name}")).and_then(|old| old.last()?.strip_prefix(prefix)) {
+            match self.renamed.get(&format!("{prefix}{name}")).and_then(|old| choose(old)?.strip_prefix(prefix)) {
                 Some(old) if old != user && !old.is_empty() => name = old,
                 _ => break,
             }
@@ -66,7 +76,7 @@ impl Owners {
         // `is_gone` may read from the disk, so unrelated names are ruled out without it.
         let is_own_name = || user == owner || had(user, &|_| true) && had(user, &is_gone);
         // Users who exchanged their names have all had the same names, but must not share their sessions.
-        self.oldest(&prefix, user) == owner || is_own_name() && !had(owner, &is_gone)
+        self.oldest(&prefix, user, only) == owner || is_own_name() && !had(owner, &is_gone)
     }
 
     fn former_names<'a>(&'a self, prefix: &str, user: &str, is_gone: &dyn Fn(&str) -> bool) -> Vec<&'a str> {
@@ -107,6 +117,14 @@ impl Owners {
             (false, false) => Adopts::Nobodys,
         }
     }
+}
+
+/// Chooses among the old names of a user.
+type ChooseName = fn(&[String]) -> Option<&String>;
+
+/// Returns the old name of a user, unless it has several.
+fn only(names: &[String]) -> Option<&String> {
+    names.first().filter(|first| names.iter().all(|name| name == *first))
 }
 
 /// Returns the text that precedes the names of a tenant's users in a login.
@@ -185,6 +203,28 @@ mod tests {
             let owned: Vec<_> = all.filter(|owner| owners.owns(&tenant, user, owner, |_| false)).collect();
             assert_eq!(owned.join(" "), expected, "{tenant:?} {user}");
         }
+    }
+
+    #[test]
+    fn a_node_that_lacks_the_latest_entry_of_a_merge_accepts_the_new_sessions() {
+        let tenant = TenantId::default();
+        let of = |pairs: &[(&str, &str)]| Owners::new(pairs.iter().map(|it| (it.0.into(), it.1.into())), false);
+        let (a, b, d) = (("a", "c"), ("b", "c"), ("c", "d"));
+        for (before, after) in [(of(&[a, d]), of(&[a, b, d])), (of(&[a, d]), of(&[b, a, d]))] {
+            for user in ["a", "b", "c", "d"] {
+                for (creator, other) in [(&before, &after), (&after, &before)] {
+                    let owner = creator.owner(&tenant, UserName::new(user).as_ref());
+                    assert!(other.owns(&tenant, user, &owner, |_| false), "{user} {owner}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn during_an_upgrade_a_merged_user_has_the_name_that_the_older_nodes_use() {
+        let (tenant, user) = (TenantId::default(), UserName::new("c"));
+        let owners = Owners::new([("a", "c"), ("b", "c")].map(|(old, new)| (old.to_owned(), new.to_owned())), false);
+        assert_eq!(owners.owner_during_upgrade(&tenant, user.as_ref()), "b");
     }
 
     #[test]
