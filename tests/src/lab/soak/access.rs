@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{fs, io, thread};
 
 /// Time within which a node that accepts clients must know all changes.
 pub(super) const SPREADS: Duration = Duration::from_secs(10);
@@ -299,6 +299,9 @@ pub(super) fn delay_route_store(site: &mut Site<'_>, tenant: &str, thousands: us
 /// Grants a topic while a node hangs, and resumes a session there as it wakes up. The node must not drop the queued
 /// message because of the old rules.
 pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("by", "adoption") {
+        return site.without_fault(adopt_while_away);
+    }
     site.without_fault(|site| {
         let (name, node) = (site.fresh_name(), site.draw_working()?);
         let import = format!("POST /api/v1/users/import?tenant={name}");
@@ -330,4 +333,54 @@ pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
         })?;
         site.insist(&["tenant", "delete", &name, "--yes"])
     })
+}
+
+/// Lets a user take over anonymous sessions while a node hangs, and publishes to them there as it wakes up. The node
+/// must not drop the messages because of the rules for anonymous clients.
+fn adopt_while_away(site: &mut Site<'_>) -> io::Result<()> {
+    const RULES: &str = "pattern deny adopted/#\npattern readwrite #\npattern readwrite $stream/#\n";
+    /// Enough sessions to have one in most ranges.
+    const SESSIONS: usize = 8;
+    let (user, node, file) = (site.fresh_name(), site.draw_working()?, site.cluster.directory().join("cluster.acl"));
+    let users = json!([{"name": user, "password": PASSWORD, "isRandom": true, "acl": {"all": ["adopted/#"]}}]);
+    ask(site, "POST /api/v1/users/import".to_owned(), users)?;
+    fs::write(&file, RULES)?;
+    site.insist(&["acl", "set", &file.to_string_lossy()])?;
+    let (name, topic) = (user.clone(), format!("adopted/{user}"));
+    let connect = move |mqtt: SocketAddr, number: usize, is_named: bool| {
+        let (id, login) = (format!("{name}-{number}"), is_named.then_some((name.as_str(), PASSWORD)));
+        Client::connect(mqtt, &Connect { login, session_expiry: 600, ..Connect::persistent(Level::V5, &id) })
+    };
+    let (anonymous, named, filter) = (connect.clone(), connect.clone(), topic.clone());
+    site.retry(move |mqtt, _| {
+        (0..SESSIONS).try_for_each(|number| match anonymous(mqtt, number, false)?.subscribe(&filter, 1)? {
+            1 => Ok(()),
+            code => Err(io::Error::other(format!("an anonymous subscription got the code {code:#x}"))),
+        })
+    })?;
+    let mqtt = site.cluster.mqtt(node);
+    let mut writer = site.retry(move |_, _| named(mqtt, SESSIONS, true))?;
+    site.strike(FaultKind::Hang, node, site.tolerable(Duration::from_secs(20)))?;
+    let named = connect.clone();
+    site.retry(move |mqtt, _| (0..SESSIONS).try_for_each(|number| named(mqtt, number, true)?.disconnect()))?;
+    let published = thread::spawn(move || writer.publish(&topic, "x", 1, false));
+    site.end_fault()?;
+    // The node may close the connection instead, if it was declared dead.
+    if matches!(site.beside_clients(TIMEOUT, move || published.join())?, Ok(Ok(0 | 0x10))) {
+        let reader = thread::spawn(move || {
+            let start = Instant::now();
+            for number in 0..SESSIONS {
+                while connect(mqtt, number, true).and_then(|mut it| it.message()).is_err() {
+                    if start.elapsed() > 2 * TIMEOUT {
+                        return;
+                    }
+                    thread::sleep(Duration::from_millis(100));
+                }
+            }
+        });
+        site.require(Breach::Access, TIMEOUT, |_| {
+            Ok((!reader.is_finished()).then(|| "a message for an adopted session is not delivered".to_owned()))
+        })?;
+    }
+    site.insist(&["acl", "clear"])
 }

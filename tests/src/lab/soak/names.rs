@@ -12,7 +12,7 @@ use ring::hmac;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::error::Error;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -61,7 +61,11 @@ fn client_configs(directory: &Path) -> Result<[Arc<ClientConfig>; 2], Box<dyn Er
 }
 
 fn jwt(tenant: &str, user: &str) -> String {
-    let parts = [json!({"alg": "HS256"}), json!({"aud": "mqtt", "tenant": tenant, "sub": user})];
+    sign(json!({"aud": "mqtt", "tenant": tenant, "sub": user}))
+}
+
+fn sign(claims: Value) -> String {
+    let parts = [json!({"alg": "HS256"}), claims];
     let signed = parts.map(|part| Base64UrlUnpadded::encode_string(part.to_string().as_bytes())).join(".");
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, JWT_SECRET.as_bytes()), signed.as_bytes());
     format!("{signed}.{}", Base64UrlUnpadded::encode_string(signature.as_ref()))
@@ -131,6 +135,18 @@ impl Target {
         }
         Ok(wrong)
     }
+
+    /// Returns whether the session of a client with a JWT loses a message to the rules for the user with its name (P1).
+    fn filters_by_name(&self) -> io::Result<bool> {
+        let token = sign(json!({"aud": "mqtt", "tenant": TENANT, "sub": "holder", "acl": {"all": ["secret/own"]}}));
+        let connect = Connect { session_expiry: 1, ..login("namesake", HOLDER, &token) };
+        let mut client = Client::over(self.handshake(&self.configs[0])?, &connect)?;
+        match (client.subscribe("secret/own", 1)?, client.publish("secret/own", "x", 1, false)?) {
+            (1, 0) => client.message().map(|_| false),
+            (1, 0x10) => Ok(true),
+            codes => Err(io::Error::other(format!("a client with the rules of its JWT got the codes {codes:x?}"))),
+        }
+    }
 }
 
 /// Denies a topic to all, and probes each member. One that a fault strikes is probed as soon as it serves again.
@@ -143,6 +159,11 @@ pub(super) fn probe(site: &mut Site<'_>) -> io::Result<()> {
     let configs = client_configs(site.cluster.directory()).map_err(io::Error::other)?;
     for node in site.members.clone() {
         let target = Target { plain: site.cluster.mqtt(node), tls: site.cluster.tls(node), configs: configs.clone() };
+        let namesake = target.clone();
+        if site.retry(move |_, _| namesake.filters_by_name())? {
+            let lost = "a client with a JWT lost a message to the rules of a user with its name";
+            site.load.report(Breach::Access, format!("at host {}, {lost}", node + 1));
+        }
         for wrong in site.retry(move |_, _| target.admissions())? {
             site.load.report(Breach::Access, format!("at host {}, {wrong}", node + 1));
         }
