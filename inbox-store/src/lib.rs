@@ -52,6 +52,7 @@ mod will_only;
 #[cfg(test)]
 mod testing;
 
+pub use crate::transfer::adoption::WillHandling;
 pub use crate::transfer::archive::{ArchivedPart, archived_parts};
 pub use crate::transfer::calls::RangeChoice;
 pub use crate::transfer::export::{Exported, export_queues};

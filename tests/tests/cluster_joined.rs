@@ -169,6 +169,12 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
         assert!(archived.lines().count() == 1 && archived.contains(&format!("queued/{goes}  before")), "{archived}");
     }
     assert_eq!(watcher.message()?.payload, format!("gone-{goes}"), "only the will of the absent client is published");
+    let outdated = |node| -> io::Result<u64> {
+        let (_, metrics) = cluster.get(node, "/metrics")?;
+        let line = metrics.lines().find_map(|line| line.split_once("{cause=\"will_outdated\"} "));
+        Ok(line.and_then(|(_, count)| count.parse().ok()).unwrap_or(0))
+    };
+    assert_eq!((0..4).map(outdated).sum::<io::Result<u64>>()?, 3, "the wills of the other clients are counted");
 
     for half in 0..2 {
         publish(cluster.mqtt(3 - half), &format!("queued/{half}"), "after", false)?;

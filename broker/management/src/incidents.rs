@@ -427,6 +427,7 @@ pub fn advice(cause: &str) -> &'static str {
         "stream_skipped" => "If no operator has skipped the messages, find out why the worker answers with an error.",
         "stream_refused" => "Finish the restore of the stream, or raise its size with `hermod stream change`.",
         "tenant_disabled" => "Do nothing if the tenant is disabled on purpose.",
+        "will_outdated" => "Do nothing: the will would have reported a client as gone that has returned.",
         "bridge_left_out" => "Read the warnings in the log of the node that `hermod bridges` names.",
         "disk_alarm" => "Free space on the disk with the data directory.",
         "session_ended" => "Raise MaxSessionExpirySeconds, or the session expiry that the client requests.",

@@ -8,7 +8,7 @@ use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message, TenantId};
 use hermod_data_path::delivery::{routes, tie_to_username};
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::{ArchivedPart, archived_parts, export_queues, stream_pieces};
+use inbox_store::{ArchivedPart, WillHandling, archived_parts, export_queues, stream_pieces};
 use management::AskError;
 use management::model::{
     self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
@@ -188,7 +188,7 @@ impl Nodes {
         let connected = self.services.backups.connected(with_wills).await;
         for part in &mut parts {
             if part.will().is_some_and(|(client, owner)| connected.has(client, owner)) {
-                part.drop_will();
+                part.handle_will(WillHandling::Discard);
             }
         }
         self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;

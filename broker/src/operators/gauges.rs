@@ -116,6 +116,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
         (counters::STREAM_RETENTION, inboxes.removed_unread),
         (counters::STREAM_SKIPPED, inboxes.skipped_unread),
         (counters::STREAM_REFUSED, inboxes.missed_streams),
+        (counters::WILL_OUTDATED, inboxes.outdated_wills),
     ] {
         out.add(&table::DROPPED, &[cause], count as f64);
     }

@@ -10,7 +10,7 @@ use bytestring::ByteString;
 use futures_util::future::join_all;
 use hermod_data_path::delivery::gate::Entrance;
 use inbox_api::Entry;
-use inbox_store::{ImportedSession, ImportedState};
+use inbox_store::{ImportedSession, ImportedState, WillHandling};
 use management::AskError;
 use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 use mqtt_auth::UserName;
@@ -183,6 +183,7 @@ impl Nodes {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
+            will_handling: WillHandling::Schedule,
             owner: self.node.owners.owner(tenant, user.as_deref().and_then(UserName::new).as_ref()),
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),

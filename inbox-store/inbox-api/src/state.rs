@@ -517,6 +517,8 @@ pub struct InboxStats {
     pub skipped_unread: u64,
     /// Number of messages that could not be refused, although their range lacked a stream for them.
     pub missed_streams: u64,
+    /// Number of wills that an import or a restore has dropped, because their clients had returned.
+    pub outdated_wills: u64,
 }
 
 impl InboxStats {
@@ -524,8 +526,15 @@ impl InboxStats {
     #[must_use]
     pub fn counts(self) -> Self {
         let Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, .. } = self;
-        let Self { expired_sessions, removed_unread, skipped_unread, missed_streams, .. } = self;
-        let counts = Self { expired_sessions, removed_unread, skipped_unread, missed_streams, ..Self::default() };
+        let Self { expired_sessions, removed_unread, skipped_unread, missed_streams, outdated_wills, .. } = self;
+        let counts = Self {
+            expired_sessions,
+            removed_unread,
+            skipped_unread,
+            missed_streams,
+            outdated_wills,
+            ..Self::default()
+        };
         Self { stored, done, dropped_oldest, dropped_newest, rejected, expired, discarded, ..counts }
     }
 }
@@ -559,6 +568,7 @@ impl AddAssign for InboxStats {
         self.removed_unread += other.removed_unread;
         self.skipped_unread += other.skipped_unread;
         self.missed_streams += other.missed_streams;
+        self.outdated_wills += other.outdated_wills;
     }
 }
 

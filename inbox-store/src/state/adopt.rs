@@ -14,12 +14,12 @@ use crate::schema::inbox::{Holder, InboxRecord};
 use crate::schema::will::{self, WillRecord};
 use crate::schema::{released, subscription};
 use crate::seqs::Seqs;
-use crate::transfer::adoption::{self, Part};
+use crate::transfer::adoption::{self, Part, WillHandling};
 use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
-use inbox_api::{InboxStats, SessionRules};
+use inbox_api::{InboxStats, SessionRules, SessionVersion};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,7 +101,10 @@ impl State {
                 let stored = any.filter(|any| any.target == adopted.target && any.next_seq != announced);
                 Adopted { next_seq: adopted.next_seq.max(stored.map_or(0, |it| it.next_seq)), ..adopted }
             }
-            (Part::Will { is_outdated: true, .. }, None) => Adopted::default(),
+            (Part::Will { handling: WillHandling::Discard, .. }, None) => {
+                self.count_outdated_will();
+                Adopted::default()
+            }
             (Part::Will { will, .. }, None) => {
                 self.adopt_will(cx, will, options, space)?;
                 Adopted::default()
@@ -138,8 +141,12 @@ impl State {
             }
             // Publish a will that was waiting for its delay. A will whose connection was still open is dropped, because
             // the client has a session here.
-            if let Some(will) = from.will.as_ref().filter(|will| will.due.is_some()) {
-                self.adopt_will(cx, will, options, space)?;
+            match (&from.will, from.will_handling) {
+                (None, _) => {}
+                (Some(WillRecord { due: None, .. }), _) | (Some(_), WillHandling::Discard) => {
+                    self.count_outdated_will()
+                }
+                (Some(will), WillHandling::Schedule) => self.adopt_will(cx, will, options, space)?,
             }
             return Ok(Adopted { target, next_seq: 0, whole: false });
         }
@@ -152,7 +159,7 @@ impl State {
             expiry_secs: from.expiry_secs,
             limits: from.limits,
             holder: Holder::DetachedAt(from.detached_at.unwrap_or(cx.stamped)),
-            will_delay: from.will.as_ref().map(|will| will.will.delay_secs),
+            will_delay: None,
             since: if from.is_restored { super::attach::RESTORED } else { 0 },
             hands_on: options.hands_on,
             was_chosen: false,
@@ -182,17 +189,39 @@ impl State {
         self.name(id, version.incarnation);
         self.ledger.stats.inboxes += 1;
         self.inboxes.insert(version.incarnation, Box::new(inbox));
-        if let Some(WillRecord { id, due, will }) = &from.will {
-            space.put(&will::key(version), &will::encode(id, &will.owner, None, will));
-            let delay = will.delay_secs.min(from.expiry_secs);
-            let due = due.unwrap_or_else(|| State::after_delay(cx, delay));
-            let earliest = later(cx.stamped, WILL_WAIT);
-            self.will_falls_due(cx, version, due, earliest, space)?;
-            if options.cancels_wills && due < earliest {
-                self.defer_will(version, earliest, space)?;
-            }
+        match (&from.will, from.will_handling) {
+            (None, _) => {}
+            (Some(_), WillHandling::Discard) => self.count_outdated_will(),
+            (Some(will), WillHandling::Schedule) => self.adopt_will_of(cx, version, will, options, space)?,
         }
         Ok(Adopted { target: version.incarnation, next_seq: 0, whole: true })
+    }
+
+    /// Gives a will to a session that the import has created, and to which no client has connected yet.
+    fn adopt_will_of(
+        &mut self,
+        cx: &ApplyCx,
+        version: SessionVersion,
+        WillRecord { id, due, will }: &WillRecord,
+        options: AdoptOptions,
+        space: &mut dyn KvSpace,
+    ) -> Result<(), KvError> {
+        let Some(inbox) = self.inboxes.get_mut(&version.incarnation) else { return Ok(()) };
+        inbox.record.will_delay = Some(will.delay_secs);
+        inbox.save_record(space);
+        space.put(&will::key(version), &will::encode(id, &will.owner, None, will));
+        let delay = will.delay_secs.min(inbox.record.expiry_secs);
+        let due = due.unwrap_or_else(|| State::after_delay(cx, delay));
+        let earliest = later(cx.stamped, WILL_WAIT);
+        self.will_falls_due(cx, version, due, earliest, space)?;
+        if options.cancels_wills && due < earliest {
+            self.defer_will(version, earliest, space)?;
+        }
+        Ok(())
+    }
+
+    fn count_outdated_will(&mut self) {
+        self.ledger.count(|stats| stats.outdated_wills += 1);
     }
 
     fn adopt_will(
@@ -207,6 +236,7 @@ impl State {
             |record: &InboxRecord| record.owner == from.will.owner && (record.is_attached() || from.due.is_none());
         let inbox = self.names.get(&from.id).and_then(|incarnation| self.inboxes.get(incarnation));
         if cancels_wills && inbox.is_some_and(|inbox| is_newer(&inbox.record)) {
+            self.count_outdated_will();
             return Ok(());
         }
         let version = self.allot(cx, range, space);

@@ -30,6 +30,7 @@ async fn import(node: &Node, is_restored: bool) {
         is_restored,
         has_empty_queue: true,
         is_paused: false,
+        will_handling: crate::WillHandling::Schedule,
         owner: "ann".into(),
         expiry_secs: 100,
         limits: LIMITS,

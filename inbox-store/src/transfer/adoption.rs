@@ -19,6 +19,7 @@ use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, W
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
 use inbox_api::{PendingWill, QueueLimits};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -33,9 +34,17 @@ pub(crate) enum Part {
     Will {
         attach: u64,
         will: Box<WillRecord>,
-        /// Whether the will is only recorded as imported, so that a repeated import does not publish it.
-        is_outdated: bool,
+        handling: WillHandling,
     },
+}
+
+/// Treatment of a will in an import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WillHandling {
+    /// Publishes the will when it is due, unless its client has returned by then.
+    Schedule,
+    /// Drops and counts the will, because its client has returned. A repeated import does not publish it either.
+    Discard,
 }
 
 /// State of an imported session, without its subscriptions and its queue.
@@ -64,6 +73,8 @@ pub(crate) struct Inbox {
     pub(crate) is_paused: bool,
     /// Will of the last connection.
     pub(crate) will: Option<WillRecord>,
+    /// Anything but [`WillHandling::Schedule`] requires [`RESUMABLE_FORMAT`].
+    pub(crate) will_handling: WillHandling,
 }
 
 // These numbers are in the persisted log: never change or reuse one.
@@ -76,6 +87,11 @@ const RESUMABLE_INBOX: u8 = 6;
 const PAUSED_INBOX: u8 = 7;
 const OUTDATED_WILL: u8 = 8;
 
+// So are these, which precede the will of a session.
+const NO_WILL: u8 = 0;
+const SCHEDULED: u8 = 1;
+const DISCARDED: u8 = 2;
+
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
 /// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`] and [`OUTDATED_WILL`].
@@ -87,7 +103,30 @@ fn put_will(out: &mut impl BufMut, record: &WillRecord) {
     put_prefixed(out, &will::encode(&record.id, &will.owner, record.due, &will));
 }
 
+/// Reads the will that ends the state of a session.
+fn read_will(inbox: Inbox, r: &mut Reader) -> Result<Box<Inbox>, WireError> {
+    let will_handling = match r.u8()? {
+        NO_WILL => return Ok(Box::new(inbox)),
+        SCHEDULED => WillHandling::Schedule,
+        DISCARDED => WillHandling::Discard,
+        other => return Err(WireError::Invalid { what: "the handling of an imported will", value: other.into() }),
+    };
+    Ok(Box::new(Inbox { will: Some(will::decode(r.prefixed()?)?), will_handling, ..inbox }))
+}
+
 impl Part {
+    /// Returns what is left of this part for a log format before [`RESUMABLE_FORMAT`], which can only schedule wills.
+    pub(crate) fn for_older_nodes(&self) -> Option<Cow<'_, Self>> {
+        match self {
+            Self::Inbox(inbox) if inbox.will_handling != WillHandling::Schedule => {
+                let inbox = Inbox { will: None, will_handling: WillHandling::Schedule, ..(**inbox).clone() };
+                Some(Cow::Owned(Self::Inbox(Box::new(inbox))))
+            }
+            Self::Will { handling, .. } if *handling != WillHandling::Schedule => None,
+            _ => Some(Cow::Borrowed(self)),
+        }
+    }
+
     pub(crate) fn encode_to(&self, out: &mut impl BufMut) {
         match self {
             Self::Inbox(inbox) => {
@@ -110,7 +149,11 @@ impl Part {
                 inbox.released.iter().for_each(|&seq| put_varint(out, seq));
                 put_varint(out, inbox.inbound.len() as u64);
                 inbox.inbound.iter().for_each(|id| put_varint(out, u64::from(id.get())));
-                out.put_u8(u8::from(inbox.will.is_some()));
+                out.put_u8(match (&inbox.will, inbox.will_handling) {
+                    (None, _) => NO_WILL,
+                    (Some(_), WillHandling::Schedule) => SCHEDULED,
+                    (Some(_), WillHandling::Discard) => DISCARDED,
+                });
                 inbox.will.iter().for_each(|will| put_will(out, will));
             }
             Self::Subscriptions(subscriptions) => {
@@ -131,8 +174,8 @@ impl Part {
                     put_prefixed(out, &value);
                 }
             }
-            Self::Will { attach, will, is_outdated } => {
-                out.put_u8(if *is_outdated { OUTDATED_WILL } else { WILL });
+            Self::Will { attach, will, handling } => {
+                out.put_u8(if *handling == WillHandling::Discard { OUTDATED_WILL } else { WILL });
                 put_varint(out, *attach);
                 put_will(out, will);
             }
@@ -141,25 +184,29 @@ impl Part {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
         Ok(match r.u8()? {
-            kind @ (INBOX | RESTORED_INBOX | RESUMABLE_INBOX | PAUSED_INBOX) => Self::Inbox(Box::new(Inbox {
-                covered: if matches!(kind, RESUMABLE_INBOX | PAUSED_INBOX) { Some(r.varint()?) } else { None },
-                is_paused: kind == PAUSED_INBOX,
-                id: inbox::decode_key(&r.prefixed()?)?,
-                owner: r.text("user name")?,
-                expiry_secs: read_u32(r, "a session expiry")?,
-                limits: QueueLimits {
-                    messages: r.varint()?,
-                    bytes: r.varint()?,
-                    when_full: r.u8().and_then(decode_policy)?,
+            kind @ (INBOX | RESTORED_INBOX | RESUMABLE_INBOX | PAUSED_INBOX) => Self::Inbox(read_will(
+                Inbox {
+                    covered: if matches!(kind, RESUMABLE_INBOX | PAUSED_INBOX) { Some(r.varint()?) } else { None },
+                    is_paused: kind == PAUSED_INBOX,
+                    id: inbox::decode_key(&r.prefixed()?)?,
+                    owner: r.text("user name")?,
+                    expiry_secs: read_u32(r, "a session expiry")?,
+                    limits: QueueLimits {
+                        messages: r.varint()?,
+                        bytes: r.varint()?,
+                        when_full: r.u8().and_then(decode_policy)?,
+                    },
+                    detached_at: Some(WallMs(r.varint()?)).filter(|at| at.0 > 0),
+                    next: r.varint()?,
+                    sent_upto: r.varint()?,
+                    released: read_list(r, Reader::varint)?,
+                    inbound: read_list(r, read_packet_id)?,
+                    is_restored: kind != INBOX,
+                    will: None,
+                    will_handling: WillHandling::Schedule,
                 },
-                detached_at: Some(WallMs(r.varint()?)).filter(|at| at.0 > 0),
-                next: r.varint()?,
-                sent_upto: r.varint()?,
-                released: read_list(r, Reader::varint)?,
-                inbound: read_list(r, read_packet_id)?,
-                is_restored: kind != INBOX,
-                will: if r.u8()? == 0 { None } else { Some(will::decode(r.prefixed()?)?) },
-            })),
+                r,
+            )?),
             SUBSCRIPTIONS => Self::Subscriptions(read_list(r, |r| {
                 Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?))
             })?),
@@ -170,7 +217,7 @@ impl Part {
             kind @ (WILL | OUTDATED_WILL) => Self::Will {
                 attach: r.varint()?,
                 will: Box::new(will::decode(r.prefixed()?)?),
-                is_outdated: kind == OUTDATED_WILL,
+                handling: if kind == OUTDATED_WILL { WillHandling::Discard } else { WillHandling::Schedule },
             },
             other => return Err(WireError::Invalid { what: "the kind of an imported part", value: u64::from(other) }),
         })
@@ -230,7 +277,7 @@ pub(crate) fn parts(keys: &dyn KvRead, after: &[u8], take: &mut Take<'_>) -> Res
             }
             None => false,
         };
-        let part = Part::Will { attach: version.attach, will: Box::new(record), is_outdated: false };
+        let part = Part::Will { attach: version.attach, will: Box::new(record), handling: WillHandling::Schedule };
         if !of_inbox && take(&key, version.incarnation, part) == Visit::Enough {
             return Ok(());
         }
@@ -396,5 +443,6 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         covered: None,
         is_paused: false,
         will,
+        will_handling: WillHandling::Schedule,
     })
 }

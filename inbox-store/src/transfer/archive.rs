@@ -3,7 +3,7 @@
 
 use crate::corrupt;
 use crate::schema::inbox;
-use crate::transfer::adoption::{self, Part, read_within};
+use crate::transfer::adoption::{self, Part, WillHandling, read_within};
 use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::{ClientKey, Message};
 use std::sync::Arc;
@@ -39,11 +39,11 @@ impl ArchivedPart {
         }
     }
 
-    /// Makes sure that neither this import nor a repeated one publishes the will in this part.
-    pub fn drop_will(&mut self) {
+    /// Decides what the import does with the will in this part.
+    pub fn handle_will(&mut self, wanted: WillHandling) {
         match &mut self.part {
-            Part::Inbox(inbox) => inbox.will = None,
-            Part::Will { is_outdated, .. } => *is_outdated = true,
+            Part::Inbox(inbox) => inbox.will_handling = wanted,
+            Part::Will { handling, .. } => *handling = wanted,
             Part::Subscriptions(_) | Part::Entries(_) => {}
         }
     }

@@ -4,7 +4,7 @@ use crate::range::{DueWill, SessionRange};
 use crate::store::InboxStore;
 use crate::streams::transfer;
 use crate::transfer::export::{Exported, export_sessions};
-use crate::{Added, ArchivedPart, Division, ImportedSession};
+use crate::{Added, ArchivedPart, Division, ImportedSession, WillHandling};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::{Chain, ClientKey};
 use futures_util::future::join_all;
@@ -145,7 +145,6 @@ impl InboxStore {
     /// Imports the will of a client without a persistent session. The will is cancelled if the client is connected, or
     /// connects before the will is due. `origin` has the number of the import, which is the same for all of its parts,
     /// and the numbers of the session and of the connection within the import. A repeated call has no further effect.
-    /// A will that `is_outdated` is not published, not even by a repeated call.
     ///
     /// # Errors
     /// When the Raft group refuses the change or does not answer.
@@ -154,8 +153,8 @@ impl InboxStore {
         inbox: ClientKey,
         origin: (u64, u64, u64),
         will: DueWill,
-        is_outdated: bool,
+        handling: WillHandling,
     ) -> Result<(), InboxError> {
-        self.dispatch(will, |will| self.range_of(&inbox).import_will(inbox.clone(), origin, will, is_outdated)).await
+        self.dispatch(will, |will| self.range_of(&inbox).import_will(inbox.clone(), origin, will, handling)).await
     }
 }

@@ -128,6 +128,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
                 is_restored: false,
                 has_empty_queue: false,
                 is_paused: false,
+                will_handling: crate::WillHandling::Schedule,
                 will: from.will.map(due),
             };
             ImportedSession { state: Some(state), ..of(from.id) }

@@ -8,12 +8,13 @@ use crate::reply;
 use crate::schema::cursor::EVERY;
 use crate::schema::entry::EntryHead;
 use crate::schema::will::WillRecord;
-use crate::transfer::adoption::{self, Part};
+use crate::transfer::adoption::{self, Part, WillHandling};
 use base_kv_api::MutateError;
 use base_types::{Chain, ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 use inbox_api::{Entry, InboxError, InboxFuture, PendingWill, QueueLimits};
+use std::borrow::Cow;
 use tokio::time::Instant;
 
 /// Session of another broker, or a part of it.
@@ -62,6 +63,8 @@ pub struct ImportedState {
     pub is_paused: bool,
     /// Will of the last connection. It is cancelled if the client connects before the will is due.
     pub will: Option<DueWill>,
+    /// Treatment of `will`.
+    pub will_handling: WillHandling,
 }
 
 /// Will with its due time.
@@ -105,11 +108,12 @@ impl SessionRange {
                 covered: is_resumable.then_some(covered),
                 is_paused: state.is_paused,
                 will,
+                will_handling: state.will_handling,
             }))
         });
         let subscriptions = subscriptions.chunks(adoption::PART_MAX).map(|part| Part::Subscriptions(part.to_vec()));
         let parts = state.into_iter().chain(subscriptions).chain(entries(&messages));
-        self.adopt(parts.map(|part| self.adopt_command((source, number), &part)).collect()).await
+        self.adopt(parts.filter_map(|part| self.adopt_command((source, number), &part)).collect()).await
     }
 
     /// Imports the will of a client without a persistent session, see [`crate::InboxStore::import_will`].
@@ -118,25 +122,23 @@ impl SessionRange {
         inbox: ClientKey,
         (source, number, attach): (u64, u64, u64),
         DueWill { will, due }: DueWill,
-        is_outdated: bool,
+        handling: WillHandling,
     ) -> Result<(), InboxError> {
-        let part = Part::Will { attach, will: Box::new(WillRecord { id: inbox, due, will }), is_outdated };
-        if self.skips(&part) {
-            return Ok(());
-        }
-        self.adopt(vec![self.adopt_command((source, number), &part)]).await.map(drop)
+        let part = Part::Will { attach, will: Box::new(WillRecord { id: inbox, due, will }), handling };
+        self.adopt(Vec::from_iter(self.adopt_command((source, number), &part))).await.map(drop)
     }
 
-    /// Returns whether a part is left out, because it imports nothing and some nodes could not read it.
-    fn skips(&self, part: &Part) -> bool {
-        matches!(part, Part::Will { is_outdated: true, .. }) && !self.range.may_write(adoption::RESUMABLE_FORMAT)
-    }
-
-    /// Returns the command that imports a part of the session `number` from `source`.
-    fn adopt_command(&self, (source, number): (u64, u64), part: &Part) -> Bytes {
-        let adopt = command::adopt(source, number, part, self.number, self.range.may_write(command::HANDING_FORMAT));
-        let may_have_will = matches!(part, Part::Inbox(_) | Part::Will { .. });
-        if may_have_will && self.range.may_write(command::EXTENDED_FORMAT) { command::extended(&adopt) } else { adopt }
+    /// Returns the command that imports a part of the session `number` from `source`, if one is needed.
+    fn adopt_command(&self, (source, number): (u64, u64), part: &Part) -> Option<Bytes> {
+        let is_upgraded = self.range.may_write(adoption::RESUMABLE_FORMAT);
+        let part = if is_upgraded { Cow::Borrowed(part) } else { part.for_older_nodes()? };
+        let adopt = command::adopt(source, number, &part, self.number, self.range.may_write(command::HANDING_FORMAT));
+        let may_have_will = matches!(*part, Part::Inbox(_) | Part::Will { .. });
+        Some(if may_have_will && self.range.may_write(command::EXTENDED_FORMAT) {
+            command::extended(&adopt)
+        } else {
+            adopt
+        })
     }
 
     /// Sends the commands of one session, which have an effect only in their order. Returns that effect, if known.
@@ -175,10 +177,10 @@ impl SessionRange {
     /// Adds a part of an archived session, which may come from another range.
     pub(crate) fn adopt_archived(&self, archived: &ArchivedPart, chain: Chain) -> InboxFuture<()> {
         let ArchivedPart { lineage, incarnation, part, .. } = archived;
-        if self.skips(part) {
+        let Some(command) = self.adopt_command((*lineage, *incarnation), part) else {
             return Box::pin(std::future::ready(Ok(())));
-        }
-        let reply = self.range.mutate_in_chain(self.adopt_command((*lineage, *incarnation), part), chain);
+        };
+        let reply = self.range.mutate_in_chain(command, chain);
         Box::pin(async move { reply::read_done(reply.await.map_err(refused)?) })
     }
 }

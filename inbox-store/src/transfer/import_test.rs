@@ -2,7 +2,7 @@
 
 use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
-use crate::{Added, DueWill, Exported, ImportedSession, ImportedState, RangeChoice};
+use crate::{Added, DueWill, Exported, ImportedSession, ImportedState, RangeChoice, WillHandling};
 use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
 use inbox_api::{AttachError, Entry, PendingWill};
@@ -28,6 +28,7 @@ fn session() -> ImportedSession {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
+            will_handling: WillHandling::Schedule,
             owner: "ann".into(),
             expiry_secs: 100,
             limits: LIMITS,
@@ -185,7 +186,10 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
             Exported::Stream(piece) => panic!("the node has no stream: {piece:?}"),
             Exported::Will { inbox, number, connection, will } => {
                 wills.push(will.due);
-                new.store.import_will(inbox, (5, number, connection), DueWill { due, ..will }, false).await.unwrap();
+                new.store
+                    .import_will(inbox, (5, number, connection), DueWill { due, ..will }, WillHandling::Schedule)
+                    .await
+                    .unwrap();
             }
         }
     }
@@ -225,7 +229,7 @@ async fn import_will(node: &Node, has_session: bool, due: Option<WallMs>) {
         let state = session().state.map(|state| ImportedState { will: Some(will), ..state });
         node.store.import(ImportedSession { state, ..session() }).await.unwrap();
     } else {
-        node.store.import_will(inbox("c"), (5, 1, 1), will, false).await.unwrap();
+        node.store.import_will(inbox("c"), (5, 1, 1), will, WillHandling::Schedule).await.unwrap();
     }
 }
 
@@ -238,6 +242,7 @@ async fn an_imported_will_is_cancelled_if_its_client_connects_before_or_just_aft
             import_will(&before, has_session, due).await;
             import_will(&after, has_session, due).await;
             assert_eq!((before.store.stats().wills, after.store.stats().wills), (0, 1), "{has_session} {due:?}");
+            assert_eq!([&before, &after].map(|node| node.store.stats().outdated_wills), [1, 0]);
             after.attach(with_will(attach("c", expiry), 0)).await;
             assert_eq!(after.store.stats().wills, 0, "{has_session} {due:?}");
         }
@@ -274,8 +279,21 @@ async fn a_repeated_import_does_not_bring_back_an_outdated_will() {
     let outdated = DueWill { will: will(0), due: None };
     let (node, older) = (Node::new(), Node::restricted(4).0);
     for node in [&node, &older] {
-        node.store.import_will(inbox("c"), (5, 1, 1), outdated.clone(), true).await.unwrap();
+        node.store.import_will(inbox("c"), (5, 1, 1), outdated.clone(), WillHandling::Discard).await.unwrap();
     }
     import_will(&node, false, None).await;
     assert_eq!((node.store.stats().wills, older.store.stats().wills), (0, 0));
+}
+
+#[tokio::test]
+async fn a_discarded_will_counts_once_however_often_it_is_imported() {
+    let (node, will_handling) = (Node::new(), WillHandling::Discard);
+    let will = DueWill { will: will(0), due: None };
+    let state = session().state.map(|state| ImportedState { will: Some(will.clone()), will_handling, ..state });
+    for _ in 0..2 {
+        node.store.import(ImportedSession { state: state.clone(), ..session() }).await.unwrap();
+        node.store.import_will(inbox("d"), (5, 2, 1), will.clone(), will_handling).await.unwrap();
+    }
+    let stats = node.store.stats();
+    assert_eq!((stats.inboxes, stats.wills, stats.outdated_wills), (1, 0, 2));
 }

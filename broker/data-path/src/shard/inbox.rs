@@ -263,6 +263,7 @@ mod tests {
             is_restored: true,
             has_empty_queue: true,
             is_paused: false,
+            will_handling: inbox_store::WillHandling::Schedule,
             owner: "".into(),
             expiry_secs: 3600,
             limits: Settings::default().queue_limits(),

@@ -114,6 +114,7 @@ fn in_words(cause: &str) -> &'static str {
         "stream_skipped" => "An operator or a worker skipped the message in a stream",
         "stream_refused" => "A stream was being restored, or too small for the message",
         "tenant_disabled" => "The will belongs to a disabled tenant",
+        "will_outdated" => "The will was in an archive or a backup, and its client had reconnected",
         "bridge_left_out" => "A bridge did not forward the message",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
         "not_authorized" | "will_not_authorized" => "The ACL denied the message",

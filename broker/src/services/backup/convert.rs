@@ -1,7 +1,7 @@
 //! Converts parts of the sessions between their store and the file of a backup.
 
 use backup_file::{Record, SessionPart, SessionState, StoredWill};
-use inbox_store::{DueWill, Exported, ImportedSession, ImportedState};
+use inbox_store::{DueWill, Exported, ImportedSession, ImportedState, WillHandling};
 
 /// Converts a part of the sessions into a record of a backup.
 pub(super) fn record(part: Exported) -> Record {
@@ -50,6 +50,7 @@ pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
         is_restored: true,
         has_empty_queue: false,
         is_paused: false,
+        will_handling: WillHandling::Schedule,
         will: state.will.map(|StoredWill { will, due }| DueWill { will, due }),
     });
     ImportedSession { inbox: client, source, number, state, subscriptions, messages }

@@ -15,7 +15,7 @@ use futures_util::future::{join_all, try_join_all};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::tie_to_username;
 use inbox_api::InboxError;
-use inbox_store::{Added, DueWill, ImportedSession};
+use inbox_store::{Added, DueWill, ImportedSession, WillHandling};
 use management::AskError;
 use management::Condition;
 use management::model::{Restore, RestoreEnd, Restored, ToRestore};
@@ -343,8 +343,10 @@ impl Backups {
             let counted_until = if state.is_paused { backup } else { now };
             state.detached_at = Some(WallMs(counted_until.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
-            let will =
-                state.will.take().filter(|it| is_whole && !is_known && !connected.has(&session.inbox, &it.will.owner));
+            let will = state.will.take().filter(|_| is_whole);
+            if will.as_ref().is_some_and(|it| is_known || connected.has(&session.inbox, &it.will.owner)) {
+                state.will_handling = WillHandling::Discard;
+            }
             let session_secs = u64::from(state.expiry_secs).saturating_sub(asleep_for.div_ceil(1000));
             state.will = will.map(|will| later(will, session_secs, backup, now));
         }
@@ -361,9 +363,10 @@ impl Backups {
         let added = in_turns(sessions, import).await?.into_iter().try_fold(added, |sum, more| Some(sum + more?));
         wills.retain(|_| is_whole);
         in_turns(wills, |(client, number, connection, StoredWill { will, due })| {
-            let is_outdated = connected.has(&client, &will.owner);
+            let handling =
+                if connected.has(&client, &will.owner) { WillHandling::Discard } else { WillHandling::Schedule };
             let will = later(DueWill { will, due }, 0, WallMs(progress.wanted.at_millis), now);
-            self.node.inbox.import_will(client, (source, number, connection), will, is_outdated)
+            self.node.inbox.import_will(client, (source, number, connection), will, handling)
         })
         .await?;
         // A bridge starts at once, and must find its session.
