@@ -236,3 +236,44 @@ fn a_cluster_without_data_joins_the_other_one_by_itself() -> io::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn an_archived_subscriber_gets_the_archived_wills_however_long_the_import_takes() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(2)? }, scratch.path())?;
+    for node in 0..2 {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || Ok(cluster.get(node, "/ready").is_ok_and(|(code, _)| code == 200)))?;
+    }
+    persistent(cluster.mqtt(0), "other")?.disconnect()?;
+    // The archive is ordered by client id, and the first request ends among the meters.
+    let at = cluster.mqtt(1);
+    let _devices =
+        [with_will(at, Connect::persistent(Level::V5, "a"))?, with_will(at, Connect::clean(Level::V5, "clean"))?];
+    (10..50).try_for_each(|number| persistent(at, &format!("m{number}"))?.disconnect())?;
+    let mut watcher = persistent(at, "watcher")?;
+    watcher.subscribe("wills", 1)?;
+    watcher.disconnect()?;
+    cluster.kill(0).and_then(|()| cluster.launch(0))?;
+    wait_until("the clusters have met", LIMIT, || Ok(archive(&cluster, 1, &["create", "--yes"]).is_ok()))?;
+    wait_until("the node has joined", LIMIT, || Ok(cluster.run(1, &["client", "other"])?.0 == Some(0)))?;
+
+    let listed = archive(&cluster, 1, &["list"])?;
+    let sessions = listed.lines().find_map(|line| Some(line.split_once("  inbox ")?.0)).expect(&listed);
+    let first_part = format!("POST /recovery/archive/import?replica={sessions}");
+    wait_until("the import has begun", LIMIT, || Ok(cluster.ask(1, &first_part, "")?.0 == 200))?;
+    // This will falls due later than one that the import has added.
+    let mut observer = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "observer"))?;
+    observer.subscribe("later", 1)?;
+    let will = Some(Will { topic: "later", payload: "due", delay: 6 });
+    drop(Client::connect(cluster.mqtt(0), &Connect { will, ..Connect::persistent(Level::V5, "timer") })?);
+    observer.message()?;
+
+    archive(&cluster, 1, &["import"])?;
+    let got = persistent(cluster.mqtt(0), "watcher")?.messages(2)?;
+    assert_eq!(
+        got.into_iter().map(|(_, payload)| payload).collect::<BTreeSet<_>>(),
+        ["a", "clean"].map(String::from).into()
+    );
+    Ok(())
+}

@@ -106,6 +106,7 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                     "nothing to import: this node has no archive that was created when its cluster joined another one",
                 );
             }
+            let mut unfinished = Vec::new();
             for archive in named {
                 let listed = known.iter().find(|listed| listed.replica == archive);
                 if *metadata && listed.is_some_and(|listed| listed.store == "dist") {
@@ -115,9 +116,15 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                         "archive {archive} has users or settings, which only --metadata imports"
                     ))?;
                     continue;
-                } else {
-                    import(&node, &archive)?;
+                } else if let Some(wills) = import(&node, &archive, String::new())? {
+                    unfinished.push((archive, wills));
+                    continue;
                 }
+                output::line(format_args!("archive {archive} was imported"))?;
+            }
+            // Each session range has its own archive, and the subscribers of a will can be in any of them.
+            for (archive, wills) in unfinished {
+                import(&node, &archive, wills)?;
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             Ok(())
@@ -155,8 +162,9 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
 /// Time between two lines about the progress of an import.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
-fn import(node: &Node, archive: &str) -> Result<(), CliError> {
-    let (mut after, mut parts, mut reported) = (String::new(), 0, Instant::now());
+/// Imports an archive from the position `after` on. Stops when it reaches the wills, and returns their position.
+fn import(node: &Node, archive: &str, mut after: String) -> Result<Option<String>, CliError> {
+    let (mut parts, mut reported) = (0, Instant::now());
     let mut streams = BTreeSet::new();
     loop {
         let path = format!("/recovery/archive/import?replica={}&after={}", escape(archive), escape(&after));
@@ -166,14 +174,17 @@ fn import(node: &Node, archive: &str) -> Result<(), CliError> {
             output::note(format_args!("archived stream messages go to the stream {stream}"));
         }
         match part.next {
-            Some(next) => after = next,
-            None => return Ok(()),
+            Some(next) if !part.wills_follow => after = next,
+            wills => return Ok(wills),
         }
         if reported.elapsed() >= REPORT_EVERY {
             reported = Instant::now();
-            output::note(format_args!(
-                "importing archive {archive}: {parts} sessions, parts of queues and retained messages so far"
-            ));
+            output::note(match parts {
+                0 => format!("importing the wills and streams of archive {archive}"),
+                _ => format!(
+                    "importing archive {archive}: {parts} sessions, parts of queues and retained messages so far"
+                ),
+            });
         }
     }
 }

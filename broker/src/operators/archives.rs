@@ -8,7 +8,7 @@ use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message, TenantId};
 use hermod_data_path::delivery::{routes, tie_to_username};
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::{ArchivedPart, WillHandling, archived_parts, export_queues, stream_pieces};
+use inbox_store::{ArchivePass, ArchivedPart, WillHandling, archived_parts, export_queues, stream_pieces};
 use management::AskError;
 use management::model::{
     self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
@@ -23,7 +23,9 @@ const PAGE_BYTES: usize = 4 << 20;
 const IMPORTED_AT_ONCE: usize = 32;
 /// Number of pieces of archived streams that one request imports. Each has about 64 KiB of messages.
 const PIECES_AT_ONCE: usize = 128;
-/// First byte of a position among the streams of an archive, which follow its sessions. No stored key begins with it.
+/// First byte of a position among the wills of an archive, which follow its sessions. No stored key begins with it.
+const IN_WILLS: u8 = 0xfe;
+/// First byte of a position among the streams of an archive, which follow its wills. No stored key begins with it.
 const IN_STREAMS: u8 = 0xff;
 /// Maximum number of messages in a page of exported messages.
 const PAGE_MESSAGES: usize = 10_000;
@@ -109,16 +111,25 @@ impl Nodes {
         let ArchivePart { replica: archive, after } = part;
         let (found, after) = (self.archive(&archive).await?, position(&after)?);
         if let (SESSIONS, [IN_STREAMS, after @ ..]) = (found.store.as_str(), &after[..]) {
-            return self.import_streams(&found, after.to_vec(), 0).await;
+            return self.import_streams(&found, after.to_vec()).await;
         }
         let is_spread = found.store == SESSIONS && (self.node.inbox.is_spread() || found.range.id != 0);
         // A range that began anew without a replica has no log entry in common with the archive.
         let began_anew =
             is_spread && found.fork.is_none() && found.successor.is_some_and(|it| it.succeeds(&found.range))
                 || self.began_empty(&found.store, found.range.id).await;
+        if let (SESSIONS, [IN_WILLS, after @ ..]) = (found.store.as_str(), &after[..]) {
+            return match self.import_sessions(&found, ArchivePass::Wills, after.to_vec(), began_anew).await? {
+                (_, None) => self.import_streams(&found, Vec::new()).await,
+                (_, Some(next)) => {
+                    let next = Some(hex(&[&[IN_WILLS], &next[..]].concat()));
+                    Ok(ImportedPart { archive, next, ..ImportedPart::default() })
+                }
+            };
+        }
         // Only the session store knows which form of its commands all nodes can read.
         let (parts, next) = match (found.store == SESSIONS, began_anew) {
-            (true, _) => self.import_sessions(&found, after, began_anew).await?,
+            (true, _) => self.import_sessions(&found, ArchivePass::Sessions, after, began_anew).await?,
             (false, true) => self.host.import_into_recreated(found.replica, after).await.map_err(AskError::conflict)?,
             (false, false) => self.host.import_archive(found.replica, after).await.map_err(AskError::conflict)?,
         };
@@ -131,14 +142,13 @@ impl Nodes {
             );
             return Err(AskError::Failed(why));
         }
-        if next.is_none() && found.store == SESSIONS {
-            return self.import_streams(&found, Vec::new(), parts).await;
-        }
-        Ok(ImportedPart { archive, parts, streams: Vec::new(), next: next.map(|next| hex(&next)) })
+        let wills_follow = next.is_none() && found.store == SESSIONS;
+        let next = if wills_follow { Some(vec![IN_WILLS]) } else { next };
+        Ok(ImportedPart { archive, parts, streams: Vec::new(), next: next.map(|next| hex(&next)), wills_follow })
     }
 
-    /// Adds a part of the archived streams to copies of them. `parts` counts the items that the request has added.
-    async fn import_streams(&self, archive: &Archive, after: Vec<u8>, parts: usize) -> Result<ImportedPart, AskError> {
+    /// Adds a part of the archived streams to copies of them.
+    async fn import_streams(&self, archive: &Archive, after: Vec<u8>) -> Result<ImportedPart, AskError> {
         let found = Arc::new(Mutex::new((Vec::new(), None)));
         let filled = Arc::clone(&found);
         let read = self.host.read_archive(archive.replica, move |keys| {
@@ -152,7 +162,7 @@ impl Nodes {
         read.await.map_err(AskError::conflict)?;
         let (pieces, next) = std::mem::take(&mut *found.lock());
         let streams = self.services.streams.import_archived(&archive.replica.to_string(), &pieces).await?;
-        Ok(ImportedPart { archive: archive.replica.to_string(), parts, streams, next })
+        Ok(ImportedPart { archive: archive.replica.to_string(), streams, next, ..ImportedPart::default() })
     }
 
     /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, and the
@@ -160,6 +170,7 @@ impl Nodes {
     async fn import_sessions(
         &self,
         archive: &Archive,
+        pass: ArchivePass,
         after: Vec<u8>,
         began_anew: bool,
     ) -> Result<(usize, Option<Vec<u8>>), AskError> {
@@ -168,14 +179,14 @@ impl Nodes {
                        most of them: use `hermod archive export`";
             return Err(AskError::conflict(why));
         }
-        if after.is_empty() {
+        if pass == ArchivePass::Sessions && after.is_empty() {
             self.host.check_archive(archive.replica).await.map_err(AskError::conflict)?;
         }
         let found = Arc::new(Mutex::new(Vec::new()));
         let (filled, from) = (Arc::clone(&found), archive.range);
         let read = self.host.read_archive(archive.replica, move |keys| {
             let mut parts = filled.lock();
-            archived_parts(keys, from, &after, &mut |part| {
+            archived_parts(keys, from, pass, &after, &mut |part| {
                 parts.push(part);
                 if parts.len() < IMPORTED_AT_ONCE { Visit::More } else { Visit::Enough }
             })
@@ -189,6 +200,8 @@ impl Nodes {
         for part in &mut parts {
             if part.will().is_some_and(|(client, owner)| connected.has(client, owner)) {
                 part.handle_will(WillHandling::Discard);
+            } else if pass == ArchivePass::Sessions {
+                part.handle_will(WillHandling::Postpone);
             }
         }
         self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;

@@ -3,7 +3,8 @@
 //!
 //! Key: kind (1 byte), lineage of the other cluster's Raft group (8 bytes), number that the session had
 //! there (8 bytes), and number of the connection whose will was imported (8 bytes; 0 in the record of a session).
-//! Value: format version (1 byte), then the fields of [`Adopted`], with numbers as varints.
+//! Value: format version (1 byte), then the fields of [`Adopted`], with numbers as varints and the
+//! flags in one byte.
 //!
 //! The records are never deleted; they take a few bytes for each session.
 
@@ -12,6 +13,9 @@ use base_types::wire::{Reader, WireError, put_varint};
 use bytes::{BufMut, Bytes};
 
 const FORMAT: u8 = 1;
+const WHOLE: u8 = 1;
+/// Needs log format 5.
+const AWAITS_WILL: u8 = 2;
 
 /// lineage of the record that covers all restores of a session from backups.
 pub(crate) const ANY_RESTORE: u64 = 0;
@@ -24,6 +28,8 @@ pub(crate) struct Adopted {
     pub(crate) next_seq: u64,
     /// Whether the import created the session in this cluster, so that imported messages keep their numbers.
     pub(crate) whole: bool,
+    /// Whether the import has postponed the will of the session, and has not come back to it yet.
+    pub(crate) awaits_will: bool,
 }
 
 pub(crate) fn key(lineage: u64, incarnation: u64, attach: u64) -> [u8; 25] {
@@ -39,7 +45,7 @@ pub(crate) fn encode(adopted: &Adopted) -> Vec<u8> {
     out.put_u8(FORMAT);
     put_varint(&mut out, adopted.target);
     put_varint(&mut out, adopted.next_seq);
-    out.put_u8(u8::from(adopted.whole));
+    out.put_u8((u8::from(adopted.whole) * WHOLE) | (u8::from(adopted.awaits_will) * AWAITS_WILL));
     out
 }
 
@@ -49,9 +55,9 @@ pub(crate) fn decode(value: Bytes) -> Result<Adopted, WireError> {
         FORMAT => {}
         other => return Err(WireError::UnknownFormat(other)),
     }
-    let adopted = Adopted { target: r.varint()?, next_seq: r.varint()?, whole: r.u8()? != 0 };
+    let (target, next_seq, flags) = (r.varint()?, r.varint()?, r.u8()?);
     r.finish()?;
-    Ok(adopted)
+    Ok(Adopted { target, next_seq, whole: flags & WHOLE != 0, awaits_will: flags & AWAITS_WILL != 0 })
 }
 
 #[cfg(test)]
@@ -61,8 +67,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_round_trip(target in any::<u64>(), next_seq in any::<u64>(), whole in any::<bool>()) {
-            let adopted = Adopted { target, next_seq, whole };
+        fn values_round_trip((target, next_seq, whole, awaits_will) in any::<(u64, u64, bool, bool)>()) {
+            let adopted = Adopted { target, next_seq, whole, awaits_will };
             prop_assert_eq!(decode(encode(&adopted).into()), Ok(adopted));
         }
     }

@@ -23,8 +23,7 @@ use inbox_api::{InboxStats, SessionRules, SessionVersion};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Minimum time between the import of a will and its publication. The receivers of the will may be imported after it,
-/// and need routes first.
+/// Minimum time between the import of a will and its publication. Its client can still cancel it in this time.
 const WILL_WAIT: Duration = Duration::from_secs(5);
 
 fn read_adopted(key: &[u8], space: &dyn KvSpace) -> Result<Option<Adopted>, KvError> {
@@ -85,6 +84,14 @@ impl State {
                     adopted
                 }
             }
+            (Part::Inbox(inbox), Some(adopted)) if adopted.awaits_will => {
+                match (&inbox.will, inbox.will_handling) {
+                    (None, _) | (_, WillHandling::Postpone) => return Ok(reply::added(Added::default())),
+                    (Some(_), WillHandling::Discard) => self.count_outdated_will(),
+                    (Some(will), WillHandling::Schedule) => self.adopt_postponed(cx, adopted, will, options, space)?,
+                }
+                Adopted { awaits_will: false, ..adopted }
+            }
             // The session has ended while its restore was interrupted. The first attempt has imported its will.
             (Part::Inbox(inbox), Some(Adopted { target, .. }))
                 if inbox.covered.is_some() && !self.inboxes.contains_key(&target) =>
@@ -141,14 +148,16 @@ impl State {
             }
             // Publish a will that was waiting for its delay. A will whose connection was still open is dropped, because
             // the client has a session here.
+            let mut adopted = Adopted { target, ..Adopted::default() };
             match (&from.will, from.will_handling) {
                 (None, _) => {}
                 (Some(WillRecord { due: None, .. }), _) | (Some(_), WillHandling::Discard) => {
                     self.count_outdated_will()
                 }
                 (Some(will), WillHandling::Schedule) => self.adopt_will(cx, will, options, space)?,
+                (Some(_), WillHandling::Postpone) => adopted.awaits_will = true,
             }
-            return Ok(Adopted { target, next_seq: 0, whole: false });
+            return Ok(adopted);
         }
         let version = self.allot(cx, options.range, space);
         let record = InboxRecord {
@@ -189,12 +198,35 @@ impl State {
         self.name(id, version.incarnation);
         self.ledger.stats.inboxes += 1;
         self.inboxes.insert(version.incarnation, Box::new(inbox));
+        let mut adopted = Adopted { target: version.incarnation, whole: true, ..Adopted::default() };
         match (&from.will, from.will_handling) {
             (None, _) => {}
             (Some(_), WillHandling::Discard) => self.count_outdated_will(),
             (Some(will), WillHandling::Schedule) => self.adopt_will_of(cx, version, will, options, space)?,
+            (Some(_), WillHandling::Postpone) => adopted.awaits_will = true,
         }
-        Ok(Adopted { target: version.incarnation, next_seq: 0, whole: true })
+        Ok(adopted)
+    }
+
+    /// Imports the will of a session that was imported earlier, unless its client has connected since.
+    fn adopt_postponed(
+        &mut self,
+        cx: &ApplyCx,
+        adopted: Adopted,
+        from: &WillRecord,
+        options: AdoptOptions,
+        space: &mut dyn KvSpace,
+    ) -> Result<(), KvError> {
+        let created = SessionVersion { incarnation: adopted.target, attach: 1 };
+        let inbox = self.names.get(&from.id).and_then(|incarnation| self.inboxes.get(incarnation));
+        match inbox.filter(|_| adopted.whole) {
+            Some(inbox) if inbox.version() == created => self.adopt_will_of(cx, created, from, options, space),
+            Some(inbox) if inbox.incarnation() == adopted.target || inbox.record.owner == from.will.owner => {
+                self.count_outdated_will();
+                Ok(())
+            }
+            _ => self.adopt_will(cx, from, options, space),
+        }
     }
 
     /// Gives a will to a session that the import has created, and to which no client has connected yet.

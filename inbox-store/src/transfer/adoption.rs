@@ -18,7 +18,7 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
-use inbox_api::{PendingWill, QueueLimits};
+use inbox_api::{PendingWill, QueueLimits, SessionVersion};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,6 +45,8 @@ pub enum WillHandling {
     Schedule,
     /// Drops and counts the will, because its client has returned. A repeated import does not publish it either.
     Discard,
+    /// Leaves the will for a later part, because its subscribers may not be imported yet.
+    Postpone,
 }
 
 /// State of an imported session, without its subscriptions and its queue.
@@ -91,6 +93,7 @@ const OUTDATED_WILL: u8 = 8;
 const NO_WILL: u8 = 0;
 const SCHEDULED: u8 = 1;
 const DISCARDED: u8 = 2;
+const POSTPONED: u8 = 3;
 
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
@@ -109,6 +112,7 @@ fn read_will(inbox: Inbox, r: &mut Reader) -> Result<Box<Inbox>, WireError> {
         NO_WILL => return Ok(Box::new(inbox)),
         SCHEDULED => WillHandling::Schedule,
         DISCARDED => WillHandling::Discard,
+        POSTPONED => WillHandling::Postpone,
         other => return Err(WireError::Invalid { what: "the handling of an imported will", value: other.into() }),
     };
     Ok(Box::new(Inbox { will: Some(will::decode(r.prefixed()?)?), will_handling, ..inbox }))
@@ -119,7 +123,9 @@ impl Part {
     pub(crate) fn for_older_nodes(&self) -> Option<Cow<'_, Self>> {
         match self {
             Self::Inbox(inbox) if inbox.will_handling != WillHandling::Schedule => {
-                let inbox = Inbox { will: None, will_handling: WillHandling::Schedule, ..(**inbox).clone() };
+                // These nodes can't add a will to a session later.
+                let will = inbox.will.clone().filter(|_| inbox.will_handling == WillHandling::Postpone);
+                let inbox = Inbox { will, will_handling: WillHandling::Schedule, ..(**inbox).clone() };
                 Some(Cow::Owned(Self::Inbox(Box::new(inbox))))
             }
             Self::Will { handling, .. } if *handling != WillHandling::Schedule => None,
@@ -153,6 +159,7 @@ impl Part {
                     (None, _) => NO_WILL,
                     (Some(_), WillHandling::Schedule) => SCHEDULED,
                     (Some(_), WillHandling::Discard) => DISCARDED,
+                    (Some(_), WillHandling::Postpone) => POSTPONED,
                 });
                 inbox.will.iter().for_each(|will| put_will(out, will));
             }
@@ -267,18 +274,39 @@ pub(crate) fn parts(keys: &dyn KvRead, after: &[u8], take: &mut Take<'_>) -> Res
         }
         done = key;
     }
+    each_will(keys, &done, &mut |key, version, record, session| match session {
+        Some(_) => Ok(Visit::More),
+        None => Ok(take(key, version.incarnation, will_part(version, record))),
+    })
+}
+
+/// Passes the parts that have a will to `take`, without reading the queues. Begins after the will with the key `after`.
+pub(crate) fn parts_with_wills(keys: &dyn KvRead, after: &[u8], take: &mut Take<'_>) -> Result<(), KvError> {
+    each_will(keys, after, &mut |key, version, record, session| {
+        let part = match session {
+            Some(session) => Part::Inbox(Box::new(describe(keys, record.id, &session)?)),
+            None => will_part(version, record),
+        };
+        Ok(take(key, version.incarnation, part))
+    })
+}
+
+fn will_part(version: SessionVersion, record: WillRecord) -> Part {
+    Part::Will { attach: version.attach, will: Box::new(record), handling: WillHandling::Schedule }
+}
+
+/// Function that receives a will with its key, its connection, and the imported session that it is a part of, if any.
+type TakeWill<'a> = dyn FnMut(&[u8], SessionVersion, WillRecord, Option<InboxRecord>) -> Result<Visit, KvError> + 'a;
+
+/// Passes the wills after the key `after` to `take`.
+fn each_will(keys: &dyn KvRead, after: &[u8], take: &mut TakeWill<'_>) -> Result<(), KvError> {
+    let mut done = after.to_vec();
     while let Some((key, value)) = next(keys, KeyKind::Will, &done)? {
         let version = will::decode_key(&key).ok_or(WireError::Truncated).map_err(corrupt("read a will"))?;
         let record = will::decode(value).map_err(corrupt("read a will"))?;
-        let of_inbox = match keys.get(&inbox::key(&record.id))? {
-            Some(value) => {
-                let inbox = inbox::decode(value).map_err(corrupt("read the record of a session"))?;
-                inbox.version == version && outlives(&inbox)
-            }
-            None => false,
-        };
-        let part = Part::Will { attach: version.attach, will: Box::new(record), handling: WillHandling::Schedule };
-        if !of_inbox && take(&key, version.incarnation, part) == Visit::Enough {
+        let session = keys.get(&inbox::key(&record.id))?.map(inbox::decode).transpose();
+        let session = session.map_err(corrupt("read the record of a session"))?;
+        if take(&key, version, record, session.filter(|it| it.version == version && outlives(it)))? == Visit::Enough {
             return Ok(());
         }
         done = key;

@@ -49,6 +49,15 @@ impl ArchivedPart {
     }
 }
 
+/// Parts of an archive that one pass over it reads. Each pass has its own positions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ArchivePass {
+    /// All parts.
+    Sessions,
+    /// The parts with a will once more, see [`WillHandling::Postpone`].
+    Wills,
+}
+
 /// Passes the sessions in an archive to `each`, in parts. `keys` are those of a replica of the range `from`. Begins
 /// after the position `after`; `b""` is the start.
 ///
@@ -57,13 +66,19 @@ impl ArchivedPart {
 pub fn archived_parts(
     keys: &dyn KvRead,
     from: RangeId,
+    pass: ArchivePass,
     after: &[u8],
     each: &mut dyn FnMut(ArchivedPart) -> Visit,
 ) -> Result<(), KvError> {
     let mut failed = None;
-    adoption::parts(keys, after, &mut |place, incarnation, part| {
+    let read = match pass {
+        ArchivePass::Sessions => adoption::parts,
+        ArchivePass::Wills => adoption::parts_with_wills,
+    };
+    read(keys, after, &mut |place, incarnation, part| {
         let client = match (&part, read_within(place)) {
             (Part::Will { will, .. }, _) => Ok(will.id.clone()),
+            (Part::Inbox(inbox), _) => Ok(inbox.id.clone()),
             (_, Some((key, _))) => inbox::decode_key(key),
             (_, None) => inbox::decode_key(place),
         };

@@ -130,6 +130,9 @@ impl SessionRange {
 
     /// Returns the command that imports a part of the session `number` from `source`, if one is needed.
     fn adopt_command(&self, (source, number): (u64, u64), part: &Part) -> Option<Bytes> {
+        if matches!(part, Part::Will { handling: WillHandling::Postpone, .. }) {
+            return None;
+        }
         let is_upgraded = self.range.may_write(adoption::RESUMABLE_FORMAT);
         let part = if is_upgraded { Cow::Borrowed(part) } else { part.for_older_nodes()? };
         let adopt = command::adopt(source, number, &part, self.number, self.range.may_write(command::HANDING_FORMAT));

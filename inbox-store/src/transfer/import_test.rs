@@ -297,3 +297,51 @@ async fn a_discarded_will_counts_once_however_often_it_is_imported() {
     let stats = node.store.stats();
     assert_eq!((stats.inboxes, stats.wills, stats.outdated_wills), (1, 0, 2));
 }
+
+/// Imports a session with a will whose connection was open.
+async fn import_with_will(node: &Node, will_handling: WillHandling) {
+    let will = Some(DueWill { will: PendingWill { owner: "ann".into(), ..will(0) }, due: None });
+    let state = session().state.map(|state| ImportedState { will, will_handling, ..state });
+    node.store.import(ImportedSession { state, ..session() }).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_postponed_will_is_imported_once_unless_its_client_has_connected_meanwhile() {
+    for (returns, wanted) in [(false, (1, 0)), (true, (0, 1))] {
+        let node = Node::new();
+        for _ in 0..2 {
+            import_with_will(&node, WillHandling::Postpone).await;
+        }
+        let node = node.restarted();
+        assert_eq!(node.store.stats().wills, 0);
+        if returns {
+            node.attach(attach("c", 100)).await;
+        }
+        for handling in [WillHandling::Schedule, WillHandling::Postpone, WillHandling::Schedule] {
+            import_with_will(&node, handling).await;
+        }
+        assert_eq!((node.store.stats().wills, node.store.stats().outdated_wills), wanted);
+        node.attach(attach("c", 100)).await;
+        assert_eq!(node.store.stats().wills, 0, "the client can cancel the will");
+    }
+}
+
+#[tokio::test]
+async fn a_postponed_will_outlasts_its_session() {
+    let node = Node::new();
+    import_with_will(&node, WillHandling::Postpone).await;
+    node.pass(Duration::from_secs(100));
+    eventually(|| (node.store.stats().inboxes == 0).then_some(())).await;
+    assert_eq!(node.store.stats().wills, 0);
+    import_with_will(&node, WillHandling::Schedule).await;
+    assert_eq!((node.store.stats().inboxes, node.store.stats().wills), (0, 1));
+}
+
+#[tokio::test]
+async fn a_will_comes_with_its_session_while_a_node_could_not_add_it_later() {
+    let (node, _) = Node::restricted(4);
+    for handling in [WillHandling::Postpone, WillHandling::Schedule] {
+        import_with_will(&node, handling).await;
+        assert_eq!((node.store.stats().wills, node.store.stats().outdated_wills), (1, 0));
+    }
+}

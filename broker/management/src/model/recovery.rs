@@ -279,6 +279,10 @@ pub struct ImportedPart {
     pub streams: Vec<String>,
     /// Value of the parameter `after` for the next part; `null` if the import is complete.
     pub next: Option<String>,
+    /// Whether the next part begins with the wills. Import the other archives up to this point first, so that their
+    /// sessions get these wills too.
+    #[serde(default, rename = "willsFollow")]
+    pub wills_follow: bool,
 }
 
 /// Result of importing a part of the users, tokens, bans and settings in an archive.
