@@ -187,6 +187,39 @@ fn a_user_from_an_archive_keeps_its_will() -> io::Result<()> {
 }
 
 #[test]
+fn an_import_drops_the_will_of_a_merged_user_that_is_back_under_another_name() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=a=c,b=c".to_owned()];
+    let mut cluster =
+        Cluster::prepare(&net, ClusterSetup { voters: 1, arguments, ..ClusterSetup::of(2)? }, scratch.path())?;
+    let mut passwords = Vec::new();
+    for (node, name) in ["c", "a"].into_iter().enumerate() {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || serves(&cluster, node))?;
+        passwords.push(add(&cluster, node, &[name])?);
+        Client::connect(cluster.mqtt(node), &Connect { session_expiry: 3600, ..named(name, &passwords[node]) })?;
+    }
+    let old = |client_id| {
+        let will = Some(Will { topic: "wills", payload: client_id, delay: 0 });
+        Client::connect(cluster.mqtt(1), &Connect { client_id, will, ..named("a", &passwords[1]) })
+    };
+    // The import publishes wills in this order.
+    let _devices = [old("back")?, old("gone")?];
+    cluster.kill(0).and_then(|()| cluster.launch(0))?;
+    let until_done = |command: &[&str]| wait_until(command[1], LIMIT, || Ok(cluster.run(1, command)?.0 == Some(0)));
+    until_done(&["archive", "create", "--yes"])?;
+    wait_until("the node has joined", LIMIT, || Ok(cluster.run(1, &["user", "list"])?.1 == "c\n"))?;
+    wait_until("the cluster serves", LIMIT, || serves(&cluster, 0))?;
+
+    let mut back = Client::connect(cluster.mqtt(0), &Connect { client_id: "back", ..named("c", &passwords[0]) })?;
+    back.subscribe("wills", 1)?;
+    until_done(&["archive", "import", "--metadata"])?;
+    assert_eq!(back.message()?.payload, "gone");
+    assert_eq!(back.drain()?, []);
+    Ok(())
+}
+
+#[test]
 fn users_have_their_own_rules_and_come_from_a_file() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), TempDir::new()?);
     let setup = ClusterSetup { arguments: vec![IN_USE.into()], ..ClusterSetup::of(1)? };

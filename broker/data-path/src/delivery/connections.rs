@@ -98,6 +98,14 @@ impl Announcement {
     }
 }
 
+impl Node {
+    /// Returns whether a connection of the user `owner` replaces one of the user `earlier` with the same client id,
+    /// because both are the same user, if only under another name.
+    pub fn is_same_user(&self, tenant: &TenantId, owner: &str, earlier: &str) -> bool {
+        owner == earlier || self.is_renamed_user(tenant, owner, earlier)
+    }
+}
+
 impl ClientConnections {
     /// Creates the object that sends and receives announcements of clients' connections. It ignores received
     /// announcements until [`ClientConnections::connect`] was called.

@@ -7,6 +7,7 @@ use base_types::{ClientId, ClientKey, TenantId};
 use bytestring::ByteString;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
+use hermod_data_path::delivery::node::Node;
 use management::{Ask, Question, ask};
 use mqtt_auth::UserName;
 use std::collections::HashMap;
@@ -15,19 +16,22 @@ use std::collections::HashMap;
 const TENANTS_AT_ONCE: usize = 64;
 
 /// Connected clients, each with the name under which its sessions are stored.
-pub(crate) struct Connected(HashMap<ClientKey, ByteString>);
+pub(crate) struct Connected<'a> {
+    node: &'a Node,
+    users: HashMap<ClientKey, ByteString>,
+}
 
-impl Connected {
-    /// Returns whether a client is connected as the user who owns its will.
+impl Connected<'_> {
+    /// Returns whether a client is connected as the user who owns its will, under any of that user's names.
     pub(crate) fn has(&self, client: &ClientKey, owner: &str) -> bool {
-        self.0.get(client).is_some_and(|connected| connected == owner)
+        self.users.get(client).is_some_and(|connected| self.node.is_same_user(&client.tenant, connected, owner))
     }
 }
 
 impl Backups {
     /// Returns those of `clients` that are connected to any node. The clients of a node that does not answer count as
     /// absent, so their wills are kept.
-    pub(crate) async fn connected(&self, clients: Vec<ClientKey>) -> Connected {
+    pub(crate) async fn connected(&self, clients: Vec<ClientKey>) -> Connected<'_> {
         let (mut users, mut elsewhere) = (Vec::new(), HashMap::<TenantId, Vec<String>>::new());
         for id in clients {
             match self.node.directory.find(&id) {
@@ -41,7 +45,7 @@ impl Backups {
             let owner = self.node.owners.owner(&id.tenant, user.as_ref());
             (id, owner)
         };
-        Connected(users.into_iter().map(owner).collect())
+        Connected { node: &self.node, users: users.into_iter().map(owner).collect() }
     }
 
     /// Returns the clients with these ids that are connected to other nodes, each with its user.
