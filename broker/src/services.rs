@@ -89,9 +89,10 @@ impl Services {
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
         let streams = StreamService::new(node, membership);
         service("streams", stop, streams.clone().run(stopped()));
-        let bridges = Bridges::new(parts);
+        let restores = shared("backups", backup::NOTES_MAX);
+        let bridges = Bridges::new(parts, Arc::clone(&restores));
         service("bridges", stop, Arc::clone(&bridges).run(stopped()));
-        let backups = Backups::new(parts, shared("backups", backup::NOTES_MAX));
+        let backups = Backups::new(parts, restores);
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
         service("abandoned restore", stop, backups.resume_abandoned(stopped()));
 

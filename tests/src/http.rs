@@ -24,6 +24,20 @@ pub fn http(
     body: &str,
     limit: Duration,
 ) -> io::Result<(u16, String)> {
+    http_bytes(to, request, headers, body.as_bytes(), limit)
+}
+
+/// Like [`http`], with a binary request body.
+///
+/// # Errors
+/// As [`http`].
+pub fn http_bytes(
+    to: SocketAddr,
+    request: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+    limit: Duration,
+) -> io::Result<(u16, String)> {
     let mut stream = TcpStream::connect_timeout(&to, limit)?;
     stream.set_read_timeout(Some(limit))?;
     let mut head = format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
@@ -32,7 +46,7 @@ pub fn http(
     }
     headers.iter().for_each(|(name, value)| head.push_str(&format!("{name}: {value}\r\n")));
     // A node that refuses the request by its head closes the connection. A body that came later would reset it.
-    stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    stream.write_all(&[format!("{head}Content-Length: {}\r\n\r\n", body.len()).as_bytes(), body].concat())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());

@@ -30,7 +30,7 @@ pub use client::{Client, Message};
 pub use daemon::{Daemon, free_port, loopback, raise_file_limit};
 pub use disk::Disk;
 pub use histogram::Histogram;
-pub use http::{http, http_get, sample};
+pub use http::{http, http_bytes, http_get, sample};
 pub use installed::{Program, lacks, postgres_programs};
 pub use listener::Listener;
 pub use login_service::{login_service, tenant_logins};

@@ -1,6 +1,6 @@
 //! Tests of `hermod backup` and `hermod restore` with running nodes.
 
-use backup_file::{Block, Reader, Record, records};
+use backup_file::{Block, Reader, Record, SettingKind, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
@@ -726,6 +726,37 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     Ok(())
 }
 
+/// Restores the default tenant through the HTTP API. The bridge gets its chance to start before the sessions arrive.
+fn restore_bridge_first(node: &Node, file: &str) -> io::Result<()> {
+    let (mut reader, mut bridges, mut others) = (Reader::new(fs::File::open(file)?), Vec::new(), Vec::new());
+    while let Some(block) = reader.read().map_err(io::Error::other)? {
+        let Block::Records(block) = block else { continue };
+        for record in records(block).flatten() {
+            let is_bridge = matches!(record, Record::Setting { kind: SettingKind::Bridge, .. });
+            record.encode_to(if is_bridge { &mut bridges } else { &mut others });
+        }
+    }
+    let authorization = format!("Bearer {}", fs::read_to_string(node.data_dir().join("api-token"))?.trim());
+    let ask = |request: &str, body: &[u8]| match hermod_tests::http_bytes(
+        node.http(),
+        request,
+        &[("Authorization", &authorization)],
+        body,
+        LIMIT,
+    )? {
+        (200, answer) => io::Result::Ok(serde_json::from_str::<serde_json::Value>(&answer)?),
+        (_, why) => Err(io::Error::other(why)),
+    };
+    let begun = ask("POST /api/v1/restore", br#"{ "backup": "1", "atMillis": 1, "only": ["tenant:default"] }"#)?;
+    let path = format!("/api/v1/restore/{}", begun["run"].as_str().unwrap_or_default());
+    ask(&format!("PUT {path}"), &bridges)?;
+    wait_until("the bridge is connected, or waits", LIMIT, || {
+        run(node, &["bridges"]).map(|text| text.ends_with(" connected\n") || text.contains("end of the restore"))
+    })?;
+    ask(&format!("PUT {path}"), &others)?;
+    wait_until("the restore ends", LIMIT, || Ok(ask(&format!("POST {path}/end"), b"null")?["isUnfinished"] == false))
+}
+
 #[test]
 fn the_bridge_of_a_restored_tenant_delivers_its_remote_backlog_to_the_restored_sessions_and_streams() -> io::Result<()>
 {
@@ -741,17 +772,24 @@ fn the_bridge_of_a_restored_tenant_delivers_its_remote_backlog_to_the_restored_s
     wait_until("the bridge is connected", LIMIT, || Ok(run(&old, &["bridges"])?.ends_with(" connected\n")))?;
     run(&old, &["backup", "create", &path("all")])?;
     drop(old);
-    assert_eq!(guest(remote.mqtt())?.publish("commands/pump", "go", 1, false)?, 0);
 
-    let new = Node::start_default()?;
-    assert!(run(&new, &["restore", &path("all"), "--tenant", "default"])?.contains("1 bridge"));
-    assert_eq!(persistent(new.mqtt(), "pump")?.message()?.payload, "go");
-    let stored = || run(&new, &["stream", "read", "log", "#", "--json"]);
-    wait_until("the stream has the command", LIMIT, || Ok(stored()?.contains("commands/pump")))?;
-    // With so few routes, a bridge that starts too early rarely loses the command.
-    let steps = || ["restored a backup", "this node runs the bridge"].map(|text| new.log().find(text));
-    wait_until("the log has both steps", LIMIT, || Ok(steps().iter().all(Option::is_some)))?;
-    assert!(steps().is_sorted(), "the bridge has started before the end of the restore");
+    for way in ["command", "API"] {
+        assert_eq!(guest(remote.mqtt())?.publish("commands/pump", way, 1, false)?, 0);
+        let new = Node::start_default()?;
+        match way {
+            "API" => restore_bridge_first(&new, &path("all"))?,
+            _ => assert!(run(&new, &["restore", &path("all"), "--tenant", "default"])?.contains("1 bridge")),
+        }
+        assert_eq!(guest(remote.mqtt())?.publish("commands/pump", &format!("after {way}"), 1, false)?, 0);
+        // The first node may have stopped before it had acknowledged its messages.
+        let (mut pump, mut got) = (persistent(new.mqtt(), "pump")?, Vec::new());
+        while got.last() != Some(&format!("after {way}")) {
+            got.push(pump.message()?.payload);
+        }
+        assert!(got.iter().any(|payload| payload == way), "{way}: {got:?}");
+        let stored = || run(&new, &["stream", "read", "log", "#"]);
+        wait_until("the stream has the command", LIMIT, || Ok(stored()?.contains(&format!("commands/pump  {way}"))))?;
+    }
     Ok(())
 }
 

@@ -51,6 +51,7 @@ use management::model::{Backup, BackupOptions};
 use metadata_store::Store;
 use mqtt_auth::{PasswordError, random_password};
 use pace::Pace;
+pub(super) use restore::waiting_bridges;
 use retain_store::RetainedSnapshot;
 use serde_json::json;
 use settings::Settings;

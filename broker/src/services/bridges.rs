@@ -9,8 +9,10 @@ mod queue;
 mod running;
 
 use super::Parts;
+use super::backup::waiting_bridges;
 use super::editor::{Editor, refuse_if_deleted};
 use super::errors::refused;
+use crate::cluster::SharedSettings;
 use base_kv::Host;
 use base_types::{ClientKey, TenantId, TopicFilter, TopicName, filter_covers};
 use dist_worker::api::Matches;
@@ -30,7 +32,7 @@ use mqtt_bridge::Definition;
 use parking_lot::Mutex;
 use queue::Queue;
 use running::Running;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,6 +64,8 @@ pub(crate) struct Bridges {
     host: Arc<Host>,
     name: String,
     view: Arc<View>,
+    /// Shared settings with the restores in progress.
+    restores: Arc<SharedSettings>,
     in_file: Vec<Definition>,
     data_dir: PathBuf,
     limit: ConnectionLimit,
@@ -84,7 +88,7 @@ fn read(name: &str, json: &str) -> Option<Definition> {
 }
 
 impl Bridges {
-    pub(super) fn new(parts: Parts<'_>) -> Arc<Self> {
+    pub(super) fn new(parts: Parts<'_>, restores: Arc<SharedSettings>) -> Arc<Self> {
         let (node, in_file) = (Arc::clone(parts.node), parts.loaded.config.bridges.0.clone());
         let view = Arc::clone(parts.metadata.view());
         Arc::new(Self {
@@ -92,6 +96,7 @@ impl Bridges {
             host: Arc::clone(parts.host),
             name: parts.name.to_owned(),
             view,
+            restores,
             in_file,
             data_dir: parts.loaded.config.data_dir.clone(),
             limit: ConnectionLimit::new(usize::MAX, OutputMemory::new(OUTPUT_BYTES)),
@@ -111,13 +116,25 @@ impl Bridges {
         all.map(|bridge| (bridge.name.clone(), bridge)).collect()
     }
 
+    /// Returns the names of the bridges that wait for the end of a partial restore.
+    fn waiting(&self) -> BTreeSet<String> {
+        let mut names = waiting_bridges(&self.restores, self.node.clock.wall());
+        names.retain(|name| self.in_file.iter().all(|bridge| bridge.name != *name));
+        names
+    }
+
     pub(crate) fn list(&self) -> Vec<Bridge> {
-        let running = self.running.lock();
+        let (waiting, running) = (self.waiting(), self.running.lock());
         // The number of waiting messages decides whether a topic may be removed.
         running.values().for_each(|bridge| bridge.queue.look());
         let describe = |(name, definition): (String, Definition)| {
             let (tenant, remote) = (other_tenant(&definition.session.tenant), definition.urls().to_vec());
-            let why = "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge";
+            let why = match waiting.contains(&name) {
+                true => "waits for the end of the restore that has added it",
+                false => {
+                    "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge"
+                }
+            };
             let state = match running.get(&name) {
                 Some(running) => Bridge { node: Some(self.name.clone()), ..running.state() },
                 None => {
@@ -356,10 +373,12 @@ impl Bridges {
     }
 
     fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, filters: &RemoteFilters, faults: &mut Faults) {
-        let (node, mut running) = (&self.node, self.running.lock());
+        let (node, waiting, mut running) = (&self.node, self.waiting(), self.running.lock());
         // During a restore, incoming messages would miss the sessions that have no routes yet.
         let may_run = self.may_run.load(Ordering::Acquire) && !node.conditions.has(Condition::Restoring);
-        let is_here = |bridge: &&Definition| may_run && node.inbox.leads_session(&bridge.session);
+        let is_here = |bridge: &&Definition| {
+            may_run && !waiting.contains(&bridge.name) && node.inbox.leads_session(&bridge.session)
+        };
         faults.retain(|_, (_, seen)| seen.elapsed() < ALARM_AFTER);
         for (name, bridge) in running.iter() {
             match bridge.failed_since() {

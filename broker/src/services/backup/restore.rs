@@ -13,7 +13,7 @@ use base_types::{ClientKey, Message, TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use hermod_data_path::delivery::node::Node;
-use hermod_data_path::delivery::tie_to_username;
+use hermod_data_path::delivery::{routes, tie_to_username};
 use inbox_api::InboxError;
 use inbox_store::{Added, DueWill, ImportedSession, WillHandling};
 use management::AskError;
@@ -22,7 +22,7 @@ use management::model::{Restore, RestoreEnd, Restored, ToRestore};
 use management::words::{count, list};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +62,9 @@ struct Progress {
     /// Whether the restore is noted under the name of its tenant, which releases before 0.4.0 never do.
     #[serde(default)]
     is_of_tenant: bool,
+    /// Names of the bridges that this partial restore adds, see [`waiting_bridges`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    bridges: BTreeSet<String>,
 }
 
 impl Progress {
@@ -99,6 +102,13 @@ impl Progress {
     fn is_whole(&self) -> bool {
         self.wanted.only.is_empty()
     }
+}
+
+/// Returns the names of the bridges that must not run yet, because their incoming messages would miss the sessions of a
+/// partial restore. An abandoned restore holds none: its sessions have routes by then, and its streams refuse messages.
+pub(crate) fn waiting_bridges(notes: &SharedSettings, now: WallMs) -> BTreeSet<String> {
+    let goes_on = |it: &Progress| Duration::from_millis(now.since(WallMs(it.active_millis))) < SILENCE_MAX;
+    Progress::all(notes).into_iter().filter(goes_on).flat_map(|it| it.bridges).collect()
 }
 
 /// Refuses clients on this node while a whole backup is restored, until `stop`. With `awaits`, also refuses them
@@ -232,7 +242,8 @@ impl Backups {
             self.refuse_data(WallMs(wanted.at_millis)).await?;
         }
         let run = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
-        let progress = Progress { run: run.clone(), wanted, active_millis: 0, is_of_tenant: false };
+        let progress =
+            Progress { run: run.clone(), wanted, active_millis: 0, is_of_tenant: false, bridges: BTreeSet::new() };
         // A later request of this restore may reach an older node.
         let is_of_tenant = !progress.is_whole() && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
         self.note_restore(Progress { is_of_tenant, ..progress }).await?;
@@ -369,9 +380,22 @@ impl Backups {
             self.node.inbox.import_will(client, (source, number, connection), will, handling)
         })
         .await?;
-        // A bridge starts at once, and must find its session.
+        if !is_whole && !bridges.is_empty() {
+            Box::pin(self.hold_bridges(progress, self.new_bridges(&bridges)?)).await?;
+        }
+        // A bridge must find its session.
         let bridges = Box::pin(self.restore_settings(bridges)).await?;
         Ok(added.map(|added| added + bridges))
+    }
+
+    /// Keeps the bridges with these names from running until a partial restore ends.
+    async fn hold_bridges(&self, mut progress: Progress, names: Vec<String>) -> Result<(), AskError> {
+        // An older node would start them at once. They end the backup, so all sessions can get their routes now.
+        if !progress.is_of_tenant {
+            routes::ensure_routes(&self.node).await.map_err(AskError::Failed)?;
+        }
+        progress.bridges.extend(names);
+        self.note_restore(progress).await
     }
 
     /// Ends a restore: connects the restored sessions with their topics.

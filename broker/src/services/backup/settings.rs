@@ -172,6 +172,13 @@ impl Backups {
         }
     }
 
+    /// Returns the names of those bridges of a backup that the cluster doesn't have.
+    pub(super) fn new_bridges(&self, bridges: &[(SettingKind, String, Value)]) -> Result<Vec<String>, AskError> {
+        let keys: Result<Vec<Key>, _> = bridges.iter().map(|(kind, key, value)| read(*kind, key, value)).collect();
+        let present = self.store.view().cached(&Scope::Table(Table::Bridges));
+        Ok(keys?.into_iter().filter(|key| present.iter().all(|(other, _)| other != key)).map(|key| key.name).collect())
+    }
+
     /// Adds the settings of a backup. Existing ones stay as they are.
     pub(super) async fn restore_settings(
         &self,

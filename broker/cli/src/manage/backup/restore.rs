@@ -79,7 +79,6 @@ impl RestoreArgs {
             refuse_configured_bridges(&node)?;
         }
         let (mut run, mut part, mut sent) = (String::new(), Vec::new(), Totals::default());
-        let (mut wanted, mut bridges) = (ToRestore::default(), Vec::new());
         let (mut left_out, mut added) = (BTreeSet::new(), Some(Restored::default()));
         let mut logins = Restored::default();
         let mut send = |run: &str, part| {
@@ -91,13 +90,10 @@ impl RestoreArgs {
             match block {
                 Block::Head(head) => {
                     is_copied = self.is_whole() && !head.is_extended && !self.no_bridges;
-                    wanted = self.wanted(&node, head)?;
-                    run = begin(&node, &wanted)?;
+                    run = begin(&node, &self.wanted(&node, head)?)?;
                 }
                 Block::Records(block) if is_copied => part.extend_from_slice(&block),
-                Block::Records(block) => {
-                    bridges.extend(self.select(block, &mut part, &mut sent, &mut logins, &mut left_out))
-                }
+                Block::Records(block) => self.select(block, &mut part, &mut sent, &mut logins, &mut left_out),
                 Block::Same(_) | Block::Totals(_) => {}
             }
             if part.len() < PART_BYTES { Ok(()) } else { send(&run, std::mem::take(&mut part)) }
@@ -106,12 +102,6 @@ impl RestoreArgs {
             send(&run, part)?;
         }
         end(&node, &run)?;
-        // A bridge starts at once, and its incoming messages reach the sessions and streams only after their restore.
-        if !bridges.is_empty() {
-            let run = begin(&node, &wanted)?;
-            bridges.into_iter().try_for_each(|bridge| send(&run, bridge))?;
-            end(&node, &run)?;
-        }
         all.bridges = sent.bridges;
         if self.no_bridges {
             (all.sessions, all.messages) = (sent.sessions, sent.messages);
@@ -182,8 +172,7 @@ impl RestoreArgs {
     }
 
     /// Adds the wanted records of a block to `part`, and counts them. Adds the users and tokens among them to
-    /// `logins`, and some of the other tenants with such records to `left_out`. Returns the bridges of a partial
-    /// restore instead of adding them, because only a full restore keeps bridges from running.
+    /// `logins`, and some of the other tenants with such records to `left_out`.
     fn select(
         &self,
         block: Bytes,
@@ -191,20 +180,13 @@ impl RestoreArgs {
         totals: &mut Totals,
         logins: &mut Restored,
         left_out: &mut BTreeSet<String>,
-    ) -> Vec<Vec<u8>> {
+    ) {
         let (tenant, default) = (self.tenant.clone().unwrap_or_default(), TenantId::default());
-        let mut bridges = Vec::new();
         // The records were decoded before, when the block was checked.
         for record in records(block).flatten().filter(|record| self.is_wanted(record)) {
             if self.is_whole() || record.is_of(&tenant) {
                 totals.add(&record);
-                if !self.is_whole() && matches!(record, Record::Setting { kind: SettingKind::Bridge, .. }) {
-                    let mut bridge = Vec::new();
-                    record.encode_to(&mut bridge);
-                    bridges.push(bridge);
-                } else {
-                    record.encode_to(part);
-                }
+                record.encode_to(part);
                 match &record {
                     Record::Setting { kind: SettingKind::User, key, .. } => logins.add_user(name_in(key)),
                     Record::Setting { kind: SettingKind::Token, key, .. } => logins.add_token(name_in(key)),
@@ -219,7 +201,6 @@ impl RestoreArgs {
                 left_out.insert(record.tenant().unwrap_or(default.as_str()).to_owned());
             }
         }
-        bridges
     }
 }
 
