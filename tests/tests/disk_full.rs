@@ -499,5 +499,8 @@ fn a_node_may_not_stop_if_the_quorum_then_needs_a_full_disk() -> io::Result<()> 
     disk.fill()?;
     wait_until("the node may not stop", LIMIT, || Ok(can_stop(0)?.1.contains("but one of them has a full disk")))?;
     assert_ne!(can_stop(0)?.0, Some(0));
-    wait_until("the node with the full disk may stop", LIMIT, || Ok(can_stop(2)?.0 == Some(0)))
+    wait_until("the node with the full disk may stop", LIMIT, || Ok(can_stop(2)?.0 == Some(0)))?;
+    let (code, text) = cluster.run(1, &["drain", "n0"])?;
+    assert!(code == Some(2) && text.contains("Free disk space on n2"), "{text}");
+    Ok(())
 }

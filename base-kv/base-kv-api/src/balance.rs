@@ -130,6 +130,8 @@ pub struct NodeView {
     /// Disk space of the node for replicas of this store. Stores other than `inbox` report only whether the node
     /// refuses messages, as [`Room::Short`].
     pub room: Room,
+    /// The disk of the node is so full that the node refuses messages.
+    pub full: bool,
     /// Size and load of the node's replica of the single range. Only the store `inbox` reports it, until it is split.
     pub load: Load,
     /// Whether the node is in the active region.
@@ -162,6 +164,7 @@ impl NodeView {
             draining: false,
             outdated: false,
             room: Room::Enough,
+            full: false,
             load: Load::default(),
             region: RegionState::Active,
             known: false,

@@ -45,6 +45,8 @@ use std::time::Duration;
 /// them for `replaceDeadAfterSec`. A lost voter without a replacement stays a member, because it may return. It is
 /// removed only if the remaining voters then tolerate more failures: five voters of which two are lost become three.
 ///
+/// A node with a full disk gets a vote only in place of a lost or missing voter.
+///
 /// A leader that is shutting down leaves all changes to the next one. If no voter can take over, it first gives a vote
 /// to a node that stays (`drained.rs`).
 ///
@@ -91,6 +93,7 @@ pub struct ReplicaCnt {
     draining: ConditionTimes<NodeId>,
     refused: Backoff<NodeId>,
     why: String,
+    advice: Option<String>,
 }
 
 /// Time for which a live node must report that it lacks a replica until the replica counts as lost. Reports from before
@@ -225,6 +228,7 @@ impl ReplicaCnt {
             draining: ConditionTimes::default(),
             refused: Backoff::default(),
             why: String::new(),
+            advice: None,
         })
     }
 
@@ -420,7 +424,8 @@ impl ReplicaCnt {
         // Keep the best learners, so that the worst ones are removed.
         let mut learners: Vec<&Member> = group.learners().collect();
         learners.sort_by_key(|member| {
-            (member.standing, !group.relieves(member.home), !member.caught_up, group.rank(member.home))
+            let home = member.home;
+            (group.is_too_full(home), member.standing, !group.relieves(home), !member.caught_up, group.rank(home))
         });
         let mut remove = BTreeSet::new();
         for member in learners {
@@ -436,12 +441,17 @@ impl ReplicaCnt {
     }
 
     fn learner_to_add(&mut self, now: Duration, group: &Group<'_>) -> Decision {
-        let has_all = |wanted: Option<usize>| wanted.is_some_and(|wanted| group.learners().count() >= wanted);
+        // A learner that can't get a vote must not keep out one that can.
+        let useful = group.learners().filter(|learner| !group.is_too_full(learner.home)).count();
+        let has_all = |wanted: Option<usize>| wanted.is_some_and(|wanted| useful >= wanted);
         let mut homes = group.homes_without_replica();
         let is_outdated =
             |home: &NodeId| group.is_left_behind(*home) && group.members.iter().all(|member| member.home != *home);
         if has_all(self.learners_wanted(group)) && !homes.iter().any(is_outdated) {
             return Decision::Idle;
+        }
+        if self.learners_at_rest(group).is_some() {
+            homes.retain(|home| is_outdated(home) || !group.is_too_full(*home));
         }
         let comes_first = |home: &NodeId| is_outdated(home) || group.relieves(*home);
         homes.sort_by_key(|home| !comes_first(home));
@@ -477,6 +487,7 @@ impl Balancer for ReplicaCnt {
         self.policy = self.own.agreed(landscape, &led);
         self.observe(now, landscape, &led);
         self.why.clear();
+        self.advice = drained::waits_for_space(landscape);
         let shares = Shares::of(landscape);
         let may_move = self.observe_moves(now, &shares, &led);
         let two: Vec<RangeId> = led
@@ -517,5 +528,9 @@ impl Balancer for ReplicaCnt {
 
     fn why(&self) -> &str {
         &self.why
+    }
+
+    fn advice(&self) -> Option<&str> {
+        self.advice.as_deref()
     }
 }

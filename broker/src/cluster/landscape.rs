@@ -112,6 +112,7 @@ impl Picture<'_> {
                 draining,
                 outdated: !is_me && log_format::published(self.facts, *id).sealed < self.writes,
                 room: balance::Room::Enough,
+                full: false,
                 load: balance::Load::default(),
                 region: balance::RegionState::Active,
                 known: replicas.is_some(),

@@ -136,11 +136,16 @@ pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
     }
 }
 
-/// Marks the nodes that refuse messages in the landscape of a store whose replicas don't move for disk space.
+/// Returns whether the disk of a node is so full that the node refuses messages.
+pub(crate) fn is_full(node: NodeId, facts: &Facts) -> bool {
+    Space::shared_by(node, facts).is_some_and(|space| space.left == 0)
+}
+
+/// Marks the live nodes that refuse messages in the landscape of a store.
 pub(super) fn mark_full(landscape: &mut Landscape, facts: &Facts) {
     for (id, node) in &mut landscape.nodes {
-        if Space::shared_by(*id, facts).is_some_and(|space| space.left == 0) {
-            node.room = Room::Short;
+        if node.liveness == Liveness::Alive && is_full(*id, facts) {
+            (node.room, node.full) = (Room::Short, true);
         }
     }
 }

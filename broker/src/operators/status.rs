@@ -139,6 +139,7 @@ impl Nodes {
                     state: state.to_owned(),
                     for_seconds: since.map(|since| since.elapsed().as_secs()),
                     is_draining: about.draining,
+                    is_disk_full: crate::cluster::room::is_full(node, &facts),
                     takes_no_clients: takes_no_clients(node, &facts).map(|reason| reason.name().to_owned()),
                     stop_breaks: status.would_break_without(node),
                     stop_refuses: refusal_without(node, &self.node, status),

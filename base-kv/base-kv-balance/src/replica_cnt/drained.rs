@@ -1,10 +1,26 @@
-//! Gives a drained leader a successor if all working voters of its range are drained too.
+//! Gives a drained leader a successor if all working voters of its range are drained too, and explains why a drained
+//! node keeps its votes.
 
 use super::ReplicaCnt;
 use super::group::{Group, Member, Standing};
-use crate::view::{SOON, sooner, takes};
-use base_kv_api::balance::{Command, Decision};
+use crate::view::{SOON, leaders, sooner, takes};
+use base_kv_api::balance::{Command, Decision, Landscape, Liveness, NodeView};
 use std::time::Duration;
+
+/// Returns a hint if a drained or stopped node keeps a vote only because all nodes that could take it have full disks.
+pub(super) fn waits_for_space(landscape: &Landscape) -> Option<String> {
+    let is_leaving = |node: &NodeView| match node.liveness {
+        Liveness::Alive => node.draining,
+        other => matches!(other, Liveness::Left(_)),
+    };
+    leaders(landscape).into_iter().find_map(|(_, leader)| {
+        let from = leader.voters.values().find(|home| landscape.nodes.get(*home).is_some_and(is_leaving))?;
+        let free =
+            landscape.nodes.iter().filter(|(id, node)| takes(node) && leader.voters.values().all(|home| home != *id));
+        let (to, _) = free.clone().next().filter(|_| free.clone().all(|(_, node)| node.full))?;
+        Some(format!("node {from} keeps its vote until node {to} has free disk space, or another node joins"))
+    })
+}
 
 impl ReplicaCnt {
     /// Returns the next step of a leader whose node is drained or shutting down. It changes the members only until a
@@ -19,9 +35,12 @@ impl ReplicaCnt {
             return Decision::Idle;
         }
         self.why = format!("range {range}: all working voters are shutting down, and no other replica is ready");
-        let best = group.learners().filter(stays).min_by_key(|it| (!it.caught_up, group.rank(it.home)));
+        let candidates = group.learners().filter(stays).filter(|it| !group.is_too_full(it.home));
+        let best = candidates.min_by_key(|it| (!it.caught_up, group.rank(it.home)));
         let Some(successor) = best else {
-            return sooner(self.add_learner(now, group, group.homes_without_replica()), Decision::WakeAfter(SOON));
+            let mut homes = group.homes_without_replica();
+            homes.retain(|home| !group.is_too_full(*home));
+            return sooner(self.add_learner(now, group, homes), Decision::WakeAfter(SOON));
         };
         let mut voters = group.voters_now();
         // One or two voters can't spare a vote, because the quorum would depend on the new voter alone.

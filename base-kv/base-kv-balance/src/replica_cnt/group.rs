@@ -62,6 +62,8 @@ pub(super) struct Group<'a> {
     pub(super) crowded: Option<(ReplicaId, BTreeSet<NodeId>)>,
     /// The replica of the leader should move, so the leader should hand over.
     pub(super) hands_over: bool,
+    /// The range has fewer voters than it could have, not counting the lost ones.
+    lacks_voters: bool,
 }
 
 impl<'a> Group<'a> {
@@ -84,7 +86,10 @@ impl<'a> Group<'a> {
                     && replica_at(landscape, leader.range, replica, home).is_none(),
             })
             .partition(|member| member.votes || !is_standby(landscape, member.home));
-        let mut group = Self { landscape, leader, members, standby, shares, crowded: None, hands_over: false };
+        let mut group =
+            Self { landscape, leader, members, standby, shares, crowded: None, hands_over: false, lacks_voters: false };
+        let left = group.voters().filter(|voter| voter.standing != Standing::Gone).count();
+        group.lacks_voters = left < group.possible_voters(balancer.policy.voters);
         group.crowded = balancer.policy.spread_over.as_ref().and_then(|label| group.crowded(label));
         if group.crowded.is_none() {
             match balancer.due_move(now, &group) {
@@ -136,12 +141,19 @@ impl<'a> Group<'a> {
         kept.into_iter().filter(|member| homes.insert(member.home)).map(|member| member.replica).collect()
     }
 
+    /// Returns whether a node must not get a vote, because its disk is full. It may still fill a vacancy: a weak voter
+    /// is better than none.
+    pub(super) fn is_too_full(&self, node: NodeId) -> bool {
+        !self.lacks_voters && self.landscape.nodes.get(&node).is_some_and(|node| node.full)
+    }
+
     /// Returns the learners that can become voters, first those on nodes with disk space and with the fewest voters.
     pub(super) fn promotable(&self) -> Vec<ReplicaId> {
         let mut homes: BTreeSet<NodeId> =
             self.voters().filter(|member| member.counts()).map(|member| member.home).collect();
         let mut ready: Vec<&Member> =
             self.learners().filter(|member| member.standing == Standing::Here && member.caught_up).collect();
+        ready.retain(|member| !self.is_too_full(member.home));
         let is_short = |node| self.landscape.nodes.get(&node).is_some_and(|node| node.room == Room::Short);
         ready.sort_by_key(|member| (is_short(member.home), self.rank(member.home)));
         ready.into_iter().filter(|member| homes.insert(member.home)).map(|member| member.replica).collect()

@@ -37,6 +37,7 @@ pub(crate) fn nodes(count: u64) -> Landscape {
         draining: false,
         outdated: false,
         room: Room::Enough,
+        full: false,
         load: Load::default(),
         region: base_kv_api::balance::RegionState::Active,
         known: true,
@@ -593,6 +594,40 @@ fn the_vote_of_a_draining_node_goes_to_a_learner_with_disk_space() {
         node(&mut five, full).room = Room::Short;
         assert_eq!(replica_cnt(3, -1).balance(seconds(0), &five), change(&[1, 2, roomy]));
     }
+}
+
+#[test]
+fn a_node_with_a_full_disk_takes_only_the_vote_of_a_lost_node() {
+    let mut four = range(4, &[1, 2, 3], &[4]);
+    node(&mut four, 4).full = true;
+    node(&mut four, 3).draining = true;
+    for liveness in [Liveness::Alive, Liveness::Left(10 * MINUTE)] {
+        node(&mut four, 3).liveness = liveness;
+        let mut balancer = replica_cnt(3, -1);
+        assert!(is_quiet(&balancer.balance(seconds(0), &four)));
+        assert!(balancer.advice().is_some_and(|why| why.contains("0000000000000004 has free disk space")));
+    }
+    node(&mut four, 3).liveness = Liveness::Dead(10 * MINUTE);
+    assert_eq!(replica_cnt(3, -1).balance(seconds(0), &four), change(&[1, 2, 4]));
+
+    let mut all_drained = range(4, &[1, 2, 3], &[4]);
+    (1..=3).for_each(|id| node(&mut all_drained, id).draining = true);
+    assert!(!is_quiet(&replica_cnt(3, -1).balance(seconds(0), &all_drained)));
+    node(&mut all_drained, 4).full = true;
+    assert!(is_quiet(&replica_cnt(3, -1).balance(seconds(0), &all_drained)));
+}
+
+#[test]
+fn the_successor_of_a_draining_voter_is_copied_only_to_a_node_with_disk_space() {
+    let next = |count, learners: &[u64]| {
+        let mut landscape = range(count, &[1, 2, 3], learners);
+        node(&mut landscape, 3).draining = true;
+        node(&mut landscape, 4).full = true;
+        replica_cnt(3, 0).balance(seconds(0), &landscape)
+    };
+    assert!(is_quiet(&next(4, &[])) && is_quiet(&next(4, &[4])));
+    assert_eq!(next(5, &[4]), Decision::Now(Command::AddLearner { range: RANGE, config: 5, node: NodeId(5) }));
+    assert_eq!(next(5, &[4, 5]), change(&[1, 2, 5]));
 }
 
 #[test]

@@ -155,16 +155,23 @@ impl DrainArgs {
                 output::line(format_args!("node {name} has no clients and is no Raft leader, so it can be stopped"))?;
                 return Ok(true);
             }
-            let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining).count();
-            let has_nodes = health.ranges.iter().all(|range| can_form_quorum(staying, range));
+            let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining);
+            let (full, roomy): (Vec<&Member>, Vec<_>) = staying.partition(|node| node.is_disk_full);
+            let has_nodes = health.ranges.iter().all(|range| can_form_quorum(roomy.len(), range));
             let has_takers = has_nodes && health.ranges.iter().all(|range| range.is_available);
             // While leaderships move, one range after the other may be without a leader.
             let patience = if has_nodes { PROGRESS_WITHIN } else { SETTLES_WITHIN };
             if has_takers {
                 hopeful = Instant::now();
             } else if hopeful.elapsed() >= patience {
+                let full: Vec<_> = full.iter().map(|node| node.name.clone()).collect();
+                let first = if full.is_empty() {
+                    "Start".to_owned()
+                } else {
+                    format!("Free disk space on {}, start", list(&full))
+                };
                 output::line(format_args!(
-                    "node {name} is drained, but don't stop it: {}. Start more nodes, end the maintenance of another \
+                    "node {name} is drained, but don't stop it: {}. {first} more nodes, end the maintenance of another \
                      one, or lower the number of voters with `hermod balancer set ReplicaCntBalancer votersPerRange=N`",
                     breaks.join("; ")
                 ))?;

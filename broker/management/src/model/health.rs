@@ -54,6 +54,8 @@ pub struct Member {
     /// Whether the node is stopping or in maintenance. A node in maintenance runs, but hands its clients and Raft
     /// leaderships over to other nodes.
     pub is_draining: bool,
+    /// Whether the disk of the node is so full that the node refuses messages. It takes no vote from a drained node.
+    pub is_disk_full: bool,
     /// Reason why the node accepts no clients: `drained`, `standby` or `full`.
     pub takes_no_clients: Option<String>,
     /// Ranges (parts of the stores, each with a Raft group of its own) that would lose the majority of their voters if

@@ -53,9 +53,8 @@ impl Control {
         if self.store == SESSIONS {
             self.host.hide_discarded(&mut landscape);
             room::fill_in(&mut landscape, &facts);
-        } else {
-            room::mark_full(&mut landscape, &facts);
         }
+        room::mark_full(&mut landscape, &facts);
         landscape
     }
 

@@ -18,6 +18,7 @@ impl World {
             draining: node.draining,
             outdated: false,
             room: base_kv_api::balance::Room::Enough,
+            full: false,
             load: base_kv_api::balance::Load::default(),
             region: base_kv_api::balance::RegionState::Active,
             known: true,
