@@ -197,6 +197,12 @@ impl SessionRange {
         2 * stats.inboxes + stats.subscriptions.all + stats.queued_messages + stats.stream_messages
     }
 
+    /// Returns the number of sessions, and that of the keys which the new ranges read when they load them.
+    pub(crate) fn count_to_load(&self) -> (u64, u64) {
+        let state = self.handle.shared.state.lock();
+        (state.stats().inboxes, state.all_keys_to_load())
+    }
+
     /// Sends a step of the move. It may use the reserve of the disk, so that a move can end when a disk is full.
     async fn send_step(&self, attempt: u64, step: Step, value: u64) -> Result<Bytes, InboxError> {
         let (command, until) = (command::step(attempt, step, value), Instant::now() + COPY_WAIT);

@@ -7,8 +7,8 @@
 use crate::command::{Change, Copies, Step};
 use crate::range::{Copied, Pass, RecordedChanges, SessionRange};
 use crate::schema::body::BodyId;
-use crate::schema::incarnation_of;
 use crate::schema::spreading::{Spreading, Stage};
+use crate::schema::{KeyKind, incarnation_of};
 use crate::state::Home;
 use crate::store::InboxStore;
 use crate::store::ranges::{Division, Ranges};
@@ -193,6 +193,7 @@ impl InboxStore {
             sent: vec![0; ranges.all().len()],
             told: Instant::now(),
             is_loaded: false,
+            work: Work::default(),
         };
         let copied = tokio::select! {
             biased;
@@ -223,6 +224,28 @@ struct Copier<'a> {
     told: Instant,
     /// Whether the new ranges have taken [`Step::Load`].
     is_loaded: bool,
+    work: Work,
+}
+
+/// Work of a move, in keys that the new ranges store, or read when they load the sessions.
+#[derive(Default)]
+struct Work {
+    stored: u64,
+    /// Keys that were there at the start, and those that clients have written since where the copy had not been yet.
+    to_store: u64,
+    loaded: u64,
+    to_load: u64,
+    /// Highest percentage so far.
+    percent: u64,
+}
+
+impl Work {
+    /// Returns which percentage is done. It never falls, although the work can grow.
+    fn percent(&mut self) -> u64 {
+        let all = self.to_store.max(self.stored) + self.to_load;
+        self.percent = (100 * (self.stored + self.loaded) / all.max(1)).clamp(self.percent, 99);
+        self.percent
+    }
 }
 
 fn unreadable(error: KvError) -> InboxError {
@@ -291,18 +314,26 @@ impl Copier<'_> {
     /// Sends the keys of the single range, and changes of those that were sent before.
     async fn send_all(&mut self, pass: Pass, changes: &RecordedChanges<'_>) -> Result<(), InboxError> {
         let total = self.single.count_keys().max(1);
+        let (sessions, to_load) = self.single.count_to_load();
+        self.work.to_store = if pass == Pass::Store { total } else { self.work.stored };
+        self.work.to_load = to_load;
         let (mut after, mut count, mut changed) = (Vec::new(), 0, 0);
         loop {
             let began = Instant::now();
             // With pages of a fixed size, the copy might never reach the end of a busy stream.
             let (page, last) = self.read(move |single| single.read_keys(pass, &after, 2 * changed)).await?;
             count += page.len() as u64;
+            match pass {
+                Pass::Store => self.work.stored = count,
+                Pass::Load => self.work.loaded += count_sessions(&page) * to_load / sessions.max(1),
+            }
             let reading = began.elapsed();
             let upto = last.as_deref().filter(|_| pass == Pass::Store);
             changed = self.send_changes(page, changes, upto, Vec::new()).await?;
             let Some(last) = last else { return Ok(()) };
             after = last;
-            self.tell(if pass == Pass::Store { (100 * count / total).min(99) } else { 99 }).await?;
+            let percent = self.work.percent();
+            self.tell(percent).await?;
             // If the clients add keys faster than they are copied, pauses would let the copy never end.
             if count < total {
                 let sending = began.elapsed().saturating_sub(reading);
@@ -351,8 +382,10 @@ impl Copier<'_> {
             Copied { home: Home::All, change, body: None }
         });
         copied.extend(deleted);
+        let all = changed.keys.len();
         let mut keys: VecDeque<_> =
             changed.keys.into_iter().filter(|key| upto.is_none_or(|upto| key[..] <= *upto)).collect();
+        self.work.to_store += (all - keys.len()) as u64;
         while !keys.is_empty() {
             let (read, left) = self.read(move |single| single.read_changed(&mut keys).map(|read| (read, keys))).await?;
             keys = left;
@@ -431,6 +464,12 @@ impl Batch {
         self.sessions.extend(incarnation_of(key));
         self.copies.changes.push(change.clone());
     }
+}
+
+fn count_sessions(page: &[Copied]) -> u64 {
+    let is_session =
+        |it: &&Copied| matches!(&it.change, Change::Put { key, .. } if key.first() == Some(&(KeyKind::Inbox as u8)));
+    page.iter().filter(is_session).count() as u64
 }
 
 fn size_of_change(change: &Change) -> usize {

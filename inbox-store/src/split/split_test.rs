@@ -13,10 +13,11 @@ use base_kv_api::testing::{MemGroup, MemReplica};
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, Visit};
 use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use inbox_api::{
     Attach, Commit, Detach, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion, WillFate,
 };
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ struct Cluster {
     life: Arc<AtomicI64>,
     /// Whether the next command of the first node gets lost.
     loses_next: Arc<AtomicBool>,
+    /// Time that the first node waits for each reply.
+    latency_millis: Arc<AtomicU64>,
 }
 
 /// Access of the first node to a range.
@@ -44,6 +47,7 @@ struct Mortal {
     replica: MemReplica,
     life: Arc<AtomicI64>,
     loses_next: Arc<AtomicBool>,
+    latency_millis: Arc<AtomicU64>,
 }
 
 #[async_trait]
@@ -55,7 +59,11 @@ impl RangeClient for Mortal {
         if self.loses_next.swap(false, Ordering::Relaxed) {
             return Box::pin(std::future::ready(Err(MutateError::Unknown)));
         }
-        self.replica.mutate(command)
+        let reply = self.replica.mutate(command);
+        match self.latency_millis.load(Ordering::Relaxed) {
+            0 => reply,
+            millis => Box::pin(tokio::time::sleep(Duration::from_millis(millis)).then(|()| reply)),
+        }
     }
 
     fn read(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {
@@ -85,7 +93,7 @@ fn name_in(range: usize) -> String {
 impl Cluster {
     fn new() -> Self {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::new(START));
-        let (life, loses_next) = (Arc::new(AtomicI64::new(i64::MAX)), Arc::default());
+        let (life, loses_next, latency_millis) = (Arc::new(AtomicI64::new(i64::MAX)), Arc::default(), Arc::default());
         let (mut groups, mut handles) = (Vec::new(), vec![Vec::new(); NODES]);
         for _ in 0..=RANGES {
             let replicas = (0..NODES).map(|node| InboxCoproc::new(InboxConfig::new(run(node).node)));
@@ -96,7 +104,8 @@ impl Cluster {
         let start = |(node, handles): (usize, &Vec<InboxHandle>)| {
             let part = |(group, handle): (&MemGroup, &InboxHandle)| -> RangeParts {
                 let (life, loses_next) = (Arc::clone(&life), Arc::clone(&loses_next));
-                let mortal = Arc::new(Mortal { replica: group.on(node), life, loses_next });
+                let latency_millis = Arc::clone(&latency_millis);
+                let mortal = Arc::new(Mortal { replica: group.on(node), life, loses_next, latency_millis });
                 let client: Arc<dyn RangeClient> = if node == 0 { mortal } else { Arc::new(group.on(node)) };
                 (client, handle.clone())
             };
@@ -108,7 +117,7 @@ impl Cluster {
             store
         };
         let stores = handles.iter().enumerate().map(start).collect();
-        Self { groups, handles, stores, life, loses_next }
+        Self { groups, handles, stores, life, loses_next, latency_millis }
     }
 
     async fn attach(&self, node: usize, attach: Attach) -> SessionVersion {
@@ -565,4 +574,41 @@ async fn partitions_move_with_their_messages_and_groups() {
         assert!(kept.contains(&view.bytes), "{view:?}");
     }
     cluster.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_shows_99_percent_only_near_its_end() {
+    // First the sessions take most of the time, and then a queue that grows while it is copied.
+    for (sessions, queued, written) in [(100, 0, 0), (1, 300, 1)] {
+        let cluster = Cluster::new();
+        let (store, mut receivers) = (&cluster.stores[1], Vec::new());
+        for name in (0..sessions).map(|number| format!("c{number}")) {
+            let limits = inbox_api::QueueLimits { messages: 1 << 20, bytes: 1 << 40, ..attach(&name, 100).limits };
+            receivers = vec![to(&name, cluster.attach(1, Attach { limits, ..attach(&name, 100) }).await.incarnation)];
+        }
+        let write = async |count| {
+            for _ in 0..count {
+                store.insert(insert(&[0; 100], receivers.clone())).await.unwrap();
+            }
+        };
+        write(queued).await;
+        cluster.choose(0).await.unwrap();
+        cluster.latency_millis.store(1000, Ordering::Relaxed);
+        let mut shown = Vec::new();
+        let watch = async {
+            loop {
+                shown.extend(store.spreading_percent());
+                if store.whole.only().is_some_and(|it| !it.is_closed()) {
+                    write(written).await;
+                }
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            }
+        };
+        tokio::select! {
+            moved = cluster.spread(0) => moved.unwrap(),
+            () = watch => {}
+        }
+        let at_99 = shown.iter().filter(|percent| **percent == 99).count();
+        assert!(shown.is_sorted() && 5 * at_99 < shown.len(), "{shown:?}");
+    }
 }

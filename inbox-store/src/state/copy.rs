@@ -63,6 +63,11 @@ impl State {
         SEEKS + self.stored_at(key).map_or(0, |inbox| inbox.subscriptions.all as usize)
     }
 
+    /// Returns the sum of [`Self::keys_to_load`] over all sessions.
+    pub(crate) fn all_keys_to_load(&self) -> u64 {
+        SEEKS as u64 * self.ledger.stats.inboxes + self.ledger.stats.subscriptions.all
+    }
+
     /// Returns the present cursor of the session with this key, if the stored cursor lacks some queued messages. With
     /// it, a new range need not read these messages when it loads the session.
     pub(crate) fn newer_cursor(&self, key: &[u8]) -> Option<Change> {
