@@ -217,10 +217,6 @@ impl Shard {
         limits: QueueLimits,
     ) -> Result<Opened, AttachError> {
         let Claimed { admission, owner, adopts, rules, stamp, announcement, older, reviewed } = claimed;
-        // The session of a renamed user may be stored under another one of its names.
-        let is_own = |stored: &ByteString| reviewed.as_ref().is_some_and(|client| self.node.is_owner(client, stored));
-        let stored = self.node.owners.has_renames().then(|| self.node.inbox.owner(&id)).flatten();
-        let inherited = stored.filter(|stored| *stored != owner && is_own(stored));
         let waits = older.is_some() || announcement.is_some();
         if let Some(older) = older {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
@@ -230,16 +226,16 @@ impl Shard {
             // A node that was cut off may have missed a new password, or the removal of a user, who must not read, end
             // or shorten its session. If it has missed the addition of a user, it must not give its session away.
             let needs_current_access = async {
-                reviewed.as_ref().is_some_and(Principal::is_cluster_user)
-                    || inherited.is_some()
-                    || !owner.is_empty() && self.node.may_have_session(&id).await
+                let is_cluster_user = reviewed.as_ref().is_some_and(Principal::is_cluster_user);
+                // With renamed users, the node must know the session in order to find the name of its owner.
+                let asks_leader = !owner.is_empty() && (!is_cluster_user || self.node.owners.has_renames());
+                asks_leader && self.node.may_have_session(&id).await || is_cluster_user
             };
             if tokio::join!(announcement.arrived(), Box::pin(needs_current_access)).1 {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
                 if tokio::time::timeout_at(deadline, Box::pin(self.confirm_access(me))).await != Ok(true)
                     || reviewed.as_ref().is_some_and(Principal::has_outdated_password)
-                    || !inherited.as_ref().is_none_or(is_own)
                 {
                     let cause = "its access could not be confirmed".to_owned();
                     return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
@@ -249,6 +245,10 @@ impl Shard {
         if waits && self.node.registry.find(&id) != Some(me) {
             return Err(AttachError::Superseded);
         }
+        // The session of a renamed user may be stored under another one of its names.
+        let is_own = |stored: &ByteString| reviewed.as_ref().is_some_and(|client| self.node.is_owner(client, stored));
+        let stored = self.node.owners.has_renames().then(|| self.node.inbox.owner(&id)).flatten();
+        let inherited = stored.filter(|stored| *stored != owner && is_own(stored));
         let attach = Attach {
             inbox: id.clone(),
             clean_start: request.clean_start,
