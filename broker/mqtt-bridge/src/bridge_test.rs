@@ -502,6 +502,28 @@ async fn overlapping_topics_double_no_message() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn equal_messages_from_before_and_after_a_change_of_the_topics_are_no_copies() {
+    let overlapping = "{topic: door/+}, {topic: +/alarm}";
+    for (changed, topic) in [
+        ("{topic: new}, {topic: door/+}, {topic: +/alarm}", "door/1"),
+        ("{topic: +/alarm}, {topic: door/+}", "door/alarm"),
+    ] {
+        let mut rig = Rig::offline(Version::V5, overlapping).await;
+        rig.until("both topics are subscribed", |rig| rig.local.state().subscriptions.len() == 2).await;
+        let before = rig.local.state().subscriptions.clone();
+        rig.local.publish(&message(topic, "opened"));
+        rig.start(changed, "", |bridge| bridge);
+        rig.until("the identifiers have changed", |rig| {
+            before.iter().all(|(filter, identifier)| rig.local.state().subscriptions.get(filter) != Some(identifier))
+        })
+        .await;
+        rig.local.publish(&message(topic, "opened"));
+        rig.drain().await;
+        assert_eq!(rig.remote.payloads(), ["opened", "opened"], "{changed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_replayed_retained_message_does_not_replace_one_that_waits() {
     for (version, backlog, is_known) in
         [(Version::V5, 3000, true), (Version::V4, 3000, true), (Version::V5, 90, true), (Version::V4, 500, false)]

@@ -4,7 +4,7 @@ use crate::file::PassedTopic;
 use crate::overlap::for_each_overlap;
 use base_types::{PacketId, QoS, RetainHandling, TopicFilter, filter_covers};
 use mqtt_client::{Client, ClientError, explain};
-use mqtt_codec::{ConnAck, ReasonCode, SubAck, Subscribe, SubscribeFilter, Version};
+use mqtt_codec::{ConnAck, Publish, ReasonCode, SubAck, Subscribe, SubscribeFilter, Version};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -125,6 +125,14 @@ impl Subscriptions {
     /// Returns whether the broker has granted any subscription, so that its session collects messages.
     pub(crate) fn has_any(&self) -> bool {
         self.wanted.iter().any(|it| it.is_granted)
+    }
+
+    /// Returns whether each identifier of a message names a subscription that matches it. A message that was queued
+    /// before a change of the topics can have the identifier of what is now another subscription.
+    pub(crate) fn are_named_by(&self, message: &Publish) -> bool {
+        let named = |identifier: u32| self.wanted.get(usize::try_from(identifier).ok()?.checked_sub(1)?);
+        let matches = |wanted: &Wanted| message.topic.as_ref().is_some_and(|topic| wanted.filter.matches(topic));
+        message.subscription_identifiers.iter().all(|identifier| named(*identifier).is_some_and(matches))
     }
 
     /// Returns whether the broker had a session for the current connection.

@@ -191,7 +191,7 @@ impl Way {
     /// whether the receiving one has a retained message that must not be replaced.
     pub(crate) fn add(&mut self, mut message: Publish, is_taken: impl FnOnce(&TopicName, &TopicName) -> bool) {
         self.last_received = message.packet_id.or(self.last_received);
-        if self.copies.is_copy(&message) {
+        if self.subscriptions.are_named_by(&message) && self.copies.is_copy(&message) {
             return self.outbox.push_skipped(message);
         }
         // The session can still have a subscription from an earlier version of the file.
