@@ -129,14 +129,35 @@ fn a_new_bridge_subscribes_when_the_first_node_has_restarted() -> io::Result<()>
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
     let follower = (cluster.wait_leader("inbox", LIMIT)? + 1) % 3;
     cluster.kill(follower)?;
-    cluster.change_arguments(vec![format!("-Dbridges={{added: {}}}", keys(&centre))]);
+    let dollar = keys(&centre).replace("sensors/#", "$aws/#");
+    cluster.change_arguments(vec![format!("-Dbridges={{added: {}, dollar: {dollar}}}", keys(&centre))]);
     cluster.launch(follower)?;
-    wait_until("the bridge has subscribed", LIMIT, || {
-        Ok(cluster
-            .ask((follower + 1) % 3, "GET /api/v1/subscriptions?topic=sensors/1", "")?
-            .1
-            .contains("$bridge/added"))
-    })
+    for (name, topic) in [("added", "sensors/1"), ("dollar", "$aws/1")] {
+        wait_until(&format!("the bridge {name} has subscribed"), LIMIT, || {
+            let receivers = cluster.ask((follower + 1) % 3, &format!("GET /api/v1/subscriptions?topic={topic}"), "")?.1;
+            Ok(receivers.contains(&format!("$bridge/{name}")))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_bridge_brings_in_the_dollar_topics_that_it_names_but_never_those_of_the_broker() -> io::Result<()> {
+    let centre = Node::start_default()?;
+    let topics = ["$aws/#", "$SYS/#", "#"].map(|it| format!("{{topic: '{it}', direction: in, remotePrefix: hall/}}"));
+    let keys = format!("{{remote: {{url: 'mqtt://{}'}}, topics: [{}]}}", centre.mqtt(), topics.join(", "));
+    let hall = Node::start(NodeSetup { top: format!("bridges: {{centre: {keys}}}\n"), ..NodeSetup::default() })?;
+    wait_until("the bridge is connected", LIMIT, || Ok(hall.run(&["bridges"])?.1.ends_with(" connected\n")))?;
+    let mut here = Client::connect(hall.mqtt(), &Connect::clean(Level::V5, "here"))?;
+    let mut there = Client::connect(centre.mqtt(), &Connect::clean(Level::V5, "there"))?;
+    for topic in ["$other/1", "$SYS/1", "$aws/1", "plain"] {
+        here.subscribe(topic, 1)?;
+        there.publish(&format!("hall/{topic}"), "x", 1, false)?;
+    }
+    for wanted in ["$aws/1", "plain"] {
+        assert_eq!(here.message()?.topic, wanted);
+    }
+    Ok(())
 }
 
 #[test]

@@ -509,7 +509,7 @@ impl Access {
     pub fn permissions(&self, client: &Principal) -> Permissions {
         // Only the node itself can connect with such an id. The definition of the bridge chooses the topics.
         if client.client.is_bridge() {
-            return Permissions::everything(self.generation());
+            return Permissions::of_bridge(self.generation());
         }
         self.of(client).permissions_here(client)
     }

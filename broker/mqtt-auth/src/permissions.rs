@@ -15,6 +15,8 @@ use std::sync::Arc;
 pub struct Permissions {
     generation: u64,
     connect: bool,
+    /// Whether topics that start with `$` need no rule.
+    is_bridge: bool,
     rules: Option<Arc<Compiled>>,
 }
 
@@ -252,7 +254,12 @@ impl Permissions {
     /// Returns permissions for everything, except publishing to topics that start with `$`.
     #[must_use]
     pub fn everything(generation: u64) -> Self {
-        Self { generation, connect: true, rules: None }
+        Self { generation, connect: true, is_bridge: false, rules: None }
+    }
+
+    /// Like [`Self::everything`], but without the exception. Unlike rules, this never holds up a delivery.
+    pub(crate) fn of_bridge(generation: u64) -> Self {
+        Self { is_bridge: true, ..Self::everything(generation) }
     }
 
     /// Returns permissions for what has been allowed elsewhere: by a service, or before the client disconnected. Then
@@ -264,11 +271,11 @@ impl Permissions {
     /// Returns permissions that deny everything, including the connection itself.
     #[must_use]
     pub fn nothing(generation: u64) -> Self {
-        Self { generation, connect: false, rules: Some(Arc::default()) }
+        Self { generation, connect: false, is_bridge: false, rules: Some(Arc::default()) }
     }
 
     pub(crate) fn ruled(generation: u64, connect: bool, rules: Compiled) -> Self {
-        Self { generation, connect, rules: Some(Arc::new(rules)) }
+        Self { generation, connect, is_bridge: false, rules: Some(Arc::new(rules)) }
     }
 
     /// Returns the compiled rules; `None` if there are none, so that nearly everything is allowed.
@@ -301,7 +308,7 @@ impl Permissions {
     /// `$SYS`, which is the broker's own, or to `$share` and `$oshare`, which are no topics.
     #[must_use]
     pub fn may_publish(&self, topic: &TopicName, qos: QoS, retain: bool) -> bool {
-        let Some(rules) = &self.rules else { return !topic.is_system() };
+        let Some(rules) = &self.rules else { return !topic.is_system() || self.is_bridge && !is_reserved(topic) };
         !is_reserved(topic) && rules.publishing(topic, qos, retain).is_some_and(|entry| entry.allow)
     }
 

@@ -153,8 +153,8 @@ impl Bridge {
             Ok(Box::pin(async { Client::over(pipe?, connect).await.map(|(client, connack)| (client, connack, false)) }))
         });
         let link = Link::new(vec!["this node".to_owned()], dial, PAUSE_IN_NODE_MAX);
-        let local =
-            End { link, destination: Destination { retains: true, messages_per_sec: None }, is_persistent: true };
+        let destination = Destination { retains: true, messages_per_sec: None, trusts_bridge: true };
+        let local = End { link, destination, is_persistent: true };
         let is_queued_remotely = remote.is_persistent() && !topics.passed_from(false).is_empty();
         let witness = remote.urls().first().filter(|_| is_queued_remotely);
         let witness = witness.map(|url| Witness::new(remote.client_id(&name), url));

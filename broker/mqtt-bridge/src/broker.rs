@@ -111,7 +111,11 @@ impl Broker {
     }
 
     pub(super) fn destination(&self) -> Destination {
-        Destination { retains: self.retain.unwrap_or(true), messages_per_sec: self.max_messages_per_sec }
+        Destination {
+            retains: self.retain.unwrap_or(true),
+            messages_per_sec: self.max_messages_per_sec,
+            trusts_bridge: false,
+        }
     }
 
     pub(super) fn is_persistent(&self) -> bool {

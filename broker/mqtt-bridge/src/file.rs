@@ -213,6 +213,11 @@ impl PassedTopic {
         self.filter.as_str().starts_with("$oshare/")
     }
 
+    /// Returns whether a wildcard stands for the first level of the topics at the receiving broker.
+    pub(super) fn begins_with_wildcard(&self) -> bool {
+        self.added.is_empty() && self.filter.as_str().get(self.removed..).is_some_and(|it| it.starts_with(['+', '#']))
+    }
+
     /// Returns the topic at the receiving broker, or `None` if the bridge does not pass the message on.
     pub(super) fn target(&self, topic: &TopicName) -> Option<TopicName> {
         let rest = topic.as_str().get(self.removed..).filter(|_| self.filter.matches(topic))?;

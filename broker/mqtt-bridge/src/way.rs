@@ -28,6 +28,8 @@ pub(crate) struct Destination {
     /// Whether messages keep their RETAIN flag.
     pub(crate) retains: bool,
     pub(crate) messages_per_sec: Option<NonZeroU32>,
+    /// Whether the broker applies no access rules, so that only `topics` protects its topics that start with `$`.
+    pub(crate) trusts_bridge: bool,
 }
 
 /// Cause of a log message that can repeat for every message.
@@ -45,7 +47,7 @@ pub(crate) struct Way {
     /// Number of the sending broker.
     from: usize,
     topics: Vec<PassedTopic>,
-    retains: bool,
+    to: Destination,
     pub(crate) subscriptions: Subscriptions,
     outbox: Outbox,
     /// Packet id of the last message on the current connection to the sending broker.
@@ -68,7 +70,7 @@ impl Way {
             from,
             subscriptions: Subscriptions::new(&topics),
             topics,
-            retains: to.retains,
+            to,
             outbox: Outbox::new(Pace::new(to.messages_per_sec)),
             last_received: None,
             copies: Copies::default(),
@@ -178,7 +180,10 @@ impl Way {
 
     /// Returns the topic at the receiving broker for one at the sending broker.
     fn target(&self, source: &TopicName) -> Option<TopicName> {
-        self.topics.iter().find_map(|passed| passed.target(source))
+        self.topics.iter().find_map(|passed| {
+            let is_unnamed = |target: &TopicName| target.is_system() && passed.begins_with_wildcard();
+            passed.target(source).filter(|target| !(self.to.trusts_bridge && is_unnamed(target)))
+        })
     }
 
     /// Returns whether a retained message has yet to pass from the topic `source` to the topic `target`.
@@ -218,7 +223,7 @@ impl Way {
         }
         // Otherwise the two brokers would swap their retained messages.
         message.retain =
-            message.retain && self.retains && !message.topic.as_ref().is_some_and(|it| is_taken(it, &target));
+            message.retain && self.to.retains && !message.topic.as_ref().is_some_and(|it| is_taken(it, &target));
         let source = message.topic.replace(target);
         self.outbox.push(Entry::new(message, source, loop_mark));
     }

@@ -293,8 +293,7 @@ impl Bridges {
     /// Returns whether a sample topic of each outgoing filter reaches the session of a bridge.
     fn has_routes(&self, bridge: &Definition) -> bool {
         let session = &bridge.session;
-        // A filter with `$` may be a shared subscription, which doesn't match its own text.
-        bridge.local_filters().iter().filter(|filter| !filter.as_str().starts_with('$')).all(|filter| {
+        bridge.local_filters().iter().all(|filter| {
             let sample = filter.as_str().replace('+', "~").replace('#', "~/~/~");
             let Ok(topic) = TopicName::new(sample) else { return true };
             let mut found = Matches::default();
