@@ -418,6 +418,10 @@ impl SessionRange {
         view::view(self, inbox, from_seq, max).map_err(|error| InboxError::Unavailable { cause: error.to_string() })
     }
 
+    pub(crate) fn is_queued(&self, inbox: &ClientKey, seq: u64) -> bool {
+        self.handle.shared.state.lock().is_queued(inbox, seq)
+    }
+
     /// Returns the version of the earliest will of a session that still waits to be published, as far as this node
     /// knows.
     pub(crate) fn first_will(&self, incarnation: u64) -> Option<SessionVersion> {

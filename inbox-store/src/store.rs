@@ -639,6 +639,12 @@ impl InboxStore {
         self.range_of(inbox).view(inbox, from_seq, max)
     }
 
+    /// Returns whether the replica on this node has the message with this number in the queue of a session. Reads only
+    /// local memory.
+    pub fn is_queued(&self, inbox: &ClientKey, seq: u64) -> bool {
+        self.range_of(inbox).is_queued(inbox, seq)
+    }
+
     /// Returns how many messages each session has lost since the last call, by cause. Only the leader of the Raft group
     /// counts them.
     pub fn take_losses(&self) -> Vec<(ClientKey, DropCause, u64)> {

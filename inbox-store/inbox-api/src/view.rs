@@ -21,4 +21,8 @@ pub struct InboxView {
     pub entries: Vec<Entry>,
     /// Number below which queued messages may have been sent to the client.
     pub sent_upto: u64,
+    /// Number of the first queued message, which may have expired.
+    pub first: Option<u64>,
+    /// Number behind the last expired message that was left out of `entries`, or 0.
+    pub expired_upto: u64,
 }

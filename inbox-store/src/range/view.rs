@@ -36,6 +36,7 @@ pub(super) fn view(
         loop {
             // Leave out expired entries, whether they may have been sent or not.
             let expired = store.queues.read_disk(version.incarnation, from..u64::MAX, 0, now, &mut page)?;
+            view.expired_upto = expired.last().map_or(view.expired_upto, |last| last + 1);
             match expired.last() {
                 Some(last) if expired.len() >= EXPIRED_PER_READ && !page.is_full() => from = last + 1,
                 _ => break,

@@ -234,7 +234,13 @@ impl State {
             will: None,
             entries: Vec::new(),
             sent_upto: inbox.queue.sent_upto,
+            first: inbox.seqs.lowest_from(0),
+            expired_upto: 0,
         })
+    }
+
+    pub(crate) fn is_queued(&self, inbox: &ClientKey, seq: u64) -> bool {
+        self.names.get(inbox).and_then(|it| self.inboxes.get(it)).is_some_and(|inbox| inbox.seqs.contains(seq))
     }
 
     /// Sets the time of the next report of an ended session. Returns `None` if the broker has already confirmed that

@@ -37,7 +37,7 @@ struct Seen {
     size: (u64, u64),
     /// Numbers behind the last queued message, each with the time at which this node first saw it.
     ends: VecDeque<(u64, Instant)>,
-    /// Number of the first waiting message.
+    /// Number of the first waiting message, even if it has expired: the bridge may have received it before.
     first: Option<u64>,
     /// Number of the first message that was not searched yet.
     searched_upto: u64,
@@ -64,8 +64,8 @@ impl Queue {
 
     pub(super) fn look(&self) {
         let mut seen = self.seen.lock();
-        let Ok(Some(view)) = self.node.inbox.view(&self.session, 0, 1) else { return };
-        let (incarnation, first) = (view.summary.version.incarnation, view.entries.first().map(|entry| entry.seq));
+        let Ok(Some(view)) = self.node.inbox.view(&self.session, 0, 0) else { return };
+        let (incarnation, first) = (view.summary.version.incarnation, view.first);
         if seen.incarnation != incarnation {
             *seen = Seen { incarnation, ..Seen::default() };
         }
@@ -75,6 +75,9 @@ impl Queue {
             && let Ok(Some(view)) = self.node.inbox.view(&self.session, seen.searched_upto, SEARCHED_MAX)
         {
             seen.search(&view.entries, Instant::now());
+            if view.entries.is_empty() {
+                seen.searched_upto = seen.searched_upto.max(view.expired_upto);
+            }
         }
     }
 
@@ -106,7 +109,11 @@ impl LocalQueue for Queue {
     }
 
     fn has_retained(&self, topic: &TopicName, last_received: Option<PacketId>) -> bool {
-        self.seen.lock().has_retained(topic, last_received, self.node.clock.wall())
+        let seen = self.seen.lock();
+        // A full queue drops messages behind those in flight.
+        let is_queued = |(seq, _): &(u64, _)| self.node.inbox.is_queued(&self.session, *seq);
+        seen.has_retained(topic, last_received, self.node.clock.wall())
+            && seen.retained.get(topic).is_some_and(is_queued)
     }
 
     fn until_held(&self) -> Boxed<'_, ()> {
@@ -166,9 +173,9 @@ impl Seen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base_types::{Message, QoS};
-    use hermod_data_path::testing::{Cluster, clean, publish, until};
-    use mqtt_codec::Version;
+    use base_types::{Message, QoS, RetainHandling};
+    use hermod_data_path::testing::{Cluster, Device, clean, publish, until};
+    use mqtt_codec::{Packet, Publish, Subscribe, SubscribeFilter, Version};
 
     fn retained(seq: u64, is_copy: bool) -> Entry {
         let (topic, qos, (payload, properties)) = (TopicName::new("t").unwrap(), QoS::AtLeastOnce, Default::default());
@@ -229,6 +236,65 @@ mod tests {
             queue.oldest().is_some()
         })
         .await;
+    }
+
+    /// Returns the queue of a bridge for the topic `t` in both directions, the bridge's connection, and a sensor.
+    async fn two_way_queue(cluster: &Cluster) -> (Arc<Queue>, Device, Device) {
+        let topics = serde_json::json!([{"topic": "t", "direction": "both"}]);
+        let keys = serde_json::json!({"remote": {"url": "mqtt://centre"}, "topics": topics});
+        let queue = Queue::new(&cluster.members[0].node, &Definition::read("centre", &keys).unwrap());
+        let mut bridge = cluster.connect_bridge(0, "$bridge/centre").await;
+        let filters = vec![SubscribeFilter {
+            filter: "t".into(),
+            qos: QoS::AtLeastOnce,
+            no_local: true,
+            retain_as_published: true,
+            retain_handling: RetainHandling::DontSend,
+        }];
+        let (packet_id, (subscription_identifier, user_properties)) = (PacketId::MIN, Default::default());
+        bridge
+            .send(Packet::Subscribe(Subscribe { packet_id, subscription_identifier, user_properties, filters }))
+            .await;
+        assert!(matches!(bridge.answer().await, Some(Packet::SubAck(_))));
+        (queue, bridge, cluster.connect(0, clean(Version::V5, "sensor")).await)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn expired_messages_hide_no_retained_one_behind_them() {
+        let cluster = Cluster::start(1).await;
+        let (queue, _bridge, mut sensor) = two_way_queue(&cluster).await;
+        let message = publish("t", "x", QoS::AtLeastOnce, 1);
+        for _ in 0..3 {
+            sensor.publish(Publish { message_expiry_interval: Some(1), ..message.clone() }).await;
+        }
+        let first_alive = || queue.node.inbox.view(&queue.session, 0, 1).unwrap().unwrap().entries.pop();
+        until("the messages have expired", || first_alive().is_none()).await;
+        queue.look();
+        let searched_upto = queue.seen.lock().searched_upto;
+        sensor.publish(Publish { retain: true, ..message }).await;
+        until("the retained message is queued", || first_alive().is_some()).await;
+        queue.look();
+        assert!(queue.has_retained(&TopicName::new("t").unwrap(), Some(packet_id_of(1))));
+        assert_eq!(searched_upto, 4, "expired messages are read only once");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_retained_message_that_has_left_the_middle_of_the_queue_no_longer_waits() {
+        let cluster = Cluster::start(1).await;
+        let (queue, mut bridge, mut sensor) = two_way_queue(&cluster).await;
+        for retain in [false, true] {
+            sensor.publish(Publish { retain, ..publish("t", "x", QoS::AtLeastOnce, 1) }).await;
+        }
+        let waits = || {
+            queue.look();
+            queue.has_retained(&TopicName::new("t").unwrap(), None)
+        };
+        until("the retained message waits", waits).await;
+        // Like a full queue, this removes a message behind one in flight.
+        bridge.unacknowledged().await;
+        bridge.next_message().await;
+        until("the retained message is removed", || queue.length() == Some(1)).await;
+        assert!(!waits());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
