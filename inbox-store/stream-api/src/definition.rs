@@ -210,11 +210,10 @@ impl Stream {
     /// Returns whether the stream may have messages that don't match a filter.
     #[must_use]
     pub fn exceeds(&self, filter: &TopicFilter) -> bool {
-        match &self.settings.filters[..] {
-            own @ [_, ..] if self.revision == 1 => !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str())),
-            // A changed stream or a restored copy does not know the filters of its older messages.
-            _ => filter.as_str() != "#",
-        }
+        let own = &self.settings.filters;
+        // A changed stream or a restored copy does not know the filters of its older messages.
+        let had_others = self.revision != 1 || own.is_empty();
+        had_others && filter.as_str() != "#" || !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str()))
     }
 
     /// Returns the receiver in the routes of the stream, as release 0.3.0 stores it.
@@ -309,6 +308,14 @@ mod tests {
         let mut counts = [0; 16];
         (0..1600).for_each(|n| counts[usize::from(partition(Key::Client, &format!("meter-{n}"), "x"))] += 1);
         assert!(counts.iter().all(|count| (70..130).contains(count)), "{counts:?}");
+    }
+
+    #[test]
+    fn a_wildcard_does_not_cover_the_dollar_topics_of_a_stream() {
+        let (mut stream, all) = (stream(Key::Client), TopicFilter::new("#").unwrap());
+        assert!(!stream.exceeds(&all));
+        stream.settings.filters.push(TopicFilter::new("$aws/#").unwrap());
+        assert_eq!([1, 2].map(|revision| Stream { revision, ..stream.clone() }.exceeds(&all)), [true; 2]);
     }
 
     #[test]
