@@ -15,6 +15,9 @@ use std::{fs, io};
 
 /// Name of the bridge of the default tenant.
 const HALL: &str = "hall";
+/// Topics of that bridge in two orders, which give the overlapping ones different subscription identifiers.
+const TOPICS: [&str; 2] =
+    ["[{topic: 'hall/#'}, {topic: +/hall}, {topic: spare}]", "[{topic: spare}, {topic: 'hall/#'}, {topic: +/hall}]"];
 const MESSAGES: usize = 121;
 /// Largest packet that Mosquitto accepts.
 const PACKET: usize = 1_000;
@@ -30,6 +33,8 @@ pub(super) struct Remote {
     pub(super) awaited: Option<String>,
     /// Whether one of these messages is too large for Mosquitto.
     has_oversized: bool,
+    /// Whether the last of these messages was published again after a change of the bridge's topics.
+    has_repeated: bool,
 }
 
 fn start(site: &Site<'_>) -> io::Result<Remote> {
@@ -41,7 +46,13 @@ fn start(site: &Site<'_>) -> io::Result<Remote> {
     let mut witness = Client::connect(mosquitto.mqtt(), &Connect::persistent(Level::V5, "witness"))?;
     witness.subscribe("hall/#", 1)?;
     witness.disconnect()?;
-    Ok(Remote { mosquitto, url: format!("mqtt://{host}:{port}"), awaited: None, has_oversized: false })
+    Ok(Remote {
+        mosquitto,
+        url: format!("mqtt://{host}:{port}"),
+        awaited: None,
+        has_oversized: false,
+        has_repeated: false,
+    })
 }
 
 /// Sets up the bridge, lets Mosquitto hang, and publishes messages of each QoS for it.
@@ -49,15 +60,16 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
     check(site)?;
     let mut remote = site.remote.take().map_or_else(|| start(site), Ok)?;
     let (file, version) = (site.cluster.directory().join("bridge.yml"), site.step.get("mqtt"));
-    let keys = format!("remote: {{url: '{}', protocolVersion: {version}}}\ntopics: [{{topic: 'hall/#'}}]", remote.url);
-    fs::write(&file, keys)?;
-    site.carry_out(&["bridges", "set", HALL, &file.to_string_lossy()], &[])?;
-    let is_oversized = site.step.is("message", "oversized");
+    let keys = format!("remote: {{url: '{}', protocolVersion: {version}}}\ntopics: ", remote.url);
+    let set = ["bridges", "set", HALL, &file.to_string_lossy()];
+    fs::write(&file, format!("{keys}{}", TOPICS[0]))?;
+    site.carry_out(&set, &[])?;
+    let (is_oversized, is_repeated) = (site.step.is("message", "oversized"), site.step.is("message", "repeated"));
     let topic = format!("hall/{}", site.fresh_name());
     site.without_fault(|site| {
         until_connected(site, HALL, TIMEOUT)?;
         remote.mosquitto.signal(Signal::STOP)?;
-        let topic = topic.clone();
+        let (topic, repeated) = (topic.clone(), topic.clone());
         site.retry(move |mqtt, _| {
             let mut sensor = Client::connect(mqtt, &Connect::clean(Level::V5, "sensor"))?;
             if is_oversized {
@@ -72,6 +84,17 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
             }
             Ok(())
         })?;
+        if is_repeated {
+            fs::write(&file, format!("{keys}{}", TOPICS[1]))?;
+            site.insist(&set)?;
+            site.retry(move |mqtt, _| {
+                let mut sensor = Client::connect(mqtt, &Connect::clean(Level::V5, "sensor"))?;
+                match sensor.publish(&repeated, &format!("{:<700}", MESSAGES - 1), 1, false)? {
+                    0 => Ok(()),
+                    code => Err(io::Error::other(format!("a message for the bridge got the code {code:#x}"))),
+                }
+            })?;
+        }
         // Mosquitto has acknowledged nothing, so at least the messages with QoS 1 and 2 must wait.
         site.require(Breach::Silent, SETTLES, |site| {
             let (bridge, owed) = (state(site, HALL)?, MESSAGES as u64 * 2 / 3);
@@ -79,7 +102,8 @@ pub(super) fn queue_messages(site: &mut Site<'_>) -> io::Result<()> {
             Ok((!is_explained).then(|| format!("{owed} messages wait for a bridge, but it shows {bridge}")))
         })
     })?;
-    site.remote = Some(Remote { awaited: Some(topic), has_oversized: is_oversized, ..remote });
+    site.remote =
+        Some(Remote { awaited: Some(topic), has_oversized: is_oversized, has_repeated: is_repeated, ..remote });
     Ok(())
 }
 
@@ -111,7 +135,7 @@ fn begin_backlog(site: &mut Site<'_>, version: &str) -> io::Result<(Ledger, Sock
 fn drain_backlog(site: &mut Site<'_>, ledger: &Ledger, address: SocketAddr) -> io::Result<()> {
     until_connected(site, &ledger.tenant, ALARM)?;
     let topic = format!("hall/{}/data", ledger.tenant);
-    site.beside_clients(TIMEOUT, move || read_all(address, &topic))?
+    site.beside_clients(TIMEOUT, move || read_all(address, &topic, false))?
 }
 
 /// Fills all disks so far that they refuse new subscriptions, and disconnects a bridge. It must return and drain its
@@ -194,7 +218,7 @@ pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     let Some(remote) = &mut site.remote else { return Ok(()) };
     remote.mosquitto.signal(Signal::CONT)?;
     let (Some(topic), address) = (remote.awaited.take(), remote.mosquitto.mqtt()) else { return Ok(()) };
-    let has_oversized = remote.has_oversized;
+    let (has_oversized, has_repeated) = (remote.has_oversized, remote.has_repeated);
     until_connected(site, HALL, TIMEOUT)?;
     // The metric restarts with its node, but the log continues.
     let report = format!("left out a message with the topic {topic:?}");
@@ -203,21 +227,21 @@ pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
         let wrong = if has_oversized { "has not reported the oversized message" } else { "has dropped a message" };
         return Err(io::Error::other(format!("the bridge {wrong} on {topic}")));
     }
-    site.beside_clients(TIMEOUT, move || read_all(address, &topic))??;
+    site.beside_clients(TIMEOUT, move || read_all(address, &topic, has_repeated))??;
     site.note("  Mosquitto has all messages of the bridge");
     Ok(())
 }
 
-fn read_all(address: SocketAddr, topic: &str) -> io::Result<()> {
+fn read_all(address: SocketAddr, topic: &str, has_repeated: bool) -> io::Result<()> {
     let (mut witness, mut next) = (Client::connect(address, &Connect::persistent(Level::V5, "witness"))?, 0);
-    while next < MESSAGES {
+    while next < MESSAGES + usize::from(has_repeated) {
         let message =
             witness.message().map_err(|error| io::Error::other(format!("no message {next} on {topic}: {error}")))?;
         match message.payload.trim().parse::<usize>().ok().filter(|_| message.topic == topic) {
             Some(number) if number > next => {
                 return Err(io::Error::other(format!("the bridge has left out message {next} on {topic}")));
             }
-            number => next += usize::from(number == Some(next)),
+            number => next += usize::from(number == Some(next.min(MESSAGES - 1))),
         }
     }
     witness.disconnect()

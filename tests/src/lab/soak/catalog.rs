@@ -153,7 +153,7 @@ pub(super) static KINDS: &[Kind] = &[
         "bridge",
         Queues,
         bridge::queue_messages,
-        &[("mqtt", &["5.0", "3.1.1"]), ("message", &["fits", "oversized"]), HOW],
+        &[("mqtt", &["5.0", "3.1.1"]), ("message", &["fits", "oversized", "repeated"]), HOW],
     ),
     action("bridge-on-full-disks", Queues, bridge::reconnect_on_full_disks, &[]),
     action("bridge-over-quota", Queues, bridge::drain_over_quota, &[("mqtt", &["3.1.1", "5.0"])]),
