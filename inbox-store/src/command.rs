@@ -9,7 +9,7 @@ mod insert;
 mod spread;
 
 pub(crate) use self::attach::{AttachForm, after_recovery, attach};
-pub(crate) use self::copy::{Change, Copies, SPREADING_FORMAT, Step, copy, insert_during, step};
+pub(crate) use self::copy::{Change, Copies, HISTORY_FORMAT, SPREADING_FORMAT, Step, copy, insert_during, step};
 pub(crate) use self::insert::{
     CommandOrigin, GROUPS_FORMAT, InboundOrigin, InsertCommand, InsertContext, LIMITS_FORMAT, Receiver, SPAN_FORMAT,
     Span, WILL_PARTS_FORMAT, client_tag, discard_will, insert, insert_from,

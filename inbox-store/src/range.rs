@@ -212,7 +212,7 @@ impl SessionRange {
     }
 
     /// Returns when the range was last recovered without its majority, or promoted.
-    fn last_recovery(&self) -> Option<WallMs> {
+    pub(crate) fn last_recovery(&self) -> Option<WallMs> {
         self.lineage()?.recovered_at()
     }
 

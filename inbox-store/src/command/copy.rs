@@ -8,6 +8,8 @@ use bytes::{BufMut, Bytes};
 
 /// First format version of the Raft log in which the steps name the new ranges.
 pub(crate) const SPREADING_FORMAT: u32 = 4;
+/// First format version of the Raft log in which the new ranges store how recoveries have affected their sessions.
+pub(crate) const HISTORY_FORMAT: u32 = 5;
 
 /// Step of the move, after which a range is in another [`Stage`](crate::schema::spreading::Stage). The numbers are in
 /// the persisted log: never change or reuse one.
@@ -43,6 +45,8 @@ pub(crate) enum Step {
     Confirm = 12,
     /// Takes the sessions back from the new ranges, because a promoted region lacks some of them. Log format 5.
     Reopen = 13,
+    /// Tells a new range when the single range was last recovered. Needs [`HISTORY_FORMAT`].
+    Inherit = 14,
 }
 
 /// Change of a new range that repeats one of the single range.
@@ -67,7 +71,8 @@ const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
 /// Encodes a step of the move. `value` is the percentage for [`Step::Progress`], the number of copies so far for
-/// [`Step::Load`] and [`Step::Seal`], and otherwise the number of the new ranges, or 0 if the step does not need it.
+/// [`Step::Load`] and [`Step::Seal`], the time for [`Step::Inherit`], and otherwise the number of the new ranges, or 0
+/// if the step does not need it.
 pub(crate) fn step(attempt: u64, step: Step, value: u64) -> Bytes {
     let mut out = begin(STEP, 20);
     out.put_u8(step as u8);
@@ -91,6 +96,7 @@ pub(super) fn read_step(r: &mut Reader) -> Result<(u64, Step, u64), WireError> {
         Step::Seal,
         Step::Confirm,
         Step::Reopen,
+        Step::Inherit,
     ];
     let code = r.u8()?;
     let invalid = WireError::Invalid { what: "a step of the spreading of the sessions", value: u64::from(code) };

@@ -2,7 +2,7 @@
 //! serves its sessions, and takes part in no such move.
 //!
 //! Key: kind (1 byte). Value: format version and stage (1 byte each), then the other fields of [`Spreading`] as
-//! varints. Version 1 lacks `creation`.
+//! varints. Version 1 lacks `creation`, and only version 3 has `history`.
 
 use super::KeyKind;
 use base_types::WallMs;
@@ -11,6 +11,7 @@ use bytes::{BufMut, Bytes};
 
 const FIRST_FORMAT: u8 = 1;
 const FORMAT: u8 = 2;
+const WITH_HISTORY: u8 = 3;
 
 pub(crate) const KEY: [u8; 1] = [KeyKind::Spreading as u8];
 
@@ -27,6 +28,14 @@ pub(crate) struct Spreading {
     pub(crate) told_at: WallMs,
     /// Number of the new ranges ([`base_kv_api::RangeId::creation`]); 0 in a move of release 0.2.0.
     pub(crate) creation: u64,
+    pub(crate) history: History,
+}
+
+/// Effects of recoveries on the sessions of a new range, which the id of the range does not show.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct History {
+    /// Time of the last recovery or promotion of the single range before the move.
+    pub(crate) recovered_at: Option<WallMs>,
 }
 
 /// Stage of a range in the move of the sessions. The numbers are on disk: never change or reuse one.
@@ -83,13 +92,21 @@ impl Stage {
 
 pub(crate) fn encode(spreading: &Spreading) -> Vec<u8> {
     let mut out = Vec::with_capacity(16);
-    // Nodes of release 0.2.0 have to read the moves in which they take part.
-    out.put_slice(&[if spreading.creation == 0 { FIRST_FORMAT } else { FORMAT }, spreading.stage as u8]);
+    // Nodes of earlier releases have to read the moves in which they take part.
+    let format = match spreading.creation {
+        _ if spreading.history != History::default() => WITH_HISTORY,
+        0 => FIRST_FORMAT,
+        _ => FORMAT,
+    };
+    out.put_slice(&[format, spreading.stage as u8]);
     put_varint(&mut out, spreading.attempt);
     put_varint(&mut out, spreading.progress);
     put_varint(&mut out, spreading.told_at.0);
-    if spreading.creation != 0 {
+    if format != FIRST_FORMAT {
         put_varint(&mut out, spreading.creation);
+    }
+    if format == WITH_HISTORY {
+        put_varint(&mut out, spreading.history.recovered_at.map_or(0, |at| at.0));
     }
     out
 }
@@ -97,7 +114,7 @@ pub(crate) fn encode(spreading: &Spreading) -> Vec<u8> {
 pub(crate) fn decode(value: Bytes) -> Result<Spreading, WireError> {
     let mut r = Reader::new(value);
     let format = r.u8()?;
-    if !(FIRST_FORMAT..=FORMAT).contains(&format) {
+    if !(FIRST_FORMAT..=WITH_HISTORY).contains(&format) {
         return Err(WireError::UnknownFormat(format));
     }
     let spreading = Spreading {
@@ -106,8 +123,14 @@ pub(crate) fn decode(value: Bytes) -> Result<Spreading, WireError> {
         progress: r.varint()?,
         told_at: WallMs(r.varint()?),
         creation: if format == FIRST_FORMAT { 0 } else { r.varint()? },
+        history: if format == WITH_HISTORY { read_history(&mut r)? } else { History::default() },
     };
     r.finish().map(|()| spreading)
+}
+
+fn read_history(r: &mut Reader) -> Result<History, WireError> {
+    let recovered_at = Some(WallMs(r.varint()?)).filter(|at| at.0 != 0);
+    Ok(History { recovered_at })
 }
 
 #[cfg(test)]
@@ -117,8 +140,10 @@ mod tests {
     #[test]
     fn each_stage_is_read_as_it_was_and_every_cut_is_refused() {
         for (stage, creation) in (1..=9).zip([0, 1 << 60].into_iter().cycle()) {
+            let history = History { recovered_at: (stage % 3 == 0).then_some(WallMs(1 << 45)) };
             let stage = Stage::decode(stage).unwrap();
-            let spreading = Spreading { attempt: 1 << 40, stage, progress: 300, told_at: WallMs(1 << 50), creation };
+            let spreading =
+                Spreading { attempt: 1 << 40, stage, progress: 300, told_at: WallMs(1 << 50), creation, history };
             let value = Bytes::from(encode(&spreading));
             assert!((0..value.len()).all(|cut| decode(value.slice(..cut)).is_err()));
             assert_eq!(decode(value), Ok(spreading));

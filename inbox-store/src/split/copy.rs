@@ -294,6 +294,11 @@ impl SessionRange {
         self.range.may_write(command::SPREADING_FORMAT)
     }
 
+    /// Returns whether all nodes can read the steps that write the [`History`](crate::schema::spreading::History).
+    pub(crate) fn keeps_history(&self) -> bool {
+        self.range.may_write(command::HISTORY_FORMAT)
+    }
+
     /// Sets whether the sessions of this range belong to other ranges. Then this one reports no events.
     pub(crate) fn set_left(&self, is_left: bool) {
         self.handle.shared.is_left.store(is_left, Ordering::Release);

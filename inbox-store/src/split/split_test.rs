@@ -10,13 +10,14 @@ use crate::testing::{START, attach, client, inbox, insert, message, to};
 use crate::{InboxConfig, InboxCoproc, InboxHandle};
 use async_trait::async_trait;
 use base_kv_api::testing::{MemGroup, MemReplica};
-use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, Visit};
-use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId};
+use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId, Visit};
+use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, PacketId, QoS};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use inbox_api::{
     Attach, Commit, Detach, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, SessionVersion, WillFate,
 };
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -40,6 +41,8 @@ struct Cluster {
     loses_next: Arc<AtomicBool>,
     /// Time that the first node waits for each reply.
     latency_millis: Arc<AtomicU64>,
+    /// Ids of the ranges, as the first node knows them.
+    ids: Vec<Arc<Mutex<Option<RangeId>>>>,
 }
 
 /// Access of the first node to a range.
@@ -48,6 +51,7 @@ struct Mortal {
     life: Arc<AtomicI64>,
     loses_next: Arc<AtomicBool>,
     latency_millis: Arc<AtomicU64>,
+    id: Arc<Mutex<Option<RangeId>>>,
 }
 
 #[async_trait]
@@ -76,6 +80,10 @@ impl RangeClient for Mortal {
 
     async fn ready(&self) {}
 
+    fn lineage(&self) -> Option<RangeId> {
+        *self.id.lock()
+    }
+
     fn answer_with(&self, answerer: Weak<dyn Answerer>) {
         self.replica.answer_with(answerer);
     }
@@ -101,15 +109,22 @@ impl Cluster {
             groups.push(MemGroup::new(coprocs, clock.clone()).unwrap());
             handles.iter_mut().zip(of_nodes).for_each(|(handles, handle)| handles.push(handle));
         }
+        let ids: Vec<Arc<Mutex<Option<RangeId>>>> = groups.iter().map(|_| Arc::default()).collect();
         let start = |(node, handles): (usize, &Vec<InboxHandle>)| {
-            let part = |(group, handle): (&MemGroup, &InboxHandle)| -> RangeParts {
+            let part = |(range, (group, handle)): (usize, (&MemGroup, &InboxHandle))| -> RangeParts {
                 let (life, loses_next) = (Arc::clone(&life), Arc::clone(&loses_next));
                 let latency_millis = Arc::clone(&latency_millis);
-                let mortal = Arc::new(Mortal { replica: group.on(node), life, loses_next, latency_millis });
+                let mortal = Arc::new(Mortal {
+                    replica: group.on(node),
+                    life,
+                    loses_next,
+                    latency_millis,
+                    id: Arc::clone(&ids[range]),
+                });
                 let client: Arc<dyn RangeClient> = if node == 0 { mortal } else { Arc::new(group.on(node)) };
                 (client, handle.clone())
             };
-            let mut parts = groups.iter().zip(handles).map(part);
+            let mut parts = groups.iter().zip(handles).enumerate().map(part);
             let single = parts.next().unwrap();
             let store = InboxStore::undecided(single, parts, &clock);
             store.divide(Division::Whole);
@@ -117,7 +132,7 @@ impl Cluster {
             store
         };
         let stores = handles.iter().enumerate().map(start).collect();
-        Self { groups, handles, stores, life, loses_next, latency_millis }
+        Self { groups, handles, stores, life, loses_next, latency_millis, ids }
     }
 
     async fn attach(&self, node: usize, attach: Attach) -> SessionVersion {
@@ -433,6 +448,36 @@ async fn a_recovered_single_range_learns_again_that_its_sessions_have_moved() {
     let is_given = || single.follow_spreading().borrow().is_some_and(|spreading| spreading.stage.is_given());
     eventually(|| is_given().then_some(())).await;
     assert_eq!(single.has_given().await, Ok(true));
+}
+
+#[tokio::test]
+async fn clients_that_return_after_a_recovery_and_the_move_lose_no_message_to_an_old_packet_id() {
+    let cluster = Cluster::new();
+    let (store, publisher, subscriber) = (&cluster.stores[0], name_in(0), name_in(1));
+    let connecting = |name: &str, since| Attach { node: run(0), since, ..attach(name, 100) };
+    let receiving = cluster.attach(0, connecting(&subscriber, START.0)).await;
+    let receivers = [InboxReceiver { qos: QoS::ExactlyOnce, ..to(&subscriber, receiving.incarnation) }];
+    let version = cluster.attach(0, connecting(&publisher, START.0)).await;
+    let pulse = |version| {
+        let message = Arc::new(Message { qos: QoS::ExactlyOnce, ..message(b"pulse") });
+        Insert { message, ..exactly_once(&publisher, version, &receivers) }
+    };
+    store.insert(pulse(version)).await.unwrap();
+    let commit = Commit { sent_upto: Some(100), ..Commit::default() };
+    store.commit(&inbox(&subscriber), receiving, commit).await.unwrap();
+
+    let recovered = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(START.plus_secs(1), 0, 1);
+    let later = recovered.recovered_at().unwrap().0 + 1;
+    *cluster.ids[0].lock() = Some(recovered);
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
+    cluster.until_spread(0).await;
+
+    let version = cluster.attach(0, connecting(&publisher, later)).await;
+    assert_eq!(store.insert(pulse(version)).await, Ok(vec![InsertOutcome::Stored]));
+    let attached = store.attach(connecting(&subscriber, later)).await.unwrap();
+    let queue = store.fetch(&inbox(&subscriber), attached.version.unwrap(), 1, 10, 1 << 20).await.unwrap();
+    assert!(attached.unfreed.contains(&queue[1].seq), "{:?} lacks {}", attached.unfreed, queue[1].seq);
 }
 
 #[tokio::test]

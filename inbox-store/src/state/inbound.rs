@@ -22,8 +22,9 @@ impl State {
         from: &InboundOrigin,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
+        let recovered_at = insert.context.recovered_at.max(self.inherited_recovery());
         let Some(publisher) = self.owned(from.version) else { return Ok(reply::fenced()) };
-        let (known, recovered_at) = (publisher.inbound.get(&from.packet_id).copied(), insert.context.recovered_at);
+        let known = publisher.inbound.get(&from.packet_id).copied();
         let repeated = known.filter(|known| known.may_be(from.content, recovered_at));
         let progress = match repeated {
             Some(Inbound { number: Some(number), .. }) => {
@@ -74,6 +75,7 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let &NumberCommand { version, packet_id, content, recovered_at, .. } = command;
+        let recovered_at = recovered_at.max(self.inherited_recovery());
         let Some(publisher) = self.owned(version) else { return Ok(reply::fenced()) };
         let known =
             publisher.inbound.get(&packet_id).filter(|known| known.may_be(Some(content), recovered_at)).copied();

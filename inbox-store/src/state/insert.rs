@@ -13,7 +13,7 @@ use crate::schema::inbox::Holder;
 use crate::schema::source::SourceKind;
 use crate::tail::Recent;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::{Message, WallMs};
+use base_types::{Message, QoS, WallMs};
 use bytes::Bytes;
 use inbox_api::{DropCause, Entry, FullPolicy, InsertOutcome};
 use std::sync::Arc;
@@ -92,13 +92,14 @@ impl State {
                 outcomes.push(if exists { InsertOutcome::Stored } else { InsertOutcome::NoInbox });
                 continue;
             }
+            let inherited = self.inherited_recovery().filter(|_| receiver.qos == QoS::ExactlyOnce);
             let found = self.inboxes.get_mut(&receiver.incarnation);
             let Some(inbox) = found.filter(|i| i.tag == receiver.tag && i.id.tenant == insert.tenant) else {
                 outcomes.push(InsertOutcome::NoInbox);
                 continue;
             };
             // Do this before the new message gets a number that a lost message may have had.
-            if insert.context.recovered_at.is_some_and(|at| inbox.note_rollback(at.0)) {
+            if insert.context.recovered_at.max(inherited).is_some_and(|at| inbox.note_rollback(at.0)) {
                 inbox.save_record(space);
                 // A connection from before the recovery would send the message at once. The next one would then free
                 // its packet id, and the client would accept the message twice.

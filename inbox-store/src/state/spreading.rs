@@ -5,8 +5,9 @@
 use super::State;
 use crate::command::{Command, Step};
 use crate::reply::{self, Numbered};
-use crate::schema::spreading::{self, Spreading, Stage};
+use crate::schema::spreading::{self, History, Spreading, Stage};
 use base_kv_api::{ApplyCx, KvError, KvSpace};
+use base_types::WallMs;
 use bytes::Bytes;
 
 impl State {
@@ -18,6 +19,12 @@ impl State {
     /// Returns whether this range refuses all changes of its sessions, because they are moving or have moved.
     pub(crate) fn is_closed(&self) -> bool {
         self.spreading.is_some_and(|spreading| spreading.stage.is_closed())
+    }
+
+    /// Returns when the single range was last recovered before this range got its sessions from it. A command names
+    /// only the recoveries of its own range, but a client may stay away until after the move.
+    pub(super) fn inherited_recovery(&self) -> Option<WallMs> {
+        self.spreading?.history.recovered_at
     }
 
     /// Returns whether this range may apply a command now. While the range is closed, the order of its log decides
@@ -44,8 +51,17 @@ impl State {
     ) -> Result<Bytes, KvError> {
         match step {
             Step::Fill | Step::Load | Step::Seal | Step::Serve => self.step_of_new(cx, attempt, step, value, space),
+            Step::Inherit => Ok(self.inherit(attempt, WallMs(value), space)),
             _ => self.step_of_single(cx, attempt, step, value, space),
         }
+    }
+
+    fn inherit(&mut self, attempt: u64, recovered_at: WallMs, space: &mut dyn KvSpace) -> Bytes {
+        let filling = self.spreading.filter(|it| it.attempt == attempt && it.stage == Stage::Filling);
+        let Some(mut filling) = filling else { return reply::fenced() };
+        filling.history.recovered_at = Some(recovered_at);
+        self.enter(filling, space);
+        reply::done()
     }
 
     /// Returns the latest attempt, the number of its new ranges, and the stage of this range.
@@ -92,7 +108,8 @@ impl State {
             space.delete_range(&[0]..&[u8::MAX]);
         }
         let progress = if step == Step::Progress { value } else { 0 };
-        self.enter(Spreading { attempt, stage, progress, told_at: cx.stamped, creation }, space);
+        let history = History::default();
+        self.enter(Spreading { attempt, stage, progress, told_at: cx.stamped, creation, history }, space);
         if step == Step::Empty {
             self.reset(space)?;
         }
@@ -153,7 +170,8 @@ impl State {
             self.arriving = None;
             space.delete_range(&[0]..&[u8::MAX]);
         }
-        self.enter(Spreading { attempt, stage, progress: 0, told_at: cx.stamped, creation }, space);
+        let history = self.spreading.filter(|_| !is_emptied).map(|it| it.history).unwrap_or_default();
+        self.enter(Spreading { attempt, stage, progress: 0, told_at: cx.stamped, creation, history }, space);
         if stage != Filled {
             match self.arriving.take() {
                 Some(mut arriving) => {
