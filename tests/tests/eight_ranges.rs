@@ -101,6 +101,28 @@ fn dropped(cluster: &Cluster<'_>) -> io::Result<u64> {
 }
 
 #[test]
+fn an_archive_of_the_single_range_is_not_imported_after_its_sessions_have_moved() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup { moves_sessions: true, ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    (1..3).try_for_each(|node| cluster.kill(node))?;
+    wait_until("the cluster is recovered", LIMIT, || Ok(cluster.run(0, &["recover", "--yes"])?.0 == Some(0)))?;
+    (1..4).try_for_each(|node| cluster.launch(node))?;
+    wait_until("the sessions have moved", LIMIT, || {
+        Ok(cluster.run(0, &["status"])?.1.contains("8 of 8 ranges serve"))
+    })?;
+    let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
+    let archive = archives.as_array().and_then(|all| all.iter().find(|it| it["store"] == "inbox")?["replica"].as_str());
+    let import = ["archive", "import", archive.ok_or(io::ErrorKind::NotFound)?];
+    // A range that changes its leader gives another reason.
+    wait_until("the import is refused", LIMIT, || {
+        let (code, text) = cluster.run(0, &import)?;
+        assert_ne!(code, Some(0), "{text}");
+        Ok(text.contains("would duplicate"))
+    })
+}
+
+#[test]
 fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_cluster() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let arguments = vec!["-DSessionInboxSize=1".to_owned()];

@@ -8,7 +8,7 @@ use base_kv_api::recovery::Archive;
 use base_types::{ClientKey, Message, TenantId};
 use hermod_data_path::delivery::{routes, tie_to_username};
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::{ArchivePass, ArchivedPart, WillHandling, archived_parts, export_queues, stream_pieces};
+use inbox_store::{ArchivePass, ArchivedPart, Division, WillHandling, archived_parts, export_queues, stream_pieces};
 use management::AskError;
 use management::model::{
     self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
@@ -174,11 +174,7 @@ impl Nodes {
         after: Vec<u8>,
         began_anew: bool,
     ) -> Result<(usize, Option<Vec<u8>>), AskError> {
-        if !began_anew && self.node.inbox.lineages().iter().any(|range| range.lineage == archive.range.lineage) {
-            let why = "the archive has its first log entries in common with the present data, so an import would duplicate \
-                       most of them: use `hermod archive export`";
-            return Err(AskError::conflict(why));
-        }
+        let only = self.importable_ranges(archive, began_anew).await?;
         if pass == ArchivePass::Sessions && after.is_empty() {
             self.host.check_archive(archive.replica).await.map_err(AskError::conflict)?;
         }
@@ -195,6 +191,9 @@ impl Nodes {
         let mut parts = std::mem::take(&mut *found.lock());
         parts.iter_mut().filter_map(ArchivedPart::will_message_mut).for_each(tie_to_username);
         let progress = (parts.len(), parts.last().map(|last| last.place.clone()));
+        if let Some(ranges) = only {
+            parts.retain(|part| ranges.contains(&self.node.inbox.number_of(&part.client)));
+        }
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;
         for part in &mut parts {
@@ -206,6 +205,37 @@ impl Nodes {
         }
         self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;
         Ok(progress)
+    }
+
+    /// Returns the ranges that may get sessions from an archive of this cluster, because they began without them.
+    /// Returns `None` if the whole archive may be imported.
+    async fn importable_ranges(&self, archive: &Archive, began_anew: bool) -> Result<Option<Vec<u64>>, AskError> {
+        let (inbox, from) = (&self.node.inbox, archive.range);
+        // After the move to eight ranges, only the host lists the single one.
+        let mut present = inbox.lineages();
+        present.extend(self.host.replicas(SESSIONS).iter().map(|replica| replica.range));
+        let is_own = present.iter().any(|range| range.lineage == from.lineage);
+        let has_moved = from.id == 0 && inbox.is_spread();
+        if !is_own || began_anew && (!has_moved || self.began_empty(SESSIONS, 0).await) {
+            return Ok(None);
+        }
+        let mut ranges = Vec::new();
+        for id in Division::Spread.ranges() {
+            // An archive from after the range's first recovery has the sessions that came after the loss.
+            let is_source = has_moved || inbox.is_spread() && from.id == id && from.recovered_at().is_none();
+            let is_recovered = present.iter().any(|range| range.id == id && range.recovered_at().is_some());
+            if is_source && inbox.has_lost_copies(id).await.map_err(AskError::conflict)?
+                || has_moved && is_recovered && self.began_empty(SESSIONS, id).await
+            {
+                ranges.push(id);
+            }
+        }
+        if ranges.is_empty() {
+            let why = "the archive has its first log entries in common with the present data, so an import would \
+                       duplicate most of them: use `hermod archive export`";
+            return Err(AskError::conflict(why));
+        }
+        Ok(Some(ranges))
     }
 
     pub(super) async fn delete_archive(&self, part: ArchivePart) -> Result<DeletedArchive, AskError> {

@@ -47,6 +47,8 @@ pub(crate) enum Step {
     Reopen = 13,
     /// Tells a new range when the single range was last recovered. Needs [`HISTORY_FORMAT`].
     Inherit = 14,
+    /// Like [`Step::Serve`], and stores whether the range has lost its copies. Needs [`HISTORY_FORMAT`].
+    ServeAndRecord = 15,
 }
 
 /// Change of a new range that repeats one of the single range.
@@ -97,6 +99,7 @@ pub(super) fn read_step(r: &mut Reader) -> Result<(u64, Step, u64), WireError> {
         Step::Confirm,
         Step::Reopen,
         Step::Inherit,
+        Step::ServeAndRecord,
     ];
     let code = r.u8()?;
     let invalid = WireError::Invalid { what: "a step of the spreading of the sessions", value: u64::from(code) };

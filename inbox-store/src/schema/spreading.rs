@@ -36,6 +36,8 @@ pub(crate) struct Spreading {
 pub(crate) struct History {
     /// Time of the last recovery or promotion of the single range before the move.
     pub(crate) recovered_at: Option<WallMs>,
+    /// Whether the range began without sessions, because it was recovered from a replica that was not sealed.
+    pub(crate) has_lost_copies: bool,
 }
 
 /// Stage of a range in the move of the sessions. The numbers are on disk: never change or reuse one.
@@ -107,6 +109,7 @@ pub(crate) fn encode(spreading: &Spreading) -> Vec<u8> {
     }
     if format == WITH_HISTORY {
         put_varint(&mut out, spreading.history.recovered_at.map_or(0, |at| at.0));
+        put_varint(&mut out, u64::from(spreading.history.has_lost_copies));
     }
     out
 }
@@ -130,7 +133,7 @@ pub(crate) fn decode(value: Bytes) -> Result<Spreading, WireError> {
 
 fn read_history(r: &mut Reader) -> Result<History, WireError> {
     let recovered_at = Some(WallMs(r.varint()?)).filter(|at| at.0 != 0);
-    Ok(History { recovered_at })
+    Ok(History { recovered_at, has_lost_copies: r.varint()? != 0 })
 }
 
 #[cfg(test)]
@@ -140,7 +143,7 @@ mod tests {
     #[test]
     fn each_stage_is_read_as_it_was_and_every_cut_is_refused() {
         for (stage, creation) in (1..=9).zip([0, 1 << 60].into_iter().cycle()) {
-            let history = History { recovered_at: (stage % 3 == 0).then_some(WallMs(1 << 45)) };
+            let history = History { recovered_at: (stage > 3).then_some(WallMs(1 << 45)), has_lost_copies: stage > 6 };
             let stage = Stage::decode(stage).unwrap();
             let spreading =
                 Spreading { attempt: 1 << 40, stage, progress: 300, told_at: WallMs(1 << 50), creation, history };

@@ -275,7 +275,8 @@ impl SessionRange {
 
     /// Makes this new range serve the sessions that it has got. Waits until this node knows them.
     pub(crate) async fn serve(&self, given: Spreading) {
-        while let Err(error) = self.step(given.attempt, Step::Serve, given.creation).await {
+        let step = if self.keeps_history() { Step::ServeAndRecord } else { Step::Serve };
+        while let Err(error) = self.step(given.attempt, step, given.creation).await {
             tracing::debug!(%error, range = self.number, "a new range of the sessions does not serve yet: {error}");
             sleep(AGAIN).await;
         }

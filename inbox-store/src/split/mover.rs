@@ -168,6 +168,16 @@ impl InboxStore {
         ranges.filter(|(other, _)| *other == id).all(|(_, range)| range.has_only_copies())
     }
 
+    /// Returns whether the new range `id` began without its sessions, because it was recovered from a replica that had
+    /// not got all of them.
+    ///
+    /// # Errors
+    /// When the range does not answer.
+    pub async fn has_lost_copies(&self, id: u64) -> Result<bool, InboxError> {
+        let Some(range) = self.range_with_id(id) else { return Ok(false) };
+        Ok(range.committed_spreading().await?.is_some_and(|it| it.history.has_lost_copies))
+    }
+
     /// Moves the sessions from the single range to the chosen ones. Call this on the node that leads the single range,
     /// when all new ranges have enough replicas. The clients notice a pause of less than a second. It begins when
     /// `followed` has completed, which is first polled when nearly all is copied.

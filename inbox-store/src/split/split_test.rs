@@ -589,6 +589,22 @@ async fn a_range_that_was_recovered_with_half_of_its_copies_serves_and_has_no_se
 }
 
 #[tokio::test]
+async fn only_a_range_that_serves_without_a_seal_has_lost_its_copies() {
+    let cluster = Cluster::new();
+    let ranges = &cluster.new_ranges()[..2];
+    for range in ranges {
+        range.fill(7, CREATION).await.unwrap();
+    }
+    ranges[0].step(7, Step::Seal, 0).await.unwrap();
+    let given = ranges[0].spreading().unwrap();
+    for range in ranges.iter().chain(ranges) {
+        range.serve(given).await;
+    }
+    let store = &cluster.stores[0];
+    assert_eq!([store.has_lost_copies(8).await, store.has_lost_copies(9).await], [Ok(false), Ok(true)]);
+}
+
+#[tokio::test]
 async fn partitions_move_with_their_messages_and_groups() {
     use crate::streams::streams_test::{advance, join, stream, take, write};
     let cluster = Cluster::new();

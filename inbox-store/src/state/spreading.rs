@@ -50,7 +50,9 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         match step {
-            Step::Fill | Step::Load | Step::Seal | Step::Serve => self.step_of_new(cx, attempt, step, value, space),
+            Step::Fill | Step::Load | Step::Seal | Step::Serve | Step::ServeAndRecord => {
+                self.step_of_new(cx, attempt, step, value, space)
+            }
             Step::Inherit => Ok(self.inherit(attempt, WallMs(value), space)),
             _ => self.step_of_single(cx, attempt, step, value, space),
         }
@@ -129,6 +131,7 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         use Stage::{Filled, Filling, Serving};
+        let (step, records) = if step == Step::ServeAndRecord { (Step::Serve, true) } else { (step, false) };
         let (latest, creation, stage) = self.latest();
         let is_latest = attempt == latest;
         let has_all = is_latest && self.spreading.is_some_and(|filling| filling.progress == value);
@@ -160,7 +163,8 @@ impl State {
             (Step::Serve, Some(Filling)) if value != 0 => {
                 tracing::warn!(
                     "a range of the persistent sessions begins without sessions, because it was recovered from a \
-                     replica that had not got all of them; `hermod restore --only` adds them from a backup"
+                     replica that had not got all of them; `hermod archive import` adds them from an archive of \
+                     range 0, and `hermod restore --only` from a backup"
                 );
                 (Serving, value, true)
             }
@@ -170,7 +174,10 @@ impl State {
             self.arriving = None;
             space.delete_range(&[0]..&[u8::MAX]);
         }
-        let history = self.spreading.filter(|_| !is_emptied).map(|it| it.history).unwrap_or_default();
+        let history = match self.spreading {
+            Some(before) if !is_emptied => before.history,
+            _ => History { has_lost_copies: records, ..History::default() },
+        };
         self.enter(Spreading { attempt, stage, progress: 0, told_at: cx.stamped, creation, history }, space);
         if stage != Filled {
             match self.arriving.take() {

@@ -12,7 +12,8 @@ use std::sync::Arc;
 pub struct ArchivedPart {
     /// Position after this part, from which an interrupted import continues.
     pub place: Vec<u8>,
-    pub(crate) client: ClientKey,
+    /// Client to which this part belongs.
+    pub client: ClientKey,
     pub(crate) lineage: u64,
     pub(crate) incarnation: u64,
     pub(crate) part: Part,
