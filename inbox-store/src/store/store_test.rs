@@ -372,7 +372,7 @@ pub(crate) struct Restricted {
     pub(crate) log_format: AtomicU32,
     /// Next commands that don't reach the Raft group. Each command takes one bit, the lowest one first.
     pub(crate) lost: AtomicU64,
-    pub(super) id: Mutex<Option<RangeId>>,
+    pub(crate) id: Mutex<Option<RangeId>>,
     /// Sizes of all commands so far.
     pub(super) sizes: Mutex<Vec<usize>>,
 }

@@ -12,7 +12,7 @@ use crate::remote::query::Query;
 use crate::schema::stream::{Position, decode_record, group_key, record_key};
 use crate::schema::{KeyKind, read_numbered};
 use base_kv_api::{KvError, KvRead, Visit};
-use base_types::{Message, TenantId, TopicFilter, filter_matches};
+use base_types::{Message, TenantId, TopicFilter, WallMs, filter_matches};
 use bytes::{Bytes, BytesMut};
 use inbox_api::InboxError;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use stream_api::{
-    Cursor, Dates, Group, Page, Part, Read, Record, Refusal, Stage, Stream, StreamId, StreamView, decode, encode,
+    Cursor, Dates, Group, Page, Part, Read, Record, Refusal, Stage, Start, Stream, StreamId, StreamView, decode, encode,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -216,6 +216,9 @@ impl SessionRange {
                 cursor.offset = if cursor.continues(asked) { cursor.offset.max(position) } else { position };
             } else if recovered_at > asked.recovered_at {
                 cursor.offset = cursor.offset.map(|offset| offset.min(log.bounds.next));
+            } else {
+                // A replica that is being replaced knows no recovery, and the reader must not see one twice.
+                cursor.recovered_at = asked.recovered_at;
             }
             Some((log, cursor))
         };
@@ -255,6 +258,15 @@ impl SessionRange {
 fn needs_disk(read: &Read, log: &Log, cursor: &Cursor) -> bool {
     let may_read = read.worker.is_none() || cursor.hold.is_some_and(|hold| !hold.is_ending);
     may_read && cursor.offset.is_none_or(|offset| read.max_messages > 0 && offset < log.bounds.next)
+        || unseen_recovery(read, cursor).is_some()
+}
+
+/// Returns the time of a recovery since the previous read of a reader without a group. Messages from then on may have
+/// offsets that the reader has passed.
+fn unseen_recovery(read: &Read, cursor: &Cursor) -> Option<WallMs> {
+    let asked = read.cursors.iter().find(|asked| asked.partition == cursor.partition)?;
+    let is_unseen = read.worker.is_none() && asked.offset.is_some() && asked.recovered_at < cursor.recovered_at;
+    is_unseen.then_some(WallMs(cursor.recovered_at))
 }
 
 fn part(log: &Log, cursor: Cursor, records: Vec<Record>) -> Part {
@@ -291,7 +303,10 @@ fn read_parts(
         if !needs_disk(read, &log, &cursor) {
             return Ok(part(&log, cursor, Vec::new()));
         }
-        let from = cursor.offset.map_or_else(|| log.offset_of(read.start, keys), Ok)?;
+        let mut from = cursor.offset.map_or_else(|| log.offset_of(read.start, keys), Ok)?;
+        if let Some(at) = unseen_recovery(read, &cursor) {
+            from = from.min(log.offset_of(Start::At(at), keys)?);
+        }
         cursor.offset = Some(from.max(log.bounds.first));
         // Retention may have removed more since the bounds were copied.
         let (records, first) = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;

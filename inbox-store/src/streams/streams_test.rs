@@ -4,7 +4,7 @@ use super::{Catalog, StreamError, Streams};
 use crate::store::store_test::Node;
 use crate::testing::{RUN, START, client, insert, message, to};
 use crate::{Exported, InboxStore, RangeChoice};
-use base_kv_api::Visit;
+use base_kv_api::{NEWEST_LOG_FORMAT, RangeId, Visit};
 use base_types::{Message, TenantId, TopicFilter, TopicName};
 use inbox_api::{InboxReceiver, Insert, InsertOutcome};
 use std::sync::Arc;
@@ -103,6 +103,24 @@ async fn a_reader_begins_with_the_first_message_now_or_at_a_time() {
     for (start, first) in [(Start::First, Some(0)), (Start::At(START.plus_secs(7)), Some(7)), (Start::Now, None)] {
         let part = read(node.store.streams(), None, start, Cursor::new(3)).await;
         assert_eq!((part.records.first().map(|record| record.offset), part.cursor.offset), (first, Some(10)));
+    }
+}
+
+#[tokio::test]
+async fn a_reader_gets_the_messages_that_have_the_offsets_of_those_lost_in_a_recovery() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let streams = node.store.streams();
+    streams.define(&stream()).await.unwrap();
+    write(&node.store, 3, b"kept").await;
+    node.pass(Duration::from_secs(1));
+    *range.id.lock() = Some(RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(START.plus_secs(1), 0, 1));
+    write(&node.store, 3, b"new").await;
+    write(&node.store, 3, b"newer").await;
+    let offsets = |part: &Part| part.records.iter().map(|record| record.offset).collect::<Vec<_>>();
+    for (offset, unread) in [(0, vec![0, 1, 2]), (2, vec![1, 2]), (9, vec![1, 2])] {
+        let part = read(streams, None, Start::First, Cursor { offset: Some(offset), ..Cursor::new(3) }).await;
+        assert_eq!(offsets(&part), unread);
+        assert!(read(streams, None, Start::First, part.cursor).await.records.is_empty());
     }
 }
 
