@@ -211,9 +211,9 @@ impl SessionRange {
         result
     }
 
-    /// Returns when the range was last recovered without its majority, or promoted.
+    /// Returns when the range was last promoted, or recovered with a possible loss.
     pub(crate) fn last_recovery(&self) -> Option<WallMs> {
-        self.lineage()?.recovered_at()
+        self.lineage()?.rolled_back_at()
     }
 
     pub(crate) async fn detach(&self, detach: Detach) -> Result<(), InboxError> {

@@ -36,6 +36,10 @@ impl Epoch {
     const PROMOTED_RANDOM_BITS: u32 = 12;
     const TIME_BITS: u32 = 42;
     const PROMOTIONS_MAX: u64 = 256;
+    /// Before the first promotion, this value in the ten highest random bits says that no recovery has lost anything.
+    /// Earlier releases drew these bits too, so one in 1,024 of their recoveries passes for lossless.
+    const LOSSLESS: u64 = 0x2b5 << 12;
+    const LOSSLESS_BITS: u64 = 0x3ff << 12;
 
     fn decode(epoch: u64) -> Self {
         match epoch.checked_sub(Self::PROMOTED).map(|rest| rest >> Self::PROMOTED_RANDOM_BITS) {
@@ -75,7 +79,18 @@ impl RangeId {
     /// different numbers, because their `random` differs.
     #[must_use]
     pub fn recovered(self, at: WallMs, above: u64, random: u64) -> Self {
-        self.continued(0, at, above, random)
+        let is_marked = random & Epoch::LOSSLESS_BITS == Epoch::LOSSLESS;
+        self.continued(0, at, above, if is_marked { !random } else { random })
+    }
+
+    /// Like [`Self::recovered`], for a recovery that provably keeps every acknowledged write.
+    #[must_use]
+    pub fn recovered_without_loss(self, at: WallMs, above: u64, random: u64) -> Self {
+        match self.rolled_back_at() {
+            // The id has room for one time only, and must not hide the earlier loss.
+            Some(_) => self.recovered(at, above, random),
+            None => self.continued(0, at, above, random & !Epoch::LOSSLESS_BITS | Epoch::LOSSLESS),
+        }
     }
 
     /// Like [`Self::recovered`], for the promotion of a standby region. Such a recovery is never undone.
@@ -103,6 +118,13 @@ impl RangeId {
     #[must_use]
     pub fn recovered_at(&self) -> Option<WallMs> {
         Some(WallMs(Epoch::decode(self.epoch).at)).filter(|at| at.0 > 0)
+    }
+
+    /// Like [`Self::recovered_at`], but returns `None` if no recovery of the range can have lost an acknowledged write.
+    #[must_use]
+    pub fn rolled_back_at(&self) -> Option<WallMs> {
+        let is_lossless = self.epoch < Epoch::PROMOTED && self.epoch & Epoch::LOSSLESS_BITS == Epoch::LOSSLESS;
+        self.recovered_at().filter(|_| !is_lossless)
     }
 
     /// Returns whether `self` is the same range as `other`, but in a newer Raft group, which a recovery created.
@@ -170,6 +192,20 @@ mod tests {
         let again = later.recovered(WallMs(5), later.epoch + (9 << Epoch::RANDOM_BITS), 0);
         assert!(again.succeeds(&later) && again.epoch > later.epoch + (9 << Epoch::RANDOM_BITS));
         assert!(later.to_string().len() < 24, "{later}");
+    }
+
+    #[test]
+    fn only_a_range_whose_recoveries_were_all_lossless_has_no_rollback() {
+        let (first, at) = (RangeId { id: 0, lineage: 7 << 32, epoch: 1 }, WallMs(1_800_000_000_000));
+        for random in [0, Epoch::LOSSLESS, u64::MAX] {
+            let whole = first.recovered_without_loss(at, 0, random);
+            assert_eq!((whole.recovered_at(), whole.rolled_back_at()), (Some(at), None));
+            assert_eq!(whole.recovered_without_loss(at, 0, random).rolled_back_at(), None);
+            for lossy in [whole.recovered(at, 0, random), whole.promoted(at, 0, random)] {
+                assert!(lossy.rolled_back_at() > Some(at));
+                assert!(lossy.recovered_without_loss(at, 0, random).rolled_back_at() > lossy.rolled_back_at());
+            }
+        }
     }
 
     #[test]

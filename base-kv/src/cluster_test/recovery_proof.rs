@@ -19,7 +19,10 @@ fn by_replica(cluster: &Cluster) -> Vec<usize> {
 async fn recover_safely(cluster: &Cluster, node: usize) -> Result<(), ExecuteError> {
     alone(cluster, node).await;
     let order = Recovery { complete_only: true, ..order(&cluster.view(node)) };
-    soon(cluster.node(node).recover("inbox", order)).await.map(|report| assert_eq!(report.lost_at_most, Some(0)))
+    soon(cluster.node(node).recover("inbox", order)).await.map(|report| {
+        assert_eq!(report.lost_at_most, Some(0));
+        assert_eq!(report.after.rolled_back_at().is_some(), report.before.rolled_back_at().is_some());
+    })
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,7 +42,7 @@ use tokio::time::timeout;
 /// Raft log.
 const STILL_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Returns the id of a range after its recovery: [`RangeId::recovered`] or [`RangeId::promoted`].
+/// Returns the id of a range after its recovery, such as [`RangeId::recovered`] or [`RangeId::promoted`].
 type NextId = fn(RangeId, WallMs, u64, u64) -> RangeId;
 
 impl Host {
@@ -77,7 +77,8 @@ impl Host {
     /// no usable answer, `order` names another Raft group or an older list of members, the disk has no space for a copy
     /// of the replica, or the storage engine fails. The range is unchanged then.
     pub async fn recover(&self, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
-        self.continue_as(store, order, RangeId::recovered).await
+        let next: NextId = if order.complete_only { RangeId::recovered_without_loss } else { RangeId::recovered };
+        self.continue_as(store, order, next).await
     }
 
     /// Like [`Self::recover`], for the promotion of a standby region in a cluster with nodes of release 0.3.0: the

@@ -136,6 +136,15 @@ async fn a_message_from_after_a_recovery_is_queued_once_although_its_connection_
 }
 
 #[tokio::test]
+async fn a_retry_after_a_lossless_recovery_is_queued_once() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    assert_eq!(publish(&node, connect(&node, START.0).await.0).await, 1);
+    let at = WallMs(1_800_000_000_000);
+    *range.id.lock() = Some(RangeId { id: 0, lineage: 1, epoch: 1 }.recovered_without_loss(at, 0, 1));
+    assert_eq!(publish(&node, connect(&node, at.0 + 1).await.0).await, 1);
+}
+
+#[tokio::test]
 async fn the_store_gives_up_after_three_connections_in_a_row_without_an_answer() {
     let node = Node::new();
     import(&node, true).await;
