@@ -174,7 +174,9 @@ impl Node {
             }
         }
         let mut rights = self.stored_rights(id, &session.owner);
-        let of_unlisted = |it: Principal| self.access.of_unlisted(&it, session.rules != SessionRules::OfOwner);
+        // With Mosquitto's rules, a subscription to `#` would otherwise fill its queue with denied messages.
+        let may_have_rules = session.rules != SessionRules::OfOwner && !self.access.accepts_wide_filters();
+        let of_unlisted = |it: Principal| self.access.of_unlisted(&it, may_have_rules);
         let unlisted = self.principals(id, &session.owner).into_iter().flat_map(of_unlisted);
         rights.extend(unlisted.filter(Permissions::may_connect));
         let result = check(&rights);
