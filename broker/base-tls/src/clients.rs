@@ -12,6 +12,7 @@ use rustls::{
 };
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{X509Certificate, X509Version};
 
@@ -100,7 +101,20 @@ impl TrustedClients {
     ) -> bool {
         let mut chain = [certificate].into_iter().chain(intermediates).filter_map(|der| parse(der));
         chain.any(|it| self.withdrawn.contains(it.issuer().as_raw()) || self.lists.mention(&it))
-            && self.verify_client_cert(certificate, intermediates, now).is_err()
+            && !self.still_trusts(certificate, intermediates, now)
+    }
+
+    /// Returns whether a chain is valid, apart from the expiry of the client's own certificate since its handshake.
+    #[must_use]
+    pub fn still_trusts(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
+        let end = parse(certificate).and_then(|it| u64::try_from(it.validity().not_after.timestamp()).ok());
+        let now = end.map_or(now, |end| now.min(UnixTime::since_unix_epoch(Duration::from_secs(end))));
+        self.verify_client_cert(certificate, intermediates, now).is_ok()
     }
 
     /// Returns the revocation list in force that expires first.

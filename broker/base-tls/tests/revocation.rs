@@ -45,6 +45,17 @@ fn removing_a_ca_withdraws_its_clients_even_after_further_reloads() {
 }
 
 #[test]
+fn an_expired_client_is_not_withdrawn_with_an_earlier_key_of_its_ca() {
+    let [old, new] = [1, 2].map(|serial| Party::new("root", serial, Kind::Authority, None));
+    let mut current = verifier(&[&new], &[]);
+    current.replace(&verifier(&[&old], &[]));
+    let in_the_year_5000 = UnixTime::since_unix_epoch(std::time::Duration::from_secs(95_617_584_000));
+    let is_withdrawn =
+        |issuer| current.has_withdrawn(&Party::new("device", 3, Kind::Client, Some(issuer)).der, &[], in_the_year_5000);
+    assert_eq!([is_withdrawn(&old), is_withdrawn(&new)], [true, false]);
+}
+
+#[test]
 fn a_list_is_superseded_only_by_a_newer_one_with_the_same_scope() {
     let [_, factory, device] = root_factory_and_device();
     let accepted = |newer: &dyn Fn(&mut rcgen::CertificateRevocationListParams)| {

@@ -2,7 +2,6 @@
 
 use super::Tls;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -46,7 +45,7 @@ pub fn is_chain_revoked(listeners: &[Arc<Tls>], chain: &[impl AsRef<[u8]>]) -> b
     let verifiers: Vec<_> = listeners.iter().filter_map(|tls| tls.in_force.load().clients.clone()).collect();
     let now = UnixTime::now();
     verifiers.iter().any(|it| it.has_withdrawn(certificate, intermediates, now))
-        && verifiers.iter().all(|it| it.verify_client_cert(certificate, intermediates, now).is_err())
+        && !verifiers.iter().any(|it| it.still_trusts(certificate, intermediates, now))
 }
 
 impl PartialEq for Standing {
