@@ -49,6 +49,9 @@ impl Owners {
     }
 
     fn oldest<'a>(&'a self, prefix: &str, user: &'a str, choose: ChooseName) -> &'a str {
+        // Users who exchanged their names must keep different owners.
+        let is_exchanged = self.former_names(prefix, user, &|_| false).contains(&user);
+        let choose: ChooseName = if is_exchanged { <[String]>::last } else { choose };
         let mut name = user;
         // Two users that exchanged their names form a cycle, so the number of steps is limited.
         for _ in 0..self.renamed.len() {
@@ -218,6 +221,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn users_who_exchanged_their_names_keep_their_owners_when_another_one_is_merged() {
+        let entries = [("c", "b"), ("a", "b"), ("b", "a")].map(|(old, new)| (old.to_owned(), new.to_owned()));
+        let owners = Owners::new(entries, false);
+        let owner = |user| owners.owner(&TenantId::default(), UserName::new(user).as_ref());
+        assert_eq!([owner("a"), owner("b")], ["b", "a"]);
     }
 
     #[test]
