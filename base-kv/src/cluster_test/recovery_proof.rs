@@ -65,6 +65,24 @@ async fn only_the_first_of_two_voters_provably_has_everything() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_recovery_that_would_accept_a_loss_but_has_none_is_no_rollback() {
+    let mut cluster = Cluster::of(2).await;
+    cluster.grow().await;
+    send(&cluster, 0, 0..10).await;
+    cluster.assert_alike().await;
+    let nodes = by_replica(&cluster);
+    until("the survivor knows the voters", || {
+        let view = cluster.view(nodes[0]);
+        view.voters.len() == 2 && !view.changing && view.applied >= view.config && view.working_since.is_some()
+    })
+    .await;
+    cluster.kill(nodes[1]).await;
+    let report = recover(&cluster, nodes[0]).await;
+    assert_eq!((report.lost_at_most, report.after.rolled_back_at()), (Some(0), None));
+    cluster.shutdown().await;
+}
+
 /// Otherwise the other voter could recover the range, and claim that it has every acknowledged command.
 #[tokio::test(start_paused = true)]
 async fn one_of_two_voters_cannot_add_a_third_without_the_other() {

@@ -30,7 +30,6 @@ use crate::random::random;
 use crate::range::{Client, Replica, Shared};
 use base_kv_api::recovery::{Answer, BEING_RECOVERED, Member, Recovery, RecoveryReport, Survey};
 use base_kv_api::{KvError, RangeId, ReplicaId};
-use base_types::WallMs;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,8 +41,12 @@ use tokio::time::timeout;
 /// Raft log.
 const STILL_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Returns the id of a range after its recovery, such as [`RangeId::recovered`] or [`RangeId::promoted`].
-type NextId = fn(RangeId, WallMs, u64, u64) -> RangeId;
+/// Reason why a range continues in a new Raft group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Recovery,
+    Promotion,
+}
 
 impl Host {
     /// Asks all members of a range for their state, and returns whether the range can be recovered, and with which
@@ -77,8 +80,7 @@ impl Host {
     /// no usable answer, `order` names another Raft group or an older list of members, the disk has no space for a copy
     /// of the replica, or the storage engine fails. The range is unchanged then.
     pub async fn recover(&self, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
-        let next: NextId = if order.complete_only { RangeId::recovered_without_loss } else { RangeId::recovered };
-        self.continue_as(store, order, next).await
+        self.continue_for(Purpose::Recovery, store, order).await
     }
 
     /// Like [`Self::recover`], for the promotion of a standby region in a cluster with nodes of release 0.3.0: the
@@ -88,15 +90,20 @@ impl Host {
     /// # Errors
     /// As [`Self::recover`].
     pub async fn promote(&self, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
-        self.continue_as(store, order, RangeId::promoted).await
+        self.continue_for(Purpose::Promotion, store, order).await
     }
 
-    async fn continue_as(&self, store: &str, order: Recovery, next: NextId) -> Result<RecoveryReport, ExecuteError> {
+    async fn continue_for(
+        &self,
+        purpose: Purpose,
+        store: &str,
+        order: Recovery,
+    ) -> Result<RecoveryReport, ExecuteError> {
         // Use a separate task, so that a caller that is dropped does not leave the recovery unfinished.
         let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
         let recovering = base_task::critical("recovery")
             .long_lived()
-            .spawn(async move { inner.recover(&store, &order, next).await });
+            .spawn(async move { inner.recover(purpose, &store, order).await });
         recovering.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
     }
 
@@ -184,7 +191,7 @@ impl Inner {
         answers
     }
 
-    async fn recover(&self, store: &str, order: &Recovery, next: NextId) -> Result<RecoveryReport, ExecuteError> {
+    async fn recover(&self, purpose: Purpose, store: &str, order: Recovery) -> Result<RecoveryReport, ExecuteError> {
         let mut slots = self.slots.lock().await;
         let client = self.registered(store, order.range.id).ok_or(ExecuteError::NoReplica(order.range))?;
         let old = self.replica_of(store, order.range)?;
@@ -200,14 +207,23 @@ impl Inner {
         }
         let answers = self.survey(&old, None).await;
         refuse(&old, old.id, order.unreachable_are_lost, &answers, None)?;
-        if order.complete_only && !is_complete(&old, old.id, &answers, None) {
+        let seems_complete = is_complete(&old, old.id, &answers, None);
+        if order.complete_only && !seems_complete {
             return Err(incomplete(&old));
         }
+        // The new id says whether anything is lost, and the members get it before the final proof. So if that proof
+        // fails, the recovery must fail too.
+        let is_lossless = seems_complete && purpose == Purpose::Recovery;
+        let order = &Recovery { complete_only: order.complete_only || is_lossless, ..order };
         self.check_space(&old)?;
         // A failed attempt may have left promises for another epoch, so this one needs a higher epoch.
         let promised = answers.iter().filter_map(|answer| answer.standing()?.promised).max().unwrap_or(0);
         let at = self.shared.clock.wall();
-        let later = next(order.range, at, promised, random()?);
+        let later = match purpose {
+            Purpose::Recovery if is_lossless => order.range.recovered_without_loss(at, promised, random()?),
+            Purpose::Recovery => order.range.recovered(at, promised, random()?),
+            Purpose::Promotion => order.range.promoted(at, promised, random()?),
+        };
         let new = self.write_down(&mut slots, store, later, State::Retired, self.term_of(&old)).await?;
         let to = ReplicaId { store: self.shared.store, counter: new.counter };
         let prepared = self.prepare(&old, order, later, Slot(to.counter)).await;
