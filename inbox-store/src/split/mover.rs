@@ -13,6 +13,7 @@ use crate::state::Home;
 use crate::store::InboxStore;
 use crate::store::ranges::{Division, Ranges};
 use base_kv_api::KvError;
+use base_region::{Fill, Part};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use inbox_api::InboxError;
@@ -176,6 +177,15 @@ impl InboxStore {
     pub async fn has_lost_copies(&self, id: u64) -> Result<bool, InboxError> {
         let Some(range) = self.range_with_id(id) else { return Ok(false) };
         Ok(range.committed_spreading().await?.is_some_and(|it| it.history.has_lost_copies))
+    }
+
+    /// Returns whether this node's replica of the new range `id` has not got all its sessions from the single range.
+    pub fn replica_lacks_copies(&self, id: u64) -> bool {
+        match self.part_in_move(id) {
+            Part::New { fill, .. } => fill == Fill::Partial,
+            Part::None => self.has_moved(),
+            Part::Single { .. } => false,
+        }
     }
 
     /// Moves the sessions from the single range to the chosen ones. Call this on the node that leads the single range,

@@ -596,11 +596,11 @@ async fn only_a_range_that_serves_without_a_seal_has_lost_its_copies() {
         range.fill(7, CREATION).await.unwrap();
     }
     ranges[0].step(7, Step::Seal, 0).await.unwrap();
-    let given = ranges[0].spreading().unwrap();
+    let (given, store) = (ranges[0].spreading().unwrap(), &cluster.stores[0]);
+    assert_eq!([store.replica_lacks_copies(8), store.replica_lacks_copies(9)], [false, true]);
     for range in ranges.iter().chain(ranges) {
         range.serve(given).await;
     }
-    let store = &cluster.stores[0];
     assert_eq!([store.has_lost_copies(8).await, store.has_lost_copies(9).await], [Ok(false), Ok(true)]);
 }
 

@@ -29,12 +29,13 @@ impl Backups {
     }
 }
 
-/// Returns this node's replicas that have data, of the ranges in which the sessions are now.
+/// Returns this node's replicas of the ranges in which the sessions are now, except those that never got
+/// their sessions.
 fn own_replicas(node: &Node, host: &Host) -> Vec<SessionReplica> {
     let is_in_use = |range: u64| node.inbox.division().is_some_and(|division| division.ranges().contains(&range));
     let replicas = host.replicas(SESSIONS).into_iter().chain(host.frozen_replicas(SESSIONS));
     replicas
-        .filter(|it| it.applied > 0 && is_in_use(it.range.id))
+        .filter(|it| it.applied > 0 && is_in_use(it.range.id) && !node.inbox.replica_lacks_copies(it.range.id))
         .map(|it| SessionReplica {
             range: it.range.id,
             epoch: it.range.epoch,
