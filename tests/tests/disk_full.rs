@@ -466,14 +466,21 @@ fn a_user_can_be_removed_while_the_disk_is_full() -> io::Result<()> {
 }
 
 #[test]
-fn a_switch_to_a_region_without_disk_space_is_refused() -> io::Result<()> {
+fn a_switch_to_a_region_with_two_full_disks_of_three_is_refused() -> io::Result<()> {
     let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
-    let (net, arguments) = (Net::loopback(2), vec!["-DclusterConfig.labels=region=east".to_owned()]);
-    let cluster =
-        Cluster::start(&net, ClusterSetup { voters: 1, arguments, ..ClusterSetup::of(2)? }, disk.at.path(), LIMIT)?;
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(3)? }, scratch.path())?;
+    for node in 0..3 {
+        let small = (node > 0).then(|| format!("-DdataDir={}-{node}", disk.data_dir().display()));
+        cluster.change_arguments(small.into_iter().chain(["-DclusterConfig.labels=region=east".to_owned()]).collect());
+        cluster.launch(node)?;
+    }
     let switch = || cluster.ask(0, "POST /api/v1/regions/east/switch", "");
+    for node in 0..3 {
+        wait_until("the node is ready", LIMIT, || Ok(cluster.ask(node, "GET /ready", "").is_ok_and(|it| it.0 == 200)))?;
+    }
     disk.fill_up_to(50 << 20)?;
-    for node in 0..2 {
+    for node in 0..3 {
         wait_until("the node knows that both disks are too full", LIMIT, || {
             Ok(cluster.run(node, &["status"])?.1.matches("so this node stores nothing new").count() == 2)
         })?;

@@ -195,11 +195,14 @@ impl Status {
         self.running_in(region).all(|node| node.draining)
     }
 
-    /// Returns whether each running node of a region that is not drained refuses messages for lack of disk space.
+    /// Returns whether too few nodes of a region have disk space to form a quorum. Drained nodes don't count.
     pub(crate) fn is_out_of_space(&self, region: &str) -> bool {
         let facts = self.cluster.facts().borrow().clone();
         let refuses = |alarm: &Alarm| matches!(alarm.condition(), Condition::DiskFull | Condition::DiskRefusing);
-        self.running_in(region).all(|node| node.draining || alarms_of(node.run.node, &facts).iter().any(refuses))
+        let serving = self.running_in(region).filter(|node| !node.draining);
+        let (full, free): (Vec<_>, Vec<_>) =
+            serving.partition(|node| alarms_of(node.run.node, &facts).iter().any(refuses));
+        full.len() >= free.len()
     }
 
     fn running_in(&self, region: &str) -> impl Iterator<Item = NodeView> {

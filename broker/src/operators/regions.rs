@@ -183,7 +183,7 @@ fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
     }
     if status.is_out_of_space(&target.name) {
         return Err(AskError::conflict(format!(
-            "the nodes of the region {} store no new messages, because their disks are too full; free disk space first",
+            "at least half of the nodes of the region {} have a full disk and store no new messages; free disk space first",
             target.name
         )));
     }
