@@ -14,8 +14,14 @@ pub(super) fn routes() -> [Route; 4] {
     use Role::{Administer, View};
     [
         Route::new(GET, "/acl", View, "Shows the ACL rules of the cluster").ask(ask::Acl),
-        Route::new(PUT, "/acl", Administer, "Replaces the ACL rules of the cluster").take(set).commits(),
-        Route::new(DELETE, "/acl", Administer, "Removes the ACL rules of the cluster").act(clear).commits(),
+        Route::new(PUT, "/acl", Administer, "Replaces the ACL rules of the cluster")
+            .take(set)
+            .commits()
+            .for_all_tenants(),
+        Route::new(DELETE, "/acl", Administer, "Removes the ACL rules of the cluster")
+            .act(clear)
+            .commits()
+            .for_all_tenants(),
         Route::new(GET, "/acl/check", View, "Checks whether a client may publish or subscribe, and names the rule")
             .ask_with(ask::CheckAcl),
     ]

@@ -114,6 +114,14 @@ async fn every_route_of_the_api_refuses_a_misspelled_tenant() {
 }
 
 #[tokio::test]
+async fn the_rules_of_all_tenants_are_not_changed_by_a_request_that_names_one() {
+    for method in ["PUT", "DELETE"] {
+        let (status, answer) = send(&format!("{method} /api/v1/acl?tenant=acme"), &[], true).await;
+        assert!(status == 400 && answer["error"].as_str().unwrap().contains("all tenants"), "{status} {answer}");
+    }
+}
+
+#[tokio::test]
 async fn parameters_come_from_the_path_the_query_or_headers() {
     let names = [("store_name", "inbox"), ("balancer_factory_class", "A")];
     for (request, headers, status, answer) in [

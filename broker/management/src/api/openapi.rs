@@ -12,7 +12,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, any, get, on};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
@@ -194,6 +194,11 @@ impl Route {
         Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }
     }
 
+    /// Refuses requests that name a tenant, because their sender may expect to change only that one.
+    pub(super) fn for_all_tenants(self) -> Self {
+        Self { handler: self.handler.layer(Extension(ForAllTenants)), ..self }
+    }
+
     /// Moves the route out of `/api/v1`. This is only for routes that are older than that path.
     pub(super) fn at_root(self) -> Self {
         Self { base: "", ..self }
@@ -323,8 +328,16 @@ fn let_in(parts: &mut Parts, management: Arc<Management>, needs: Role) -> Result
         Some(Tenant(named)) => enter(parts, &management, needs, named)?,
         None => (open(parts, &management, needs)?, management),
     };
+    let mut parameters = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
+    if parts.extensions.get::<ForAllTenants>().is_some() && parameters.any(|(name, _)| name == "tenant") {
+        return Err(Problem::Wrong("this request affects all tenants; remove the parameter tenant".to_owned()));
+    }
     Ok((Caller { requires_commit: parts.extensions.get::<RequiresCommit>().is_some(), ..caller }, management))
 }
+
+/// Marks a request to a route [for all tenants](Route::for_all_tenants).
+#[derive(Clone)]
+struct ForAllTenants;
 
 /// Marks a request with [`REQUIRE_COMMIT`].
 #[derive(Clone)]

@@ -73,6 +73,7 @@ pub(super) async fn show(
 }
 
 pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
+    let api = api.for_all_tenants();
     let reply = match fields.action() {
         // Browsers end the lines of a text area with CRLF.
         "save" => api.put(&["acl"], json!({ "rules": fields.get("rules").replace("\r\n", "\n") })).await?,

@@ -54,6 +54,11 @@ impl<S: Sync> FromRequestParts<S> for Api {
 }
 
 impl Api {
+    /// Sends further requests without the tenant of the page.
+    pub(super) fn for_all_tenants(self) -> Self {
+        Self { tenant: String::new(), ..self }
+    }
+
     /// Sends a request. `path` has the unescaped segments below `/api/v1`. Parameters with an empty value are omitted.
     /// The request is about the tenant of the page, unless `query` has the parameter `tenant`.
     pub(super) async fn send<T: DeserializeOwned>(
