@@ -106,20 +106,24 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                     "nothing to import: this node has no archive that was created when its cluster joined another one",
                 );
             }
-            let mut unfinished = Vec::new();
+            let (mut unfinished, mut with_metadata) = (Vec::new(), Vec::new());
             for archive in named {
                 let listed = known.iter().find(|listed| listed.replica == archive);
                 if *metadata && listed.is_some_and(|listed| listed.store == "dist") {
-                    import_metadata(&node, &archive)?;
+                    with_metadata.push(archive);
                 } else if listed.is_some_and(|listed| listed.metadata_rows > Some(0)) {
                     output::line(format_args!(
                         "archive {archive} has users or settings, which only --metadata imports"
                     ))?;
-                    continue;
                 } else if let Some(wills) = import(&node, &archive, String::new())? {
                     unfinished.push((archive, wills));
-                    continue;
+                } else {
+                    output::line(format_args!("archive {archive} was imported"))?;
                 }
+            }
+            // A bridge starts at once, so its queue and the subscribers of its incoming topics must be there already.
+            for archive in with_metadata {
+                import_metadata(&node, &archive)?;
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             // Each session range has its own archive, and the subscribers of a will can be in any of them.
