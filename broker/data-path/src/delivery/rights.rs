@@ -173,12 +173,15 @@ impl Node {
                 return check(rights);
             }
         }
-        let mut rights = self.stored_rights(id, &session.owner);
+        let (access, is_by_name) = (&self.access, session.rules == SessionRules::OfOwner);
         // With Mosquitto's rules, a subscription to `#` would otherwise fill its queue with denied messages.
-        let may_have_rules = session.rules != SessionRules::OfOwner && !self.access.accepts_wide_filters();
-        let of_unlisted = |it: Principal| self.access.of_unlisted(&it, may_have_rules);
-        let unlisted = self.principals(id, &session.owner).into_iter().flat_map(of_unlisted);
-        rights.extend(unlisted.filter(Permissions::may_connect));
+        let may_have_rules = !is_by_name && !access.accepts_wide_filters();
+        let of_name = |it: Principal| {
+            let stored = if is_by_name { access.by_name(&it) } else { access.of_stored(&it) };
+            stored.into_iter().chain(access.of_unlisted(&it, may_have_rules))
+        };
+        let rights = self.principals(id, &session.owner).into_iter().flat_map(of_name);
+        let rights: Vec<_> = rights.filter(Permissions::may_connect).collect();
         let result = check(&rights);
         let mut known = self.rights.0.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {

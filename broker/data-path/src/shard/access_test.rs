@@ -315,6 +315,22 @@ async fn a_node_that_is_catching_up_does_not_filter_a_session_by_an_earlier_logi
 }
 
 #[tokio::test]
+async fn a_session_is_filtered_by_its_name_although_no_provider_lists_names() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Tokens) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    set_rules(&cluster, "user ann\ntopic read news\nuser boss\ntopic #");
+    let mut device = cluster.connect(0, login((Some("ann"), Some("")), persistent(Version::V5, "device"))).await;
+    device.subscribe("#", QoS::AtLeastOnce).await;
+    device.send(Packet::Disconnect(Default::default())).await;
+    device.closed().await;
+    let mut publisher = cluster.connect(0, login((Some("boss"), Some("")), clean(Version::V5, "publisher"))).await;
+    for topic in ["other", "news"] {
+        publisher.publish(publish(topic, "x", QoS::AtLeastOnce, 1)).await;
+    }
+    assert_eq!(cluster.members[0].node.inbox.stats().queued_messages, 1);
+}
+
+#[tokio::test]
 async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_queue() {
     let allow = "rules: [{allow: all, topics: t}]";
     for (old, new, expected) in

@@ -109,12 +109,17 @@ impl Access {
         self.at_each_listener(client, |access| access.permissions_here(client))
     }
 
+    /// Like [`Self::of_stored`], for a client that is known to have got no rules from a JWT or a service.
+    #[must_use]
+    pub fn by_name(&self, client: &Principal) -> Vec<Permissions> {
+        self.at_each_listener(client, |access| match access.standing(client) {
+            Standing::NoList => access.shared_permissions(client),
+            Standing::Listed(_) | Standing::Unknown => access.permissions_here(client),
+        })
+    }
+
     /// Like [`Self::of_stored`], but `permissions` decides for each listener.
-    pub(super) fn at_each_listener(
-        &self,
-        client: &Principal,
-        permissions: impl Fn(&Self) -> Permissions,
-    ) -> Vec<Permissions> {
+    fn at_each_listener(&self, client: &Principal, permissions: impl Fn(&Self) -> Permissions) -> Vec<Permissions> {
         if client.client.is_bridge() {
             return vec![self.permissions(client)];
         }

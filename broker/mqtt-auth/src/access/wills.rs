@@ -77,11 +77,7 @@ impl Access {
             }
             WillRules::Listed | WillRules::ClusterUser(_) => {
                 // If the user was removed, no JWT or service has authorized the will.
-                let permissions = |access: &Self| match access.standing(client) {
-                    Standing::NoList => access.shared_permissions(client),
-                    Standing::Listed(_) | Standing::Unknown => access.permissions_here(client),
-                };
-                self.at_each_listener(client, permissions).iter().any(|permissions| allows(permissions, will))
+                self.by_name(client).iter().any(|permissions| allows(permissions, will))
             }
         }
     }
@@ -104,7 +100,7 @@ impl Access {
     }
 
     /// Returns the permissions that the cluster's rules and the rules file give a client.
-    fn shared_permissions(&self, client: &Principal) -> Permissions {
+    pub(super) fn shared_permissions(&self, client: &Principal) -> Permissions {
         let generation = self.generation();
         let permissions = self.shared_rules().map(|shared| shared.permissions(&Rights::Node, client, generation));
         permissions.unwrap_or_else(|| Permissions::nothing(generation))
