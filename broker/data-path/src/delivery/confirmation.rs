@@ -195,6 +195,12 @@ impl Confirmation {
         }
     }
 
+    /// Returns whether anything has needed a confirmation since `since`.
+    #[cfg(test)]
+    pub(crate) fn is_wanted_since(&self, since: Instant) -> bool {
+        self.wanted_at.load(Ordering::Relaxed) >= self.ms(since)
+    }
+
     /// Returns a number that changes after each pause without confirmations ([`PAUSE`]). When the number has changed,
     /// each connection has to prove again that the session of its client is still on this node.
     pub(crate) fn resumed(&self) -> u64 {

@@ -508,15 +508,16 @@ async fn a_node_that_is_catching_up_refuses_a_password_that_was_changed() {
         let providers = vec![ProviderSpec { name: "clusterUsers".into(), options: serde_json::json!({}) }];
         let access = Access::open(AccessConfig { providers, cluster_users: users.clone(), ..AccessConfig::default() });
         let cluster = Cluster::start_with(2, RetainConfig::default(), access.unwrap()).await;
-        let _device = cluster.connect(0, with("old", persistent(Version::V5, "device"))).await;
+        let mut device = cluster.connect(0, with("old", persistent(Version::V5, "device"))).await;
 
         let Member { node, at, to_inboxes, .. } = &cluster.members[1];
         to_inboxes.is_electing.store(true, Ordering::Relaxed);
         cluster.skip(Duration::from_secs(1));
+        let before = node.clock.now();
         let mut thief = Device::begin(*at, with("old", connect)).await;
-        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
-        until("the client waits for its session", || node.registry.find(&id).is_some()).await;
-        node.shards_have_delivered().await;
+        until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp), "the connected device stays");
         *stored.lock() = hash("new");
         users.changed(None);
         to_inboxes.is_electing.store(false, Ordering::Relaxed);

@@ -5,7 +5,7 @@ use super::ask::{ask, publishing};
 use super::connection::Conn;
 use super::detach::WillTarget;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
-use crate::delivery::confirmation::FRESH_WAIT;
+use crate::delivery::confirmation::{CLIENT_TIMEOUT, FRESH_WAIT};
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
@@ -137,16 +137,49 @@ impl Shard {
                 .topic_order
                 .require(&will.message.topic, DeliveryPath { ordered: true, queued: true });
         }
-        let service = conn.identity.principal.clone().filter(|client| client.answers().is_some());
-        let Some((client, will)) = service.zip(request.will.as_ref().map(|will| publishing(&will.message))) else {
+        let principal = conn.identity.principal.as_ref();
+        let service = principal.filter(|client| client.answers().is_some()).cloned();
+        let question = service.zip(request.will.as_ref().map(|will| publishing(&will.message)));
+        // A node that was cut off may have missed a new password or the removal of a user. Such a login must not even
+        // disconnect the device whose client id it uses.
+        let user = principal.filter(|it| it.is_cluster_user() && self.node.other_nodes.is_in_cluster()).cloned();
+        if question.is_none() && user.is_none() {
             return self.take_session(conn, id, request, Ruling::Allowed, None);
-        };
-        let (me, shard) = (conn.me, Rc::clone(self));
+        }
+        let (me, shard, began) = (conn.me, Rc::clone(self), Instant::now());
         self.spawn_for(me, async move {
-            let will_ruling = ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied);
+            let will_ruling = match question {
+                Some((client, will)) => ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied),
+                None => Ruling::Allowed,
+            };
+            if let Some(user) = user
+                && let Err(error) = shard.confirm_login(me, Some(&user), tokio::time::Instant::now() + FRESH_WAIT).await
+            {
+                return shard.finish_attach(me, id, false, Err(error));
+            }
+            // A client that has given up may be connected elsewhere by now, and must not lose its session there.
+            if began.elapsed() > CLIENT_TIMEOUT
+                && let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_closed_by_client())
+            {
+                return conn.borrow_mut().abort();
+            }
             shard.take_session_later(me, id, request, will_ruling, None);
         });
         Vec::new()
+    }
+
+    /// Waits until this node has the current users, rules and bans. Fails if the client's login is not valid by them.
+    async fn confirm_login(
+        self: &Rc<Self>,
+        me: SessionRef,
+        client: Option<&Principal>,
+        deadline: tokio::time::Instant,
+    ) -> Result<(), AttachError> {
+        let is_confirmed = tokio::time::timeout_at(deadline, Box::pin(self.confirm_access(me))).await == Ok(true);
+        if is_confirmed && !client.is_some_and(Principal::has_outdated_password) {
+            return Ok(());
+        }
+        Err(AttachError::Inbox(InboxError::Unavailable { cause: "its access could not be confirmed".to_owned() }))
     }
 
     /// Calls [`Self::take_session`] after a wait, if the connection is still open.
@@ -194,17 +227,21 @@ impl Shard {
             return self.attached(conn, id, ends_with_connection, result);
         }
         let (me, shard) = (conn.me, Rc::clone(self));
-        self.spawn_for(me, async move {
-            let result = opening.await;
-            match shard.find(me) {
-                Some(conn) => {
-                    let events = shard.attached(&mut conn.borrow_mut(), id, ends_with_connection, result);
-                    events.into_iter().for_each(|event| shard.dispatch_to(&conn, event));
-                }
-                None => shard.give_back(id, result),
-            }
-        });
+        self.spawn_for(me, async move { shard.finish_attach(me, id, ends_with_connection, opening.await) });
         Vec::new()
+    }
+
+    /// Passes the outcome of [`Self::attach`] to the MQTT session after a wait.
+    fn finish_attach(
+        self: &Rc<Self>,
+        me: SessionRef,
+        id: ClientKey,
+        ends_with_connection: bool,
+        result: Result<Opened, AttachError>,
+    ) {
+        let Some(conn) = self.find(me) else { return self.give_back(id, result) };
+        let events = self.attached(&mut conn.borrow_mut(), id, ends_with_connection, result);
+        events.into_iter().for_each(|event| self.dispatch_to(&conn, event));
     }
 
     /// Ends an older connection of a client, and takes over its stored session.
@@ -223,23 +260,17 @@ impl Shard {
         }
         if let Some(announcement) = announcement {
             let deadline = tokio::time::Instant::now() + FRESH_WAIT;
-            // A node that was cut off may have missed a new password, or the removal of a user, who must not read, end
-            // or shorten its session. If it has missed the addition of a user, it must not give its session away.
+            // A node that was cut off may have missed a ban, or a new user whose session it must not give away.
             let needs_current_access = async {
                 let is_cluster_user = reviewed.as_ref().is_some_and(Principal::is_cluster_user);
                 // With renamed users, the node must know the session in order to find the name of its owner.
                 let asks_leader = !owner.is_empty() && (!is_cluster_user || self.node.owners.has_renames());
-                asks_leader && self.node.may_have_session(&id).await || is_cluster_user
+                asks_leader && self.node.may_have_session(&id).await
             };
             if tokio::join!(announcement.arrived(), Box::pin(needs_current_access)).1 {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
-                if tokio::time::timeout_at(deadline, Box::pin(self.confirm_access(me))).await != Ok(true)
-                    || reviewed.as_ref().is_some_and(Principal::has_outdated_password)
-                {
-                    let cause = "its access could not be confirmed".to_owned();
-                    return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
-                }
+                self.confirm_login(me, reviewed.as_ref(), deadline).await?;
             }
         }
         if waits && self.node.registry.find(&id) != Some(me) {
