@@ -311,6 +311,11 @@ impl<'a> Cluster<'a> {
         self.setup.program = program;
     }
 
+    /// Lets the nodes that start from now on move the sessions to eight ranges.
+    pub(super) fn allow_move_of_sessions(&mut self) {
+        self.setup.moves_sessions = true;
+    }
+
     /// Kills a node with SIGKILL.
     ///
     /// # Errors

@@ -301,7 +301,6 @@ pub const SCENARIOS: &[Scenario] = &[
         least: 4,
         voters: Some(3),
         upgrades: true,
-        moves_sessions: true,
         ..scenario_of(
             "upgrade-and-spread",
             3,

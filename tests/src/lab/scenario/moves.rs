@@ -24,6 +24,8 @@ pub(super) fn after_upgrade(stage: &mut ScenarioRun<'_, '_>) -> io::Result<()> {
     stage.load(ClientStates { hasty: false, ..ClientStates::default() })?;
     stage.quiet()?;
     stage.cluster.change_program(stage.plan.program.clone());
+    // With this balancer, the older release would have moved the sessions itself.
+    stage.cluster.allow_move_of_sessions();
     for node in 0..stage.cluster.len() {
         let has_parts = |node| stage.cluster.ranges(node).is_ok_and(|ranges| ranges.iter().any(Range::is_part));
         if (0..stage.cluster.len()).any(has_parts) {
