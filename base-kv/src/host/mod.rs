@@ -118,23 +118,9 @@ impl Host {
     /// Fails if another process uses the directory, or if the directory has an unknown format or belongs to another
     /// node; nothing is changed then. Also fails if the data is damaged.
     pub fn open(config: KvConfig, node: NodeRun, clock: Arc<dyn Clock>) -> Result<Self, OpenError> {
-        Self::open_observed(config, node, clock, Arc::new(()))
-    }
-
-    /// Opens a key-value store as [`Host::open`] does, and reports to `observer` how long writes take and how large
-    /// they are.
-    ///
-    /// # Errors
-    /// Fails for the same reasons as [`Host::open`].
-    pub fn open_observed(
-        config: KvConfig,
-        node: NodeRun,
-        clock: Arc<dyn Clock>,
-        observer: Arc<dyn KvObserver>,
-    ) -> Result<Self, OpenError> {
         let mesh = Arc::new(MemHub::default().enter(node));
         // No other node reads this Raft log, so the node may write the newest format at once.
-        Self::on_disk(config, mesh, clock, observer, NEWEST_LOG_FORMAT)
+        Self::on_disk(config, mesh, clock, Arc::new(()), NEWEST_LOG_FORMAT)
     }
 
     /// Opens or creates the key-value store of a node that reaches other nodes over `mesh`. Afterwards, call

@@ -1,7 +1,7 @@
 //! The byte stream from which MQTT is read and to which it is written.
 
+use crate::WsStream;
 use crate::tls::records;
-use crate::{TransportKind, WsStream};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
@@ -31,16 +31,6 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Returns the name of the protocol layers.
-    pub fn kind(&self) -> TransportKind {
-        match self {
-            Self::Tcp(_) => TransportKind::Tcp,
-            Self::Tls(_) => TransportKind::Tls,
-            Self::Ws(_) => TransportKind::Ws,
-            Self::Wss(_) => TransportKind::Wss,
-        }
-    }
-
     /// Returns the interval at which to call [`ping`](Self::ping), or `None` if no pings are needed. Proxies close a
     /// WebSocket if the server sends nothing for some time.
     pub fn ping_interval(&self) -> Option<Duration> {

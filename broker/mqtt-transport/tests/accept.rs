@@ -253,7 +253,7 @@ async fn echoed_over_all_kinds(pki: &Pki, chunks: &[Vec<u8>]) {
         let stream = server.connect().await;
         let serve = async {
             let (transport, peer) = server.accept().await.unwrap();
-            assert_eq!((peer.kind, transport.kind()), (name, name));
+            assert_eq!(peer.kind, name);
             echo(transport).await
         };
         let client = async {
