@@ -5,8 +5,8 @@ use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, Node, NodeSetup, released, wait_until};
 use inbox_store::Division;
-use std::io;
 use std::time::Duration;
+use std::{fs, io};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -85,6 +85,34 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     let mut meter = Client::connect(cluster.mqtt(left[0]), &Connect::persistent(Level::V5, name))?;
     assert_eq!(meter.message()?.payload, "waiting");
     Ok(())
+}
+
+/// A node fails while the sessions are copied to it, and later has the only replica of some ranges.
+#[test]
+fn a_replica_that_missed_the_move_is_not_taken_for_complete() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup { moves_sessions: true, ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let logs: Vec<_> = (0..4).map(|node| cluster.log(node)).collect();
+    let has_logged = |text: &str, node: usize| fs::read_to_string(&logs[node]).is_ok_and(|log| log.contains(text));
+    let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
+    Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "meter"))?.subscribe("orders", 1)?;
+    // With so much data, the node is nearly always killed before it has everything.
+    for _ in 0..40 {
+        assert_eq!(control.publish("orders", &"x".repeat(200_000), 1, false)?, 0);
+    }
+    cluster.launch(3)?;
+    wait_until("the copy begins", LIMIT, || Ok((0..4).any(|node| has_logged("now copies", node))))?;
+    cluster.kill(3)?;
+    wait_until("the sessions have moved", LIMIT, || Ok((0..3).all(|node| has_logged("now spread over", node))))?;
+    (0..2).try_for_each(|node| cluster.kill(node))?;
+    cluster.launch(3)?;
+
+    wait_until("the command keeps all sessions, or asks before it gives them up", LIMIT, || {
+        let (code, text) = cluster.run(3, &["recover", "--yes"])?;
+        assert!(!has_logged("begins without sessions", 3), "{text}");
+        Ok(code == Some(0) || code == Some(1) && text.contains("will be lost") && text.contains("--force"))
+    })
 }
 
 /// Returns how many messages full queues have dropped on all nodes together.

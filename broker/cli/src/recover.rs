@@ -220,7 +220,7 @@ fn question_about_empty(ranges: &[&RangeSurvey]) -> Option<String> {
     let question =
         stopped.as_deref().unwrap_or("Are the lost nodes off, and should the cluster continue without them?");
     let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
-    Some(format!("All {data} in {names} will be lost, because no replica is left. {question}"))
+    Some(format!("All {data} in {names} will be lost, because no replica with this data is left. {question}"))
 }
 
 /// Returns how many acknowledged writes a recovery loses: at most `at_most` if the missing nodes may have gone on
@@ -261,7 +261,7 @@ fn render_surveys(surveys: &Surveys) -> String {
             line(
                 &mut out,
                 format_args!(
-                    "  no running node has a replica; the range can continue only without its data. If `hermod archive list` shows an older copy, import it afterward"
+                    "  no running node has a usable replica; the range can continue only without its data. If `hermod archive list` shows an older copy, import it afterward"
                 ),
             );
             continue;

@@ -15,6 +15,7 @@ use base_kv_balance::{doubt, known};
 use base_region::Record;
 use base_types::{NodeId, WallMs};
 use futures_util::future::join_all;
+use hermod_data_path::sessions::SESSIONS;
 use inbox_api::InboxSummary;
 use management::AskError;
 use management::model::{EventKind, Named, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover};
@@ -164,6 +165,13 @@ impl Nodes {
                 format!("the most advanced replica of range {name} is on node {best}: run `hermod recover` there");
             return Err(AskError::conflict(why));
         }
+        if purpose == Purpose::Recovery && self.lacks_sessions(store, range) && !force {
+            let why = format!(
+                "the surviving replica of range {name} never got its sessions from range 0; start another node of the \
+                 range, or give up these sessions with force=true"
+            );
+            return Err(AskError::Status(StatusCode::PRECONDITION_FAILED, why));
+        }
         let landscape = self.landscape(store);
         let stopped = survey.members.iter().filter(|member| is_stopped_voter(&landscape, member));
         let stopped: Vec<_> = stopped.map(|member| self.name_of(member.node)).collect();
@@ -190,6 +198,12 @@ impl Nodes {
         let report = report.map_err(AskError::conflict)?;
         self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
         Ok(self.describe_recovery(&report).await)
+    }
+
+    /// Returns whether this node's replica of a range has missed the end of the move to eight ranges, so that the range
+    /// would continue empty from it.
+    fn lacks_sessions(&self, store: &str, range: RangeId) -> bool {
+        store == SESSIONS && self.node.inbox.is_spread() && self.node.inbox.replica_lacks_copies(range.id)
     }
 
     /// Continues a range without its data, because no running node has a replica of it. Refuses unless `force` is true.
@@ -343,20 +357,22 @@ impl Nodes {
             None => self.named(why),
         });
         let may_lose_changes = store == metadata::STORE && survey.refusal.is_none() && !survey.complete;
+        let survivor_here = best.map(|best| best.node == self.node.run.node);
+        let is_empty = survivor_here == Some(true) && refusal.is_none() && self.lacks_sessions(store, survey.range);
         RangeSurvey {
             store: store.to_owned(),
             range: survey.range.to_string(),
             config: survey.config,
             survivor: survey.best.map(|best| best.to_string()),
             survivor_node: best.map(|best| best.node.to_string()),
-            survivor_here: best.map(|best| best.node == self.node.run.node),
+            survivor_here,
             refusal,
             works: is_working(survey) || elects(survey),
             lost_at_most: with_unsent(survey.lost_at_most),
             lost_probably: with_unsent(survey.lost_probably),
             last_change_millis: self.metadata.last_change().filter(|_| may_lose_changes),
             risk: if survey.refusal.is_none() { doubt(&landscape, survey).map(|risk| self.named(&risk)) } else { None },
-            has_no_replica: false,
+            has_no_replica: is_empty,
             members: survey.members.iter().map(|member| self.describe_answer(&landscape, member)).collect(),
         }
     }

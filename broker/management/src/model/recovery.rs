@@ -46,8 +46,8 @@ pub struct RangeSurvey {
     pub last_change_millis: Option<u64>,
     /// Reason why a recovery could lose more than that.
     pub risk: Option<String>,
-    /// Whether no running node has a replica of the range. A recovery then continues without any data, and needs
-    /// `force`.
+    /// Whether no running node has a replica with the range's data. A recovery then continues without any data, and
+    /// needs `force`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_no_replica: bool,
     /// All voters and learners of the range.
