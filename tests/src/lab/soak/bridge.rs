@@ -222,7 +222,8 @@ pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     until_connected(site, HALL, TIMEOUT)?;
     // The metric restarts with its node, but the log continues.
     let report = format!("left out a message with the topic {topic:?}");
-    let mut logs = (0..site.cluster.len()).filter_map(|node| fs::read_to_string(site.cluster.log(node)).ok());
+    let hosts = 0..site.cluster.net().hosts();
+    let mut logs = hosts.filter_map(|node| fs::read_to_string(site.cluster.log(node)).ok());
     if logs.any(|log| log.contains(&report)) != has_oversized {
         let wrong = if has_oversized { "has not reported the oversized message" } else { "has dropped a message" };
         return Err(io::Error::other(format!("the bridge {wrong} on {topic}")));
