@@ -245,6 +245,10 @@ fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = with_one_node(&net, scratch.path())?;
     until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    let session = Connect::persistent(Level::V5, "sleeper");
+    let mut client = Client::connect(cluster.mqtt(0), &session)?;
+    assert!(client.publish("meter", "42", 1, true)? < 0x80);
+    client.disconnect()?;
     launch(&mut cluster, 1, "region=west")?;
     until_says(&cluster, 1, "status", true, " s behind")?;
     cluster.kill(0)?;
@@ -261,5 +265,24 @@ fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result
     until_says(&cluster, 0, "status", false, "only standby nodes run")?;
     until_says(&cluster, 0, "region promote east --yes", false, "all ranges have a quorum without west")?;
     until_says(&cluster, 0, "region switch east", true, "region east: active")?;
-    wait_until("east serves", LIMIT, || Ok(cluster.unready(0).is_none()))
+    wait_until("east serves", LIMIT, || Ok(cluster.unready(0).is_none()))?;
+
+    // The old archives can still be imported after a further promotion.
+    let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
+    until_says(&cluster, 0, "balancer enable ReplicaCntBalancer", true, "")?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 1, "region", true, " s behind")?;
+    cluster.kill(0)?;
+    until_says(&cluster, 1, "region promote west --yes", true, "")?;
+    launch(&mut cluster, 0, "region=east")?;
+    until_says(&cluster, 1, "region", true, " s behind")?;
+    for archive in archives.as_array().into_iter().flatten().filter(|it| it["store"] != "dist") {
+        let import = format!("archive import {}", archive["replica"].as_str().unwrap_or_default());
+        until_says(&cluster, 0, &import, true, "was imported")?;
+    }
+    let mut client = Client::connect(cluster.mqtt(1), &session)?;
+    assert!(client.session_present());
+    client.subscribe("meter", 1)?;
+    assert_eq!(client.message()?.payload, "42");
+    Ok(())
 }

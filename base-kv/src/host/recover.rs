@@ -122,6 +122,22 @@ impl Host {
         };
         slots.into_iter().filter_map(|slot| find(Slot(slot)).transpose()).collect()
     }
+
+    /// Returns the reports of [`Self::recreate`] for ranges that a later recovery or promotion has continued, as long
+    /// as this node keeps the archive of the replica that it created.
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails.
+    pub async fn earlier_recreations(&self) -> Result<Vec<RecoveryReport>, KvError> {
+        let mut reports = Vec::new();
+        for archive in self.archives().await? {
+            if archive.fork.is_some() && archive.successor.is_some_and(|it| it.succeeds(&archive.range)) {
+                let report = RecoveryReport::find(&*self.inner.shared.log, Slot(archive.replica.counter))?;
+                reports.extend(report.filter(|report| report.last.1 == 0));
+            }
+        }
+        Ok(reports)
+    }
 }
 
 /// Returns the answer of the member with the longest Raft log. Of several, the one with the smallest replica ID is

@@ -117,7 +117,7 @@ impl Nodes {
         // A range that began anew without a replica has no log entry in common with the archive.
         let began_anew =
             is_spread && found.fork.is_none() && found.successor.is_some_and(|it| it.succeeds(&found.range))
-                || self.began_empty(&found.store, found.range.id).await;
+                || self.began_empty(found.range.id, &found).await;
         if let (SESSIONS, [IN_WILLS, after @ ..]) = (found.store.as_str(), &after[..]) {
             return match self.import_sessions(&found, ArchivePass::Wills, after.to_vec(), began_anew).await? {
                 (_, None) => self.import_streams(&found, Vec::new()).await,
@@ -216,7 +216,7 @@ impl Nodes {
         present.extend(self.host.replicas(SESSIONS).iter().map(|replica| replica.range));
         let is_own = present.iter().any(|range| range.lineage == from.lineage);
         let has_moved = from.id == 0 && inbox.is_spread();
-        if !is_own || began_anew && (!has_moved || self.began_empty(SESSIONS, 0).await) {
+        if !is_own || began_anew && (!has_moved || self.began_empty(0, archive).await) {
             return Ok(None);
         }
         let mut ranges = Vec::new();
@@ -225,7 +225,7 @@ impl Nodes {
             let is_source = has_moved || inbox.is_spread() && from.id == id && from.recovered_at().is_none();
             let is_recovered = present.iter().any(|range| range.id == id && range.recovered_at().is_some());
             if is_source && inbox.has_lost_copies(id).await.map_err(AskError::conflict)?
-                || has_moved && is_recovered && self.began_empty(SESSIONS, id).await
+                || has_moved && is_recovered && self.began_empty(id, archive).await
             {
                 ranges.push(id);
             }

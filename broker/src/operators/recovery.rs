@@ -8,9 +8,9 @@ use crate::metadata;
 use crate::services::peers::{self, node_id};
 use axum::http::StatusCode;
 use base_kv::{ExecuteError, Host};
-use base_kv_api::RangeId;
 use base_kv_api::balance::{Landscape, Liveness};
-use base_kv_api::recovery::{Answer, Member, Recovery, RecoveryReport, Standing, Survey};
+use base_kv_api::recovery::{Answer, Archive, Member, Recovery, RecoveryReport, Standing, Survey};
+use base_kv_api::{KvError, RangeId};
 use base_kv_balance::{doubt, known};
 use base_region::Record;
 use base_types::{NodeId, WallMs};
@@ -267,7 +267,9 @@ impl Nodes {
 
     /// Returns the reports of all recoveries from a lost majority that this node has carried out.
     pub(super) async fn recoveries(&self) -> Result<Recoveries, AskError> {
-        let reports = self.host.recoveries().map_err(|error| AskError::Failed(error.to_string()))?;
+        let failed = |error: KvError| AskError::Failed(error.to_string());
+        let mut reports = self.host.earlier_recreations().await.map_err(failed)?;
+        reports.extend(self.host.recoveries().map_err(failed)?);
         let mut recoveries = Vec::new();
         for report in &reports {
             recoveries.push(self.describe_recovery(report).await);
@@ -288,10 +290,10 @@ impl Nodes {
         lost_ranges(&self.landscape(store), &promoted.unwrap_or_default())
     }
 
-    /// Returns whether an operator has let the current Raft group of a range begin without any data. Only the node that
-    /// has created it knows that, as long as it keeps its replica.
-    pub(super) async fn began_empty(&self, store: &str, id: u64) -> bool {
-        let nodes = self.landscape(store).nodes;
+    /// Returns whether an operator has recreated the range `id` without data since the Raft group of `archive` began.
+    /// Only the node that has created the range knows that, as long as it keeps that replica or its archive.
+    pub(super) async fn began_empty(&self, id: u64, archive: &Archive) -> bool {
+        let nodes = self.landscape(&archive.store).nodes;
         let running = || nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
         let groups = running().flat_map(|(_, node)| &node.replicas).map(|it| it.range).filter(|range| range.id == id);
         let Some(current) = groups.max_by_key(|range| range.epoch).map(|range| range.to_string()) else { return false };
@@ -300,7 +302,11 @@ impl Nodes {
             false => self.ask_other(*node, ask::Recoveries).await,
         };
         let mut reports = join_all(running().map(reports)).await.into_iter().flatten().flat_map(|it| it.recoveries);
-        reports.any(|it| it.store == store && it.range == current && it.last_index == 0)
+        // The name of a range ends with that of its Raft group.
+        let is_this_range = |name: &str| name.split('.').next() == current.split('.').next();
+        let is_later = |at| Some(WallMs(at)) > archive.range.recovered_at();
+        let is_meant = |it: &Recovered| it.range == current || is_this_range(&it.range) && is_later(it.at_millis);
+        reports.any(|it| it.store == archive.store && it.last_index == 0 && is_meant(&it))
     }
 
     /// Returns the name of a node for messages to operators, with its address.
@@ -384,7 +390,7 @@ impl Nodes {
             let (names, more) = self.sessions_at_risk(report.after.id, report.at);
             (described.sessions, described.more_sessions) = (Some(names), Some(more));
         }
-        if report.store == metadata::STORE && report.lost_at_most != Some(0) {
+        if report.store == metadata::STORE && report.lost_at_most != Some(0) && report.last.1 != 0 {
             described.last_change_millis = self.metadata.surviving(report).await.last_change();
         }
         described
