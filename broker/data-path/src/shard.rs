@@ -68,6 +68,8 @@ mod pings;
 mod publish;
 mod quotas;
 mod read;
+#[cfg(test)]
+mod removal_test;
 mod report;
 mod retained;
 mod review;

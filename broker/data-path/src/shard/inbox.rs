@@ -6,7 +6,6 @@ use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, pass_on_denied};
 use crate::records::counters;
-use crate::records::refusals::Reason;
 use base_types::ClientKey;
 use inbox_api::{Commit, Entry, InboxError, InboxFuture, SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
@@ -149,17 +148,13 @@ impl Shard {
         let Some(last) = entries.last().map(|entry| entry.seq) else {
             return ControlFlow::Break(Event::Fetched(entries));
         };
-        // A removed user may receive nothing, but its queue is kept.
-        if !conn.identity.permissions(&self.node.access).may_connect() {
-            conn.report.refusal = Some(Reason::RightsChanged);
-            let (reason, will) = (ReasonCode::NotAuthorized, WillFate::Discard);
-            return ControlFlow::Break(Event::Disconnect { reason, will });
-        }
+        let Some(permissions) = conn.identity.permissions_if_admitted(&self.node.access) else {
+            return ControlFlow::Break(conn.access_is_withdrawn());
+        };
         let latest = &mut conn.rare.get_or_insert_default().latest;
         let unread = latest.record_read(last);
         let (mut unwanted, mut denied) = (Vec::new(), Vec::new());
         entries.retain_mut(|entry| {
-            let permissions = conn.identity.permissions(&self.node.access);
             let is_allowed = permissions.may_receive(&entry.message.topic);
             // A denied message is read again and again until its removal is committed.
             if !is_allowed && entry.seq >= unread {

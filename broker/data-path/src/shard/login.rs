@@ -90,6 +90,12 @@ impl Identity {
         &self.permissions
     }
 
+    /// Returns a snapshot of the permissions by which to discard messages, or `None` if the client must leave. A
+    /// removed user may receive nothing, but its messages are kept, so later permissions must not be used instead.
+    pub(super) fn permissions_if_admitted(&mut self, access: &Access) -> Option<Permissions> {
+        Some(self.permissions(access)).filter(|it| it.may_connect()).cloned()
+    }
+
     /// Records that the client subscribes. `is_covered` is true if it may receive all messages that match the new
     /// subscriptions, and has no older ones from earlier connections. Once a message must be checked, all later ones
     /// are: after an UNSUBSCRIBE, some may still be on their way from other threads.

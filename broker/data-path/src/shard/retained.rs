@@ -309,6 +309,10 @@ impl Shard {
             if room == 0 || pages > PAGES_IN_A_ROW {
                 return;
             }
+            let Some(permissions) = conn.identity.permissions_if_admitted(&self.node.access) else {
+                let event = conn.access_is_withdrawn();
+                return self.handle(conn, at, event, &mut Vec::new());
+            };
             let Some(page) = self.next_page(conn, room) else {
                 let done = conn.retained.pop_front().filter(|cursor| cursor.is_stored);
                 if let Some((Cursor { filter, .. }, inbox)) = done.zip(conn.inbox()) {
@@ -321,7 +325,7 @@ impl Shard {
             let options = cursor.options;
             let (mut direct, mut queued) = (Vec::new(), Vec::new());
             for message in page {
-                if conn.identity.permissions(&self.node.access).may_receive(&message.topic) {
+                if permissions.may_receive(&message.topic) {
                     let is_queued = conn.session.has_inbox() && self.goes_to_inbox(conn, options.qos, &message);
                     if is_queued { queued.push(message) } else { direct.push(message) }
                 }

@@ -83,6 +83,12 @@ impl Conn {
         Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard }
     }
 
+    /// Returns the event that disconnects a client which may no longer connect.
+    pub(super) fn access_is_withdrawn(&mut self) -> Event {
+        self.report.refusal = Some(Reason::RightsChanged);
+        Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard }
+    }
+
     /// Forgets the subscriptions that were refused after the service had allowed them, such as by a quota.
     pub(super) fn forget_refused(&mut self) {
         let filters = &self.subscriptions.filters;

@@ -295,11 +295,16 @@ impl Shard {
             return;
         }
         // A worker must not skip a message that new rules deny, even before the node has announced them.
-        self.apply_rules_to_streams(conn);
+        let permissions = loop {
+            self.apply_rules_to_streams(conn);
+            let permissions = conn.identity.permissions(&self.node.access).clone();
+            if permissions.generation() == conn.rare().streams.generation {
+                break permissions;
+            }
+        };
         let mut readings = std::mem::take(&mut conn.rare().streams.all);
         // The subscriptions take turns in getting the room first.
         readings.rotate_left(1);
-        let permissions = conn.identity.permissions(&self.node.access).clone();
         readings
             .iter()
             .filter(|it| !it.is_paused)
