@@ -125,7 +125,11 @@ impl Shard {
     ) {
         let mut conn_ref = conn.borrow_mut();
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {
-            self.count_dropped(counters::NOT_AUTHORIZED, 1);
+            // A member of a shared subscription may have lost its access since it was chosen.
+            let group = target.group.as_deref();
+            if !group.is_some_and(|(tenant, group)| self.node.deliver_to_group(tenant, group, message, &[])) {
+                self.count_dropped(counters::NOT_AUTHORIZED, 1);
+            }
             let (tenant, client) = (&conn_ref.identity.tenant.id, conn_ref.session.client_id());
             self.trace_denied(at.wall, tenant, client, Some(&message.topic), "delivery");
             return;

@@ -135,6 +135,25 @@ async fn a_removal_keeps_the_retained_messages_that_are_due() {
 }
 
 #[tokio::test]
+async fn a_removal_leaves_the_messages_of_a_shared_subscription_to_the_other_members() {
+    for checks in 0..CHECKS_MAX {
+        let (cluster, users, mut publisher) = start().await;
+        let mut removed = cluster.connect(0, of_user(clean(Version::V5, "removed"))).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        for member in [&mut removed, &mut other] {
+            member.subscribe("$share/group/t", QoS::AtLeastOnce).await;
+        }
+        users.remove_after(Some(checks));
+        for _ in 0..2 {
+            publisher.publish(publish("t", "job", QoS::AtLeastOnce, 1)).await;
+        }
+        users.add_again(&cluster, removed).await;
+        publisher.publish(publish("t", "marker", QoS::AtLeastOnce, 1)).await;
+        assert_eq!([other.payload().await, other.payload().await], ["job"; 2], "{checks}");
+    }
+}
+
+#[tokio::test]
 async fn a_removal_lets_no_worker_skip_a_message_of_its_stream() {
     const GROUP: &str = "$share/stream:s:group/t";
     for checks in 0..CHECKS_MAX {
