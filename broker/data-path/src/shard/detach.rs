@@ -7,7 +7,7 @@ use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use base_types::{Message, QoS, SubscriptionFilter, TopicName};
 use bytestring::ByteString;
-use inbox_api::{Detach, WillFate};
+use inbox_api::{Detach, SessionRules, WillFate};
 use mqtt_auth::{Permissions, Principal};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -99,7 +99,8 @@ impl Shard {
         }
         let Some(client) = &conn.identity.principal else { return fate };
         let stored = Principal { accepted: None, ..client.clone() };
-        if !self.node.access.of_stored(&stored).iter().any(allows) {
+        let has_own_rules = conn.identity.session_rules(&self.node.access) == SessionRules::OfLogin;
+        if !has_own_rules && !self.node.access.of_stored(&stored).iter().any(allows) {
             return fate;
         }
         self.node.metrics.node().denied.inc(counters::denied_publish(retain));

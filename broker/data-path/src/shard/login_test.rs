@@ -1,6 +1,7 @@
 //! Tests of logins with two providers: one that accepts badges, and the users file.
 
 use crate::records::counters;
+use crate::shard::detach_test::with_will;
 use crate::testing::{Cluster, Device, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, QoS, TenantId, TopicFilter, TopicName, WallMs};
@@ -256,4 +257,18 @@ async fn a_renewed_login_with_fewer_rights_applies_to_waiting_messages() {
     node.shards_have_delivered().await;
     device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
     until("the message is dropped", || node.metrics.node().dropped.get(counters::NOT_AUTHORIZED) == 1).await;
+}
+
+#[tokio::test]
+async fn a_will_that_the_renewed_login_denies_is_dropped_although_a_listed_user_has_the_name() {
+    let cluster = start(true).await;
+    let mut connect = with_will(with_method("badge:ann"));
+    connect.will.as_mut().unwrap().topic = TopicName::new("badges/will").unwrap();
+    let mut device = cluster.connect(0, connect).await;
+    device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
+    assert_eq!(reason(&mut device).await, ReasonCode::Success);
+    drop(device);
+    // The CONNACK waits for earlier wills of the client.
+    cluster.connect(0, with_method("badge:ann")).await;
+    assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 1);
 }
