@@ -319,6 +319,19 @@ fn a_plain_rename_applies_to_a_tenant_once_its_old_user_is_removed() -> io::Resu
 }
 
 #[test]
+fn an_operator_can_subscribe_the_offline_session_of_a_renamed_user() -> io::Result<()> {
+    let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    add_to(&node, "default", "new")?;
+    Client::connect(node.mqtt(), &device("new", "pump"))?.disconnect()?;
+    let is_offline = || Ok(node.ask("GET /api/v1/clients/pump", &[], "")?.1.contains(r#""state":"asleep""#));
+    wait_until("the session is offline", LIMIT, is_offline)?;
+    let headers = [("client_id", "pump"), ("topic_filter", "jobs"), ("sub_qos", "1")];
+    assert_eq!(node.ask("PUT /sub", &headers, "")?, (200, "OK".to_owned()));
+    Ok(())
+}
+
+#[test]
 fn a_renamed_user_takes_over_its_own_connection_after_discarding_the_old_session() -> io::Result<()> {
     let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
     let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;

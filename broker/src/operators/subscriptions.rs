@@ -10,7 +10,7 @@ use hermod_data_path::records::events::EventClient;
 use hermod_data_path::tenants::quotas::{Quota, Shortage};
 use inbox_api::{Adopts, Attach, Detach, InboxView, WillFate};
 use management::model::NotChanged;
-use mqtt_auth::{Permissions, Principal, Subscribing, UserName};
+use mqtt_auth::{Permissions, Subscribing};
 use mqtt_codec::ReasonCode;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -80,12 +80,10 @@ async fn of_sleeper(
         ));
     }
     let owner = view.summary.owner;
-    let user = UserName::new(&owner);
-    let principal = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted: None };
     let is_denied = |rights: &Permissions| {
         options.is_some_and(|options| rights.may_subscribe(&filter, options.qos) == Subscribing::Denied)
     };
-    if node.access.of_stored(&principal).iter().all(is_denied) {
+    if node.principals(&id, &owner).iter().all(|client| node.access.of_stored(client).iter().all(is_denied)) {
         let denied = "an access rule does not let this client subscribe to the filter".to_owned();
         return Err(NotChanged::Denied { denied });
     }

@@ -200,7 +200,7 @@ impl Node {
     }
 
     /// Returns the client under each name that the user `owner` can have.
-    fn principals(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
+    pub fn principals(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
         let (tenant, id) = (&client.tenant, &client.client);
         let principal = |user| Principal { tenant: tenant.clone(), user, client: id.clone(), accepted: None };
         let is_gone = |name: &str| self.access.tenant_lacks_user(tenant, name);
