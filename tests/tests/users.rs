@@ -332,6 +332,17 @@ fn an_operator_can_subscribe_the_offline_session_of_a_renamed_user() -> io::Resu
 }
 
 #[test]
+fn a_ban_of_a_login_name_points_to_the_tenant_of_its_user() -> io::Result<()> {
+    let node = node_with_users()?;
+    add_to(&node, "acme", "ann")?;
+    let printed = run(&node, &["ban", "add"], &["user", "acme/ann"])?;
+    assert!(printed.contains("--tenant acme"), "{printed}");
+    run(&node, &["ban", "add", "--tenant", "acme"], &["user", "acme/ann"])?;
+    assert_eq!(Client::refused(node.mqtt(), &device("acme/ann", "pump"))?, 0x8a);
+    Ok(())
+}
+
+#[test]
 fn a_renamed_user_takes_over_its_own_connection_after_discarding_the_old_session() -> io::Result<()> {
     let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
     let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;

@@ -189,7 +189,7 @@ pub(super) fn some(node: &Node, tenant: &TenantId, me: &NodeName, client_ids: &[
 }
 
 /// Counts the connected clients with a client id, user name or address, by tenant. A tenant in which the client id has
-/// only a stored session gets the number 0.
+/// only a stored session gets the number 0, and so does the tenant of the user who logs in with a name like `acme/ann`.
 pub(super) fn by_tenant(node: &Node, kind: BanKind, value: &str) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     if kind == BanKind::Client {
@@ -197,6 +197,9 @@ pub(super) fn by_tenant(node: &Node, kind: BanKind, value: &str) -> BTreeMap<Str
         counts.extend(
             stored.filter(|id| node.inbox.incarnation(id).is_some()).map(|id| (id.tenant.as_str().to_owned(), 0)),
         );
+    }
+    if kind == BanKind::User {
+        counts.extend(node.access.tenant_of_login(value).map(|tenant| (tenant.as_str().to_owned(), 0)));
     }
     let address = value.parse::<IpAddr>().ok().map(|address| address.to_canonical());
     for tenant in node.directory.tenants() {
