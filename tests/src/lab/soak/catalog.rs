@@ -132,6 +132,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("revoke-while-cut-off", Access, revocations::while_cut_off, &[("reads", &["queue", "stream"])]),
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),
+    action("remove-worker", Access, revocations::remove_worker, &[]),
     action("try-hostile-names", Access, names::probe, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),

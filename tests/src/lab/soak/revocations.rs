@@ -5,9 +5,10 @@ use super::faults::FaultKind;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{PASSWORD, add_user, ask, login, request};
 use crate::lab::findings::Breach;
-use crate::wire::{Connect, Level, Will};
+use crate::wire::{self, AckKind, Connect, Incoming, Level, Will};
 use crate::{Client, Message};
 use serde_json::{Value, json};
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -180,4 +181,68 @@ pub(super) fn deny_will(site: &mut Site<'_>) -> io::Result<()> {
         site.insist(&["acl", "clear"])?;
         site.insist(&["tenant", "delete", &tenant, "--yes"])
     })
+}
+
+/// Removes the users of workers while jobs are on their way to them. The last worker must get all jobs.
+pub(super) fn remove_worker(site: &mut Site<'_>) -> io::Result<()> {
+    const USERS: [&str; 4] = ["first", "second", "third", "fourth"];
+    const GROUP: &str = "$share/group/jobs";
+    site.without_fault(|site| {
+        let (tenant, nodes) = (site.fresh_name(), [site.draw_working()?, site.draw_working()?]);
+        let ([here, there], api) = (nodes.map(|node| site.cluster.mqtt(node)), site.cluster.api(nodes[0]));
+        let mut writer = connect(site, here, &tenant, Connect::clean(Level::V5, "writer"))?;
+        let mut join = |user: &'static str| -> io::Result<Client> {
+            let mut worker = connect(site, there, &tenant, Connect::clean(Level::V5, user))?;
+            subscribe(&mut worker, GROUP).map(|()| worker)
+        };
+        // These workers read nothing, so they acknowledge nothing.
+        let _removed = USERS.into_iter().map(&mut join).collect::<io::Result<Vec<_>>>()?;
+        let mut last = join("last")?;
+        let removals = USERS.map(|user| format!("DELETE /api/v1/users/{user}?tenant={tenant}"));
+        let removal =
+            thread::spawn(move || removals.iter().try_for_each(|line| request(api, line, &Value::Null).map(drop)));
+        let mut missing = site.beside_clients(TIMEOUT, move || {
+            let jobs = send_jobs(&mut writer, || removal.is_finished());
+            removal.join().map_err(|_| io::Error::other("a removal has panicked"))?.and(jobs)
+        })??;
+        let reader = thread::spawn(move || {
+            while !missing.is_empty()
+                && let Ok(job) = last.message()
+            {
+                missing.remove(&job.payload);
+            }
+        });
+        // Clean sessions may miss messages after a fault.
+        if !site.was_disturbed_lately() {
+            site.require(Breach::Access, TIMEOUT, |_| {
+                Ok((!reader.is_finished()).then(|| "a job for a removed worker reaches no other one".to_owned()))
+            })?;
+        }
+        site.insist(&["tenant", "delete", &tenant, "--yes"])
+    })
+}
+
+/// Publishes jobs in bursts until `is_done`, but no more than one session can hold. Returns the accepted ones.
+fn send_jobs(writer: &mut Client, is_done: impl Fn() -> bool) -> io::Result<HashSet<String>> {
+    const BURST: u16 = 50;
+    const JOBS_MAX: u16 = 4000;
+    let mut accepted = HashSet::new();
+    for first in (1..=JOBS_MAX).step_by(BURST.into()).take_while(|_| !is_done()) {
+        let (mut burst, mut open) = (Vec::new(), BURST);
+        for packet_id in first..first + BURST {
+            let job = packet_id.to_string();
+            let (topic, payload) = (b"jobs".as_slice(), job.as_bytes());
+            let publish = wire::Publish { dup: false, qos: 1, retain: false, packet_id, topic, payload };
+            wire::publish(&mut burst, Level::V5, &publish);
+        }
+        writer.send(&burst)?;
+        writer.wait("an acknowledgement", |incoming| {
+            if let Incoming::Ack(AckKind::PubAck, packet_id, code) = incoming {
+                accepted.extend((*code == 0).then(|| packet_id.to_string()));
+                open -= 1;
+            }
+            (open == 0).then_some(())
+        })?;
+    }
+    Ok(accepted)
 }
