@@ -5,6 +5,7 @@ use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId, WallMs};
+use inbox_api::{Adopts, Attach, Detach, SessionRules, WillFate};
 use inbox_store::Division;
 use management::model::BanKind;
 use mqtt_auth::{
@@ -286,9 +287,32 @@ async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
     }
 }
 
+/// Makes ann's offline session look like one from a backup or from release 0.3.0.
+async fn forget_login(member: &Member) {
+    let Member { node, .. } = member;
+    let inbox = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let attach = Attach {
+        inbox: inbox.clone(),
+        clean_start: false,
+        expiry_secs: 3600,
+        owner: "ann".into(),
+        adopts: Adopts::default(),
+        rules: SessionRules::Unknown,
+        node: node.run,
+        since: node.client_connections.stamp(node.clock.wall()).0,
+        will: None,
+        limits: node.tenants.settings(&inbox.tenant).queue_limits(),
+        expected: None,
+    };
+    let version = node.inbox.attach(attach).await.unwrap().version.unwrap();
+    node.inbox.detach(Detach { inbox, version, expiry_secs: None, will: WillFate::Discard }).await.unwrap();
+}
+
 #[tokio::test]
 async fn a_node_that_is_catching_up_does_not_filter_a_session_by_an_earlier_login() {
-    for (first, second, topic) in [(ANONYMOUS, ANN, "own"), (ANN, ANN_WITH_TOKEN, "other")] {
+    let logins =
+        [(ANONYMOUS, true, ANN, "own"), (ANN, true, ANN_WITH_TOKEN, "other"), (ANN, false, ANN_WITH_TOKEN, "other")];
+    for (first, is_known, second, topic) in logins {
         for (filter, subscribes_again) in [("#", true), ("#", false), ("$share/group/#", false)] {
             let cluster = start_with_tokens(2, Division::Spread).await;
             let mut publisher = cluster.connect(1, login(BOSS, clean(Version::V5, "publisher"))).await;
@@ -297,6 +321,9 @@ async fn a_node_that_is_catching_up_does_not_filter_a_session_by_an_earlier_logi
             earlier.subscribe(filter, QoS::AtLeastOnce).await;
             earlier.send(Packet::Disconnect(Default::default())).await;
             earlier.closed().await;
+            if !is_known {
+                forget_login(&cluster.members[0]).await;
+            }
             publisher.publish(publish("denied", "x", QoS::AtLeastOnce, 1)).await;
             assert_eq!(cluster.members[0].node.inbox.stats().queued_messages, 0);
 

@@ -294,7 +294,7 @@ impl Shard {
             expected: None,
         };
         let is_unchanged = |before: &Ownership| {
-            before.owner == attach.owner && (before.rules != SessionRules::OfOwner || rules == SessionRules::OfOwner)
+            before.owner == attach.owner && (before.rules == SessionRules::OfLogin || rules == SessionRules::OfOwner)
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let result = self.node.inbox.attach(attach).await;
