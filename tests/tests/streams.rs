@@ -495,6 +495,38 @@ fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Res
 }
 
 #[test]
+fn messages_since_a_recovery_can_be_read_in_pages_and_skipped() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    insist(&cluster, 0, "stream create t dev/#")?;
+    wait_until("the survivor has the stream", LIMIT, || Ok(cluster.json(0, "/api/v1/streams/t")?["name"] == "t"))?;
+    (1..3).try_for_each(|node| cluster.kill(node))?;
+    insist(&cluster, 0, "recover --yes")?;
+    wait_until("the node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))?;
+    publish(cluster.mqtt(0), 0..3)?;
+
+    let path = "/api/v1/streams/t/messages?filter=dev/0&limit=1";
+    let first = cluster.json(0, path)?;
+    let second = cluster.json(0, &format!("{path}&after={}", first["next"].as_str().unwrap()))?;
+    let [first, second] = [first, second].map(|page| page["messages"][0].clone());
+    assert!(second["offset"].as_u64() > first["offset"].as_u64(), "{first} {second}");
+
+    let group = "$share/stream:t:g@now/dev/0";
+    subscriber(cluster.mqtt(0), &clean("worker"), group)?.disconnect()?;
+    publish(cluster.mqtt(0), 3..4)?;
+    for _ in 0..2 {
+        let mut worker = connected(cluster.mqtt(0), &clean("worker"))?;
+        worker.be_silent();
+        worker.subscribe(group, 1)?;
+        worker.message()?;
+    }
+    wait_until("the status warns", LIMIT, || Ok(cluster.run(0, &["status"])?.1.contains("hermod stream skip t g")))?;
+    let (code, output) = cluster.run(0, &["stream", "skip", "t", "g"])?;
+    assert_eq!(code, Some(0), "{output}");
+    Ok(())
+}
+
+#[test]
 fn a_change_that_loses_its_quorum_after_it_was_stored_succeeds_or_says_that_it_can_be_repeated() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;

@@ -54,6 +54,12 @@ impl Cursor {
         Self { partition, offset: None, time: WallMs(0), hold: None, recovered_at: 0 }
     }
 
+    /// Returns a cursor that reads from an offset as the partition is now, whichever recoveries it has had.
+    #[must_use]
+    pub fn at(partition: u8, offset: u64) -> Self {
+        Self { offset: Some(offset), recovered_at: u64::MAX, ..Self::new(partition) }
+    }
+
     /// Returns whether a worker reads on under the same hold as with the `earlier` cursor.
     #[must_use]
     pub fn continues(&self, earlier: &Self) -> bool {

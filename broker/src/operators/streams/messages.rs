@@ -35,7 +35,7 @@ impl Search {
     fn parse(text: &str, partitions: u8) -> Option<Self> {
         let numbers: Vec<u64> = text.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
         let (until, offsets) = numbers.split_first().filter(|(_, offsets)| offsets.len() == usize::from(partitions))?;
-        let cursor = |(partition, offset): (u8, &u64)| Cursor { offset: Some(*offset), ..Cursor::new(partition) };
+        let cursor = |(partition, offset): (u8, &u64)| Cursor::at(partition, *offset);
         Some(Self { until: WallMs(*until), cursors: (0..).zip(offsets).map(cursor).collect() })
     }
 
@@ -127,7 +127,7 @@ impl Nodes {
             filter: group.filter.clone(),
             worker: None,
             start: Start::First,
-            cursors: vec![Cursor { offset: Some(offset), ..Cursor::new(partition) }],
+            cursors: vec![Cursor::at(partition, offset)],
             max_messages: 1,
             max_bytes: PART_BYTES,
             waits: false,
