@@ -22,7 +22,7 @@ use crate::shard;
 use crate::tenants::owners::Owners;
 use async_trait::async_trait;
 use base_kv_api::testing::MemGroup;
-use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient};
+use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId};
 use base_rpc::MemHub;
 use base_types::{Chain, Clock, Incarnation, NodeId, NodeRun, SystemClock, TenantId, WallMs};
 use bytes::Bytes;
@@ -130,12 +130,14 @@ pub struct Doubtful {
     pub reads: AtomicU64,
     /// Whether these calls wait, as during an election.
     pub is_electing: AtomicBool,
+    /// Result of [`RangeClient::lineage`].
+    pub id: Mutex<Option<RangeId>>,
 }
 
 impl Doubtful {
     fn new(range: impl RangeClient) -> Self {
-        let (doubt, released, late_is_done, reads, is_electing) = Default::default();
-        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing }
+        let (doubt, released, late_is_done, reads, is_electing, id) = Default::default();
+        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing, id }
     }
 
     /// Decides the outcome of the next command whose bytes contain `text`, such as a client id or a payload.
@@ -219,6 +221,10 @@ impl RangeClient for Doubtful {
 
     async fn ready(&self) {
         self.range.ready().await;
+    }
+
+    fn lineage(&self) -> Option<RangeId> {
+        *self.id.lock()
     }
 
     fn is_remote(&self) -> bool {

@@ -194,7 +194,7 @@ impl SessionRange {
     }
 
     fn plan(&self, read: &Read) -> Plan {
-        let recovered_at = self.recovered_at();
+        let (recovered_at, replica) = (self.recovered_at(), self.range.lineage());
         let state = self.shared().state.lock();
         let Some(stream) = state.streams.streams.get(&read.stream).filter(|it| it.stream.stage == Stage::Open) else {
             return Plan::Answer(Page::NoStream);
@@ -214,11 +214,12 @@ impl SessionRange {
                 cursor.hold = hold;
                 // Before the upgrade from release 0.3.0 has ended, retention moves the position and counts the loss.
                 cursor.offset = if cursor.continues(asked) { cursor.offset.max(position) } else { position };
-            } else if recovered_at > asked.recovered_at {
-                cursor.offset = cursor.offset.map(|offset| offset.min(log.bounds.next));
             } else {
-                // A replica that is being replaced knows no recovery, and the reader must not see one twice.
-                cursor.recovered_at = asked.recovered_at;
+                // While the replica is being replaced, the reader must neither see a recovery nor take one for undone.
+                cursor.recovered_at = replica.map_or(asked.recovered_at, |id| id.recovered_at().map_or(0, |at| at.0));
+                if cursor.recovered_at > asked.recovered_at {
+                    cursor.offset = cursor.offset.map(|offset| offset.min(log.bounds.next));
+                }
             }
             Some((log, cursor))
         };

@@ -122,7 +122,7 @@ impl Follower {
                 Ok(Ok(Page::Parts(parts))) => parts,
                 _ => Vec::new(),
             };
-            self.reader().end_read(&cursors, parts, self.now());
+            self.end_read(&cursors, parts);
         };
         join_all(reads.into_iter().map(find_start)).await;
         Ok(opened)
@@ -233,7 +233,7 @@ impl Follower {
             records.iter_mut().for_each(|record| record.time = dates.of(record.time));
         }
         let removed = parts.iter().map(|part| part.removed).sum();
-        self.reader().end_read(&cursors, parts, self.now());
+        self.end_read(&cursors, parts);
         let Some(conn) = self.shard.find(self.me) else { return true };
         // A group counts its losses when its position passes them.
         if removed > 0 && worker.is_none() {
@@ -243,6 +243,13 @@ impl Follower {
             self.shard.mark_dirty(&conn, &mut conn.borrow_mut());
         }
         true
+    }
+
+    fn end_read(&self, asked: &[Cursor], parts: Vec<Part>) {
+        if self.shared.subscription.group.is_none() {
+            self.reader().follow_recoveries(&parts, self.shard.node.inbox.is_spread());
+        }
+        self.reader().end_read(asked, parts, self.now());
     }
 
     /// Waits until this node reaches the leader of no range.

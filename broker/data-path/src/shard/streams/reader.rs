@@ -1,6 +1,7 @@
 //! State of one subscription to a stream: its cursors, the messages that wait, and those that are not acknowledged. It
 //! does no I/O.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -39,11 +40,15 @@ pub(super) struct Reader {
     acknowledged_at: Option<Instant>,
     /// Oldest unacknowledged message at the end of the connection.
     failure: Option<Failure>,
+    /// Whether the cursors of a reader without a group belong to the eight ranges.
+    is_spread: bool,
 }
 
 #[derive(Debug)]
 struct Partition {
     cursor: Cursor,
+    /// Cursor of a reader without a group before it learned of the last recovery.
+    before_recovery: Option<Cursor>,
     /// Cursor with which a read is under way, and the time at which the last read began.
     reading: Option<Cursor>,
     read_at: Instant,
@@ -85,6 +90,7 @@ impl Reader {
     pub(super) fn begin(&mut self, partitions: u8, now: Instant) {
         let new = |partition| Partition {
             cursor: Cursor::new(partition),
+            before_recovery: None,
             reading: None,
             read_at: now,
             committed: None,
@@ -126,6 +132,24 @@ impl Reader {
         }
         reads.values_mut().for_each(|cursors| cursors.sort_by_key(|cursor| cursor.time));
         reads.into_values().collect()
+    }
+
+    /// Moves a reader without a group back if `parts` show that a recovery was undone, because other messages have the
+    /// offsets that it has read since then. [`Self::end_read`] then ignores these parts.
+    pub(super) fn follow_recoveries(&mut self, parts: &[Part], is_spread: bool) {
+        // The new ranges have all messages of the single one, but none of its recoveries.
+        if std::mem::replace(&mut self.is_spread, is_spread) != is_spread {
+            self.partitions.iter_mut().for_each(|it| (it.cursor.recovered_at, it.before_recovery) = (0, None));
+        }
+        for Part { cursor, .. } in parts {
+            let partition = self.partitions.get_mut(usize::from(cursor.partition));
+            let Some(it) = partition.filter(|it| it.reading == Some(it.cursor)) else { continue };
+            match cursor.recovered_at.cmp(&it.cursor.recovered_at) {
+                Ordering::Greater => it.before_recovery = Some(it.cursor),
+                Ordering::Less => it.cursor = it.before_recovery.take().unwrap_or(Cursor::new(cursor.partition)),
+                Ordering::Equal => {}
+            }
+        }
     }
 
     /// Ends the read of the partitions in `asked`. It has no parts if it failed.
@@ -445,6 +469,22 @@ mod tests {
         assert_eq!(reader.report(&reader.progress(now)).gaps, [Gap { partition: 0, before: 20, messages: 6 }]);
         reader.put_back(0);
         assert_eq!(reader.report(&reader.progress(now)).gaps, []);
+    }
+
+    #[test]
+    fn a_reader_goes_back_after_an_undone_recovery_but_not_after_the_move_to_eight_ranges() {
+        for (is_spread, expected) in [(false, 10), (true, 20)] {
+            let (now, mut reader) = (Instant::now(), Reader::default());
+            reader.begin(1, now);
+            for (offset, recovered_at, is_spread) in [(10, 0, false), (20, 5, false), (20, 0, is_spread)] {
+                let asked = reader.begin_reads(&[0], false, now).concat();
+                let parts = vec![Part::empty(Cursor { offset: Some(offset), recovered_at, ..asked[0] })];
+                reader.follow_recoveries(&parts, is_spread);
+                reader.end_read(&asked, parts, now);
+            }
+            let next = reader.begin_reads(&[0], false, now)[0][0];
+            assert_eq!((next.offset, next.recovered_at), (Some(expected), 0));
+        }
     }
 
     #[test]

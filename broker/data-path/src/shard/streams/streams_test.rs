@@ -4,6 +4,7 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::shard::access_test::check_late_revocation;
 use crate::testing::{Cluster, Device, clean, persistent, publish};
+use base_kv_api::RangeId;
 use base_types::{ClientId, QoS, TenantId, TopicFilter};
 use inbox_store::{Catalog, TenantLimits};
 use mqtt_codec::{Ack, ForwardedProperties, ForwardedProperty, Packet, Publish, ReasonCode, Version};
@@ -99,6 +100,33 @@ async fn a_reader_without_a_group_keeps_its_position_when_it_subscribes_again() 
     }
     for payload in ["1", "2", "3"] {
         assert_eq!(reader.payload().await, payload);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_without_a_group_reads_the_offsets_of_an_undone_recovery_again() {
+    let (cluster, first) = (Cluster::start(1).await, RangeId { id: 0, lineage: 1, epoch: 1 });
+    let (node, id) = (&cluster.members[0].node, &cluster.members[0].to_inboxes.id);
+    *id.lock() = Some(first);
+    define(node, &stream()).await;
+    let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+    let mut early = cluster.connect(0, clean(Version::V5, "early")).await;
+    early.subscribe("$share/stream:t/#", QoS::AtLeastOnce).await;
+    device.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(early.payload().await, "kept");
+
+    cluster.skip(Duration::from_secs(1));
+    *id.lock() = Some(first.recovered(node.clock.wall(), 0, 1));
+    let mut late = cluster.connect(0, clean(Version::V5, "late")).await;
+    late.subscribe("$share/stream:t@now/#", QoS::AtLeastOnce).await;
+    cluster.skip(Duration::from_secs(1));
+    device.publish(publish("t", "replaced", QoS::AtLeastOnce, 1)).await;
+    assert_eq!([early.payload().await, late.payload().await], ["replaced"; 2]);
+
+    *id.lock() = Some(first);
+    device.publish(publish("t", "new", QoS::AtLeastOnce, 1)).await;
+    for payload in ["replaced", "new"] {
+        assert_eq!([early.payload().await, late.payload().await], [payload; 2]);
     }
 }
 
