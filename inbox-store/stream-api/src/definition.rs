@@ -212,8 +212,7 @@ impl Stream {
     pub fn exceeds(&self, filter: &TopicFilter) -> bool {
         let own = &self.settings.filters;
         // A changed stream or a restored copy does not know the filters of its older messages.
-        let had_others = self.revision != 1 || own.is_empty();
-        had_others && filter.as_str() != "#" || !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str()))
+        self.revision != 1 || own.is_empty() || !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str()))
     }
 
     /// Returns the receiver in the routes of the stream, as release 0.3.0 stores it.
@@ -313,7 +312,8 @@ mod tests {
     #[test]
     fn a_wildcard_does_not_cover_the_dollar_topics_of_a_stream() {
         let (mut stream, all) = (stream(Key::Client), TopicFilter::new("#").unwrap());
-        assert!(!stream.exceeds(&all));
+        assert!(!Stream { revision: 1, ..stream.clone() }.exceeds(&all));
+        assert!(stream.exceeds(&all), "a changed stream may have had other filters");
         stream.settings.filters.push(TopicFilter::new("$aws/#").unwrap());
         assert_eq!([1, 2].map(|revision| Stream { revision, ..stream.clone() }.exceeds(&all)), [true; 2]);
     }
