@@ -157,6 +157,8 @@ fn a_bridge_brings_in_the_dollar_topics_that_it_names_but_never_those_of_the_bro
     for wanted in ["$aws/1", "plain"] {
         assert_eq!(here.message()?.topic, wanted);
     }
+    wait_until("the log names the topic", LIMIT, || Ok(hall.log().contains("\"hall/$other/1\"")))?;
+    assert!(hall.log().contains("needs its own entry in `topics`"), "{}", hall.log());
     Ok(())
 }
 

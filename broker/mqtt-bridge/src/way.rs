@@ -201,7 +201,12 @@ impl Way {
         }
         // The session can still have a subscription from an earlier version of the file.
         let Some(target) = message.topic.as_ref().and_then(|topic| self.target(topic)) else {
-            self.left_out_often(Frequent::Unwanted, &message, format_args!("which is no longer in `topics`"));
+            let is_listed = |topic: &TopicName| self.topics.iter().any(|passed| passed.target(topic).is_some());
+            let why = match message.topic.as_ref().is_some_and(is_listed) {
+                true => "whose local topic starts with `$`, and therefore needs its own entry in `topics`",
+                false => "which is no longer in `topics`",
+            };
+            self.left_out_often(Frequent::Unwanted, &message, format_args!("{why}"));
             return self.outbox.push_skipped(message);
         };
         if !has_acceptable_properties(&message) {
