@@ -12,7 +12,8 @@ use mqtt_auth::{
     Access, AccessConfig, Account, Anonymous, Answer, ClusterRules, ClusterUsers, ConnectInfo, Grant, HashCost,
     Principal, Provider, ProviderSpec, Rights, Rules, Standing, UserName, UserSource, UsersUnavailable, hash_password,
 };
-use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+use mqtt_codec::{Connect, Packet, Publish, ReasonCode, Version};
+use mqtt_session::Settings;
 use retain_store::RetainConfig;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,6 +40,22 @@ async fn a_banned_session_keeps_queuing_under_mosquitto_rules() {
         }
         assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "during");
     }
+}
+
+#[tokio::test]
+async fn denied_retained_messages_do_not_count_toward_the_match_limit() {
+    let cluster = Cluster::start(1).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    for topic in ["a", "b"] {
+        publisher.publish(Publish { retain: true, ..publish(topic, topic, QoS::AtLeastOnce, 1) }).await;
+    }
+    set_rules(&cluster, "topic readwrite b");
+    let settings = Settings { retain_message_match_limit: 1, ..Settings::default() };
+    cluster.members[0].node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+    let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+    device.subscribe("#", QoS::AtLeastOnce).await;
+    publisher.publish(publish("b", "later", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(device.payload().await, "b");
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use base_types::{
 };
 use inbox_api::SessionVersion;
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, Origin};
+use mqtt_auth::Permissions;
 use mqtt_session::Delivery;
 use retain_store::api::{PAGE_BYTES, Page, Position};
 use std::collections::{HashSet, VecDeque};
@@ -313,7 +314,7 @@ impl Shard {
                 let event = conn.access_is_withdrawn();
                 return self.handle(conn, at, event, &mut Vec::new());
             };
-            let Some(page) = self.next_page(conn, room) else {
+            let Some(page) = self.next_page(conn, room, &permissions) else {
                 let done = conn.retained.pop_front().filter(|cursor| cursor.is_stored);
                 if let Some((Cursor { filter, .. }, inbox)) = done.zip(conn.inbox()) {
                     let shard = Rc::clone(self);
@@ -323,13 +324,8 @@ impl Shard {
             };
             let Some(cursor) = conn.retained.front() else { return };
             let options = cursor.options;
-            let (mut direct, mut queued) = (Vec::new(), Vec::new());
-            for message in page {
-                if permissions.may_receive(&message.topic) {
-                    let is_queued = conn.session.has_inbox() && self.goes_to_inbox(conn, options.qos, &message);
-                    if is_queued { queued.push(message) } else { direct.push(message) }
-                }
-            }
+            let is_queued = |it: &Arc<Message>| conn.session.has_inbox() && self.goes_to_inbox(conn, options.qos, it);
+            let (queued, direct): (Vec<_>, Vec<_>) = page.into_iter().partition(is_queued);
             for message in direct {
                 self.send_retained_message(conn, at, options, message);
             }
@@ -368,9 +364,9 @@ impl Shard {
         subscribed > QoS::AtMostOnce || self.node.other_nodes.is_in_cluster()
     }
 
-    /// Reads the next page of retained messages for the subscription that has waited longest. Returns `None` if there
-    /// are no more messages for it.
-    fn next_page(&self, conn: &mut Conn, room: usize) -> Option<Vec<Arc<Message>>> {
+    /// Reads the next page of retained messages for the subscription that has waited longest, without those that the
+    /// client may not receive. Returns `None` if there are no more messages for it.
+    fn next_page(&self, conn: &mut Conn, room: usize, permissions: &Permissions) -> Option<Vec<Arc<Message>>> {
         let limit = conn.session.settings().retain_message_match_limit as usize;
         let cursor = conn.retained.front_mut()?;
         if !conn.subscriptions.filters.contains(cursor.filter.as_str()) {
@@ -381,7 +377,9 @@ impl Shard {
             cursor.is_sys_read = true;
             if cursor.filter.as_str().starts_with('$') {
                 let sys = self.node.sys_messages(&conn.identity.tenant);
-                return Some(sys.into_iter().filter(|message| cursor.filter.matches(&message.topic)).collect());
+                let is_wanted =
+                    |it: &Arc<Message>| cursor.filter.matches(&it.topic) && permissions.may_receive(&it.topic);
+                return Some(sys.into_iter().filter(is_wanted).collect());
             }
         }
         if cursor.is_finished {
@@ -399,7 +397,8 @@ impl Shard {
             }
         };
         match page {
-            Ok(page) => {
+            Ok(mut page) => {
+                page.messages.retain(|message| permissions.may_receive(&message.topic));
                 cursor.is_finished = page.next.is_none();
                 cursor.after = page.next;
                 cursor.sent += page.messages.len();
